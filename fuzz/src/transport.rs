@@ -78,7 +78,10 @@ pub fn websocket(bytes: &[u8]) {
         // A request that is incomplete at the shutdown gets no response.
         Ok(()) if first & 1 == 1 && whole.2.is_empty() => {}
         Ok(()) => assert!(client.close_status.is_some(), "no close frame"),
-        Err(response) => assert!(first & 1 == 1 && response.starts_with("HTTP/1.1 "), "{response}"),
+        Err(response) => {
+            assert_eq!(first & 1, 1, "{response}");
+            assert!(response.starts_with("HTTP/1.1 "), "{response}");
+        }
     }
 }
 
@@ -100,7 +103,8 @@ fn answer_event_request(request: &[u8]) {
     shard.stage(id, 1 << 20, false, &mut response, &mut Vec::new(), now);
     let response = str::from_utf8(&response).expect("the response is text");
     let (head, body) = response.split_once("\r\n\r\n").expect("the response has a head");
-    assert!(head.starts_with("HTTP/1.1 ") && shard.bye_sent(id), "{response}");
+    assert!(head.starts_with("HTTP/1.1 "), "{response}");
+    assert!(shard.bye_sent(id), "{response}");
     if head.starts_with("HTTP/1.1 200 ") {
         let body =
             if head.contains("Transfer-Encoding: chunked") { join_chunks(body) } else { body.to_owned() };
@@ -183,7 +187,8 @@ pub fn tls_records(bytes: &[u8]) {
         }
     }
     finish(&mut client, &mut server, &mut received);
-    assert!(sent.starts_with(&server.frames) && answered.starts_with(&received), "bytes were changed");
+    assert!(sent.starts_with(&server.frames), "bytes were changed");
+    assert!(answered.starts_with(&received), "bytes were changed");
     // rustls limits key updates in a row.
     if !is_attacked && server.transport.end().is_none() {
         assert_eq!((server.frames.len(), received.len()), (sent.len(), answered.len()));

@@ -92,7 +92,8 @@ fn table_lists_all_sites_of_the_sources() {
 #[test]
 fn sources_use_atomics_only_through_sync() {
     for source in SOURCES {
-        assert!(!source.contains("std::sync") && !source.contains("std::cell"));
+        assert!(!source.contains("std::sync"));
+        assert!(!source.contains("std::cell"));
         for line in source.lines().filter(|line| !line.trim_start().starts_with("//")) {
             let is_strong =
                 ["Acquire", "Release", "AcqRel", "SeqCst"].iter().any(|strong| line.contains(strong));

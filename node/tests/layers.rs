@@ -232,7 +232,8 @@ fn ends_in_tuple_of_places(before: &str) -> bool {
 
 #[test]
 fn values_are_not_assigned_through_tuples() {
-    assert!(ends_in_tuple_of_places("; (a.x, *b.y()") && !ends_in_tuple_of_places("; let (a, b"));
+    assert!(ends_in_tuple_of_places("; (a.x, *b.y()"));
+    assert!(!ends_in_tuple_of_places("; let (a, b"));
     let mut found = Vec::new();
     for path in ["crates", "node", "sim", "fuzz"].into_iter().flat_map(sources) {
         let name = path.strip_prefix(root()).unwrap().display().to_string();
@@ -632,7 +633,8 @@ fn shard_stays_small() {
     let files: Vec<_> = broker_sources().filter(|(.., code)| code.contains("impl Shard {")).collect();
     let lines: usize =
         files.iter().map(|(.., code)| code.lines().filter(|line| !line.trim().is_empty()).count()).sum();
-    assert!(files.len() <= 4 && lines <= 1200, "Shard has {lines} lines of code in {} files", files.len());
+    assert!(files.len() <= 4, "Shard has {lines} lines of code in {} files", files.len());
+    assert!(lines <= 1200, "Shard has {lines} lines of code in {} files", files.len());
     let declaration =
         files.iter().find_map(|(.., code)| code.split("pub struct Shard {").nth(1)?.split('}').next());
     let fields = declaration.unwrap().matches(',').count();

@@ -198,7 +198,8 @@ fn newer_connection_replaces_the_earlier_one() {
         b.next_link().await.unwrap();
         let _ = connect(&a, &b);
         let second = a.next_link().await.unwrap();
-        assert!(second > first && b.next_link().await.is_some());
+        assert!(second > first);
+        assert!(b.next_link().await.is_some());
         for end in earlier {
             assert!(matches!(end.await.unwrap(), LinkEnd::Replaced));
         }
@@ -227,8 +228,10 @@ fn silent_peer_is_disconnected_and_idle_one_is_not() {
         // The peer has received keep-alives, each of which is a whole prefix.
         let mut received = Vec::new();
         other_end.read_to_end(&mut received).await.unwrap();
-        assert!(received.len() >= 16 && received.len().is_multiple_of(8), "{received:?}");
-        assert!(!a.has_news().await && !b.has_news().await, "the idle connection has ended");
+        assert!(received.len() >= 16, "{received:?}");
+        assert!(received.len().is_multiple_of(8), "{received:?}");
+        assert!(!a.has_news().await, "the idle connection has ended");
+        assert!(!b.has_news().await, "the idle connection has ended");
     });
 }
 

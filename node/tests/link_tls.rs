@@ -30,7 +30,8 @@ async fn handshake(dialler: &LinkTls, host: &str, acceptor: &LinkTls) -> Ends {
 
 fn failure(error: LinkTlsError) -> HandshakeFailure {
     let text = error.to_string();
-    assert!(text.starts_with("no link with the ") && text.contains("; "), "no advice in {text:?}");
+    assert!(text.starts_with("no link with the "), "no advice in {text:?}");
+    assert!(text.contains("; "), "no advice in {text:?}");
     match error {
         LinkTlsError::Handshake { failure, .. } => failure,
         LinkTlsError::Unreadable { .. }
@@ -268,7 +269,8 @@ async fn certificate_dates_are_checked_with_the_given_clock() {
         b.clock.set(NOW);
     }
     let (dialled, accepted) = handshake(&a.tls, "node-b", &b.tls).await;
-    assert!(dialled.is_ok() && accepted.is_ok());
+    assert!(dialled.is_ok());
+    assert!(accepted.is_ok());
 }
 
 #[tokio::test]
@@ -486,14 +488,17 @@ fn errors_name_the_file() {
         let path_text = path.to_str().unwrap();
         std::fs::write(path, "something else").unwrap();
         let text = LinkTls::load(&files, clock.clone()).unwrap_err().to_string();
-        assert!(text.contains(path_text) && text.contains(" in PEM form"), "{text}");
+        assert!(text.contains(path_text), "{text}");
+        assert!(text.contains(" in PEM form"), "{text}");
         std::fs::write(path, vec![b'\n'; 65_537]).unwrap();
         let text = LinkTls::load(&files, clock.clone()).unwrap_err().to_string();
-        assert!(text.contains(path_text) && text.contains("65536"), "{text}");
+        assert!(text.contains(path_text), "{text}");
+        assert!(text.contains("65536"), "{text}");
         std::fs::remove_file(path).unwrap();
         let text = LinkTls::load(&files, clock.clone()).unwrap_err().to_string();
         let expected = format!("{path_text}: No such file");
-        assert!(text.contains(&expected) && text.contains(&format!("{setting} in [cluster.tls]")), "{text}");
+        assert!(text.contains(&expected), "{text}");
+        assert!(text.contains(&format!("{setting} in [cluster.tls]")), "{text}");
         std::fs::write(path, content).unwrap();
     }
     std::fs::remove_dir_all(&dir).unwrap();

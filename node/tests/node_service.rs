@@ -255,7 +255,8 @@ fn admin_server_reports_health_and_metrics() {
     assert_eq!(node.get("/nothing").0, 404);
     for path in ["/", "/healthz", "/metrics", "/cluster", "/nothing"] {
         let (status, body) = node.get_as("evil.example:7480", path);
-        assert!(status == 403 && body.contains("http://localhost:7480"), "{path}: {status} {body}");
+        assert_eq!(status, 403, "{path}: {status} {body}");
+        assert!(body.contains("http://localhost:7480"), "{path}: {status} {body}");
     }
     // An idle connection does not delay the stop.
     let _idle = TcpStream::connect(node.ready.admin).unwrap();
@@ -300,7 +301,8 @@ fn notice_reaches_all_connected_clients() {
         }
     });
     let (status, answer) = node.post("/publish", r#"{"topic": "alarm.fire", "text": "x"}"#);
-    assert!(status == 400 && answer.contains("match $notice."), "{status} {answer}");
+    assert_eq!(status, 400, "{status} {answer}");
+    assert!(answer.contains("match $notice."), "{status} {answer}");
     node.stop();
     std::fs::remove_dir_all(&dir).unwrap();
 }

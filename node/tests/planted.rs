@@ -167,7 +167,8 @@ fn compare_flame_graphs(admin: SocketAddr) {
             share(in_p99, &p99),
             share(in_all, &all)
         );
-        assert!(in_p99 > 0 && in_p99 == in_all, "{name}: {in_p99} of {in_all} us");
+        assert!(in_p99 > 0, "{name}: {in_p99} of {in_all} us");
+        assert_eq!(in_p99, in_all, "{name}: {in_p99} of {in_all} us");
     }
     let is_usual = |stack: &str| !stack.contains("planted_") && !stack.ends_with("[waiting]");
     let [in_p99, in_all] = [&p99, &all].map(|graph| time(graph, &is_usual));

@@ -104,7 +104,8 @@ async fn unusable_files_are_reported_and_the_last_ones_stay() {
         fs::write(path, content).unwrap();
         assert!(node.reload().unwrap_err().contains(reason), "{reason}");
         let warnings = node.certificates.warnings();
-        assert!(warnings.len() == 1 && warnings[0].contains(reason), "{warnings:?}");
+        assert_eq!(warnings.len(), 1, "{warnings:?}");
+        assert!(warnings[0].contains(reason), "{warnings:?}");
         assert_eq!(node.links_with(&peer.tls).await, [true; 2]);
         fs::write(path, before).unwrap();
         node.reload().unwrap();

@@ -13,7 +13,8 @@ fn log_shows_lost_lease_after_fault_and_does_not_change_run() {
     ];
     let plain = run_plan(&plan, Options::default());
     let logged = run_plan(&plan, Options { log_level: Some(Level::INFO), ..Options::default() });
-    assert!(plain.log.is_empty() && plain.failures.is_empty(), "{}", plain.line());
+    assert!(plain.log.is_empty(), "{}", plain.line());
+    assert!(plain.failures.is_empty(), "{}", plain.line());
     assert_eq!(plain.hash, logged.hash);
     let log = logged.log.join("\n");
     let (before_fault, after_fault) =

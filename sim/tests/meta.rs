@@ -34,12 +34,13 @@ fn invalid_arguments_are_rejected_with_message() {
     let refused = |arguments: &[&str]| {
         let program = env!("CARGO_BIN_EXE_multibeam-sim");
         let output = Command::new(program).args(arguments).output().expect("the simulator starts");
-        assert!(!output.status.success() && !output.stderr.is_empty(), "{arguments:?}");
+        assert!(!output.status.success(), "{arguments:?}");
+        assert!(!output.stderr.is_empty(), "{arguments:?}");
     };
     refused(&["sweep", "--seeds", "7"]);
     refused(&["run"]);
     refused(&["cases", "no-such-case"]);
-    refused(&["mutations", "--only", "close-leaks"]);
+    refused(&["mutations", "--only", "lease-from-answer"]);
     refused(&["run", "--seed", "1", "--mutation", "nothing"]);
     refused(&["run", "--plan", "/no/such/plan.json"]);
 }

@@ -37,10 +37,9 @@ fn limits_decide_the_exit_code_and_the_replay_gives_the_same_result() {
     assert_eq!((code, &serde_json::from_str::<Value>(&again).unwrap()["runs"]), (0, &result["runs"]));
 
     let (code, table, _) = run(&format!("{command} --lose-nothing --set storage=disk"));
-    assert!(
-        code == 0 && table.contains("restore the node") && table.ends_with("All limits are met.\n"),
-        "{table}"
-    );
+    assert_eq!(code, 0, "{table}");
+    assert!(table.contains("restore the node"), "{table}");
+    assert!(table.ends_with("All limits are met.\n"), "{table}");
 }
 
 #[test]
@@ -55,7 +54,9 @@ fn bad_input_is_explained_before_anything_runs() {
         ("--report missing/report.html", "can't write the report"),
     ] {
         let (code, output, error) = run(&format!("multibeam-sim rehearse {options}"));
-        assert!(code == 2 && output.is_empty() && error.contains(expected), "{options}: {error}");
+        assert_eq!(code, 2, "{options}: {error}");
+        assert!(output.is_empty(), "{options}: {error}");
+        assert!(error.contains(expected), "{options}: {error}");
     }
 }
 

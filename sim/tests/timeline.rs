@@ -145,7 +145,8 @@ fn picture_marks_end_of_full_recording() {
         let words = texts(&elements(&svg), "text").join("\n");
         words.contains(&format!("{SPANS_MAX} spans are kept: nothing recorded after 2.500 s"))
     };
-    assert!(says(Some(2_500)) && !says(None));
+    assert!(says(Some(2_500)));
+    assert!(!says(None));
 }
 
 #[test]

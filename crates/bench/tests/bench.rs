@@ -49,7 +49,8 @@ fn comparisons(case: &Value) -> Vec<(&str, &str, &str)> {
         let median = &row["result"]["median"];
         let high = &row["result"]["high"];
         let [low, median, high] = [low, median, high].map(|number| number.as_f64().unwrap());
-        assert!(low <= median && median <= high, "{row}");
+        assert!(low <= median, "{row}");
+        assert!(median <= high, "{row}");
     }
     rows.iter().map(|row| (text(&row["what"]), text(&row["of"]), text(&row["to"]))).collect()
 }
@@ -125,7 +126,8 @@ fn commands_between_shards_are_counted() {
         case(&["fanout", "--subscribers", "64", "--outstanding", "1", "--rounds", "5", "--shards", "1", "2"]);
     let commands = |at: usize| case["contenders"][at]["shared_per_publish"]["commands"].as_f64().unwrap();
     // Each message goes to the other shard; there and back too, if that is its home shard.
-    assert!(commands(0) < commands(1) && commands(1) >= 1.0, "{case}");
+    assert!(commands(0) < commands(1), "{case}");
+    assert!(commands(1) >= 1.0, "{case}");
     assert!(case["contenders"][1]["shared_per_publish"]["cache_lines"].as_f64().unwrap() >= 8.0, "{case}");
 }
 
@@ -156,7 +158,8 @@ fn million_serves_each_client_in_each_phase() {
         phase.unwrap()["count"].as_u64().unwrap()
     };
     assert_eq!(["connect", "broadcast", "unicast", "failover"].map(count), [402, 402, 300, 102], "{report}");
-    assert!(count("idle") > 0 && report["nodes"] == 4, "{report}");
+    assert!(count("idle") > 0, "{report}");
+    assert_eq!(report["nodes"], 4, "{report}");
 }
 
 #[test]
@@ -193,7 +196,9 @@ fn pingpong_measures_round_trips() {
     for it in case["contenders"].as_array().unwrap() {
         let [p50, p99, p999] =
             ["p50_ns", "p99_ns", "p999_ns"].map(|key| it["latency"][key].as_u64().unwrap());
-        assert!(0 < p50 && p50 <= p99 && p99 <= p999, "{it}");
+        assert!(0 < p50, "{it}");
+        assert!(p50 <= p99, "{it}");
+        assert!(p99 <= p999, "{it}");
         assert_eq!(it["latency"]["count"], TURNS * 20);
     }
     assert_eq!(comparisons(&case)[0], ("round trip, p50", "1 shard", ""));
@@ -207,7 +212,8 @@ fn idle_measures_memory_and_heartbeats() {
     assert!(!memory.is_empty());
     for it in memory {
         assert_eq!((&it["few"], &it["many"]), (&20.into(), &70.into()));
-        assert!(it["rest_bytes"].as_u64().unwrap() > 0 && it["left_bytes"].as_u64().unwrap() > 0, "{it}");
+        assert!(it["rest_bytes"].as_u64().unwrap() > 0, "{it}");
+        assert!(it["left_bytes"].as_u64().unwrap() > 0, "{it}");
     }
     let what: Vec<&str> = comparisons(&case).iter().map(|(what, _, _)| *what).collect();
     assert_eq!(what, ["memory per connection", "memory after clients left", "CPU per heartbeat"]);
@@ -224,14 +230,16 @@ fn failover_measures_how_long_clients_wait() {
         println!("*** SKIPPED: no network namespaces here: {stderr}");
         return;
     }
-    assert!(status.success() && stderr.contains("partition leader, killed: about "), "{stderr}");
+    assert!(status.success(), "{stderr}");
+    assert!(stderr.contains("partition leader, killed: about "), "{stderr}");
     let report: Value = serde_json::from_slice(&stdout).unwrap();
     let [case] = &report["cases"].as_array().unwrap()[..] else { panic!("{report}") };
     assert_eq!((&case["runs"], &case["lost"]), (&1.into(), &0.into()), "{report}");
     assert!(case["acknowledged"].as_u64().unwrap() > 0, "{report}");
     for times in ["surviving_publish", "surviving_delivery", "failed_publish", "failed_delivery"] {
         let [p50, max] = ["p50_ms", "max_ms"].map(|key| case[times][key].as_f64().unwrap());
-        assert!(0.0 < p50 && p50 <= max, "{times}: {report}");
+        assert!(0.0 < p50, "{times}: {report}");
+        assert!(p50 <= max, "{times}: {report}");
     }
 }
 

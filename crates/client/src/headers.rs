@@ -47,6 +47,7 @@ mod tests {
     fn header_is_found_by_its_exact_name() {
         let headers = Headers::new(wire::Headers::encode([("a", "b"), ("b", "")], &mut Vec::new()));
         assert_eq!(["a", "b", "A"].map(|name| headers.get(name)), [Some("b"), Some(""), None]);
-        assert!(!headers.is_empty() && Headers::new(wire::Headers::NONE).is_empty());
+        assert!(!headers.is_empty());
+        assert!(Headers::new(wire::Headers::NONE).is_empty());
     }
 }

@@ -34,7 +34,8 @@ fn conformance_scripts_pass() {
         }
     }
     println!("{count} scripts");
-    assert!(count > 0 && failed.is_empty(), "scripts failed at:\n{}", failed.join("\n"));
+    assert!(count > 0, "scripts failed at:\n{}", failed.join("\n"));
+    assert!(failed.is_empty(), "scripts failed at:\n{}", failed.join("\n"));
 }
 
 /// Panics if the script fails; `at` is then the step, with its line number.

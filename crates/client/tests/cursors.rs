@@ -24,7 +24,8 @@ proptest! {
     #[test]
     fn cursor_survives_conversion_to_text(cursor in cursors()) {
         let text = cursor.to_string();
-        prop_assert!(text.len() <= 16 * 1024 && !text.contains(char::is_whitespace));
+        prop_assert!(text.len() <= 16 * 1024);
+prop_assert!(!text.contains(char::is_whitespace));
         prop_assert_eq!(text.parse::<Cursor>(), Ok(cursor));
     }
 
@@ -192,7 +193,8 @@ async fn invalid_names_and_directories_are_rejected() {
     assert_eq!(here.path("a").unwrap(), PathBuf::from("./a.cursor"));
     fs::write(directory.0.join("file"), "").unwrap();
     let error = FileCursorStore::open(directory.0.join("file")).unwrap_err();
-    assert!(matches!(error, CursorStoreError::Io { .. }) && error.is_retryable(), "{error}");
+    assert!(matches!(error, CursorStoreError::Io { .. }), "{error}");
+    assert!(error.is_retryable(), "{error}");
     // The directory is removed after the store was opened.
     let gone = FileCursorStore::open(directory.0.join("gone")).unwrap();
     fs::remove_dir(directory.0.join("gone")).unwrap();

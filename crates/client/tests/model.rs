@@ -187,7 +187,8 @@ impl World {
             let has_waiting = self.publishes.values().any(|it| !it.accepted && it.outcome.is_none());
             publish = match self.session.reserve(publish) {
                 Ok(publish) => {
-                    assert!(!has_waiting && self.held().0 < QUEUE_MESSAGES_MAX);
+                    assert!(!has_waiting);
+                    assert!(self.held().0 < QUEUE_MESSAGES_MAX);
                     publish
                 }
                 Err(full) => {
@@ -232,7 +233,8 @@ impl World {
             }
         }
         let (messages, bytes) = self.held();
-        assert!(messages <= QUEUE_MESSAGES_MAX && bytes <= QUEUE_BYTES_MAX);
+        assert!(messages <= QUEUE_MESSAGES_MAX);
+        assert!(bytes <= QUEUE_BYTES_MAX);
     }
 
     fn ended(&mut self, publish_id: PublishId, outcome: Result<Published, PublishError>) {

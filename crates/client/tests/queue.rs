@@ -54,7 +54,8 @@ fn full_queue_returns_message_or_delays_publish() {
         let publish = Publish::to(TOPIC, body.clone()).ttl(SECOND);
         let full = rig.session.reserve(publish.clone()).unwrap_err();
         assert_eq!((&full.publish, full.messages), (&publish, 2));
-        assert!(full.is_not_stored() && full.is_retryable());
+        assert!(full.is_not_stored());
+        assert!(full.is_retryable());
         let waits = rig.publish(&body);
         assert_eq!(rig.accepted, held);
         rig.open();
@@ -104,7 +105,8 @@ fn publish_ends_at_its_own_deadline() {
         rig.outcomes[1..],
         [(waiting, Err(PublishError::Unknown)), (long, Err(PublishError::Unknown))]
     );
-    assert!(!PublishError::Unknown.is_not_stored() && PublishError::TimedOut.is_not_stored());
+    assert!(!PublishError::Unknown.is_not_stored());
+    assert!(PublishError::TimedOut.is_not_stored());
     rig.reopen();
     assert_eq!(rig.publishes(), [(2, Some(1))], "ended publishes are not resent");
     let ack = rig.node.acks(1);
@@ -208,7 +210,8 @@ fn invalid_publish_is_rejected_before_it_is_queued() {
         (Publish::to_each("a.*", [key], "x"), PublishError::KeyTooLong { len: 129 }),
         (Publish::to("a", vec![0; len]), PublishError::BodyTooLong { len, len_max: len - 1 }),
     ] {
-        assert!(error.is_not_stored() && !error.is_retryable());
+        assert!(error.is_not_stored());
+        assert!(!error.is_retryable());
         assert_eq!(rig.session.publish(publish, 0), Err(error));
     }
     assert_eq!(rig.session.next_deadline_ms(), Some(0), "nothing is queued");
@@ -263,7 +266,8 @@ fn publish_with_keys_ends_with_a_result_for_each_key() {
     };
     assert_eq!(some.results[0], Ok(expected(5, 3)));
     assert_eq!(some.results[1].as_ref().unwrap_err().code, Some(ErrorCode::TopicsMax));
-    assert!(!some.is_not_stored() && some.is_retryable());
+    assert!(!some.is_not_stored());
+    assert!(some.is_retryable());
     let sentence = some.to_string();
     assert!(sentence.starts_with("the message was not stored for 1 of 2 keys; first error: "), "{sentence}");
     assert!(

@@ -22,7 +22,8 @@ fn client_disconnects_at_redirect_deadline_and_tries_named_servers_first() {
     let ack = rig.node.acks(1);
     rig.input(&ack);
     rig.advance(699);
-    assert!(!rig.closing && rig.replacement_dials.is_empty());
+    assert!(!rig.closing);
+    assert!(rig.replacement_dials.is_empty());
     rig.advance(1);
     assert_eq!(rig.replacement_dials, [(rig.now_ms, "b:9".to_owned())]);
     rig.advance(1_299);

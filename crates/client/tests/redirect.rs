@@ -70,7 +70,8 @@ fn redirect_switches_only_to_node_with_lease_and_keeps_publishes_and_subscriptio
     );
     rig.welcome_replacement(false);
     assert_eq!(rig.received_by_replacement.last(), Some(&BYE));
-    assert!(!rig.closing && rig.replacement.is_none());
+    assert!(!rig.closing);
+    assert!(rig.replacement.is_none());
     let status = rig.session.status();
     assert_eq!(status.last_error, Some(ConnectionError::NoLease { server: "b:9".into() }));
     assert_eq!((status.state, status.server.as_deref()), (State::Stale, Some("node:1")));
@@ -106,7 +107,8 @@ fn client_of_single_isolated_server_stays_connected_and_retries_with_backoff() {
             rig.open_replacement();
             rig.welcome_replacement(false);
         }
-        assert!(!rig.closing && rig.replacement.is_none());
+        assert!(!rig.closing);
+        assert!(rig.replacement.is_none());
         assert_eq!(rig.session.status().state, State::Stale);
     }
     assert!(servers(&rig).iter().all(|server| *server == "node:1"));

@@ -111,7 +111,8 @@ async fn cursor_is_saved_at_most_once_per_interval() {
     let took = began.elapsed();
     let saves = store.saves.lock().unwrap().clone();
     assert!(saves.windows(2).all(|pair| pair[1].0 - pair[0].0 >= SECOND / 5), "{saves:?}");
-    assert!(saves.len() >= 4 && saves.len() as u128 <= took.as_millis() / 200 + 1, "{saves:?}");
+    assert!(saves.len() >= 4, "{saves:?}");
+    assert!(saves.len() as u128 <= took.as_millis() / 200 + 1, "{saves:?}");
     assert_eq!(saves.last().unwrap().1, after(100));
 }
 
@@ -303,7 +304,8 @@ async fn accepted_delays_fast_publisher_and_try_publish_returns_message() {
         while let Ok((number, _)) = timeout(SECOND / 100, server.next_publish()).await {
             received = number;
         }
-        assert!(received <= 20 && !publisher.is_finished());
+        assert!(received <= 20);
+        assert!(!publisher.is_finished());
         let ack = server.node.acks(u32::try_from(received).unwrap());
         server.send(&ack).await;
     }

@@ -172,7 +172,8 @@ fn receiver_is_woken_once_and_only_if_it_sleeps() {
     assert!(b.is_empty());
     a.push(1, Lane::Command, 2);
     a.push(1, Lane::Command, 3);
-    assert!(b.is_empty() && wakes.get() == 0, "collected, not flushed");
+    assert!(b.is_empty(), "collected, not flushed");
+    assert_eq!(wakes.get(), 0, "collected, not flushed");
     a.flush();
     c.push(1, Lane::Command, 4);
     c.flush();
@@ -213,7 +214,8 @@ fn release_wakes_sender_that_waits_for_capacity() {
     assert_eq!(b.pop(), Some((0, 2)));
     b.released();
     a.arm();
-    assert!(!a.is_empty() && wakes.get() == 1);
+    assert!(!a.is_empty());
+    assert_eq!(wakes.get(), 1);
 }
 
 #[test]

@@ -200,7 +200,8 @@ fn run(operations: &[Operation]) {
             assert!(held.iter().all(|(number, value)| value.number() == *number));
             let dropped = drops.lock().expect("one thread").len() as u64;
             assert_eq!(publisher.retired(), current - dropped);
-            assert!(publisher.retired() <= RETIRED_MAX && all[0].version() == current);
+            assert!(publisher.retired() <= RETIRED_MAX);
+            assert_eq!(all[0].version(), current);
             if held.is_empty()
                 && matches!(operation, Operation::Publish | Operation::Update | Operation::Reclaim)
             {

@@ -174,7 +174,8 @@ fn of_counter(times: u64) -> u64 {
     let mut seen = [0; 2];
     while seen != [counts; 2] {
         let now = [counters[0].load(), counters[1].load()];
-        assert!(seen[0] <= now[0] && seen[1] <= now[1], "{now:?} after {seen:?}");
+        assert!(seen[0] <= now[0], "{now:?} after {seen:?}");
+        assert!(seen[1] <= now[1], "{now:?} after {seen:?}");
         seen = now;
         thread::yield_now();
     }

@@ -114,7 +114,8 @@ fn three_senders_keep_order_without_loss() {
     }
     receiver.flush();
     let waits: u64 = senders.into_iter().map(|sender| sender.join().expect("a sender")).sum();
-    assert!(waits > 0 && sleeps > 0, "{waits} waits for capacity, {sleeps} sleeps: the test proves nothing");
+    assert!(waits > 0, "{waits} waits for capacity, {sleeps} sleeps: the test proves nothing");
+    assert!(sleeps > 0, "{waits} waits for capacity, {sleeps} sleeps: the test proves nothing");
 }
 
 /// Counts its drops.
@@ -176,7 +177,8 @@ fn counter_can_be_read_by_another_thread() {
         let mut last = 0;
         for _ in 0..1000 {
             let value = counter.load();
-            assert!(value >= last && value.is_multiple_of(2));
+            assert!(value >= last);
+            assert!(value.is_multiple_of(2));
             last = value;
         }
     });

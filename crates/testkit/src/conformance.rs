@@ -286,7 +286,8 @@ fn end_after_drained_read_is_reported<R: Rig>(rig: &mut R) {
             });
             let end = read_until(rig, &sock, &mut got, !end_reported);
             over = end == Ok(true);
-            assert!(end.is_ok() && (over || !end_reported), "an end was reported, but not found: {end:?}");
+            assert!(end.is_ok(), "an end was reported, but not found: {end:?}");
+            assert!(over || !end_reported, "an end was reported, but not found: {end:?}");
             if ends_later && got.len() == 10 && !over {
                 rig.end(peer);
             }

@@ -99,10 +99,8 @@ impl Mailboxes {
         replies_max: usize,
         chooser: Rc<RefCell<dyn Chooser>>,
     ) -> Rc<RefCell<Self>> {
-        assert!(
-            commands_max > 0 && replies_max > 0,
-            "each pair needs free capacity for a command and a reply"
-        );
+        assert!(commands_max > 0, "each pair needs free capacity for a command and a reply");
+        assert!(replies_max > 0, "each pair needs free capacity for a command and a reply");
         let inbox = || Inbox {
             unreleased: vec![0; threads],
             popped: vec![0; threads],

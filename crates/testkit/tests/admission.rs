@@ -47,7 +47,8 @@ fn flood_of_one_address_takes_neither_the_places_nor_the_slots_of_others() {
     }
     let mut others: Vec<Peer> = (2..8).map(|host| arrive(&mut node, host)).collect();
     let slots: Vec<u32> = others.iter_mut().filter_map(|peer| Some(peer.reject(&mut node)?.1)).collect();
-    assert!(slots.len() == 3 && slots.iter().all(|slot_ms| *slot_ms < 3000), "{slots:?}");
+    assert_eq!(slots.len(), 3, "{slots:?}");
+    assert!(slots.iter().all(|slot_ms| *slot_ms < 3000), "{slots:?}");
 }
 
 #[test]

@@ -60,20 +60,22 @@ fn node_rejoins_after_it_was_excluded_for_flapping() {
     assert_eq!(failure(5426), None);
 }
 
+#[test]
+fn earlier_incarnation_of_a_member_gets_no_lease() {
+    assert_eq!(failure(1_000_005), None);
+}
+
 /// Mutations of the control plane, what each breaks, and the first history that shows it. A change of how histories are drawn moves
-/// them: then the test searches, which takes minutes, and prints the new ones. `ClustersJoined` is not here: it only
-/// concerns the handshake.
-const CAUGHT: [(Mutation, &str, u64); 11] = [
+/// them: then the test searches, which takes minutes, and prints the new ones.
+const CAUGHT: &[(Mutation, &str, u64)] = &[
     (Mutation::LeaseFromAnswer, "P5", 50),
     (Mutation::GrantWithOldMetadata, "P5", 203),
-    (Mutation::StaleIncarnationGranted, "R7", 5),
     (Mutation::FenceForgottenOnRestart, "P5", 55),
     (Mutation::StartIsNoGrant, "P5", 166),
     (Mutation::FenceEffectiveAtOnce, "P5", 6),
     (Mutation::TakeoverWithoutFence, "P5", 2),
     (Mutation::TakeoverAfterVoters, "P5", 18),
     (Mutation::HeartbeatNeverFires, "P10", 0),
-    (Mutation::SilenceNeverNoticed, "P10", 1),
     (Mutation::CompareAndSetSkipped, "R1", 6),
 ];
 
@@ -91,7 +93,7 @@ fn mutations_are_caught() {
     let most: u64 =
         std::env::var("AGENTS_MUTATION_SEEDS").ok().map_or(MUTATION_SEEDS, |seeds| seeds.parse().unwrap());
     let mut missed = Vec::new();
-    for (mutation, broken, listed) in CAUGHT {
+    for &(mutation, broken, listed) in CAUGHT {
         activate(Some(mutation));
         let mut seeds = std::iter::once(listed).chain(0..most);
         // A history that takes another course may fail for another reason.

@@ -4,13 +4,12 @@ use crate::support::Node;
 use crate::tokens::{SECRET, START_S, access, claims, sign};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{
     AdminCommand, Call, CallMessage, CallRequest, CallResult, CallSender, ClassSet, HISTORY_BYTES_MAX,
     HistoryRange, HistoryRequest, ShardCommand, ShardConfig, Stat,
 };
 use multibeam_testkit::sockets::Caps;
-use multibeam_testkit::{detects, example_classes, shard_config};
+use multibeam_testkit::{example_classes, shard_config};
 use multibeam_token::Claims;
 use multibeam_wire::{CloseCode, ErrorCode, Outcome};
 use serde_json::Value;
@@ -138,28 +137,26 @@ fn publish_rate_applies_to_a_whole_batch_and_leaves_the_outcome_of_a_retry_unkno
 
 #[test]
 fn retry_completes_a_batch_in_order_after_one_of_its_messages_was_refused() {
-    detects(Mutation::PredecessorIgnored, || {
-        let mut node = node(ShardConfig { values_bytes_max: 1 << 20, ..shard_config() });
-        let mut store = |key, messages| publish(&mut node, Caller::Host(1), key, messages);
-        let value =
-            |topic: &str, bytes| CallMessage { is_last_value: true, ..message(topic, &"x".repeat(bytes)) };
-        let is_full = |number: &usize| store("", vec![value(&format!("alarm.{number}"), 1000)])[0].is_err();
-        let last = (0..2000).find(is_full).unwrap() as u64;
+    let mut node = node(ShardConfig { values_bytes_max: 1 << 20, ..shard_config() });
+    let mut store = |key, messages| publish(&mut node, Caller::Host(1), key, messages);
+    let value =
+        |topic: &str, bytes| CallMessage { is_last_value: true, ..message(topic, &"x".repeat(bytes)) };
+    let is_full = |number: &usize| store("", vec![value(&format!("alarm.{number}"), 1000)])[0].is_err();
+    let last = (0..2000).find(is_full).unwrap() as u64;
 
-        let with_keys = CallMessage { keys: vec!["a".into(), "b".into()], ..message("alarm.*", "") };
-        let batch = vec![message("alarm.a", ""), value("alarm.a", 1000), with_keys, message("alarm.a", "")];
-        let held_back = Err(ErrorCode::PredecessorFailed);
-        assert_eq!(
-            store("key", batch.clone()),
-            [Ok(last + 1), Err(ErrorCode::ValuesFull), held_back, held_back, held_back]
-        );
-        // Without a key there is no retry, so the later messages need not wait.
-        assert_eq!(
-            store("", vec![value("alarm.a", 1000), value("alarm.0", 0)]),
-            [Err(ErrorCode::ValuesFull), Ok(last + 2)]
-        );
-        assert_eq!(store("key", batch), [1, 3, 4, 5, 6].map(|offset| Ok(last + offset)));
-    });
+    let with_keys = CallMessage { keys: vec!["a".into(), "b".into()], ..message("alarm.*", "") };
+    let batch = vec![message("alarm.a", ""), value("alarm.a", 1000), with_keys, message("alarm.a", "")];
+    let held_back = Err(ErrorCode::PredecessorFailed);
+    assert_eq!(
+        store("key", batch.clone()),
+        [Ok(last + 1), Err(ErrorCode::ValuesFull), held_back, held_back, held_back]
+    );
+    // Without a key there is no retry, so the later messages need not wait.
+    assert_eq!(
+        store("", vec![value("alarm.a", 1000), value("alarm.0", 0)]),
+        [Err(ErrorCode::ValuesFull), Ok(last + 2)]
+    );
+    assert_eq!(store("key", batch), [1, 3, 4, 5, 6].map(|offset| Ok(last + offset)));
 }
 
 #[test]
@@ -279,6 +276,7 @@ fn only_the_node_itself_publishes_to_reserved_topics_and_needs_no_token() {
     admin.flush();
     node.run();
     let Some(CallResult::Published(results)) = result(node) else { panic!("no results") };
-    assert!(results.len() == 2 && results.iter().all(Result::is_ok), "{results:?}");
+    assert_eq!(results.len(), 2, "{results:?}");
+    assert!(results.iter().all(Result::is_ok), "{results:?}");
     assert_eq!(node.stat(Stat::Connections), connections, "the node's own client counts as a connection");
 }

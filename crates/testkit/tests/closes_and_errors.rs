@@ -368,7 +368,8 @@ fn error_precedes_the_acknowledgement_of_its_request() {
     let received = peer.receive(&mut node);
     let error = received.iter().position(|frame| frame.starts_with("Error"));
     let ack = received.iter().position(|frame| frame == "Ack");
-    assert!(error.is_some() && error < ack, "{received:?}");
+    assert!(error.is_some(), "{received:?}");
+    assert!(error < ack, "{received:?}");
 }
 
 #[test]
@@ -404,7 +405,8 @@ fn stop_sends_bye_to_all_clients_and_ends() {
     assert!(node.sockets.borrow_mut().connect().is_none(), "a stopping node accepted a connection");
     // The clients never close their half.
     node.advance(Duration::from_secs(4));
-    assert!(node.done && node.sockets.borrow().held() == 0);
+    assert!(node.done);
+    assert_eq!(node.sockets.borrow().held(), 0);
 }
 
 #[test]

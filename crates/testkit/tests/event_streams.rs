@@ -99,7 +99,8 @@ impl Stream {
     /// Status and code of a complete response.
     fn refusal(mut self, node: &mut Node) -> (u16, u64) {
         let body: Value = serde_json::from_str(self.read(node)).unwrap();
-        assert!(body["error"].is_string() && self.peer.ended(node), "{body}");
+        assert!(body["error"].is_string(), "{body}");
+        assert!(self.peer.ended(node), "{body}");
         (self.head[9..12].parse().unwrap(), body["number"].as_u64().unwrap_or(0))
     }
 }
@@ -145,7 +146,8 @@ fn stream_with_a_cursor_in_a_later_class_is_told_to_retry() {
     multibeam_wire::ShortCursor::default().push(later, multibeam_wire::Position::new(1 << 50, 2), &mut id);
     let header = format!("Last-Event-ID: {}\r\n", String::from_utf8(id).unwrap());
     let text = Stream::open(&mut node, "topic=%3E", &header).read(&mut node).to_owned();
-    assert!(text.contains("OFFLINE") && !text.contains("id: "), "{text}");
+    assert!(text.contains("OFFLINE"), "{text}");
+    assert!(!text.contains("id: "), "{text}");
 }
 
 #[test]
@@ -159,7 +161,8 @@ fn stream_resumes_after_any_of_its_events() {
         let text = stream.read(&mut node).to_owned();
         let events = stream.summary(&mut node);
         let ids: Vec<_> = text.lines().filter_map(|line| line.strip_prefix("id: ")).collect();
-        assert!(ids.len() == events.len() && events.contains(&"3".to_owned()), "{text}");
+        assert_eq!(ids.len(), events.len(), "{text}");
+        assert!(events.contains(&"3".to_owned()), "{text}");
         let sorted_messages = |events: &[String]| {
             let mut messages: Vec<_> =
                 events.iter().filter(|event| *event != "subscribed").cloned().collect();
@@ -207,7 +210,8 @@ fn unread_stream_holds_a_piece_of_a_long_event_and_completes_it_after_its_evicti
     node.advance(Duration::from_millis(300));
     assert!(node.shard.shard().memory().charged >= charged + unsent + text.len(), "the body is not charged");
     let events = stream.events(&mut node);
-    assert!(events[0]["text"] == text.as_str() && events[1]["reason"] == "overflow");
+    assert_eq!(events[0]["text"], text.as_str());
+    assert_eq!(events[1]["reason"], "overflow");
     assert!(events[2]["base64"] == "/".repeat(86_666) + "8=");
     assert_eq!(events[2]["position"], stream.last_id);
 }
@@ -256,7 +260,8 @@ fn stream_is_chunked_unless_the_client_speaks_http_1_0_and_may_be_asked_for_with
         let mut stream = Stream::ask(&mut node, &request);
         assert_eq!(stream.summary(&mut node), ["subscribed"]);
         assert_eq!(stream.head.contains("chunked"), is_chunked);
-        assert!(stream.head.contains("charset=utf-8") && !stream.has_last_chunk);
+        assert!(stream.head.contains("charset=utf-8"));
+        assert!(!stream.has_last_chunk);
     }
     assert_eq!(Stream::ask(&mut node, "HEAD /v1/subscribe HTTP/1.1\r\n\r\n").refusal(&mut node), (400, 0));
 }
@@ -271,7 +276,9 @@ fn incomplete_request_gets_no_status_that_would_stop_an_event_source() {
         } else {
             node.advance(shard_config().hello_timeout + Duration::from_millis(100));
         }
-        assert!(stream.read(&mut node).is_empty() && stream.head.is_empty() && stream.peer.ended(&node));
+        assert!(stream.read(&mut node).is_empty());
+        assert!(stream.head.is_empty());
+        assert!(stream.peer.ended(&node));
     }
 }
 
@@ -282,8 +289,11 @@ fn surge_ends_a_stream_so_that_it_is_retried() {
         [(); 3].map(|()| Stream::open(&mut node, "topic=a", "Origin: http://localhost:8000\r\n"));
     assert!(refused.read(&mut node).starts_with("retry: 2000\n"), "{}", refused.head);
     assert!(refused.head.contains("Access-Control-Allow-Origin: http://localhost:8000\r\n"));
-    assert!(refused.summary(&mut node) == ["SURGE"] && refused.has_last_chunk && refused.peer.ended(&node));
-    assert!(first.summary(&mut node) == ["subscribed"] && queued.read(&mut node).is_empty());
+    assert_eq!(refused.summary(&mut node), ["SURGE"]);
+    assert!(refused.has_last_chunk);
+    assert!(refused.peer.ended(&node));
+    assert_eq!(first.summary(&mut node), ["subscribed"]);
+    assert!(queued.read(&mut node).is_empty());
     node.advance(Duration::from_secs(1));
     assert_eq!(queued.summary(&mut node), ["subscribed"]);
 }
@@ -348,7 +358,8 @@ fn preflight_is_answered_without_a_token() {
         "OPTIONS /push/v1/subscribe?topic=a HTTP/1.1\r\nOrigin: http://localhost\r\n\
          Access-Control-Request-Headers: authorization,traceparent\r\n\r\n",
     );
-    assert!(preflight.read(&mut node).is_empty() && preflight.peer.ended(&node));
+    assert!(preflight.read(&mut node).is_empty());
+    assert!(preflight.peer.ended(&node));
     for part in [
         "HTTP/1.1 204 ",
         "Allow-Origin: http://localhost\r\n",

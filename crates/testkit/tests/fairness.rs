@@ -85,7 +85,8 @@ fn replays_in_steps(topics: &[String], count: usize, filters: &[&str]) {
     let answers = subscriber.receive(&mut node);
     assert_eq!(answers.iter().filter(|frame| frame.starts_with("Subscribed")).count(), filters.len());
     let work = node.stat(Stat::TurnWorkMax);
-    assert!(node.stat(Stat::Pages) > 10 && work < before.max(2000), "{work} units of work in a turn");
+    assert!(node.stat(Stat::Pages) > 10, "{work} units of work in a turn");
+    assert!(work < before.max(2000), "{work} units of work in a turn");
 }
 
 #[test]

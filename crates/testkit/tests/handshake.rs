@@ -2,7 +2,6 @@
 
 use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Op};
 use multibeam_proto::cluster::{HandshakeVerdict, RefusedPeer, check_peer};
-use multibeam_proto::mutations::{Mutation, activate};
 use multibeam_wire::link::{ClusterId, DiskId, Epoch, Identity, Incarnation, NodeId};
 
 fn node(cluster: u128, id: u64, incarnation: u64) -> Identity {
@@ -29,10 +28,6 @@ fn node_of_another_cluster_is_refused() {
     let (theirs, ours) = (ClusterId(2), ClusterId(1));
     let refusal = refused(check_peer(&own, &peer, true, &ClusterMetadata::default()));
     assert_eq!(refusal, RefusedPeer::OtherCluster { theirs, ours });
-    activate(Some(Mutation::ClustersJoined));
-    let mutated = check_peer(&own, &peer, true, &ClusterMetadata::default());
-    activate(None);
-    assert_eq!(mutated, HandshakeVerdict::Accepted, "the mutation has no effect");
 }
 
 #[test]

@@ -47,7 +47,8 @@ fn publish_times_out_with_unknown_outcome_without_lease() {
     node.advance(Duration::from_millis(1100));
     let received = client.receive(&mut node);
     let errors: Vec<&String> = received.iter().filter(|frame| frame.starts_with("Error")).collect();
-    assert!(errors.len() == 1 && errors[0].contains("outcome: Unknown"), "{received:?}");
+    assert_eq!(errors.len(), 1, "{received:?}");
+    assert!(errors[0].contains("outcome: Unknown"), "{received:?}");
     assert_eq!(client.raw.acked.0, 1);
     client.send(&mut node, &subscribe(1, "alarm.fire", Start::First));
     assert!(!client.receive(&mut node).iter().any(|frame| frame.starts_with("Delivery")));
@@ -119,13 +120,16 @@ fn isolated_node_redirects_each_client_once() {
     for client in &mut old {
         let received = client.receive(&mut node);
         let [(reason, deadline, slot)] = redirects(&received)[..] else { panic!("{received:?}") };
-        assert!(reason == 2 && deadline == 5_000 && slot < deadline, "{received:?}");
+        assert_eq!(reason, 2, "{received:?}");
+        assert_eq!(deadline, 5_000, "{received:?}");
+        assert!(slot < deadline, "{received:?}");
         assert!(received[0].contains("n2:7400"));
     }
     let mut new = node.connect();
     new.send(&mut node, &support::hello());
     let received = new.receive(&mut node);
-    assert!(received[0].starts_with("Welcome") && redirects(&received[1..]).len() == 1, "{received:?}");
+    assert!(received[0].starts_with("Welcome"), "{received:?}");
+    assert_eq!(redirects(&received[1..]).len(), 1, "{received:?}");
 
     node.command(ShardCommand::Redirect(Redirect::None));
     for client in old.iter_mut().chain([&mut new]) {
@@ -183,7 +187,9 @@ fn some_clients_are_asked_to_leave_for_the_sake_of_balance() {
         for (client, asked) in clients.iter_mut().zip(&mut asked) {
             let received = client.receive(&mut node);
             for (reason, deadline, slot) in redirects(&received) {
-                assert!((reason, deadline) == (3, 0) && slot < 1000 && received[0].contains("n2:7400"));
+                assert_eq!((reason, deadline), (3, 0));
+                assert!(slot < 1000);
+                assert!(received[0].contains("n2:7400"));
                 *asked += 1;
             }
         }
@@ -226,6 +232,8 @@ fn stopping_node_spreads_its_clients() {
     for client in &mut clients {
         let received = client.receive(&mut node);
         let [(reason, deadline, slot)] = redirects(&received)[..] else { panic!("{received:?}") };
-        assert!(reason == 1 && (19_000..=20_000).contains(&deadline) && slot < 2000, "{received:?}");
+        assert_eq!(reason, 1, "{received:?}");
+        assert!((19_000..=20_000).contains(&deadline), "{received:?}");
+        assert!(slot < 2000, "{received:?}");
     }
 }

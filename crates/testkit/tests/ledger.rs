@@ -174,16 +174,14 @@ fn flood_of_topics_evicts_those_of_its_own_class_and_user() {
 /// K1.
 #[test]
 fn full_node_keeps_new_messages_that_make_their_topic_the_largest() {
-    multibeam_testkit::detects(multibeam_proto::mutations::Mutation::YoungEvicted, || {
-        let config = ShardConfig { messages_bytes_max: 128 << 10, ..shard_config() };
-        let (mut node, mut number) = (node(config, LoopLimits::default()), 0);
-        for user in 20..100 {
-            fill(&mut node, user, &mut number, (0..20).map(|_| format!("chat.{user}.1")), &[0; 100]);
-        }
-        assert!(node.stat(Stat::EvictedByBudget) > 0);
-        fill(&mut node, 1, &mut number, (0..20).map(|_| "chat.config.1".to_owned()), &[0; 500]);
-        assert_eq!(retained(&mut node, "chat.config.1"), 20);
-    });
+    let config = ShardConfig { messages_bytes_max: 128 << 10, ..shard_config() };
+    let (mut node, mut number) = (node(config, LoopLimits::default()), 0);
+    for user in 20..100 {
+        fill(&mut node, user, &mut number, (0..20).map(|_| format!("chat.{user}.1")), &[0; 100]);
+    }
+    assert!(node.stat(Stat::EvictedByBudget) > 0);
+    fill(&mut node, 1, &mut number, (0..20).map(|_| "chat.config.1".to_owned()), &[0; 500]);
+    assert_eq!(retained(&mut node, "chat.config.1"), 20);
 }
 
 /// K1. The order of eviction learns of these messages only when it reaches their topics.

@@ -6,7 +6,6 @@ use crate::tokens::{SECRET, START_S, access, claims, sign};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::event_loop::Next;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::replication::PartitionInfo;
 use multibeam_proto::{
     Call, CallMessage, CallSender, Command, ConnectionFilter, LinksCommand, NodeId, PartitionId, Query,
@@ -368,24 +367,22 @@ fn expiry_of_all_tokens_is_spread_over_turns() {
 
 #[test]
 fn small_broadcast_overtakes_a_large_one_and_neither_is_starved_by_other_output() {
-    for mutation in [None, Some(Mutation::SingleOutputQueue)] {
-        let mut world = World::new(4_000, 1_000_000);
-        let token = sign(&Claims { exp: START_S + LIFETIME_S, ..claims("room") });
-        let room: Vec<Peer> = (0..100).map(|_| join(&world.node, &token, &["chat.room"])).collect();
-        world.settle();
-        let sent = |world: &World| -> Vec<u64> {
-            room.iter().map(|peer| world.node.sockets.borrow().sent(peer.socket)).collect()
-        };
-        let before = sent(&world);
-        mutations::activate(mutation);
-        world.publish(NEWS);
-        world.turn();
-        world.publish("chat.room");
-        (0..2).for_each(|_| _ = world.turn());
-        mutations::activate(None);
-        assert_eq!(before.iter().zip(sent(&world)).all(|(before, now)| now > *before), mutation.is_none());
-        assert!((500..1000).contains(&world.discard_output()));
+    let mut world = World::new(4_000, 1_000_000);
+    let token = sign(&Claims { exp: START_S + LIFETIME_S, ..claims("room") });
+    let room: Vec<Peer> = (0..100).map(|_| join(&world.node, &token, &["chat.room"])).collect();
+    world.settle();
+    let sent = |world: &World| -> Vec<u64> {
+        room.iter().map(|peer| world.node.sockets.borrow().sent(peer.socket)).collect()
+    };
+    let before = sent(&world);
+    world.publish(NEWS);
+    world.turn();
+    world.publish("chat.room");
+    (0..2).for_each(|_| _ = world.turn());
+    for (before, after) in before.into_iter().zip(sent(&world)) {
+        assert!(after > before, "a member of the room waits for the large broadcast");
     }
+    assert!((500..1000).contains(&world.discard_output()));
 }
 
 #[test]

@@ -343,7 +343,8 @@ fn transient_and_persistent_sessions_replace_each_other() {
     assert_eq!(transient.receive(node), ["DISCONNECT 0x8e"]);
     let (mut transient, received) = Device::connect(node, clean("a"));
     assert_eq!(received, ["CONNACK 0x0"]);
-    assert!(persistent.receive(node).is_empty() && persistent.peer.ended(node));
+    assert!(persistent.receive(node).is_empty());
+    assert!(persistent.peer.ended(node));
     assert_eq!(transient.receive(node), NOTHING);
     transient.vanish(node);
     assert_eq!(
@@ -478,33 +479,29 @@ fn publish_that_is_refused_for_good_does_not_block_later_ones() {
 /// A partition never stores a sequence number after a higher one, so a publish of the first connection can't be stored late.
 #[test]
 fn resumed_session_keeps_its_producer_and_has_higher_sequence_numbers() {
-    detects(Mutation::FormerConnectionPublishes, || {
-        let node = &mut node();
-        for _ in 0..2 {
-            let (mut device, _) = Device::connect(node, session("a"));
-            device.publish(node, message("oven", "x", Qos::AtLeastOnce));
-            device.vanish(node);
-        }
-        let partition = example_class_set(Vec::new()).partition_of("oven");
-        let stored = node.shard.shard().committed_after(partition, Offset(0));
-        let [(first_producer, 1, _), (second_producer, number, _)] = stored[..] else { panic!("{stored:?}") };
-        assert_eq!(first_producer, second_producer);
-        assert!(number > u64::from(u32::MAX), "{number}");
-    });
+    let node = &mut node();
+    for _ in 0..2 {
+        let (mut device, _) = Device::connect(node, session("a"));
+        device.publish(node, message("oven", "x", Qos::AtLeastOnce));
+        device.vanish(node);
+    }
+    let partition = example_class_set(Vec::new()).partition_of("oven");
+    let stored = node.shard.shard().committed_after(partition, Offset(0));
+    let [(first_producer, 1, _), (second_producer, number, _)] = stored[..] else { panic!("{stored:?}") };
+    assert_eq!(first_producer, second_producer);
+    assert!(number > u64::from(u32::MAX), "{number}");
 }
 
 #[test]
 fn new_session_is_saved_before_the_first_answer() {
-    detects(Mutation::NewSessionSavedLate, || {
-        let publish = Packet::Publish(message("plant/oven", "x", Qos::AtLeastOnce));
-        for (packet, answer) in [(publish, "PubAck #1 0x0"), (Packet::PingReq, "PingResp")] {
-            let node = &mut node();
-            let (mut device, _) = Device::connect(node, session("a"));
-            node.advance(Duration::from_secs(1));
-            assert_eq!(device.ask(node, &packet), [answer]);
-            assert_eq!(node.stat(Stat::MqttSessionWrites), 2);
-        }
-    });
+    let publish = Packet::Publish(message("plant/oven", "x", Qos::AtLeastOnce));
+    for (packet, answer) in [(publish, "PubAck #1 0x0"), (Packet::PingReq, "PingResp")] {
+        let node = &mut node();
+        let (mut device, _) = Device::connect(node, session("a"));
+        node.advance(Duration::from_secs(1));
+        assert_eq!(device.ask(node, &packet), [answer]);
+        assert_eq!(node.stat(Stat::MqttSessionWrites), 2);
+    }
 }
 
 #[test]

@@ -38,7 +38,8 @@ fn flood_of_pings_gets_one_answer_in_a_turn() {
     let answers = peer.receive(&mut node).len() as u64;
     assert_eq!(node.stat(Stat::Pings), 20_000);
     let turns = node.stat(Stat::Turns) - turns_before;
-    assert!(answers > 0 && answers <= turns.min(200), "{answers} answers in {turns} turns");
+    assert!(answers > 0, "{answers} answers in {turns} turns");
+    assert!(answers <= turns.min(200), "{answers} answers in {turns} turns");
     assert!(node.stat(Stat::TurnFull) > 0, "the flood was not divided among turns");
 }
 

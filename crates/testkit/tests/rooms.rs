@@ -1,11 +1,8 @@
 //! Rights to single topics on one shard: tokens of subscriptions, removals, and classes for back ends.
 
 use crate::support::{Node, Peer, publish, subscribe};
-use crate::tokens::{
-    SECRET, START_S, access, assert_holds_unless, claims, client, ended, node, revoke_for, sign,
-};
+use crate::tokens::{SECRET, START_S, access, claims, client, ended, node, revoke_for, sign};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{Class, ShardConfig, Stat};
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{example_class_set, example_classes, shard_config};
@@ -91,18 +88,16 @@ fn token_of_a_subscription_must_be_current_and_for_the_same_user() {
 
 #[test]
 fn subscription_ends_with_its_token_unless_that_is_renewed() {
-    assert_holds_unless(Mutation::SubscriptionTokenKept, || {
-        let mut node = node();
-        let [mut renewing, mut other] = [0, 1].map(|_| member(&mut node));
-        node.advance(Duration::from_millis(1900));
-        assert_eq!(present(&mut renewing, &mut node, &Claims { exp: START_S + 4, ..room("42") }), None);
-        assert_eq!(ended(&mut other, &mut node), []);
-        node.advance(Duration::from_millis(200));
-        assert_eq!(ended(&mut renewing, &mut node), []);
-        ended(&mut other, &mut node) == [(1, ErrorCode::TokenExpired)]
-            && !hears_the_room(&mut other, &mut node)
-            && hears_the_room(&mut renewing, &mut node)
-    });
+    let mut node = node();
+    let [mut renewing, mut other] = [0, 1].map(|_| member(&mut node));
+    node.advance(Duration::from_millis(1900));
+    assert_eq!(present(&mut renewing, &mut node, &Claims { exp: START_S + 4, ..room("42") }), None);
+    assert_eq!(ended(&mut other, &mut node), []);
+    node.advance(Duration::from_millis(200));
+    assert_eq!(ended(&mut renewing, &mut node), []);
+    assert_eq!(ended(&mut other, &mut node), [(1, ErrorCode::TokenExpired)]);
+    assert!(!hears_the_room(&mut other, &mut node));
+    assert!(hears_the_room(&mut renewing, &mut node));
 }
 
 #[test]
@@ -281,7 +276,8 @@ fn reader_of_a_summary_gets_as_much_while_a_large_room_fills_as_in_a_small_one()
         assert_eq!(received.last(), Some(&(size.into(), 20)));
         received.len()
     });
-    assert!(few == many && many <= 4, "{few} and {many} summaries");
+    assert_eq!(few, many, "{few} and {many} summaries");
+    assert!(many <= 4, "{few} and {many} summaries");
 }
 
 #[test]

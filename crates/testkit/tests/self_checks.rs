@@ -3,10 +3,9 @@
 use crate::support::{Node, Peer};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{PendingCheck, RuntimeCommand, SelfChecks, ShardCommand, ShardConfig, Stat};
+use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
-use multibeam_testkit::{detects, shard_config};
 use multibeam_wire::mqtt::{Connect, Packet, Publish, Version};
 use std::time::Duration;
 
@@ -56,21 +55,17 @@ fn drain_neighbour(node: &mut Node) {
 
 #[test]
 fn internal_client_goes_on_after_the_last_socket_has_closed() {
-    detects(Mutation::RingQueueDropped, || {
-        let (mut node, devices) = node_with_devices(shard_config());
-        for device in devices {
-            node.sockets.borrow_mut().reset(device.socket);
-        }
-        // The shard reads nothing from a device that waits for its session, and notices the reset only at a time-out.
-        node.advance(Duration::from_secs(30));
-        assert_eq!(node.stat(Stat::Connections), 0);
-        let Some(PendingCheck::Waits(description)) = check(&mut node).pending else {
-            panic!("it does not wait")
-        };
-        assert!(description.contains("RingFull"), "{description}");
-        drain_neighbour(&mut node);
-        assert_eq!(check(&mut node).pending, None);
-    });
+    let (mut node, devices) = node_with_devices(shard_config());
+    for device in devices {
+        node.sockets.borrow_mut().reset(device.socket);
+    }
+    // The shard reads nothing from a device that waits for its session, and notices the reset only at a time-out.
+    node.advance(Duration::from_secs(30));
+    assert_eq!(node.stat(Stat::Connections), 0);
+    let Some(PendingCheck::Waits(description)) = check(&mut node).pending else { panic!("it does not wait") };
+    assert!(description.contains("RingFull"), "{description}");
+    drain_neighbour(&mut node);
+    assert_eq!(check(&mut node).pending, None);
 }
 
 #[test]

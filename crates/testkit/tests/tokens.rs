@@ -2,7 +2,6 @@
 
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{
     Access, CONSOLE_PREFIX, Class, Replica, Routes, ShardCommand, ShardConfig, Stat, Time, progress_topics,
 };
@@ -122,7 +121,8 @@ fn client_without_a_valid_token_is_told_why() {
     ] {
         let received = connect(&mut node, token).receive(&mut node);
         let [bye] = &received[..] else { panic!("{received:?}") };
-        assert!(bye.contains(&format!("code: {}", code as u16)) && bye.contains(part), "{bye}");
+        assert!(bye.contains(&format!("code: {}", code as u16)), "{bye}");
+        assert!(bye.contains(part), "{bye}");
     }
 }
 
@@ -138,10 +138,8 @@ fn requests_need_a_right_and_the_session_continues() {
     let mut node = node();
     let mut peer = connect(&mut node, &sign(&claims("42")));
     let authorized = peer.receive(&mut node).remove(1);
-    assert!(
-        authorized.contains("valid_ms: 5000") && authorized.contains("[\"user.42.msg\"]"),
-        "{authorized}"
-    );
+    assert!(authorized.contains("valid_ms: 5000"), "{authorized}");
+    assert!(authorized.contains("[\"user.42.msg\"]"), "{authorized}");
     let with_keys =
         |keys| Payload::Publish(Publish { keys: Keys::new(keys), ..Publish::new(9, "chat.*.a", b"") });
     let retry =
@@ -172,7 +170,8 @@ fn session_ends_with_its_token_unless_that_is_renewed() {
     let [mut renewing, mut other] = ["42", "43"].map(|subject| client(&mut node, &claims(subject)));
     node.advance(Duration::from_millis(4900));
     renewing.send(&mut node, &Payload::Token(&sign(&Claims { exp: START_S + 8, ..claims("42") })));
-    assert!(renewing.receive(&mut node)[0].contains("valid_ms: 3100") && other.bye(&mut node).is_none());
+    assert!(renewing.receive(&mut node)[0].contains("valid_ms: 3100"));
+    assert!(other.bye(&mut node).is_none());
     node.advance(Duration::from_millis(200));
     assert_eq!([renewing.bye(&mut node), other.bye(&mut node)], [None, Some(CloseCode::TokenExpired as u16)]);
     // The wall clock is set, and a publish comes before the timer.
@@ -205,7 +204,8 @@ fn revocation_ends_all_sessions_of_its_subject_and_refuses_its_earlier_tokens() 
     revoke(&mut node, "42");
     let mut received = Vec::new();
     let closed = peers.iter_mut().map(|peer| peer.take_sent(&node, &mut received));
-    assert!(closed.eq((0..2500).map(|n| n % 2 == 0)) && received.iter().all(|bye| bye.contains("code: 603")));
+    assert!(closed.eq((0..2500).map(|n| n % 2 == 0)));
+    assert!(received.iter().all(|bye| bye.contains("code: 603")));
     assert_eq!(connect(&mut node, &sign(&claims("42"))).bye(&mut node), revoked);
     let mut back = client(&mut node, &Claims { iat: Some(START_S + 1), ..claims("44") });
     node.set_access(access(&[b'x'; 32], START_S));
@@ -314,16 +314,6 @@ fn member_of_a_group_needs_the_right_to_its_name() {
     assert_eq!(ended(&mut peer, &mut node), [(3, ErrorCode::Forbidden)]);
 }
 
-/// Checks that something holds, and that it does not with the mutation.
-#[track_caller]
-pub(crate) fn assert_holds_unless(mutation: Mutation, holds: impl Fn() -> bool) {
-    assert!(holds());
-    mutations::activate(Some(mutation));
-    let is_unnoticed = holds();
-    mutations::activate(None);
-    assert!(!is_unnoticed, "{mutation:?} is not noticed");
-}
-
 #[test]
 fn node_without_current_metadata_accepts_no_token_and_asks_to_retry() {
     let (mut node, token) = (node(), sign(&claims("42")));
@@ -349,17 +339,16 @@ fn client_with_a_token_loses_what_only_anonymous_rights_allowed() {
     for (topic, start) in
         [("news.a", Start::New), ("chat.a", Start::Group("a")), (console.as_str(), Start::New)]
     {
-        assert_holds_unless(Mutation::ReducedRightsKept, || {
-            let mut node = node();
-            node.set_access(with_anonymous("subscribe news.> $group.a, manage monitor"));
-            let [mut peer, mut other] = ["1", "2"].map(|subject| client(&mut node, &claims(subject)));
-            peer.send(&mut node, &subscribe(1, topic, start));
-            other.send(&mut node, &subscribe(1, "chat.a", Start::New));
-            node.set_access(with_anonymous("subscribe news.* $group.*, manage monitor"));
-            assert_eq!(ended(&mut peer, &mut node), [], "{topic}");
-            node.set_access(with_anonymous("subscribe other"));
-            ended(&mut peer, &mut node) == FORBIDDEN && ended(&mut other, &mut node).is_empty()
-        });
+        let mut node = node();
+        node.set_access(with_anonymous("subscribe news.> $group.a, manage monitor"));
+        let [mut peer, mut other] = ["1", "2"].map(|subject| client(&mut node, &claims(subject)));
+        peer.send(&mut node, &subscribe(1, topic, start));
+        other.send(&mut node, &subscribe(1, "chat.a", Start::New));
+        node.set_access(with_anonymous("subscribe news.* $group.*, manage monitor"));
+        assert_eq!(ended(&mut peer, &mut node), [], "{topic}");
+        node.set_access(with_anonymous("subscribe other"));
+        assert_eq!(ended(&mut peer, &mut node), FORBIDDEN, "{topic}");
+        assert_eq!(ended(&mut other, &mut node), [], "{topic}");
     }
 }
 

@@ -2,10 +2,9 @@
 
 use crate::support::{Node, Peer, hello, publish, subscribe};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{ShardConfig, Stat};
+use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
-use multibeam_testkit::{detects, shard_config};
 use multibeam_transport::Settings;
 use multibeam_transport::client::{self, Client, REQUEST, frame};
 use multibeam_transport::tls::{Resumption, Tickets, server_config};
@@ -107,23 +106,17 @@ fn bye(code: CloseCode) -> String {
 
 #[test]
 fn frames_pass_however_records_and_messages_are_cut() {
-    detects(Mutation::HeldInputDropped, || {
-        for (kind, piece) in
-            KINDS.into_iter().flat_map(|kind| [1, 7, 1_000, 100_000].map(|piece| (kind, piece)))
-        {
-            let mut node = node_with(with_tickets());
-            let mut remote = Remote::connect(&mut node, kind.0.then(client_config), kind.1);
-            let body = vec![9; if piece < 1_000 { 300 } else { 65_000 }];
-            let bytes =
-                remote.encode(&[hello(), subscribe(1, "a.b", Start::First), publish(1, "a.b", &body)]);
-            (0..)
-                .zip(bytes.chunks(body.len() / 3))
-                .for_each(|(shape, part)| remote.client.send(part, shape * 5));
-            let frames = remote.exchange_by(&mut node, piece).unwrap();
-            assert!(frames.iter().any(|frame| frame.contains(&format!("{body:?}"))), "{kind:?} by {piece}");
-            assert_eq!(node.stat(Stat::PartialFrameBytes), 0, "an idle connection has a buffer");
-        }
-    });
+    for (kind, piece) in KINDS.into_iter().flat_map(|kind| [1, 7, 1_000, 100_000].map(|piece| (kind, piece)))
+    {
+        let mut node = node_with(with_tickets());
+        let mut remote = Remote::connect(&mut node, kind.0.then(client_config), kind.1);
+        let body = vec![9; if piece < 1_000 { 300 } else { 65_000 }];
+        let bytes = remote.encode(&[hello(), subscribe(1, "a.b", Start::First), publish(1, "a.b", &body)]);
+        (0..).zip(bytes.chunks(body.len() / 3)).for_each(|(shape, part)| remote.client.send(part, shape * 5));
+        let frames = remote.exchange_by(&mut node, piece).unwrap();
+        assert!(frames.iter().any(|frame| frame.contains(&format!("{body:?}"))), "{kind:?} by {piece}");
+        assert_eq!(node.stat(Stat::PartialFrameBytes), 0, "an idle connection has a buffer");
+    }
 }
 
 #[test]
@@ -144,23 +137,20 @@ fn mqtt_connect_that_is_shorter_than_a_native_header_is_answered() {
 
 #[test]
 fn slow_reader_gets_all_messages_and_costs_one_record() {
-    detects(Mutation::UnsentRecordsDropped, || {
-        for kind in KINDS {
-            let caps = Caps { tx_bytes: 2_000, ..Caps::default() };
-            let mut node =
-                Node::new(shard_config(), LoopLimits::default(), caps).with_transports(with_tickets());
-            let mut remote = Remote::welcomed(&mut node, kind);
-            remote.queue(&[subscribe(1, "alarm.fire", Start::New)]);
-            remote.exchange(&mut node).unwrap();
-            let mut publisher = node.client();
-            for number in 1..=100 {
-                publisher.send(&mut node, &publish(number, "alarm.fire", &[9; 1_000]));
-                publisher.receive(&mut node);
-            }
-            assert!(node.stat(Stat::Delivered) <= 20, "{kind:?}: {}", node.stat(Stat::Delivered));
-            assert_eq!(count(&remote.exchange(&mut node).unwrap(), "Delivery"), 100, "{kind:?}");
+    for kind in KINDS {
+        let caps = Caps { tx_bytes: 2_000, ..Caps::default() };
+        let mut node = Node::new(shard_config(), LoopLimits::default(), caps).with_transports(with_tickets());
+        let mut remote = Remote::welcomed(&mut node, kind);
+        remote.queue(&[subscribe(1, "alarm.fire", Start::New)]);
+        remote.exchange(&mut node).unwrap();
+        let mut publisher = node.client();
+        for number in 1..=100 {
+            publisher.send(&mut node, &publish(number, "alarm.fire", &[9; 1_000]));
+            publisher.receive(&mut node);
         }
-    });
+        assert!(node.stat(Stat::Delivered) <= 20, "{kind:?}: {}", node.stat(Stat::Delivered));
+        assert_eq!(count(&remote.exchange(&mut node).unwrap(), "Delivery"), 100, "{kind:?}");
+    }
 }
 
 #[test]
@@ -174,7 +164,8 @@ fn close_of_the_transport_waits_for_the_frames_before_it() {
         remote.client.close();
         assert_eq!(count(&remote.exchange(&mut node).unwrap(), &bye(CloseCode::Normal)), 1);
         assert_eq!((remote.client.is_notified, remote.client.close_status), (kind.0, kind.1.then_some(1000)));
-        assert!(node.stat(Stat::Stored) == 4 && remote.peer.ended(&node), "{kind:?}");
+        assert_eq!(node.stat(Stat::Stored), 4, "{kind:?}");
+        assert!(remote.peer.ended(&node), "{kind:?}");
     }
 }
 
@@ -197,7 +188,8 @@ fn close_frame_has_the_code_of_the_bye() {
         assert_eq!(remote.client.pongs, 40);
         remote.client.send_plain(&bytes);
         assert_eq!(count(&remote.exchange(&mut node).unwrap(), &bye(code)), 1, "{status}");
-        assert!(remote.client.close_status == Some(status) && remote.peer.ended(&node), "{status}");
+        assert_eq!(remote.client.close_status, Some(status), "{status}");
+        assert!(remote.peer.ended(&node), "{status}");
     }
 }
 
@@ -222,10 +214,8 @@ fn refused_client_learns_the_reason() {
         remote.client.output.clear();
         node.advance(shard_config().hello_timeout + Duration::from_millis(100));
         let response = remote.exchange(&mut node).unwrap_err();
-        assert!(
-            response.starts_with(&format!("HTTP/1.1 {}", answer[0])) && response.contains(answer[1]),
-            "{response}"
-        );
+        assert!(response.starts_with(&format!("HTTP/1.1 {}", answer[0])), "{response}");
+        assert!(response.contains(answer[1]), "{response}");
     }
     let mut node = node_with(only_tls());
     let mut plain = node.connect();
@@ -235,7 +225,8 @@ fn refused_client_learns_the_reason() {
 
     let mut node = node_with(Settings::default());
     let mut remote = Remote::connect(&mut node, Some(client_config()), false);
-    assert!(remote.exchange(&mut node).unwrap_err().contains("HandshakeFailure") && remote.peer.ended(&node));
+    assert!(remote.exchange(&mut node).unwrap_err().contains("HandshakeFailure"));
+    assert!(remote.peer.ended(&node));
 }
 
 #[test]
@@ -245,7 +236,8 @@ fn changed_record_ends_the_connection_with_an_alert() {
     remote.queue(&[publish(1, "a.b", b"x")]);
     remote.client.output[10] ^= 1;
     assert!(remote.exchange(&mut node).unwrap_err().contains("BadRecordMac"));
-    assert!(node.stat(Stat::Stored) == 0 && remote.peer.ended(&node));
+    assert_eq!(node.stat(Stat::Stored), 0);
+    assert!(remote.peer.ended(&node));
 }
 
 #[test]
@@ -293,7 +285,8 @@ fn storm_of_handshakes_delays_a_publish_by_few_turns() {
         node.turn();
     }
     let waited_for = node.stat(Stat::TlsHandshakes) - before;
-    assert!(before < 200 && waited_for <= 15, "{before} handshakes, then {waited_for}");
+    assert!(before < 200, "{before} handshakes, then {waited_for}");
+    assert!(waited_for <= 15, "{before} handshakes, then {waited_for}");
     node.run();
     assert_eq!(node.stat(Stat::TlsHandshakes), 600);
 }

@@ -174,7 +174,8 @@ fn publish_rate_counts_each_key_and_all_connections_of_a_user() {
     for (publish, outcome) in [(one(5), "NotStored"), (retry, "Unknown")] {
         let error = refusal(&mut node, &mut second, publish).unwrap();
         let expected = format!("code: {}, outcome: {outcome}", ErrorCode::PublishRate as u16);
-        assert!(error.contains(&expected) && error.contains("publishes_per_second"), "{error}");
+        assert!(error.contains(&expected), "{error}");
+        assert!(error.contains("publishes_per_second"), "{error}");
     }
     assert_eq!(refusal(&mut node, &mut neighbour, one(6)), None);
 

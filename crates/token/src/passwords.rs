@@ -176,10 +176,8 @@ bob:$6$hu9SiiNZC+TTU9X9$2N1Jksc4olVJXGrWVfnvKtTJHFzVksXG3gwvuJRVNI4G+lFVMWO3U9KX
     fn passwords_of_mosquitto_are_verified() {
         let passwords = Passwords::parse(FILE).unwrap();
         for name in ["ann", "bob"] {
-            assert!(
-                passwords.verify(name, b"secret").is_some() && passwords.verify(name, b"Secret").is_none(),
-                "{name}"
-            );
+            assert!(passwords.verify(name, b"secret").is_some(), "{name}");
+            assert!(passwords.verify(name, b"Secret").is_none(), "{name}");
         }
         assert!(passwords.verify("eve", b"secret").is_none());
     }

@@ -240,18 +240,19 @@ mod tests {
         let id = subject_id("a");
         revoked.add(&removal("room.1.>", 1000));
         assert!(["room.1.x", "room.*.x", ">"].iter().all(|text| revoked.has_removed(id, 1000, text)));
-        assert!(!revoked.has_removed(id, 1000, "room.2.x") && !revoked.has_removed(id, 1001, "room.1.x"));
-        assert!(!revoked.has_removed(id + 1, 1000, "room.1.x") && revoked.time_of(id).is_none());
+        assert!(!revoked.has_removed(id, 1000, "room.2.x"));
+        assert!(!revoked.has_removed(id, 1001, "room.1.x"));
+        assert!(!revoked.has_removed(id + 1, 1000, "room.1.x"));
+        assert!(revoked.time_of(id).is_none());
 
         (1..REMOVALS_PER_SUBJECT_MAX).for_each(|room| revoked.add(&removal(&room.to_string(), 1010)));
-        assert!(
-            !revoked.has_capacity_for(&removal("more", 1010))
-                && revoked.has_capacity_for(&removal("1", 1020))
-        );
+        assert!(!revoked.has_capacity_for(&removal("more", 1010)));
+        assert!(revoked.has_capacity_for(&removal("1", 1020)));
         revoked.add(&removal("more", 1161));
         assert_eq!(revoked.issued_up_to_s("b"), Some(1000), "a forgotten removal applies to all subjects");
         revoked.add(&removal("more", 1161).for_topic(None));
-        assert!(revoked.removals.len() == 0 && revoked.has(&removal("1", 1010)));
+        assert_eq!(revoked.removals.len(), 0);
+        assert!(revoked.has(&removal("1", 1010)));
     }
 
     #[test]
@@ -259,11 +260,14 @@ mod tests {
         let small = |subject, seconds| at(subject, seconds).with_limit(0);
         let mut revoked = table(1..32 * 1024, 1000);
         revoked.add(&small("a", 1050));
-        assert!(!revoked.has_capacity_for(&small("b", 1160)) && revoked.has_capacity_for(&small("a", 1160)));
+        assert!(!revoked.has_capacity_for(&small("b", 1160)));
+        assert!(revoked.has_capacity_for(&small("a", 1160)));
         assert!(revoked.has_capacity_for(&at("b", 1160)), "a node with more memory has a higher limit");
         assert!(revoked.has_capacity_for(&small("b", 1161)));
         (0..1024).for_each(|_| revoked.add(&small("b", 1161)));
-        assert!(revoked.len() == 2 && revoked.has(&at("a", 1050)) && !revoked.has(&at("a", 1051)));
+        assert_eq!(revoked.len(), 2);
+        assert!(revoked.has(&at("a", 1050)));
+        assert!(!revoked.has(&at("a", 1051)));
     }
 
     #[test]

@@ -299,18 +299,22 @@ mod tests {
                 |topic: &String| [allowed, wanted].iter().all(|it| TopicFilter::matches(it, topic));
             assert_eq!(overlap(allowed, wanted), topics.iter().any(is_shared), "{allowed} and {wanted}");
         }
-        assert!(!Filters::default().allow("a") && !Filters::default().allow(""));
+        assert!(!Filters::default().allow("a"));
+        assert!(!Filters::default().allow(""));
     }
 
     #[test]
     fn names_with_a_dollar_sign_need_a_right_that_spells_it() {
         let filters = |list: &str| Filters::new(list.split(' '), None).unwrap();
         for wanted in ["$group.a", "$connections.>", "$presence.a", "$presence.>"] {
-            assert!(!filters(">").allow(wanted) && !filters("* *.* *.>").allow(wanted), "{wanted}");
+            assert!(!filters(">").allow(wanted), "{wanted}");
+            assert!(!filters("* *.* *.>").allow(wanted), "{wanted}");
             assert!(Rights::all_topics().subscribe.allow(wanted), "{wanted}");
         }
-        assert!(filters("$group.*").allow("$group.a") && !filters("$group.*").allow("$presence.a"));
-        assert!(!Rights::all_topics().subscribe.allow("$.a-1.cursor.2") && filters("a.*").allow("a.$b"));
+        assert!(filters("$group.*").allow("$group.a"));
+        assert!(!filters("$group.*").allow("$presence.a"));
+        assert!(!Rights::all_topics().subscribe.allow("$.a-1.cursor.2"));
+        assert!(filters("a.*").allow("a.$b"));
     }
 
     #[test]
@@ -345,8 +349,11 @@ mod tests {
     #[test]
     fn rights_are_read_from_the_configuration() {
         let rights: Rights = "subscribe news.> chat.*, publish chat.*, manage monitor".parse().unwrap();
-        assert!(rights.subscribe.iter().eq(["news.>", "chat.*"]) && rights.publish.iter().eq(["chat.*"]));
-        assert!(rights.may(Manage::Monitor) && !rights.may(Manage::Revoke) && !rights.may(Manage::Admin));
+        assert!(rights.subscribe.iter().eq(["news.>", "chat.*"]));
+        assert!(rights.publish.iter().eq(["chat.*"]));
+        assert!(rights.may(Manage::Monitor));
+        assert!(!rights.may(Manage::Revoke));
+        assert!(!rights.may(Manage::Admin));
         assert_eq!("all".parse(), Ok(Rights::all_topics()));
         assert!("manage admin".parse::<Rights>().unwrap().may(Manage::Revoke));
         for wrong in

@@ -134,7 +134,8 @@ fn kid_chooses_the_key_and_its_removal_revokes() {
     let (old, new) = (policy("old", SECRET), policy("new", &[b'x'; 32]));
     let both = Policy { keys: [old.keys.clone(), new.keys.clone()].concat(), ..old };
     let token = |kid| SigningKey::parse(SECRET).unwrap().sign(kid, &claims());
-    assert!(verify(&both, &token(None)).is_ok() && verify(&both, &token(Some("new"))).is_err());
+    assert!(verify(&both, &token(None)).is_ok());
+    assert!(verify(&both, &token(Some("new"))).is_err());
     assert!(verify(&both, &token(Some("other"))).unwrap_err().to_string().contains("no key \"other\""));
     let authorization = verify(&both, &token(Some("old"))).unwrap();
     assert_eq!(
@@ -180,9 +181,10 @@ fn issuer_and_audience_must_match_once_they_are_set() {
         let claims = Claims { iss: Some(iss.to_owned()), aud, ..claims() };
         verify(&policy, &SigningKey::parse(SECRET).unwrap().sign(None, &claims)).is_ok()
     };
-    assert!(
-        accepts("i", &["b", "a"]) && !accepts("j", &["a"]) && !accepts("i", &["b"]) && !accepts("i", &[])
-    );
+    assert!(accepts("i", &["b", "a"]));
+    assert!(!accepts("j", &["a"]));
+    assert!(!accepts("i", &["b"]));
+    assert!(!accepts("i", &[]));
 }
 
 #[test]
@@ -194,9 +196,11 @@ fn authenticated_rights_count_for_every_token_and_only_with_one() {
     let token = verify(&policy, &forged(&json!({"alg": "HS256"}), &claims, SECRET)).unwrap();
     let subscribes = |token, topic| policy.has_right(token, multibeam_token::Action::Subscribe, topic);
     assert!(subscribes(Some(&token), "user.42.msg"));
-    assert!(!subscribes(Some(&token), "user.43.msg") && !subscribes(None, "user.42.msg"));
+    assert!(!subscribes(Some(&token), "user.43.msg"));
+    assert!(!subscribes(None, "user.42.msg"));
     let publishes = |token| policy.may_publish_anything(token);
-    assert!(publishes(Some(&token)) && !publishes(None));
+    assert!(publishes(Some(&token)));
+    assert!(!publishes(None));
     let policy = Policy { authenticated: "manage admin".parse().unwrap(), ..policy };
     assert!(!policy.may_manage(Some(&token), multibeam_token::Manage::Admin));
 }
@@ -210,14 +214,15 @@ fn authorization_has_the_rights_of_the_claims_and_of_anybody() {
         verify(&policy, &forged(&json!({"alg": "HS256", "typ": "JWT"}), &claims, SECRET)).unwrap();
     let subscribes =
         |topic| policy.has_right(Some(&authorization), multibeam_token::Action::Subscribe, topic);
-    assert!(subscribes("news.*") && subscribes("user.42.msg") && !subscribes("user.43.msg"));
-    assert!(
-        authorization.rights.publish.allow("chat.7.42") && !authorization.rights.publish.allow("user.42.msg")
-    );
-    assert!(authorization.rights.may(Manage::Revoke) && !authorization.rights.may(Manage::Monitor));
-    assert!(
-        authorization.topics.iter().eq(["user.42.msg"]) && authorization.expires_ms == (NOW_S + 60) * 1000
-    );
+    assert!(subscribes("news.*"));
+    assert!(subscribes("user.42.msg"));
+    assert!(!subscribes("user.43.msg"));
+    assert!(authorization.rights.publish.allow("chat.7.42"));
+    assert!(!authorization.rights.publish.allow("user.42.msg"));
+    assert!(authorization.rights.may(Manage::Revoke));
+    assert!(!authorization.rights.may(Manage::Monitor));
+    assert!(authorization.topics.iter().eq(["user.42.msg"]));
+    assert_eq!(authorization.expires_ms, (NOW_S + 60) * 1000);
 }
 
 #[test]
@@ -236,9 +241,8 @@ fn accepts(policy: &Policy, revoked: &Revocations, claims: &Claims, now_s: u64) 
 fn revocation_covers_every_token_that_was_acceptable_at_its_time() {
     let (policy, mut revoked) = (policy("a", SECRET), Revocations::default());
     let of = |sub: &str, ahead_s| Claims { sub: sub.to_owned(), iat: Some(NOW_S + ahead_s), ..claims() };
-    assert!(
-        accepts(&policy, &revoked, &of("42", 10), NOW_S) && !accepts(&policy, &revoked, &of("42", 11), NOW_S)
-    );
+    assert!(accepts(&policy, &revoked, &of("42", 10), NOW_S));
+    assert!(!accepts(&policy, &revoked, &of("42", 11), NOW_S));
     revoked.add(&Revocation::new("42", policy.issued_up_to_s(NOW_S * 1000), NOW_S, policy.lifetime_max));
     for now_s in NOW_S + 1..NOW_S + 20 {
         let claims = [of("42", 0), of("42", 10), of("42", 11), of("43", 0)];
@@ -256,9 +260,8 @@ fn forgotten_revocation_holds_after_a_change_of_the_lifetime_or_the_clock() {
     let (long, mut restored) = (Claims { exp: NOW_S + 3600, ..claims() }, Revocations::default());
     revoked.iter().for_each(|revocation| restored.add(&revocation));
     for revoked in [&revoked, &restored] {
-        assert!(
-            !accepts(&policy, revoked, &long, NOW_S + 600) && !accepts(&policy, revoked, &claims(), NOW_S)
-        );
+        assert!(!accepts(&policy, revoked, &long, NOW_S + 600));
+        assert!(!accepts(&policy, revoked, &claims(), NOW_S));
         assert!(accepts(&policy, revoked, &Claims { iat: Some(NOW_S + 1), ..long.clone() }, NOW_S + 600));
     }
 }
@@ -324,7 +327,8 @@ fn limited_key_cannot_sign_for_other_subjects_or_for_operators() {
     };
     assert!(is_valid("shop-1", Manage::Backend));
     assert!(!is_valid("game-1", Manage::Backend));
-    assert!(!is_valid("shop-1", Manage::Admin) && !is_valid("shop-1", Manage::Revoke));
+    assert!(!is_valid("shop-1", Manage::Admin));
+    assert!(!is_valid("shop-1", Manage::Revoke));
 }
 
 #[test]

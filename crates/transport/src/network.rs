@@ -92,7 +92,8 @@ mod tests {
             ("::1", "::1", "::"),
         ] {
             let parsed: Network = network.parse().unwrap();
-            assert!(parsed.contains(address(inside)) && !parsed.contains(address(outside)), "{network}");
+            assert!(parsed.contains(address(inside)), "{network}");
+            assert!(!parsed.contains(address(outside)), "{network}");
         }
     }
 

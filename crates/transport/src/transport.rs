@@ -19,7 +19,8 @@ use std::sync::Arc;
 /// Maximum bytes of input that a transport holds because it can't decode them yet.
 pub const HELD_BYTES_MAX: usize = REQUEST_BYTES_MAX + tls::HELD_BYTES_MAX;
 
-const _: () = assert!(EARLY_BYTES_MAX <= REQUEST_BYTES_MAX && REQUEST_BYTES_MAX <= u16::MAX as usize);
+const _: () = assert!(EARLY_BYTES_MAX <= REQUEST_BYTES_MAX);
+const _: () = assert!(REQUEST_BYTES_MAX <= u16::MAX as usize);
 
 /// The subprotocols of WebSocket. The last one is that of MQTT 3.1.
 const SUBPROTOCOLS: [&str; 3] = [SUBPROTOCOL, "mqtt", "mqttv3.1"];

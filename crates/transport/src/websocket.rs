@@ -271,7 +271,8 @@ mod tests {
         ] {
             let mut out = Vec::new();
             encode(Opcode::Binary, &[&vec![7; length - 1], &[7]], &mut out);
-            assert!(out.starts_with(header) && out.len() == header.len() + length, "{length}");
+            assert!(out.starts_with(header), "{length}");
+            assert_eq!(out.len(), header.len() + length, "{length}");
         }
     }
 }

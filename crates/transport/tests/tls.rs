@@ -80,10 +80,8 @@ fn incomplete_handshake_message_after_the_handshake_ends_the_connection() {
     key.seal_in_place_append_tag(nonce, Aad::from(header), &mut sealed).unwrap();
     let end = server.decode(&mut transport, &mut [&header[..], &sealed].concat()).end;
     server.encode(&mut transport, b"MB");
-    assert!(
-        number == 0
-            && end.is_some_and(|end| end.code == CloseCode::BadTls && end.detail.contains("incomplete"))
-    );
+    assert_eq!(number, 0);
+    assert!(end.is_some_and(|end| end.code == CloseCode::BadTls && end.detail.contains("incomplete")));
 }
 
 #[test]
@@ -100,7 +98,8 @@ fn client_hello_may_come_in_several_records() {
         held.truncate(decoded.held);
     }
     client.receive(&server.bytes, &mut Vec::new()).unwrap();
-    assert!(client.is_open() && held.is_empty());
+    assert!(client.is_open());
+    assert!(held.is_empty());
 }
 
 /// Years from 2050 on have another encoding.

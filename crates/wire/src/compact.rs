@@ -37,7 +37,8 @@ pub(crate) const COMPACT_HEADER_BYTES_MIN: usize = 2;
 pub(crate) const FIXED_LEAD: u8 = MAGIC.to_be_bytes()[0];
 
 const _: () = {
-    assert!(FIXED_LEAD & TYPE == FrameType::Bye as u8 && !FrameType::Bye.has_compact_form());
+    assert!(FIXED_LEAD & TYPE == FrameType::Bye as u8);
+    assert!(!FrameType::Bye.has_compact_form());
     let mut at = 0;
     while at < FrameType::ALL.len() {
         let frame_type = FrameType::ALL[at];

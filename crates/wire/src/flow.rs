@@ -92,8 +92,11 @@ mod tests {
 
     #[test]
     fn window_may_be_filled_to_the_last_byte() {
-        assert!(fits_window(100, 96, 4) && !fits_window(100, 97, 4));
-        assert!(fits_window(1, 0, 4) && !fits_window(0, 0, 0) && !fits_window(1, 1, 1));
+        assert!(fits_window(100, 96, 4));
+        assert!(!fits_window(100, 97, 4));
+        assert!(fits_window(1, 0, 4));
+        assert!(!fits_window(0, 0, 0));
+        assert!(!fits_window(1, 1, 1));
     }
 
     proptest! {

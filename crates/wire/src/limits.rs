@@ -124,7 +124,8 @@ const _: () = assert!(PAYLOAD_BYTES_MAX == u16::MAX as usize);
 const _: () = assert!(BODY_BYTES_MAX + PUBLISH_OVERHEAD_MAX <= PAYLOAD_BYTES_MAX);
 const _: () = assert!(BODY_BYTES_MAX / 5 * 4 + PUBLISH_OVERHEAD_MAX + KEYS_BYTES_MAX <= PAYLOAD_BYTES_MAX);
 const _: () = assert!(BODY_BYTES_MAX + DELIVERY_OVERHEAD_MAX <= PAYLOAD_BYTES_MAX);
-const _: () = assert!(KEY_BYTES_MAX <= TOPIC_BYTES_MAX && 4 * KEYS_MAX <= DEDUP_WINDOW);
+const _: () = assert!(KEY_BYTES_MAX <= TOPIC_BYTES_MAX);
+const _: () = assert!(4 * KEYS_MAX <= DEDUP_WINDOW);
 const _: () = assert!(REQUESTS_IN_FLIGHT_MAX <= DEDUP_WINDOW);
 
 /// Longest receipt: number, count, partition, generation, offset, replicas.
@@ -159,7 +160,8 @@ const _: () = assert!(GOAWAY_MAX <= PAYLOAD_BYTES_MAX);
 
 /// Longest BYE: code, detail with its length. Allowed before HELLO.
 const BYE_MAX: usize = 3 + 2 + DETAIL_BYTES_MAX;
-const _: () = assert!(BYE_MAX <= HELLO_BYTES_MAX && BYE_MAX <= LINK_HELLO_BYTES_MAX);
+const _: () = assert!(BYE_MAX <= HELLO_BYTES_MAX);
+const _: () = assert!(BYE_MAX <= LINK_HELLO_BYTES_MAX);
 
 /// Longest name of a zone, which is that of a label's value in Kubernetes.
 pub const ZONE_BYTES_MAX: usize = 63;

@@ -107,7 +107,8 @@ fn fields_of_a_delivery_are_limited() {
     assert!(delivers(5, 4, Some(&longest), &body[..BODY_BYTES_MAX]));
     assert!(!delivers(5, 4, Some(&longer), b""));
     assert!(!delivers(5, 4, None, &body));
-    assert!(!delivers(5, 5, None, b"") && !delivers(5, 6, None, b""));
+    assert!(!delivers(5, 5, None, b""));
+    assert!(!delivers(5, 6, None, b""));
 }
 
 /// Encoded headers of exactly `bytes` bytes, which is more than 131.
@@ -135,8 +136,10 @@ fn sender_and_headers_of_a_delivery_are_limited() {
     };
     let body_bytes_max = BODY_BYTES_MAX - HEADERS_BYTES_MAX;
     assert!(fits(SENDER_BYTES_MAX, HEADERS_BYTES_MAX, body_bytes_max));
-    assert!(!fits(1, HEADERS_BYTES_MAX, body_bytes_max + 1) && !fits(1, HEADERS_BYTES_MAX + 1, 0));
-    assert!(!fits(0, 200, 0) && !fits(SENDER_BYTES_MAX + 1, 200, 0));
+    assert!(!fits(1, HEADERS_BYTES_MAX, body_bytes_max + 1));
+    assert!(!fits(1, HEADERS_BYTES_MAX + 1, 0));
+    assert!(!fits(0, 200, 0));
+    assert!(!fits(SENDER_BYTES_MAX + 1, 200, 0));
 }
 
 #[test]
@@ -164,41 +167,55 @@ fn count_of_recent_messages_is_limited() {
         let start = Start::Replay(Replay::Recent(count), Cursors::new(&[]));
         encodes(Payload::Subscribe(Subscribe { subscription: SubscriptionId(1), topic: "a", start }))
     };
-    assert!(subscribes(1) && subscribes(RECENT_MAX));
-    assert!(!subscribes(0) && !subscribes(RECENT_MAX + 1));
+    assert!(subscribes(1));
+    assert!(subscribes(RECENT_MAX));
+    assert!(!subscribes(0));
+    assert!(!subscribes(RECENT_MAX + 1));
 }
 
 #[test]
 fn cursors_are_sorted_and_unique() {
-    assert!(subscribes_after_each(&[]) && subscribes_after_each(&[7]) && subscribes_after_each(&[6, 7]));
-    assert!(!subscribes_after_each(&[7, 7]) && !subscribes_after_each(&[7, 6]));
+    assert!(subscribes_after_each(&[]));
+    assert!(subscribes_after_each(&[7]));
+    assert!(subscribes_after_each(&[6, 7]));
+    assert!(!subscribes_after_each(&[7, 7]));
+    assert!(!subscribes_after_each(&[7, 6]));
     let many: Vec<u32> = (0..=PARTS_MAX as u32).collect();
-    assert!(subscribes_after_each(&many[1..]) && !subscribes_after_each(&many));
+    assert!(subscribes_after_each(&many[1..]));
+    assert!(!subscribes_after_each(&many));
 }
 
 #[test]
 fn parts_are_sorted_and_unique() {
-    assert!(begins(&[]) && begins(&[7]) && begins(&[6, 7]));
-    assert!(!begins(&[7, 7]) && !begins(&[7, 6]));
+    assert!(begins(&[]));
+    assert!(begins(&[7]));
+    assert!(begins(&[6, 7]));
+    assert!(!begins(&[7, 7]));
+    assert!(!begins(&[7, 6]));
     let many: Vec<u32> = (0..=PARTS_MAX as u32).collect();
-    assert!(begins(&many[1..]) && !begins(&many));
+    assert!(begins(&many[1..]));
+    assert!(!begins(&many));
 }
 
 #[test]
 fn gap_is_not_empty() {
     let gap =
         |to| Payload::Gap(Gap { channel: ChannelId(1), from: POSITION, to, reason: GapReason::Expired });
-    assert!(encodes(gap(Position::new(1, 6))) && encodes(gap(Position::new(2, 0))));
-    assert!(!encodes(gap(POSITION)) && !encodes(gap(Position::new(1, 4))));
+    assert!(encodes(gap(Position::new(1, 6))));
+    assert!(encodes(gap(Position::new(2, 0))));
+    assert!(!encodes(gap(POSITION)));
+    assert!(!encodes(gap(Position::new(1, 4))));
 }
 
 #[test]
 fn other_strings_and_lists_are_limited() {
     let text = "x".repeat(DETAIL_BYTES_MAX + 1);
     let bye = |bytes| Payload::Bye(Bye { code: 0, detail: &text[..bytes] });
-    assert!(encodes(bye(DETAIL_BYTES_MAX)) && !encodes(bye(DETAIL_BYTES_MAX + 1)));
+    assert!(encodes(bye(DETAIL_BYTES_MAX)));
+    assert!(!encodes(bye(DETAIL_BYTES_MAX + 1)));
     let token = "x".repeat(TOKEN_BYTES_MAX);
-    assert!(encodes(Payload::Token(&token)) && !encodes(Payload::Token(&format!("{token}x"))));
+    assert!(encodes(Payload::Token(&token)));
+    assert!(!encodes(Payload::Token(&format!("{token}x"))));
     let hello = |bytes| {
         Payload::Hello(Hello {
             features: Features(u64::MAX),
@@ -216,19 +233,26 @@ fn other_strings_and_lists_are_limited() {
         encodes(Payload::GoAway(GoAway { reason: 1, deadline_ms: 1, retry_after_ms: 1, addresses }))
     };
     assert!(goes_away(&[&text[..ADDRESS_BYTES_MAX]; ADDRESSES_MAX]));
-    assert!(!goes_away(&[""; ADDRESSES_MAX + 1]) && !goes_away(&[&text[..ADDRESS_BYTES_MAX + 1]]));
+    assert!(!goes_away(&[""; ADDRESSES_MAX + 1]));
+    assert!(!goes_away(&[&text[..ADDRESS_BYTES_MAX + 1]]));
     let rejects = |addresses: &[&str]| {
         let addresses = Addresses::new(addresses);
         encodes(Payload::Reject(Reject { code: 400, retry_after_ms: 1, addresses, detail: "" }))
     };
-    assert!(rejects(&[]) && rejects(&[""; ADDRESSES_MAX]) && !rejects(&[""; ADDRESSES_MAX + 1]));
+    assert!(rejects(&[]));
+    assert!(rejects(&[""; ADDRESSES_MAX]));
+    assert!(!rejects(&[""; ADDRESSES_MAX + 1]));
     let receipt = Receipt { seq: Seq(1), count: 1, partition: 1, position: POSITION, replicas: 1 };
     let tells = |receipts: &[Receipt]| encodes(Payload::Receipts(Receipts::new(receipts)));
-    assert!(tells(&[receipt; RECEIPT_RANGES_MAX]) && !tells(&[receipt; RECEIPT_RANGES_MAX + 1]));
-    assert!(!tells(&[]) && !tells(&[Receipt { count: 0, ..receipt }]));
+    assert!(tells(&[receipt; RECEIPT_RANGES_MAX]));
+    assert!(!tells(&[receipt; RECEIPT_RANGES_MAX + 1]));
+    assert!(!tells(&[]));
+    assert!(!tells(&[Receipt { count: 0, ..receipt }]));
     let result = KeyResult::Refused { code: 1, outcome: Outcome::Unknown };
     let ends = |results: &[KeyResult]| encodes(Payload::Results(Results::new(Seq(1), results)));
-    assert!(ends(&[result; KEYS_MAX]) && !ends(&[]) && !ends(&[result; KEYS_MAX + 1]));
+    assert!(ends(&[result; KEYS_MAX]));
+    assert!(!ends(&[]));
+    assert!(!ends(&[result; KEYS_MAX + 1]));
 }
 
 /// Also to a peer that has not sent HELLO.

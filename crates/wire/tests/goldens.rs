@@ -133,7 +133,8 @@ fn every_frame_type_has_a_golden_in_each_form() {
     let has_compact = FrameType::ALL.iter().filter(|frame_type| frame_type.has_compact_form());
     assert_eq!(compact, has_compact.map(|t| t.label()).collect());
     for stream in ["to-node", "to-client"] {
-        assert!(labels(stream, false).contains("DATA") && labels(stream, true).contains("DATA"));
+        assert!(labels(stream, false).contains("DATA"));
+        assert!(labels(stream, true).contains("DATA"));
     }
     assert_eq!(labels("link ", false), LinkFrameType::ALL.iter().map(|t| t.label()).collect());
 }

@@ -35,7 +35,8 @@ fn read_all<'a>(mut decoder: Decoder, bytes: &'a [u8], mut each: impl FnMut(&Fra
                 return;
             }
             Ok(Step::Frame(frame, used)) => {
-                assert!(used > usize::from(frame.header.len) && used <= rest.len());
+                assert!(used > usize::from(frame.header.len));
+                assert!(used <= rest.len());
                 each(&frame, &last, &rest[..used]);
                 decoder.advance(&frame.header);
                 (rest, last) = (&rest[used..], frame.header);

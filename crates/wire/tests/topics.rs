@@ -138,7 +138,10 @@ proptest! {
                 prop_assert!(TopicFilter::matches(&template, &topic));
             }
             Err(TemplateError::Key) => prop_assert!(!is_key),
-            Err(TemplateError::Wildcard) => prop_assert!(is_key && wildcards != 1),
+            Err(TemplateError::Wildcard) => {
+prop_assert!(is_key);
+prop_assert_ne!(wildcards, 1);
+},
             Err(TemplateError::Name(error)) => {
                 prop_assert!(is_key);
                 prop_assert_eq!(TopicName::check(expected), Err(error));

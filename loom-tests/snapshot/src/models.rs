@@ -89,8 +89,9 @@ fn two_publications() {
     let reading = thread::spawn(move || {
         let reader = readers.register();
         let first = load_version(&reader);
-let second = load_version(&reader);
-        assert!(first <= second && second <= 2, "{first}, then {second}");
+        let second = load_version(&reader);
+        assert!(first <= second, "{first}, then {second}");
+        assert!(second <= 2, "{first}, then {second}");
     });
     publisher.publish(Watched::new(1, &alive)).expect("none retired");
     publisher.publish(Watched::new(2, &alive)).expect("one retired");
@@ -106,7 +107,8 @@ fn version_first() {
         let held = reader.load();
         let version = reader.version();
         let next = reader.load();
-        assert!(held.version() <= next.version() && version <= next.version());
+        assert!(held.version() <= next.version());
+        assert!(version <= next.version());
         assert_eq!((*held, *next), (held.version(), next.version()));
     });
     publisher.publish(1).expect("none retired");

@@ -15,5 +15,8 @@ fn models_pass_on_unchanged_source() {
         eprintln!("{}: {executions} executions, preemptions {:?}", model.name, model.preemptions_max);
         assert!(executions > 1, "{} explores nothing", model.name);
     }
-    assert!((1..executions_of_freed).contains(&FREED_IN_TIME.load(Relaxed)), "the old value must be dropped early in some executions, not in all");
+    assert!(
+        (1..executions_of_freed).contains(&FREED_IN_TIME.load(Relaxed)),
+        "the old value must be dropped early in some executions, not in all"
+    );
 }

@@ -47,8 +47,10 @@ fn table_lists_all_sites_of_the_source() {
 /// site.
 #[test]
 fn source_uses_atomics_only_through_sync() {
-    assert!(!SOURCE.contains("std::sync") && !SOURCE.contains("std::cell"));
-    assert!(!SOURCE.contains("defer_unchecked") && !SOURCE.contains("defer_destroy"));
+    assert!(!SOURCE.contains("std::sync"));
+    assert!(!SOURCE.contains("std::cell"));
+    assert!(!SOURCE.contains("defer_unchecked"));
+    assert!(!SOURCE.contains("defer_destroy"));
     for line in SOURCE.lines().filter(|line| !line.trim_start().starts_with("//")) {
         let is_strong = ["Acquire", "Release", "AcqRel", "SeqCst"].iter().any(|strong| line.contains(strong));
         assert!(!is_strong || line.contains("ord(\""), "{line}");

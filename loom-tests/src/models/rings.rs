@@ -274,7 +274,9 @@ pub(crate) fn counter_grows() {
         thread::spawn(move || {
             let first = counter.load();
             let second = counter.load();
-            assert!(first <= second && [0, 1, 3].contains(&first) && [0, 1, 3].contains(&second));
+            assert!(first <= second);
+            assert!([0, 1, 3].contains(&first));
+            assert!([0, 1, 3].contains(&second));
         })
     };
     counter.add(1);

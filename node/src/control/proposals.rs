@@ -174,7 +174,8 @@ mod tests {
         let mut waiting = WaitingChanges::default();
         assert!(waiting.add(vec![op(1)]));
         assert_eq!(waiting.next_batch(), Some(vec![op(1)]));
-        assert!(!waiting.add(vec![op(2)]) && !waiting.add(vec![op(3)]));
+        assert!(!waiting.add(vec![op(2)]));
+        assert!(!waiting.add(vec![op(3)]));
         assert_eq!(waiting.next_batch(), Some(vec![op(2), op(3)]));
         assert_eq!(waiting.next_batch(), None);
         assert!(waiting.add((0..2 * CHANGES_MAX as u64).map(op).collect()), "a new task");

@@ -568,7 +568,8 @@ mod tests {
     fn health_request_ends_when_all_shards_have_answered() {
         let mut task = task(2);
         let mut answered = ask(&mut task);
-        assert!(task.begin_round() && task.settle());
+        assert!(task.begin_round());
+        assert!(task.settle());
         assert_eq!(
             task.mailbox.sent,
             [(0, ShardCommand::Probe { id: 1 }), (1, ShardCommand::Probe { id: 2 })]

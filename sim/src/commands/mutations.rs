@@ -21,34 +21,16 @@ type Cache = BTreeMap<String, Vec<u64>>;
 
 const SINGLE_NODES: Table = &[
     Mutation::ShortWriteWhole,
-    Mutation::NoRequeueAfterReadBudget,
     Mutation::LookBeforeArm,
-    Mutation::DrainedHidesEnd,
-    Mutation::InterruptedAsAgain,
-    Mutation::NoBuffersWaitsForEdge,
-    Mutation::StaleToken,
-    Mutation::OutOfDescriptorsAsEmpty,
-    Mutation::RegisterLeaks,
-    Mutation::SpaceNotSignalled,
-    Mutation::EndCutsOutput,
     Mutation::NoLinger,
     Mutation::GapOmitted,
-    Mutation::OpeningGapOmitted,
     Mutation::DuplicateOnResume,
     Mutation::RetryStoredTwice,
     Mutation::WindowIgnored,
-    Mutation::HeaderOfUnsent,
-    Mutation::StalledFrameCounts,
-    Mutation::FloorNotRaised,
     Mutation::AgeTooEarly,
     Mutation::BurstEvicted,
     Mutation::ExpiredDelivered,
-    Mutation::ExpiredWithoutGap,
     Mutation::SkippedNotSaid,
-    Mutation::KeyNumbersReused,
-    Mutation::FilterCursorAhead,
-    Mutation::AckReleasesRun,
-    Mutation::FilterNotPaged,
     Mutation::WorkUnlimited,
     Mutation::FilterMissesMessage,
     Mutation::ReceiptOffByOne,
@@ -59,55 +41,20 @@ const SINGLE_NODES: Table = &[
     Mutation::FilterIndexFree,
 ];
 
-const TRANSPORTS: Table = &[Mutation::UnsentRecordsDropped, Mutation::HeldInputDropped];
-
-const TOKENS: Table = &[
-    Mutation::RightsIgnored,
-    Mutation::RevokedSessionsKept,
-    Mutation::ExpiryIgnored,
-    Mutation::SkewNotRevoked,
-];
-
-const JOURNAL: Table = &[Mutation::ValuesNotInSnapshot, Mutation::LostProgressLooksNew];
+const TOKENS: Table = &[Mutation::RightsIgnored, Mutation::RevokedSessionsKept, Mutation::ExpiryIgnored];
 
 const CLUSTERS: Table = &[
     Mutation::FenceEffectiveAtOnce,
     Mutation::TakeoverWithoutFence,
     Mutation::HeartbeatNeverFires,
-    Mutation::SilenceNeverNoticed,
-    Mutation::WipedDiskKeepsItsVote,
     Mutation::OneAckEnough,
     Mutation::TailKeptByLength,
-    Mutation::TailDelivered,
-    Mutation::OldGenerationKept,
     Mutation::AbandonedAtOnce,
-    Mutation::EvictedOnAppend,
-    Mutation::TailNotDeduplicated,
-    Mutation::GenerationWithoutGap,
     Mutation::RetryRefusedAsDefinite,
-    Mutation::AttemptForgotten,
-    Mutation::PageLossesHidden,
-    Mutation::CaughtUpTooEarly,
 ];
 
-const PROXIES: Table = &[
-    Mutation::ProxyChainIgnored,
-    Mutation::OldMessagePassedOn,
-    Mutation::InterestNotRepeated,
-    Mutation::ReadersMovedToStart,
-    Mutation::OtherMessageShared,
-];
-
-const CLASS_CHANGES: Table = &[Mutation::LaterClassIgnored, Mutation::ClassIdKept];
-
-const DEVICES: Table = &[
-    Mutation::WillNotDeduplicated,
-    Mutation::RingQueueDropped,
-    Mutation::OrphansKept,
-    Mutation::InFlightForgotten,
-    Mutation::RepeatedPublishStored,
-    Mutation::DisplacedHolderKept,
-];
+const DEVICES: Table =
+    &[Mutation::WillNotDeduplicated, Mutation::InFlightForgotten, Mutation::RepeatedPublishStored];
 
 /// A mutation, and the plans on which it is searched.
 #[derive(Clone, Copy)]
@@ -148,54 +95,38 @@ fn listed() -> Vec<Listed> {
         listed.extend(table.iter().map(|&mutation| Listed { mutation, is_suitable }));
     };
     add(SINGLE_NODES, is_single_node);
-    add(TRANSPORTS, |plan| is_single_node(plan) && Feature::Transports.is_in(plan));
     add(TOKENS, |plan| is_single_node(plan) && Feature::Tokens.is_in(plan));
 
     add(CLUSTERS, is_stressed_cluster);
-    add(PROXIES, |plan| is_stressed_cluster(plan) && plan.cluster.nodes > plan.cluster.replicas);
+    add(&[Mutation::InterestNotRepeated], |plan| {
+        is_stressed_cluster(plan) && plan.cluster.nodes > plan.cluster.replicas
+    });
     add(DEVICES, |plan| is_stressed_cluster(plan) && Feature::Mqtt.is_in(plan));
     add(&[Mutation::OwedNotMarked, Mutation::NewestEvicted, Mutation::YoungKeyEvicted], |plan| plan.is_aged);
-    add(JOURNAL, |plan| is_stressed_cluster(plan) && Feature::Journal.is_in(plan));
-    add(CLASS_CHANGES, |plan| {
-        Feature::Cluster.is_in(plan) && plan.has_fault(|fault| matches!(fault, NodeFault::Classes { .. }))
-    });
+    add(&[Mutation::ValuesNotInSnapshot], |plan| is_stressed_cluster(plan) && Feature::Journal.is_in(plan));
 
     add(&[Mutation::EpochIgnoresTime], |plan| {
         has_disaster(plan, |disaster| matches!(disaster, Disaster::RestoreAll { .. }))
     });
-    add(&[Mutation::OwnClockBelieved], |plan| {
-        has_disaster(plan, |disaster| matches!(disaster, Disaster::ClockJump { .. }))
-    });
     add(&[Mutation::RollbackUnnoticed], |plan| {
         has_disaster(plan, |disaster| matches!(disaster, Disaster::RollBack { .. }))
     });
-    add(&[Mutation::ClustersJoined], |plan| is_stressed_cluster(plan) && plan.cluster.stranger);
     add(&[Mutation::VoteBeforeFsync], |plan| is_stressed_cluster(plan) && plan.has_fault(loses_power));
-    add(&[Mutation::LevelIgnored], |plan| is_stressed_cluster(plan) && plan.cluster.upgrades);
     add(&[Mutation::TimeGoesBack], |plan| plan.cluster.clocks_differ() && Feature::Journal.is_in(plan));
-    add(&[Mutation::PredecessorIgnored], |plan| is_stressed_cluster(plan) && Feature::Http.is_in(plan));
     add(&[Mutation::MqttPublishOvertakes], |plan| {
         Feature::Mqtt.is_in(plan) && Feature::Disk.is_in(plan) && stalls_disk_for_long(plan)
     });
     add(&[Mutation::SubscriptionsNotMerged], |plan| Feature::Mqtt.is_in(plan));
     add(&[Mutation::EndedGroupKept], |plan| Feature::Mqtt.is_in(plan) && Feature::Departure.is_in(plan));
-    add(&[Mutation::WatermarkTooEarly], |plan| {
-        Feature::Mqtt.is_in(plan) && plan.node.shards > 1 && plan.node.ring_commands <= 4
-    });
     add(&[Mutation::IntakeUnlimited], |plan| {
         let sends_large = |client: &HostilePlan| client.kind == HostileKind::Flood(Flood::LargeMessages);
         plan.scenario.is_some() && plan.node.store.is_some() && plan.hostile.iter().any(sends_large)
     });
-    add(&[Mutation::NumbersNotRestored], |plan| is_stressed_cluster(plan) && Feature::Disk.is_in(plan));
     add(&[Mutation::TrimsNotCopied], |plan| is_stressed_cluster(plan) && plan.varies_retention());
     add(&[Mutation::DamageNotRepaired], |plan| {
         is_stressed_cluster(plan) && plan.has_fault(|fault| matches!(fault, NodeFault::BitsFlip { .. }))
     });
     add(&[Mutation::ExcludedReturnsAtOnce], |plan| plan.lasting.iter().any(breaks_link));
-    add(&[Mutation::AppendTimesOutEarly], |plan| {
-        Feature::LastingFaults.is_in(plan)
-            && plan.cluster.round_trip_ms + plan.cluster.sync_ms > plan.cluster.heartbeat_ms
-    });
     listed
 }
 

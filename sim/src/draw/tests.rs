@@ -25,7 +25,8 @@ fn half_of_the_plans_are_production_plans_with_three_replicas_and_random_faults(
             "seed {}",
             plan.seed
         );
-        assert!(plan.cluster.nodes >= 3 && plan.has_fault(|_| true), "seed {}", plan.seed);
+        assert!(plan.cluster.nodes >= 3, "seed {}", plan.seed);
+        assert!(plan.has_fault(|_| true), "seed {}", plan.seed);
     }
     assert!(percent(&plans, |plan| plan.node.shards >= 4) >= 15);
     assert!(percent(&plans, |plan| plan.cluster.nodes == 9) >= 4);

@@ -193,8 +193,10 @@ mod tests {
         let facts = Facts::default();
         facts.record(FACT, Period::new(10, 20));
         facts.record(FACT, Period::new(40, 50));
-        assert!(facts.holds(FACT, Period::at(20)) && facts.holds(FACT, Period::new(30, 40)));
-        assert!(!facts.holds(FACT, Period::until(9)) && !facts.holds(FACT, Period::new(21, 39)));
+        assert!(facts.holds(FACT, Period::at(20)));
+        assert!(facts.holds(FACT, Period::new(30, 40)));
+        assert!(!facts.holds(FACT, Period::until(9)));
+        assert!(!facts.holds(FACT, Period::new(21, 39)));
         assert!(!facts.holds(Fact::NodeSuspended { node: 2 }, Period::since(0)));
     }
 
@@ -204,6 +206,7 @@ mod tests {
         facts.record(FACT, Period::since(10));
         assert!(facts.holds(FACT, Period::at(1_000)));
         facts.end(FACT, 30);
-        assert!(facts.holds(FACT, Period::at(30)) && !facts.holds(FACT, Period::since(31)));
+        assert!(facts.holds(FACT, Period::at(30)));
+        assert!(!facts.holds(FACT, Period::since(31)));
     }
 }

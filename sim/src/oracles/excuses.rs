@@ -334,7 +334,8 @@ mod tests {
         facts.record(Fact::MessageBudgetFull { partition: 1 }, Period::at(100));
         let applies = |partition, period| Excuse::BudgetFull { partition, period }.applies(&facts);
         assert!(!applies(2, Period::until(200)));
-        assert!(!applies(1, Period::until(99)) && !applies(1, Period::since(101)));
+        assert!(!applies(1, Period::until(99)));
+        assert!(!applies(1, Period::since(101)));
         assert!(facts.uses().is_empty());
         assert!(applies(1, Period::new(50, 150)));
         assert_eq!(facts.uses(), [("BudgetFull", 1)].into());
@@ -351,6 +352,7 @@ mod tests {
                 .applies(&facts)
         };
         assert!(applies(4, 5));
-        assert!(!applies(3, 4) && !applies(5, 8));
+        assert!(!applies(3, 4));
+        assert!(!applies(5, 8));
     }
 }

@@ -107,9 +107,12 @@ mod tests {
     fn single_message_may_exceed_window() {
         let mut rig = Rig::default();
         rig.say(0, 1);
-        assert!(rig.may(1, 500) && !rig.may(2, 1));
+        assert!(rig.may(1, 500));
+        assert!(!rig.may(2, 1));
         rig.say(2, 32);
-        assert!(rig.may(3, 16) && rig.may(4, 16) && !rig.may(5, 16));
+        assert!(rig.may(3, 16));
+        assert!(rig.may(4, 16));
+        assert!(!rig.may(5, 16));
     }
 
     #[test]
@@ -121,7 +124,8 @@ mod tests {
         assert!(rig.may(1, 80), "the first statement may still be the newest one that the node has");
         assert!(rig.may(2, 20));
         rig.say(2, 40);
-        assert!(rig.may(3, 40) && !rig.may(4, 16));
+        assert!(rig.may(3, 40));
+        assert!(!rig.may(4, 16));
         rig.say(3, 20);
         assert!(rig.may(4, 20));
         assert!(!rig.may(5, 20), "only the statement before the last would allow it");
@@ -132,6 +136,8 @@ mod tests {
         let mut rig = Rig::default();
         let hello = Frame { kind: kind::HELLO, window: 2, payload: vec![0, 4], ..Frame::default() };
         rig.0.client_sent(&hello);
-        assert!(rig.may(1, 16) && rig.may(2, 16) && !rig.may(3, 16));
+        assert!(rig.may(1, 16));
+        assert!(rig.may(2, 16));
+        assert!(!rig.may(3, 16));
     }
 }

@@ -15,7 +15,8 @@ pub(super) struct Backoff {
 
 impl Backoff {
     pub(super) fn new(min_ms: u64, max_ms: u64) -> Self {
-        assert!(0 < min_ms && min_ms <= max_ms);
+        assert!(0 < min_ms);
+        assert!(min_ms <= max_ms);
         Self { min_ms, max_ms, previous_ms: min_ms }
     }
 

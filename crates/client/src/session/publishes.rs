@@ -409,7 +409,8 @@ impl Publishes {
 
     pub(super) fn invariants(&self) {
         let (messages, bytes) = self.held();
-        assert!(messages <= self.messages_max && (bytes <= self.bytes_max || messages == 1));
+        assert!(messages <= self.messages_max);
+        assert!(bytes <= self.bytes_max || messages == 1);
         assert!(self.numbers <= DEDUP_WINDOW as u64);
         debug_assert!(self.to_resend.iter().all(|id| self.sent.contains_key(id)));
         if cfg!(debug_assertions) {

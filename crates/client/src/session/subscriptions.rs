@@ -204,7 +204,8 @@ impl Subscriptions {
 
     /// Resets the state of the previous connection; all subscriptions have to be requested again.
     pub(super) fn handle_connected(&mut self, connection: u64) {
-        assert!(self.connection < connection && self.acked_frames.is_empty());
+        assert!(self.connection < connection);
+        assert!(self.acked_frames.is_empty());
         self.connection = connection;
         self.to_unsubscribe.clear();
         self.channels.clear();

@@ -194,7 +194,8 @@ fn flipped_bits_are_detected_or_harmless() {
         }
     }
     println!("{detected} detected, {harmless} harmless");
-    assert!(detected > 8192 && harmless > 0, "{detected} detected, {harmless} harmless");
+    assert!(detected > 8192, "{detected} detected, {harmless} harmless");
+    assert!(harmless > 0, "{detected} detected, {harmless} harmless");
 }
 
 /// A vote takes one sync, so damage to it looks like an interrupted write. Peers then notice the lower count.

@@ -19,10 +19,8 @@ fn broken_disk_stops_only_its_follower() {
         cluster.disk(broken).fail_when(|| true);
         cluster.propose(batch(2)).await;
         let why = timeout(SOON, cluster.node(broken).failed()).await.unwrap();
-        assert!(
-            why.contains("writing the log failed: ") && why.contains("the simulated disk failed"),
-            "{why}"
-        );
+        assert!(why.contains("writing the log failed: "), "{why}");
+        assert!(why.contains("the simulated disk failed"), "{why}");
         assert_eq!(cluster.node(broken).status().role, Role::Stopped);
         cluster.propose(batch(3)).await;
     });

@@ -50,7 +50,8 @@ async fn garbage(seed: u64) {
             }
         }
     }
-    assert!(malformed > 1000 && answered > 0, "{malformed} malformed, {answered} answered");
+    assert!(malformed > 1000, "{malformed} malformed, {answered} answered");
+    assert!(answered > 0, "{malformed} malformed, {answered} answered");
     for (id, node) in cluster.running() {
         assert!(node.is_initialized().await, "node {id} has ended");
     }

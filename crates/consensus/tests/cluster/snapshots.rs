@@ -50,7 +50,8 @@ fn restarted_node_applies_all_committed_entries_but_the_last() {
         }
         cluster.start(2).await;
         let node = cluster.node(2);
-        assert!(number(node) >= 29 && node.status().snapshot < Some(29), "{:?}", node.status());
+        assert!(number(node) >= 29, "{:?}", node.status());
+        assert!(node.status().snapshot < Some(29), "{:?}", node.status());
     });
 }
 
@@ -68,7 +69,8 @@ fn restarted_node_starts_from_its_snapshot() {
         cluster.start(1).await;
         let node = cluster.node(1);
         // Without a majority it applies only what was on its disk.
-        assert!(number(node) > 20 && node.status().snapshot >= snapshot, "{:?}", node.status());
+        assert!(number(node) > 20, "{:?}", node.status());
+        assert!(node.status().snapshot >= snapshot, "{:?}", node.status());
         for id in [2, 3] {
             cluster.start(id).await;
         }

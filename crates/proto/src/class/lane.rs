@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 /// The least number of lanes in a class. It divides evenly among 1, 2, 3, 4, 6, 8 and 12 members.
 const LANES_MIN: u8 = 24;
 
-const _: () =
-    assert!(super::PARTITIONS_MAX <= 1 << LANE_SHIFT && (LANES_MIN as u32) << LANE_SHIFT <= 1 << 16);
+const _: () = assert!(super::PARTITIONS_MAX <= 1 << LANE_SHIFT);
+const _: () = assert!((LANES_MIN as u32) << LANE_SHIFT <= 1 << 16);
 
 /// Which order a consumer group keeps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

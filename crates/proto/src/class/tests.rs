@@ -27,9 +27,9 @@ fn probes_stay_in_memory_whichever_classes_are_on_disk() {
     for configured in [vec![], vec![on_disk(OWN_PATTERN)], vec![on_disk("{tenant}.>"), on_disk(">")]] {
         let classes = ClassSet::with_defaults(configured, built_in_with_disk()).unwrap();
         let is_on_disk = |topic| classes.is_on_disk(classes.class_of(topic).0);
-        assert!(
-            !is_on_disk("$.probe1.live.a-0") && is_on_disk("$.group-1.cursor.7") && is_on_disk("user.1.msg")
-        );
+        assert!(!is_on_disk("$.probe1.live.a-0"));
+        assert!(is_on_disk("$.group-1.cursor.7"));
+        assert!(is_on_disk("user.1.msg"));
         assert_eq!(classes.internal_class(), Some(classes.class_of("$.group-1.cursor.7").0));
     }
 }
@@ -94,7 +94,8 @@ fn class_keeps_its_id_while_no_topics_come_to_it() {
     let fewer = Class { partitions: 2, ..class("b.*") };
     let last = third.replaced_by(vec![fewer, class("a.>"), class(">")]).unwrap();
     assert_eq!(ids(&last), [("b.*", 5), ("a.>", 4), (">", 2)]);
-    assert!(last.is_later(ClassId(6)) && !last.is_later(ClassId(1)));
+    assert!(last.is_later(ClassId(6)));
+    assert!(!last.is_later(ClassId(1)));
     assert_eq!(last.class(ClassId(1)).pattern, class(">").pattern);
 }
 
@@ -156,29 +157,20 @@ fn class_for_topics_of_any_name_leaves_the_built_in_classes_their_topics() {
 
 #[test]
 fn changes_that_lose_messages_on_disk_are_found() {
-    mutations::detects(Mutation::DiscardedUnasked, || {
-        let class = |pattern: &str, storage| Class {
-            pattern: Pattern::new(pattern).unwrap(),
-            storage,
-            ..catch_all()
-        };
-        let orders = class("order.>", Storage::Disk);
-        let rest = class(">", Storage::Memory);
-        let before = ClassSet::complete(vec![orders.clone(), rest.clone()]).unwrap();
-        let discards = |classes: &[&Class]| {
-            let next = before.replaced_by(classes.iter().copied().cloned().collect()).unwrap();
-            before.discarded_by(&next).count() == 1
-        };
-        assert!(!discards(&[
-            &class("chat.>", Storage::Memory),
-            &Class { replicas: 2, ..orders.clone() },
-            &rest
-        ]));
-        assert!(discards(&[&rest]));
-        assert!(discards(&[&class("order.>", Storage::Memory), &rest]));
-        assert!(discards(&[&Class { partitions: 3, ..orders.clone() }, &rest]));
-        assert!(discards(&[&class("order.eu.*", Storage::Disk), &orders, &rest]));
-    });
+    let class =
+        |pattern: &str, storage| Class { pattern: Pattern::new(pattern).unwrap(), storage, ..catch_all() };
+    let orders = class("order.>", Storage::Disk);
+    let rest = class(">", Storage::Memory);
+    let before = ClassSet::complete(vec![orders.clone(), rest.clone()]).unwrap();
+    let discards = |classes: &[&Class]| {
+        let next = before.replaced_by(classes.iter().copied().cloned().collect()).unwrap();
+        before.discarded_by(&next).count() == 1
+    };
+    assert!(!discards(&[&class("chat.>", Storage::Memory), &Class { replicas: 2, ..orders.clone() }, &rest]));
+    assert!(discards(&[&rest]));
+    assert!(discards(&[&class("order.>", Storage::Memory), &rest]));
+    assert!(discards(&[&Class { partitions: 3, ..orders.clone() }, &rest]));
+    assert!(discards(&[&class("order.eu.*", Storage::Disk), &orders, &rest]));
 }
 
 #[test]

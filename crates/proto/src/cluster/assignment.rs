@@ -407,7 +407,8 @@ pub(super) mod tests {
         assert_eq!(cluster.assignment.version(), version);
         cluster.wait(Duration::from_millis(1));
         assert!(cluster.placed().values().all(|placed| placed.len() == 3 && !placed.contains(&2)));
-        assert!(cluster.assignment.version() > version && cluster.imbalance() < 1.25);
+        assert!(cluster.assignment.version() > version);
+        assert!(cluster.imbalance() < 1.25);
     }
 
     #[test]
@@ -475,7 +476,8 @@ pub(super) mod tests {
         };
         let mut cluster = Cluster::of(&[], 3);
         cluster.apply((1..=7).map(in_zone));
-        assert!(is_spread(&cluster) && cluster.imbalance() < 1.25);
+        assert!(is_spread(&cluster));
+        assert!(cluster.imbalance() < 1.25);
         cluster.apply([remove(2)]);
         cluster.wait(REPLACE_AFTER);
         assert!(is_spread(&cluster));

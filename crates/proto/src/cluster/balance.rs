@@ -195,7 +195,8 @@ mod tests {
         let is_asked =
             |second: &u64| surplus(&mut balance, &metadata, &[300, 0], Time(second * 1_000_000))[0] > 0;
         let seconds: Vec<u64> = (1..1000).filter(is_asked).collect();
-        assert!(seconds.len() < 40 && seconds.last() > Some(&500), "{seconds:?}");
+        assert!(seconds.len() < 40, "{seconds:?}");
+        assert!(seconds.last() > Some(&500), "{seconds:?}");
     }
 
     #[test]

@@ -169,7 +169,9 @@ mod tests {
             [Standing::LeftOut(later), Standing::Unchanged]
         );
         let rival = CLUSTER.recovered(u64::MAX);
-        assert!(later.recovered(1).succeeds(CLUSTER) && !CLUSTER.succeeds(later) && !rival.succeeds(later));
+        assert!(later.recovered(1).succeeds(CLUSTER));
+        assert!(!CLUSTER.succeeds(later));
+        assert!(!rival.succeeds(later));
     }
 
     #[test]
@@ -179,6 +181,7 @@ mod tests {
         [5, 9, 7].into_iter().for_each(|writes| witness.record(DISK, writes, &metadata));
         assert_eq!(witness.writes(DISK), 9);
         (0..1000).for_each(|disk| witness.record(DiskId(disk), 1, &metadata));
-        assert!(witness.0.len() <= DISKS_MAX && witness.writes(DiskId(999)) == 1);
+        assert!(witness.0.len() <= DISKS_MAX);
+        assert_eq!(witness.writes(DiskId(999)), 1);
     }
 }

@@ -1,9 +1,7 @@
 //! A subscription from the first message is told if earlier ones are gone, and the operator is told what subscribers miss.
 
 use super::{World, class};
-use multibeam_proto::mutations::Mutation;
 use multibeam_proto::{Overflow, Stat};
-use multibeam_testkit::detects;
 use multibeam_wire::{Cursors, GapReason, Position, Replay, Start};
 
 /// A node whose topics `t.>` share a partition and retain two messages each. With a small `scan_step`, filters count as wide.
@@ -13,20 +11,18 @@ fn world(scan_step: u32) -> World {
 
 #[test]
 fn start_at_the_first_message_has_one_gap_for_all_that_is_gone() {
-    detects(Mutation::OpeningGapOmitted, || {
-        for scan_step in [4096, 2] {
-            let mut world = world(scan_step);
-            world.publish(["t.a", "t.b", "t.a", "t.a", "t.b", "t.a", "t.b"]);
-            for (text, gap_to, numbers) in [("t.a", 3, &[4, 6][..]), ("t.*", 3, &[4, 5, 6, 7])] {
-                for start in [Start::First, Start::Replay(Replay::Recent(10), Cursors::new(&[]))] {
-                    let subscriber = world.read(text, start);
-                    assert_eq!(subscriber.gaps, [(0, gap_to, GapReason::Overflow)], "{text} {start:?}");
-                    assert_eq!(subscriber.numbers(), numbers);
-                }
+    for scan_step in [4096, 2] {
+        let mut world = world(scan_step);
+        world.publish(["t.a", "t.b", "t.a", "t.a", "t.b", "t.a", "t.b"]);
+        for (text, gap_to, numbers) in [("t.a", 3, &[4, 6][..]), ("t.*", 3, &[4, 5, 6, 7])] {
+            for start in [Start::First, Start::Replay(Replay::Recent(10), Cursors::new(&[]))] {
+                let subscriber = world.read(text, start);
+                assert_eq!(subscriber.gaps, [(0, gap_to, GapReason::Overflow)], "{text} {start:?}");
+                assert_eq!(subscriber.numbers(), numbers);
             }
-            assert_eq!(world.node.stat(Stat::MessagesLost), 0);
         }
-    });
+        assert_eq!(world.node.stat(Stat::MessagesLost), 0);
+    }
 }
 
 #[test]

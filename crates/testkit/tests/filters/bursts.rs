@@ -34,7 +34,8 @@ fn subscribers_of_a_topic_and_of_a_filter_get_all_of_a_burst() {
         publish_burst(&mut world, "t.a", 400);
         for mut subscriber in subscribers {
             subscriber.read(&mut world.node);
-            assert!(subscriber.gaps.is_empty() && subscriber.numbers().into_iter().eq(1..=40_000));
+            assert!(subscriber.gaps.is_empty());
+            assert!(subscriber.numbers().into_iter().eq(1..=40_000));
         }
     });
 }

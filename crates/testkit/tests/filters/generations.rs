@@ -2,8 +2,7 @@
 
 use super::{Subscriber, World, class};
 use multibeam_proto::Overflow;
-use multibeam_proto::mutations::Mutation;
-use multibeam_testkit::{detects, example_class_set};
+use multibeam_testkit::example_class_set;
 use multibeam_wire::{Cursor, Cursors, GapReason, Generation, Offset, Position, Start};
 use std::sync::Arc;
 
@@ -35,15 +34,13 @@ fn resume(world: &mut World, text: &str, position: Position) -> Subscriber {
 
 #[test]
 fn cursor_within_the_kept_log_gets_a_gap_and_no_message_again() {
-    detects(Mutation::CommonLogRepeated, || {
-        let mut world = world();
-        keep_log(&mut world);
-        world.publish(["a.1"]);
-        for text in TEXTS {
-            let reader = resume(&mut world, text, Position { generation: FIRST, offset: Offset(3) });
-            assert_eq!((reader.numbers(), reader.gaps), (vec![4, 5, 6], vec![(3, 3, GapReason::Generation)]));
-        }
-    });
+    let mut world = world();
+    keep_log(&mut world);
+    world.publish(["a.1"]);
+    for text in TEXTS {
+        let reader = resume(&mut world, text, Position { generation: FIRST, offset: Offset(3) });
+        assert_eq!((reader.numbers(), reader.gaps), (vec![4, 5, 6], vec![(3, 3, GapReason::Generation)]));
+    }
 }
 
 #[test]

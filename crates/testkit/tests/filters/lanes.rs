@@ -38,7 +38,8 @@ fn assert_shared(members: &[Subscriber]) {
     numbers.sort_unstable();
     assert!(numbers.into_iter().eq(1..=MESSAGES), "each message goes to one member");
     for member in members {
-        assert!(member.gaps.is_empty() && member.messages.len() > 150, "{} messages", member.messages.len());
+        assert!(member.gaps.is_empty(), "{} messages", member.messages.len());
+        assert!(member.messages.len() > 150, "{} messages", member.messages.len());
     }
 }
 
@@ -72,7 +73,8 @@ fn group_in_one_partition_gives_each_topic_to_one_member_in_order() {
             let own: Vec<_> = member.messages.iter().filter(|(of, _)| of == topic).collect();
             // The first member may have got a part of the backlog before the others joined.
             let live = own.iter().filter(|(_, number)| *number > 400).count();
-            assert!((live == 0 || live == 5) && own.is_sorted(), "{own:?}");
+            assert!(live == 0 || live == 5, "{own:?}");
+            assert!(own.is_sorted(), "{own:?}");
         }
     }
 }

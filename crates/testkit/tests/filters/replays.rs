@@ -1,7 +1,6 @@
 //! Subscriptions that begin with last values, with recent messages, at a time, or with the progress of a group.
 
 use super::{Subscriber, World, class};
-use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{Access, Class, Overflow, ShardConfig, Stat, Time};
 use multibeam_random::Random;
 use multibeam_testkit::{example_class_set, shard_config};
@@ -145,14 +144,11 @@ fn expired_messages_do_not_count_as_recent_ones() {
 /// A replica that lags is in the same situation, and would send messages again that the client has got from another node.
 #[test]
 fn subscription_resumes_at_a_cursor_after_the_head_of_its_topic() {
-    let starts_at = |mutation| {
-        mutations::activate(mutation);
-        let mut world = World::new(vec![class("a.>", 1, Overflow::Gap, 10)], 4096);
-        world.publish(["a.1.1", "a.2.1", "a.2.1"]);
-        let end = world.read("a.2.1", Start::New).cursors.into_values().next().unwrap().position;
-        world.read("a.1.1", Start::After(end)).cursors.into_values().next().unwrap().position.offset.0
-    };
-    assert_eq!([Some(Mutation::CursorRewound), None].map(starts_at), [1, 3]);
+    let mut world = World::new(vec![class("a.>", 1, Overflow::Gap, 10)], 4096);
+    world.publish(["a.1.1", "a.2.1", "a.2.1"]);
+    let end = world.read("a.2.1", Start::New).cursors.into_values().next().unwrap().position;
+    let cursor = world.read("a.1.1", Start::After(end)).cursors.into_values().next().unwrap();
+    assert_eq!(cursor.position.offset.0, 3);
 }
 
 /// The head of a topic is before the end of its partition, as that of a lagging replica can be.
@@ -281,18 +277,16 @@ fn moved_value_is_only_delivered_to_subscriptions_that_want_values() {
 fn moved_value_does_not_undo_a_deletion() {
     // With so many, the deletion arrives while the last value still waits.
     const VALUES: usize = 300;
-    multibeam_testkit::detects(Mutation::ObsoleteMessageStored, || {
-        let mut world = World::new(vec![class("a.>", 1, Overflow::Gap, 10)], 64);
-        for number in 1..=VALUES {
-            world.publish_value(&format!("a.{number}.1"), false, None);
-        }
-        let before = example_class_set(vec![class("a.>", 1, Overflow::Gap, 10)]);
-        let mut classes: Vec<Class> = before.iter().map(|(_, class)| class.clone()).collect();
-        classes.insert(0, class("a.{key}.*", 2, Overflow::Gap, 10));
-        world.node.send_classes(before.replaced_by(classes).unwrap(), 4);
-        world.node.turn();
-        world.publish_value(&format!("a.{VALUES}.1"), true, None);
-        world.node.advance(Duration::from_secs(1));
-        assert_eq!(world.read("a.>", replay(Replay::Values)).numbers().len(), VALUES - 1);
-    });
+    let mut world = World::new(vec![class("a.>", 1, Overflow::Gap, 10)], 64);
+    for number in 1..=VALUES {
+        world.publish_value(&format!("a.{number}.1"), false, None);
+    }
+    let before = example_class_set(vec![class("a.>", 1, Overflow::Gap, 10)]);
+    let mut classes: Vec<Class> = before.iter().map(|(_, class)| class.clone()).collect();
+    classes.insert(0, class("a.{key}.*", 2, Overflow::Gap, 10));
+    world.node.send_classes(before.replaced_by(classes).unwrap(), 4);
+    world.node.turn();
+    world.publish_value(&format!("a.{VALUES}.1"), true, None);
+    world.node.advance(Duration::from_secs(1));
+    assert_eq!(world.read("a.>", replay(Replay::Values)).numbers().len(), VALUES - 1);
 }

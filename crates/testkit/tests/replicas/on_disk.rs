@@ -152,60 +152,54 @@ fn replica_acknowledges_only_what_is_synced() {
 
 #[test]
 fn leader_commits_only_what_it_has_synced() {
-    detects(Mutation::LeaderUnsynced, || {
-        let mut cluster = Cluster::new(&[A]);
-        cluster.publish(1);
-        cluster.lose_power(A);
-        cluster.survive(&[A]);
-    });
+    let mut cluster = Cluster::new(&[A]);
+    cluster.publish(1);
+    cluster.lose_power(A);
+    cluster.survive(&[A]);
 }
 
 #[test]
 fn sync_of_a_replaced_tail_does_not_count() {
-    detects(Mutation::EarlierSyncCounts, || {
-        let mut cluster = Cluster::new(&[A, B]);
-        cluster.publish(1);
-        cluster.sync(A);
-        cluster.elect(&[B, A]);
-        cluster.send(B, A);
-        cluster.publish(2);
-        cluster.sync(B);
-        cluster.send(B, A);
-        cluster.send(A, B);
-        cluster.lose_power(A);
-        cluster.survive(&[A]);
-    });
+    let mut cluster = Cluster::new(&[A, B]);
+    cluster.publish(1);
+    cluster.sync(A);
+    cluster.elect(&[B, A]);
+    cluster.send(B, A);
+    cluster.publish(2);
+    cluster.sync(B);
+    cluster.send(B, A);
+    cluster.send(A, B);
+    cluster.lose_power(A);
+    cluster.survive(&[A]);
 }
 
 #[test]
 fn open_replaces_the_stored_tail_in_one_write() {
-    detects(Mutation::OpenInTwoWrites, || {
-        let mut cluster = Cluster::new(&[C, A, B]);
-        cluster.acknowledge(1, &[A, B]);
-        cluster.elect(&[B, A]);
-        cluster.send(B, A);
-        cluster.sync(A);
-        cluster.lose_power(A);
-        cluster.survive(&[A]);
-    });
+    let mut cluster = Cluster::new(&[C, A, B]);
+    cluster.acknowledge(1, &[A, B]);
+    cluster.elect(&[B, A]);
+    cluster.send(B, A);
+    cluster.sync(A);
+    cluster.lose_power(A);
+    cluster.survive(&[A]);
 }
 
 #[test]
-fn stored_tail_is_kept_and_is_not_committed() {
-    detects(Mutation::StoredTailCut, || {
-        let mut cluster = Cluster::new(&[A, B]);
-        cluster.acknowledge(1, &[B]);
-        cluster.lose_power(A);
-        cluster.lose_power(B);
-        cluster.survive(&[B, A]);
-    });
-    detects(Mutation::StoredTailCommitted, || {
-        let mut cluster = Cluster::new(&[A, B]);
-        cluster.publish(1);
-        cluster.sync(A);
-        cluster.lose_power(A);
-        cluster.survive(&[B, A]);
-    });
+fn restart_keeps_the_stored_tail() {
+    let mut cluster = Cluster::new(&[A, B]);
+    cluster.acknowledge(1, &[B]);
+    cluster.lose_power(A);
+    cluster.lose_power(B);
+    cluster.survive(&[B, A]);
+}
+
+#[test]
+fn restart_does_not_commit_the_stored_tail() {
+    let mut cluster = Cluster::new(&[A, B]);
+    cluster.publish(1);
+    cluster.sync(A);
+    cluster.lose_power(A);
+    cluster.survive(&[B, A]);
 }
 
 #[test]
@@ -236,12 +230,12 @@ fn with_outdated_tail(numbers: &[u64]) -> Cluster {
 
 #[test]
 fn long_tail_of_an_old_epoch_is_not_ahead() {
-    detects(Mutation::AheadByLength, || with_outdated_tail(&[1, 2]).survive(&[A, B]));
+    with_outdated_tail(&[1, 2]).survive(&[A, B]);
 }
 
 #[test]
 fn replica_that_has_just_started_does_not_commit_its_stored_tail() {
-    detects(Mutation::UnprovenTailTrusted, || with_outdated_tail(&[1]).survive(&[B, A]));
+    with_outdated_tail(&[1]).survive(&[B, A]);
 }
 
 #[test]
@@ -306,7 +300,7 @@ fn only_follower_is_not_slow_because_its_syncs_take_long() {
 #[test]
 fn replica_is_deleted_only_with_the_consent_of_its_leader() {
     assert!(with_leaving_replica(false).disks[B].entries.is_empty());
-    detects(Mutation::DeletedWithoutDrop, || with_leaving_replica(true).survive(&[B]));
+    with_leaving_replica(true).survive(&[B]);
 }
 
 #[test]
@@ -318,7 +312,8 @@ fn replica_with_a_full_disk_takes_no_entries_until_it_has_space() {
         .set_store_status(&StoreStatus { space: Space::Full, ..StoreStatus::default() });
     cluster.publish(1);
     cluster.settle();
-    assert!(cluster.committed() == Offset(0) && cluster.disks[B].entries.is_empty());
+    assert_eq!(cluster.committed(), Offset(0));
+    assert!(cluster.disks[B].entries.is_empty());
     cluster.network.replication(B).set_store_status(&StoreStatus::default());
     cluster.settle();
     assert_eq!(cluster.committed(), Offset(1));

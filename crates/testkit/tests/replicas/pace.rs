@@ -208,7 +208,8 @@ fn slow_replica_stays_if_too_few_would_be_left() {
     for change in [all_required, one_copy_left] {
         let mut group = Group::with(LOCAL, change);
         group.stutter(SLOW, 10);
-        assert!(group.changes == 0 && group.slow.has_news());
+        assert_eq!(group.changes, 0);
+        assert!(group.slow.has_news());
     }
 }
 
@@ -238,7 +239,8 @@ fn replica_that_always_takes_longer_than_any_supported_round_trip_is_slow() {
 fn rare_hiccups_are_not_slowness() {
     let mut group = Group::new(LOCAL);
     group.run(60_000, |node, ms| node == SLOW && ms % 10_000 < 1_200);
-    assert!(group.changes == 0 && !group.slow.has_news());
+    assert_eq!(group.changes, 0);
+    assert!(!group.slow.has_news());
 }
 
 #[test]

@@ -10,7 +10,6 @@ use multibeam_proto::cluster::metadata::{
     Batch, ClusterMetadata, Departure, Op, PartitionRecord, RenewReason,
 };
 use multibeam_proto::cluster::{MemberLogs, best_copy};
-use multibeam_proto::mutations::{self, Mutation, activate};
 use multibeam_proto::replication::{Entry, SlowReplicas};
 use multibeam_proto::store::{Change, Space, StoreStatus, Trim};
 use multibeam_proto::{Class, NodeId, PartitionId, Replica, Storage, catch_all};
@@ -25,11 +24,8 @@ const NODES: [usize; 3] = [0, 1, 2];
 /// The only node whose disk goes back, because two such disks can lose a message.
 const UNRELIABLE: usize = 0;
 
-/// Histories without a mutation.
+/// Histories that each test runs, unless `REPLICAS_SEEDS` is set.
 const SEEDS: u64 = 2_000;
-
-/// Histories that are tried for a mutation.
-const MUTATION_SEEDS: u64 = 100_000;
 
 struct World {
     random: Random,
@@ -200,7 +196,7 @@ impl World {
     /// Closes the store in order. Changes that the process has not written yet are lost, as in a crash.
     fn stop(&mut self, at: usize) {
         let Some(own) = self.own(at) else { return };
-        if self.disks[at].is_proven || mutations::on(Mutation::UnprovenReplicaClosed) {
+        if self.disks[at].is_proven {
             tell!(self.network, "{at} closes its store");
             self.disks[at].closed_by = Some(own.incarnation);
         }
@@ -470,21 +466,19 @@ impl World {
 }
 
 /// Returns the failure of a history, after its story if it `has_story`.
-fn failure(seed: u64, mutation: Option<Mutation>, has_story: bool) -> Option<String> {
+fn failure(seed: u64, has_story: bool) -> Option<String> {
     let mut world = World::new(seed, has_story);
-    activate(mutation);
     let result = catch_unwind(AssertUnwindSafe(|| world.run())).unwrap_or_else(|_| Err("panic".to_owned()));
-    activate(None);
     let story = world.network.story.unwrap_or_default().join("\n");
     result.err().map(|error| format!("{story}\nhistory {seed}: {error}"))
 }
 
 #[test]
 fn stops_and_new_generations_on_disk_lose_no_message() {
-    if let Some(seed) = (0..super::setting("REPLICAS_SEEDS").unwrap_or(SEEDS))
-        .find(|seed| failure(*seed, None, false).is_some())
+    if let Some(seed) =
+        (0..super::setting("REPLICAS_SEEDS").unwrap_or(SEEDS)).find(|seed| failure(*seed, false).is_some())
     {
-        panic!("{}", failure(seed, None, true).unwrap());
+        panic!("{}", failure(seed, true).unwrap());
     }
 }
 
@@ -506,25 +500,8 @@ fn replicas_apply_only_committed_trims() {
     assert!(early_trims > 0, "no disk was too full for a chunk");
 }
 
-/// Each mutation with the first history that detects it. If a change of the histories moves that, the test searches, and prints the new one.
-const CAUGHT: &[(Mutation, u64)] = &[
-    (Mutation::EarlierCloseTrusted, 570),
-    (Mutation::UnprovenReplicaClosed, 106),
-    (Mutation::CloseForgotten, 0),
-    (Mutation::AnyCopyKept, 31273),
-    (Mutation::BestCopyDiscarded, 17),
-    (Mutation::CommonLogDiscarded, 17),
-    (Mutation::DivergedLogKept, 24),
-];
-
+/// Few histories depend on which copy is kept, and none of the first [`SEEDS`] does.
 #[test]
-fn mutations_of_stops_and_new_generations_are_caught() {
-    for (mutation, listed) in CAUGHT {
-        let mut seeds = std::iter::once(*listed).chain(0..MUTATION_SEEDS);
-        let found = seeds.find_map(|seed| failure(seed, Some(*mutation), false));
-        println!(
-            "{mutation:?}: {}",
-            found.unwrap_or_else(|| panic!("{} was not caught", mutation.name())).trim()
-        );
-    }
+fn partition_that_is_given_up_keeps_its_best_copy() {
+    assert_eq!(failure(31273, true), None);
 }

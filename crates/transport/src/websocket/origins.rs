@@ -133,10 +133,8 @@ mod tests {
         ] {
             assert!(!origins.allow(origin.as_bytes()), "{origin}");
         }
-        assert!(
-            origins.allow_cookies(b"https://app.example.org")
-                && !origins.allow_cookies(b"http://localhost:5173")
-        );
+        assert!(origins.allow_cookies(b"https://app.example.org"));
+        assert!(!origins.allow_cookies(b"http://localhost:5173"));
         assert!(Origins::new(vec!["*".to_owned()]).unwrap().allow(b"null"));
     }
 

@@ -130,12 +130,14 @@ mod tests {
         let input = format!("{REQUEST}frames");
         let upgrade = Upgrade::decode(input.as_bytes()).unwrap().unwrap();
         assert_eq!((upgrade.bytes, upgrade.origin), (REQUEST.len(), Some(&b"http://example.com"[..])));
-        assert!(upgrade.offers("superchat") && !upgrade.offers("super"));
+        assert!(upgrade.offers("superchat"));
+        assert!(!upgrade.offers("super"));
         let mut out = Vec::new();
         upgrade.accept(Some("chat"), &mut out);
         let end =
             "Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\nSec-WebSocket-Protocol: chat\r\n\r\n";
-        assert!(out.starts_with(b"HTTP/1.1 101 ") && out.ends_with(end.as_bytes()));
+        assert!(out.starts_with(b"HTTP/1.1 101 "));
+        assert!(out.ends_with(end.as_bytes()));
     }
 
     #[test]

@@ -98,10 +98,9 @@ impl DataDir {
     }
 
     fn file(&self, name: &str) -> PathBuf {
-        assert!(
-            !name.is_empty() && !name.contains(['/', '.']) && name != LOCK_FILE,
-            "{name:?} as a file name"
-        );
+        assert!(!name.is_empty(), "{name:?} as a file name");
+        assert!(!name.contains(['/', '.']), "{name:?} as a file name");
+        assert_ne!(name, LOCK_FILE, "{name:?} as a file name");
         self.path.join(name)
     }
 }
@@ -243,7 +242,8 @@ mod tests {
         let path = scratch("lock");
         let first = DataDir::open(&path).unwrap();
         let error = DataDir::open(&path).unwrap_err().to_string();
-        assert!(error.contains("another node uses") && error.contains(path.to_str().unwrap()), "{error}");
+        assert!(error.contains("another node uses"), "{error}");
+        assert!(error.contains(path.to_str().unwrap()), "{error}");
         drop(first);
         DataDir::open(&path).unwrap();
         std::fs::remove_dir_all(&path).unwrap();

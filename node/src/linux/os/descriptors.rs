@@ -118,10 +118,9 @@ mod tests {
         assert_eq!(sockets_per_shard(1024, &member), Ok((1024 - 106 - 664) / 2));
         assert_eq!(sockets_per_shard(110, &config(2)), Ok(2));
         let error = sockets_per_shard(109, &config(2)).unwrap_err();
-        assert!(
-            error.contains("109 files") && error.contains("at least 110") && error.contains("ulimit -n"),
-            "{error}"
-        );
+        assert!(error.contains("109 files"), "{error}");
+        assert!(error.contains("at least 110"), "{error}");
+        assert!(error.contains("ulimit -n"), "{error}");
     }
 
     #[test]
@@ -135,7 +134,9 @@ mod tests {
             }
             is_worth_a_warning(&config, &config.limits.clone().within(sockets))
         };
-        assert!(warns(None, 5000) && !warns(None, 6000));
-        assert!(warns(Some(7000), 6000) && !warns(Some(100), 5000));
+        assert!(warns(None, 5000));
+        assert!(!warns(None, 6000));
+        assert!(warns(Some(7000), 6000));
+        assert!(!warns(Some(100), 5000));
     }
 }

@@ -279,7 +279,8 @@ mod tests {
         let target = names.name("used:1");
         let tasks: Vec<_> = (0..NAMES_MAX).map(|number| names.name(&format!("n{number}:1"))).collect();
         assert_eq!(names.by_text.len(), 2);
-        assert!(tasks[0].is_evicted.get() && !task.is_evicted.get());
+        assert!(tasks[0].is_evicted.get());
+        assert!(!task.is_evicted.get());
         assert!(Rc::ptr_eq(&names.name("used:1"), &target));
     }
 }

@@ -34,8 +34,8 @@ const PENDING_MAX: usize = 64;
 /// requests and responses have the limits above.
 pub(super) const WINDOW: u16 = 64;
 
-const _: () =
-    assert!(REQUESTS_MAX <= super::parts::MESSAGES_MAX && RESPONSES_MAX <= super::parts::MESSAGES_MAX);
+const _: () = assert!(REQUESTS_MAX <= super::parts::MESSAGES_MAX);
+const _: () = assert!(RESPONSES_MAX <= super::parts::MESSAGES_MAX);
 const _: () = assert!(BULK_BYTES_MAX <= super::parts::BYTES_MAX);
 
 /// Encoded metadata, or changes of it.
@@ -288,7 +288,8 @@ mod tests {
         assert!(asked.iter_mut().all(|response| response.try_recv().is_err()), "all wait");
         assert_eq!(request(&outbox, 10).try_recv(), Ok(Err(Unreachable)));
         assert!((0..RESPONSES_MAX as u64).all(|number| outbox.respond(number, vec![0; 10])));
-        assert!(!outbox.respond(99, vec![0; 10]) && outbox.queued_responses() == RESPONSES_MAX);
+        assert!(!outbox.respond(99, vec![0; 10]));
+        assert_eq!(outbox.queued_responses(), RESPONSES_MAX);
         // A request whose sender has given up frees its slot.
         asked.pop();
         assert!(request(&outbox, 10).try_recv().is_err());
@@ -299,7 +300,8 @@ mod tests {
         let outbox = Outbox::new(Time(0));
         let waits = [request(&outbox, RPC_BYTES_MAX), request(&outbox, RPC_BYTES_MAX)];
         assert_eq!(request(&outbox, 1).try_recv(), Ok(Err(Unreachable)));
-        assert!(outbox.respond(1, vec![0; RPC_BYTES_MAX]) && !outbox.respond(2, vec![0; RPC_BYTES_MAX + 1]));
+        assert!(outbox.respond(1, vec![0; RPC_BYTES_MAX]));
+        assert!(!outbox.respond(2, vec![0; RPC_BYTES_MAX + 1]));
         drop(waits);
         assert!(request(&outbox, 1).try_recv().is_err());
     }

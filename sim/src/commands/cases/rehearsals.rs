@@ -43,8 +43,10 @@ fn settings_of(row: &Row) -> Vec<&str> {
 
 fn assert_harmless(row: &Row) {
     let effect = &row.effect;
-    assert!(effect.acknowledged > 100 && effect.failed == 0, "{row:?}");
-    assert!(!effect.has_loss() && effect.operator.is_none(), "{row:?}");
+    assert!(effect.acknowledged > 100, "{row:?}");
+    assert_eq!(effect.failed, 0, "{row:?}");
+    assert!(!effect.has_loss(), "{row:?}");
+    assert!(effect.operator.is_none(), "{row:?}");
 }
 
 fn one_replica_needs_an_operator_and_loses_messages_with_its_disk() {
@@ -94,7 +96,8 @@ fn timeouts_that_are_too_short_for_the_network_get_values_that_work() {
 
 fn class_without_burst_time_overruns_its_subscribers() {
     let bad = row("retain_messages = 10\nburst_seconds = 0", &Setup::DEFAULT, Event::Burst);
-    assert!(bad.effect.missed > 0 && bad.effect.lost == 0, "{bad:?}");
+    assert!(bad.effect.missed > 0, "{bad:?}");
+    assert_eq!(bad.effect.lost, 0, "{bad:?}");
     assert_eq!(settings_of(&bad), ["burst_seconds"]);
     assert_harmless(&row("retain_messages = 10", &Setup::DEFAULT, Event::Burst));
 }

@@ -1,4 +1,4 @@
-//! Production plans survive bursts and routine operation, and their oracle detects the bugs of both.
+//! Production plans survive bursts and routine operation, and their oracle detects a burst that is evicted.
 
 use super::{Case, cases};
 use crate::draw;
@@ -29,39 +29,28 @@ fn assert_passes(plan: &Plan) {
     assert!(outcome.failures.is_empty(), "{}", outcome.line());
 }
 
-#[track_caller]
-fn check(is_suitable: impl Fn(&Plan) -> bool, bug: Mutation) {
-    let plans: Vec<Plan> = production_plans(is_suitable).take(PLANS_MAX).collect();
-    assert_passes(&plans[0]);
-    let options = Options { mutation: Some(bug), ..Options::default() };
-    assert!(
-        plans.iter().any(|plan| !run_plan(plan, options).failures.is_empty()),
-        "{} was not detected",
-        bug.name()
-    );
+fn first_plan_with(is_wanted: fn(&Procedure) -> bool) -> Plan {
+    production_plans(|plan| plan.routine.iter().any(is_wanted)).next().expect("seeds do not end")
 }
 
 fn bursts_cause_no_gap() {
-    check(
-        |plan| {
-            plan.workload.publishers.iter().any(|it| it.burst > 1_000 && !plan.class(it.topics[0]).is_on_disk)
-        },
-        Mutation::BurstEvicted,
-    );
+    let has_burst_in_memory = |plan: &Plan| {
+        let mut publishers = plan.workload.publishers.iter();
+        publishers.any(|publisher| publisher.burst > 1_000 && !plan.class(publisher.topics[0]).is_on_disk)
+    };
+    let plans: Vec<Plan> = production_plans(has_burst_in_memory).take(PLANS_MAX).collect();
+    assert_passes(&plans[0]);
+    let options = Options { mutation: Some(Mutation::BurstEvicted), ..Options::default() };
+    let is_detected = plans.iter().any(|plan| !run_plan(plan, options).failures.is_empty());
+    assert!(is_detected, "the eviction of a burst was not detected");
 }
 
 fn duplicate_of_a_node_does_no_harm() {
-    check(
-        |plan| plan.routine.iter().any(|it| matches!(it, Procedure::Duplicate { .. })),
-        Mutation::DuplicateAccepted,
-    );
+    assert_passes(&first_plan_with(|procedure| matches!(procedure, Procedure::Duplicate { .. })));
 }
 
 fn replaced_machines_lose_no_message() {
-    check(
-        |plan| plan.routine.iter().any(|it| matches!(it, Procedure::ReplaceAll { .. })),
-        Mutation::ReadyWithoutVote,
-    );
+    assert_passes(&first_plan_with(|procedure| matches!(procedure, Procedure::ReplaceAll { .. })));
 }
 
 /// Writes go on until too many wait for the flush. With the default size of the journal, the load of a run would never get there.

@@ -4,7 +4,6 @@ use super::{Case, cases};
 use crate::plan::ClusterPlan;
 use crate::plan::{FaultEvent, NodeFault, Plan};
 use crate::run::{Options, run_plan};
-use multibeam_testkit::core::mutations::Mutation;
 use tracing::Level;
 
 pub(super) const CASES: &[Case] = cases![
@@ -28,9 +27,9 @@ fn plan(faults: impl IntoIterator<Item = (u64, NodeFault)>) -> Plan {
 }
 
 /// The log from the last fault until the faults end.
-fn log_during_faults(plan: &Plan, mutation: Option<Mutation>) -> String {
-    let outcome = run_plan(plan, Options { log_level: Some(Level::INFO), mutation, ..Options::default() });
-    assert!(outcome.failures.is_empty() || mutation.is_some(), "{}", outcome.line());
+fn log_during_faults(plan: &Plan) -> String {
+    let outcome = run_plan(plan, Options { log_level: Some(Level::INFO), ..Options::default() });
+    assert!(outcome.failures.is_empty(), "{}", outcome.line());
     let log = outcome.log.join("\n");
     let (during, _) = log.split_once("healed").expect("a line for the end of the faults");
     during.rsplit_once("fault: ").expect("a line for the fault").1.to_owned()
@@ -42,13 +41,13 @@ fn look_ups(delay_ms: Option<u64>) -> impl Iterator<Item = (u64, NodeFault)> {
 
 fn links_are_opened_again_while_the_name_server_is_dead() {
     let plan = plan(look_ups(None).chain([(5_000, NodeFault::CutOff { node: 0, for_ms: 2_000 })]));
-    let log = log_during_faults(&plan, None);
+    let log = log_during_faults(&plan);
     assert!(log.contains("member joined"), "{log}");
 }
 
 fn restarted_node_joins_although_its_first_look_ups_take_seconds() {
     let kill = (5_000, NodeFault::Kill { node: 0, for_ms: 100 });
-    let log = log_during_faults(&plan(look_ups(Some(3_000)).chain([kill])), None);
+    let log = log_during_faults(&plan(look_ups(Some(3_000)).chain([kill])));
     assert!(log.contains("member joined"), "{log}");
 }
 
@@ -60,27 +59,30 @@ fn name_that_moves_is_followed() {
             (4_500, NodeFault::Kill { node: 2, for_ms: 2_000 }),
         ]);
         plan.heal_at_ms = 11_000;
-        let log = log_during_faults(&plan, None);
+        let log = log_during_faults(&plan);
         let moves = log.split("host name resolves to a new address").collect::<Vec<_>>();
         let is_link =
             |line: &str| line.contains("link established") && line.contains("node-c:7500 dialled=true");
-        assert!(moves.len() == 3 && moves[2].lines().any(is_link), "{leads_to}:\n{log}");
+        assert_eq!(moves.len(), 3, "{leads_to}:\n{log}");
+        assert!(moves[2].lines().any(is_link), "{leads_to}:\n{log}");
     }
 }
 
 fn pause_of_all_nodes_closes_no_link() {
     let plan = plan((0..3).map(|node| (5_000, NodeFault::Pause { node, for_ms: 600 })));
-    let log = log_during_faults(&plan, None);
-    assert!(!log.contains("link closed") && !log.contains("link down"), "{log}");
+    let log = log_during_faults(&plan);
+    assert!(!log.contains("link closed"), "{log}");
+    assert!(!log.contains("link down"), "{log}");
 }
 
 /// Each leader reports it once, and it reports none of them.
 fn node_that_stutters_is_found_to_be_slow() {
     let mut plan = plan([(4_000, NodeFault::Stutter { node: 0, pause_ms: 200, for_ms: 60_000 })]);
     plan.network.latency_ms_max = plan.network.latency_ms_max.min(2);
-    let log = log_during_faults(&plan, None);
+    let log = log_during_faults(&plan);
     let found: Vec<&str> = log.lines().filter(|line| line.contains("replica is slow")).collect();
-    assert!((1..=2).contains(&found.len()) && found.iter().all(|line| line.contains("node-a:")), "{log}");
+    assert!((1..=2).contains(&found.len()), "{log}");
+    assert!(found.iter().all(|line| line.contains("node-a:")), "{log}");
 }
 
 /// The metadata changes meanwhile.

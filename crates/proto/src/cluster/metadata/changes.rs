@@ -115,6 +115,7 @@ mod tests {
         for epoch in 0..10 {
             recent.push(epoch, vec![0; CHANGES_BYTES_MAX / 4].into());
         }
-        assert!(recent.since(5).is_none() && recent.since(6).is_some());
+        assert!(recent.since(5).is_none());
+        assert!(recent.since(6).is_some());
     }
 }

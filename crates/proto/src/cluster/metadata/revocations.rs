@@ -46,9 +46,8 @@ mod tests {
         let mut apply = |op| metadata.apply(&Batch { if_epoch: None, ops: vec![op] });
         let revocation = Revocation::new("42", 5, 5, Duration::from_secs(1));
         apply(join(1));
-        assert!(
-            apply(Op::Revoke(revocation.clone())).changed && !apply(Op::Revoke(revocation.clone())).changed
-        );
+        assert!(apply(Op::Revoke(revocation.clone())).changed);
+        assert!(!apply(Op::Revoke(revocation.clone())).changed);
         assert!(ClusterMetadata::decode(&metadata.encode()).unwrap().revoked().has(&revocation));
     }
 }

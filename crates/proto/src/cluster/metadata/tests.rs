@@ -210,7 +210,8 @@ fn disk_is_lost_when_node_joins_with_another_or_operator_declares_it() {
     let mut metadata = three();
     assert_eq!(apply(&mut metadata, remove(1, 1)), None);
     assert_eq!(apply(&mut metadata, join(1, 2, 21)), None);
-    assert!(metadata.is_lost(DiskId(11)) && !metadata.is_lost(DiskId(21)));
+    assert!(metadata.is_lost(DiskId(11)));
+    assert!(!metadata.is_lost(DiskId(21)));
     assert_eq!(
         apply(&mut metadata, Op::DeclareLost { node: node(2), incarnation: Incarnation(1) }),
         Some(Refusal::NotFormerMember(node(2)))
@@ -663,31 +664,25 @@ fn in_sync_after_restart(new_store: u64) -> Vec<Replica> {
 
 #[test]
 fn replica_on_disk_passes_to_the_next_process_with_the_same_store() {
-    use crate::mutations::{Mutation, detects};
-    detects(Mutation::SameStoreDropped, || {
-        assert_eq!(in_sync_after_restart(0), [replica(1, 2), replica(2, 1)])
-    });
-    detects(Mutation::OtherStoreKept, || assert_eq!(in_sync_after_restart(5), [replica(2, 1)]));
+    assert_eq!(in_sync_after_restart(0), [replica(1, 2), replica(2, 1)]);
+    assert_eq!(in_sync_after_restart(5), [replica(2, 1)]);
 }
 
 #[test]
 fn log_may_be_relabelled_only_while_its_replica_is_the_only_one_in_sync() {
-    use crate::mutations::{Mutation, detects};
-    detects(Mutation::LateRelabel, || {
-        let mut metadata = ClusterMetadata::default();
-        let remove = Op::Remove { node: node(1), incarnation: Incarnation(1), reason: Departure::Failed };
-        let ops = vec![join(1, 1, 11), join(2, 1, 12), join(3, 1, 13), create(&[replica(1, 1)]), remove];
-        metadata.apply(&Batch { if_epoch: None, ops });
-        let if_epoch = metadata.records()[&P].partition_epoch;
-        let leader = node(2);
-        let in_sync = vec![replica(2, 1)];
-        let kept = Some(multibeam_wire::Position::new(metadata.records()[&P].generation.0, 5));
-        let renew = Op::Renew { partition: P, if_epoch, leader, in_sync, kept, reason: RenewReason::Away };
-        assert_eq!(apply(&mut metadata, renew), None);
-        assert!(metadata.records()[&P].keeps_log);
-        let in_sync = vec![replica(2, 1), replica(3, 1)];
-        let change = Op::Change { partition: P, if_epoch: if_epoch + 1, proposer: leader, leader, in_sync };
-        assert_eq!(apply(&mut metadata, change), None);
-        assert!(!metadata.records()[&P].keeps_log);
-    });
+    let mut metadata = ClusterMetadata::default();
+    let remove = Op::Remove { node: node(1), incarnation: Incarnation(1), reason: Departure::Failed };
+    let ops = vec![join(1, 1, 11), join(2, 1, 12), join(3, 1, 13), create(&[replica(1, 1)]), remove];
+    metadata.apply(&Batch { if_epoch: None, ops });
+    let if_epoch = metadata.records()[&P].partition_epoch;
+    let leader = node(2);
+    let in_sync = vec![replica(2, 1)];
+    let kept = Some(multibeam_wire::Position::new(metadata.records()[&P].generation.0, 5));
+    let renew = Op::Renew { partition: P, if_epoch, leader, in_sync, kept, reason: RenewReason::Away };
+    assert_eq!(apply(&mut metadata, renew), None);
+    assert!(metadata.records()[&P].keeps_log);
+    let in_sync = vec![replica(2, 1), replica(3, 1)];
+    let change = Op::Change { partition: P, if_epoch: if_epoch + 1, proposer: leader, leader, in_sync };
+    assert_eq!(apply(&mut metadata, change), None);
+    assert!(!metadata.records()[&P].keeps_log);
 }

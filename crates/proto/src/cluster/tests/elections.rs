@@ -53,7 +53,8 @@ fn voter_does_not_stand_if_it_could_not_win_or_would_depose_a_leader() {
 #[test]
 fn election_is_repeated_only_after_the_slowest_disk_could_have_finished_it() {
     let times = elections(&[(2, ConsensusReport { write_ms: 600, ..report(Leadership::None) })]);
-    assert!(times.len() > 1 && times.windows(2).all(|pair| pair[1] - pair[0] >= 3 * 600 + 300), "{times:?}");
+    assert!(times.len() > 1, "{times:?}");
+    assert!(times.windows(2).all(|pair| pair[1] - pair[0] >= 3 * 600 + 300), "{times:?}");
 }
 
 /// As when a leader has appended another entry after it resigned.
@@ -98,5 +99,6 @@ fn election_is_not_cut_short_after_a_leader_was_heard_for_a_moment() {
             agent.handle_raft_state(raft.clone(), ms(now));
         }
     }
-    assert!(times.len() > 1 && times.windows(2).all(|pair| pair[1] - pair[0] >= 3 * 600), "{times:?}");
+    assert!(times.len() > 1, "{times:?}");
+    assert!(times.windows(2).all(|pair| pair[1] - pair[0] >= 3 * 600), "{times:?}");
 }

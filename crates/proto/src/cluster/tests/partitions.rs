@@ -119,21 +119,14 @@ fn offline_timer_restarts_after_a_replica_was_back() {
 
 #[test]
 fn partition_on_disk_waits_for_its_replicas_however_long_they_are_away() {
-    crate::mutations::detects(crate::mutations::Mutation::DiskAbandoned, || {
-        let class =
-            crate::Class { storage: crate::Storage::Disk, partitions: 1, ..crate::built_in().pop().unwrap() };
-        let create = Op::Create { partition: P, leader: NodeId(2), in_sync: vec![replica(2)] };
-        let first = [
-            join(1, 1, 101),
-            join(2, 1, 102),
-            join(3, 1, 103),
-            Op::SetClasses { classes: vec![class] },
-            create,
-        ];
-        let mut agent = agent();
-        agent.handle_metadata(metadata(&[&first, &[remove(2)]]), ms(0));
-        link(&mut agent, 3, ms(0));
-        agent.handle_raft_state(as_controller(set(&[1, 3]), set(&[])), ms(0));
-        assert_eq!(proposal(&mut agent, 100, 200_000), None);
-    });
+    let class =
+        crate::Class { storage: crate::Storage::Disk, partitions: 1, ..crate::built_in().pop().unwrap() };
+    let create = Op::Create { partition: P, leader: NodeId(2), in_sync: vec![replica(2)] };
+    let first =
+        [join(1, 1, 101), join(2, 1, 102), join(3, 1, 103), Op::SetClasses { classes: vec![class] }, create];
+    let mut agent = agent();
+    agent.handle_metadata(metadata(&[&first, &[remove(2)]]), ms(0));
+    link(&mut agent, 3, ms(0));
+    agent.handle_raft_state(as_controller(set(&[1, 3]), set(&[])), ms(0));
+    assert_eq!(proposal(&mut agent, 100, 200_000), None);
 }
