@@ -50,13 +50,15 @@ impl From<Position> for Start {
 /// The text form (`Display` and `FromStr`) has no white space, and at most 54 bytes for each partition. It contains everything
 /// needed to resume, so an application can store it with its own data.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Cursor(SavedCursor);
+pub struct Cursor {
+    saved: SavedCursor,
+}
 
 impl Cursor {
     /// Creates the cursor of a topic.
     #[must_use]
     pub const fn of_topic(position: Position) -> Self {
-        Self(SavedCursor::Topic(position))
+        Self { saved: SavedCursor::Topic(position) }
     }
 
     /// Creates the cursor of a filter.
@@ -64,13 +66,13 @@ impl Cursor {
     /// # Errors
     /// [`CursorError::Empty`], [`CursorError::TooManyPartitions`] or [`CursorError::DuplicatePartition`].
     pub fn of_filter(parts: impl IntoIterator<Item = (PartitionId, Position)>) -> Result<Self, CursorError> {
-        SavedCursor::of_filter(parts).map(Self)
+        SavedCursor::of_filter(parts).map(|saved| Self { saved })
     }
 
     /// The position of a topic; `None` for the cursor of a filter.
     #[must_use]
     pub const fn position(&self) -> Option<Position> {
-        match &self.0 {
+        match &self.saved {
             SavedCursor::Topic(position) => Some(*position),
             SavedCursor::Filter(_) => None,
         }
@@ -78,7 +80,7 @@ impl Cursor {
 
     /// The positions of a filter by partition; empty for the cursor of a topic.
     pub fn parts(&self) -> impl Iterator<Item = (PartitionId, Position)> + '_ {
-        let positions = match &self.0 {
+        let positions = match &self.saved {
             SavedCursor::Topic(_) => None,
             SavedCursor::Filter(positions) => Some(positions),
         };
@@ -104,7 +106,7 @@ impl Cursor {
 
     /// The position in `partition`. A topic has only one partition, so its position is returned for any.
     pub(crate) fn position_in(&self, partition: PartitionId) -> Option<Position> {
-        match &self.0 {
+        match &self.saved {
             SavedCursor::Topic(position) => Some(*position),
             SavedCursor::Filter(positions) => positions.get(&partition).copied(),
         }
@@ -112,7 +114,7 @@ impl Cursor {
 
     /// Moves forward in one partition.
     pub(crate) fn advance(&mut self, partition: PartitionId, to: Position) {
-        let position = match &mut self.0 {
+        let position = match &mut self.saved {
             SavedCursor::Topic(position) => position,
             SavedCursor::Filter(positions) => positions.entry(partition).or_insert(to),
         };
@@ -123,7 +125,7 @@ impl Cursor {
     /// Removes the partitions of a filter for which `keep` returns false. If none would remain, it removes nothing and
     /// returns false.
     pub(crate) fn retain(&mut self, keep: impl Fn(PartitionId) -> bool) -> bool {
-        let SavedCursor::Filter(positions) = &mut self.0 else { return true };
+        let SavedCursor::Filter(positions) = &mut self.saved else { return true };
         let has_kept = positions.keys().any(|&partition| keep(partition));
         if has_kept {
             positions.retain(|&partition, _| keep(partition));
@@ -133,7 +135,7 @@ impl Cursor {
 
     /// Whether no position is after that of `other` in the same partition.
     pub(crate) fn is_within(&self, other: &Self) -> bool {
-        match (&self.0, &other.0) {
+        match (&self.saved, &other.saved) {
             (SavedCursor::Topic(own), SavedCursor::Topic(other)) => own <= other,
             (SavedCursor::Filter(own), SavedCursor::Filter(other)) => own
                 .iter()
@@ -152,7 +154,7 @@ impl From<Position> for Cursor {
 
 impl fmt::Display for Cursor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
+        self.saved.fmt(f)
     }
 }
 
@@ -160,6 +162,6 @@ impl FromStr for Cursor {
     type Err = CursorError;
 
     fn from_str(text: &str) -> Result<Self, CursorError> {
-        text.parse().map(Self)
+        text.parse().map(|saved| Self { saved })
     }
 }

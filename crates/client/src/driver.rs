@@ -36,7 +36,7 @@ pub(crate) async fn run(
     token: Option<TokenSource>,
     token_timeout: Duration,
 ) {
-    let _finish = FinishOnDrop(Arc::clone(&shared));
+    let _finish = FinishOnDrop { shared: Arc::clone(&shared) };
     tokio::select! {
         biased;
         () = fetch_tokens(&shared, token) => {}
@@ -47,7 +47,9 @@ pub(crate) async fn run(
 
 /// Calls the token function whenever the session asks for it. Never returns.
 async fn fetch_tokens(shared: &Shared, token: Option<TokenSource>) {
-    let Some(TokenSource(Source::Function(function))) = token else { return std::future::pending().await };
+    let Some(TokenSource { source: Source::Function(function) }) = token else {
+        return std::future::pending().await;
+    };
     loop {
         while !shared.with(|locked, now_ms| locked.session.poll_token_fetch(now_ms)) {
             shared.token_fetch.notified().await;
@@ -80,7 +82,9 @@ async fn fetch_subscription_tokens(shared: &Shared, token_timeout: Duration) {
             Some(ended) = calls.join_next() => {
                 // The session has its own time limit for a call without a result.
                 if let Ok(Ok(Some((id, fetched)))) = ended {
-                    shared.with(|locked, now_ms| locked.session.handle_subscription_token(id, fetched, now_ms));
+                    shared.with(|locked, now_ms| {
+                        locked.session.handle_subscription_token(id, fetched, now_ms)
+                    });
                 }
             }
             () = shared.subscription_token_fetch.notified() => {}
@@ -110,11 +114,13 @@ async fn run_connections(shared: &Shared, connector: impl Connector) {
 }
 
 /// Tells the session when the driver task ends, also if its runtime shuts down.
-struct FinishOnDrop(Arc<Shared>);
+struct FinishOnDrop {
+    shared: Arc<Shared>,
+}
 
 impl Drop for FinishOnDrop {
     fn drop(&mut self) {
-        self.0.with(|locked, _| locked.session.finish());
+        self.shared.with(|locked, _| locked.session.finish());
     }
 }
 

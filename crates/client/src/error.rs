@@ -158,7 +158,10 @@ pub enum PublishError {
     #[error("the message expired before it could be sent; it is not stored")]
     Expired,
     /// The client's user changed before the publish had ended. Do not repeat it, because it would get the new user as its sender.
-    #[error("the user changed before the publish had ended; the message {}", if *.was_sent { "may or may not be stored" } else { "is not stored" })]
+    #[error(
+        "the user changed before the publish had ended; the message {}",
+        if *.was_sent { "may or may not be stored" } else { "is not stored" }
+    )]
     UserChanged {
         /// Whether the message was sent, so that it may be stored.
         was_sent: bool,
@@ -293,7 +296,8 @@ pub enum HistoryError {
     Refused(RefusalError),
     /// The node can't reach a partition, or the partitions of the filter changed while the page was read.
     #[error(
-        "part of the history is unavailable at the moment, because a partition is unreachable or has changed; retry later"
+        "part of the history is unavailable at the moment, because a partition is unreachable or has \
+         changed; retry later"
     )]
     Unreachable,
     /// The limit is out of range.

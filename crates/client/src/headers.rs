@@ -8,11 +8,13 @@ use std::sync::Arc;
 ///
 /// The publisher sets them with [`Publish::header`](crate::Publish::header). Names that begin with `$` come from the server.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct Headers(Option<Arc<[u8]>>);
+pub struct Headers {
+    encoded: Option<Arc<[u8]>>,
+}
 
 impl Headers {
     pub(crate) fn new(headers: wire::Headers<'_>) -> Self {
-        Self((!headers.is_empty()).then(|| Arc::from(headers.as_bytes())))
+        Self { encoded: (!headers.is_empty()).then(|| Arc::from(headers.as_bytes())) }
     }
 
     /// The value of the header `name`, which is case-sensitive.
@@ -23,13 +25,13 @@ impl Headers {
 
     /// Names and values, in the order in which they were published.
     pub fn iter(&self) -> impl Iterator<Item = (&str, &str)> + Clone {
-        wire::Headers::from_encoded(self.0.as_deref().unwrap_or_default()).iter()
+        wire::Headers::from_encoded(self.encoded.as_deref().unwrap_or_default()).iter()
     }
 
     /// Whether the message has no headers.
     #[must_use]
     pub const fn is_empty(&self) -> bool {
-        self.0.is_none()
+        self.encoded.is_none()
     }
 }
 

@@ -104,7 +104,7 @@ impl Presence {
         let name = message.topic.as_str();
         if let Some(id) = self.owners.remove(name) {
             let mut values = self.values.remove(&id).unwrap_or_default();
-            values.retain(|(known, _)| known != name);
+            values.retain(|(topic, _)| topic != name);
             self.values.extend((!values.is_empty()).then(|| (id.clone(), values)));
             self.changed.insert(id);
         }

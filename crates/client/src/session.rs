@@ -179,7 +179,8 @@ impl Session {
         let servers = self.known_servers();
         let mut index = self.dials.checked_rem(servers.len())?;
         // Skip the next server in the rotation if it has just been silent; a redirect may have led the client to it.
-        if matches!(&self.status.last_error, Some(ConnectionError::Silent { server, .. }) if server == servers[index])
+        if let Some(ConnectionError::Silent { server, .. }) = &self.status.last_error
+            && server == servers[index]
         {
             index = (index + 1) % servers.len();
         }

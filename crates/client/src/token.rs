@@ -10,7 +10,9 @@ pub(crate) type TokenFuture = Pin<Box<dyn Future<Output = Result<String, String>
 
 /// Where a client gets its token; see [`Config::token`](crate::Config::token). `Debug` does not show the token.
 #[derive(Clone)]
-pub struct TokenSource(pub(crate) Source);
+pub struct TokenSource {
+    pub(crate) source: Source,
+}
 
 #[derive(Clone)]
 pub(crate) enum Source {
@@ -22,7 +24,7 @@ impl TokenSource {
     /// One token for the life of the client. When a node refuses it, or it expires, the client closes.
     #[must_use]
     pub fn fixed(token: impl Into<String>) -> Self {
-        Self(Source::Fixed(token.into()))
+        Self { source: Source::Fixed(token.into()) }
     }
 
     /// A function that returns a new token. The client calls it before the first connection, before the token
@@ -38,23 +40,25 @@ impl TokenSource {
         F: Future<Output = Result<String, E>> + Send + 'static,
         E: Display,
     {
-        Self(Source::Function(Arc::new(move || {
-            let call = function();
-            Box::pin(async move { call.await.map_err(|error| error.to_string()) })
-        })))
+        Self {
+            source: Source::Function(Arc::new(move || {
+                let call = function();
+                Box::pin(async move { call.await.map_err(|error| error.to_string()) })
+            })),
+        }
     }
 }
 
 impl TokenSource {
     /// Calls the function. `None` for a fixed token.
     pub(crate) fn call(&self) -> Option<TokenFuture> {
-        if let Source::Function(function) = &self.0 { Some(function()) } else { None }
+        if let Source::Function(function) = &self.source { Some(function()) } else { None }
     }
 }
 
 impl Debug for TokenSource {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.write_str(match self.0 {
+        formatter.write_str(match self.source {
             Source::Fixed(_) => "TokenSource::fixed(..)",
             Source::Function(_) => "TokenSource::from_fn(..)",
         })

@@ -25,7 +25,7 @@ proptest! {
     fn cursor_survives_conversion_to_text(cursor in cursors()) {
         let text = cursor.to_string();
         prop_assert!(text.len() <= 16 * 1024);
-prop_assert!(!text.contains(char::is_whitespace));
+        prop_assert!(!text.contains(char::is_whitespace));
         prop_assert_eq!(text.parse::<Cursor>(), Ok(cursor));
     }
 

@@ -286,7 +286,8 @@ mod tests {
 
     #[test]
     fn denial_comes_first_and_rules_of_a_user_come_before_patterns() {
-        let file = "pattern #\npattern deny keys/#\nuser ann\ntopic home/#\ntopic deny home/safe/#\ntopic read keys/ann";
+        let file = "pattern #\npattern deny keys/#\nuser ann\ntopic home/#\ntopic deny home/safe/#\ntopic \
+            read keys/ann";
         for (wanted, expected) in [
             ("home.door", [Allowed; 2]),
             ("home.safe", [Denied; 2]),

@@ -23,7 +23,8 @@ pub enum ScopeError {
     #[error("the prefix {0:?} also matches longer names; end it with a separator, such as '.' or '-'")]
     OpenPrefix(String),
     #[error(
-        "{0:?} is not the beginning of a topic name, such as \"shop.\"; leave out wildcards, and {NATIVE_SPELLING}"
+        "{0:?} is not the beginning of a topic name, such as \"shop.\"; leave out wildcards, and \
+         {NATIVE_SPELLING}"
     )]
     TopicPrefix(String),
     #[error("a key may have at most {PREFIXES_MAX} topic prefixes")]

@@ -38,7 +38,9 @@ pub struct LineError {
 }
 
 #[derive(Clone, Default)]
-pub struct Passwords(BTreeMap<String, Hashed>);
+pub struct Passwords {
+    by_user: BTreeMap<String, Hashed>,
+}
 
 /// A fingerprint of a salted hash. It changes whenever the password is set, and is of no use for guessing it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
@@ -73,24 +75,27 @@ impl Passwords {
                 return Err(error(&format!("a user name must have 1 to {SUBJECT_BYTES_MAX} bytes")));
             }
             let hashed = Hashed::parse(hashed).ok_or_else(|| {
-                error("the hash is not supported; set the password again with 'mosquitto_passwd -H sha512-pbkdf2'")
+                error(
+                    "the hash is not supported; set the password again with 'mosquitto_passwd -H \
+                     sha512-pbkdf2'",
+                )
             })?;
             Ok((name.to_owned(), hashed))
         };
-        lines(text).map(entry).collect::<Result<_, _>>().map(Self)
+        lines(text).map(entry).collect::<Result<_, _>>().map(|by_user| Self { by_user })
     }
 
     #[must_use]
     pub fn has_user(&self, name: &str) -> bool {
-        self.0.contains_key(name)
+        self.by_user.contains_key(name)
     }
 
     /// Returns the version of a user's password, if `password` is right. It takes as long as the hash demands, also for
     /// an unknown user.
     #[must_use]
     pub fn verify(&self, name: &str, password: &[u8]) -> Option<PasswordVersion> {
-        let own = self.0.get(name);
-        let is_right = own.or_else(|| self.0.values().next())?.verify(password);
+        let own = self.by_user.get(name);
+        let is_right = own.or_else(|| self.by_user.values().next())?.verify(password);
         let own = own.filter(|_| is_right)?;
         own.password.get_or_init(|| password.into());
         Some(own.version)
@@ -98,14 +103,14 @@ impl Passwords {
 
     /// Whether a user still has the password for which [`Passwords::verify`] has returned this version.
     pub(crate) fn is_current(&self, name: &str, version: PasswordVersion) -> bool {
-        self.0.get(name).is_some_and(|own| own.version == version || own.earlier.contains(&version))
+        self.by_user.get(name).is_some_and(|own| own.version == version || own.earlier.contains(&version))
     }
 
     /// See [`crate::Users::succeeding`].
     pub(crate) fn keep_logins_of(&mut self, before: &Self) {
         let mut iterations_left = RELOAD_ITERATIONS_MAX;
-        for (name, new) in &mut self.0 {
-            let Some(old) = before.0.get(name) else { continue };
+        for (name, new) in &mut self.by_user {
+            let Some(old) = before.by_user.get(name) else { continue };
             if old.version == new.version {
                 new.clone_from(old);
             } else if let Some(password) = old.password.get()
@@ -124,7 +129,7 @@ impl Passwords {
 
 impl fmt::Debug for Passwords {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Passwords").field("users", &self.0.len()).finish()
+        f.debug_struct("Passwords").field("users", &self.by_user.len()).finish()
     }
 }
 

@@ -25,12 +25,21 @@ impl fmt::Display for Proof {
 }
 
 /// A set of proofs, which is written as a list.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(from = "Vec<Proof>", into = "Vec<Proof>")]
-pub struct Proofs(u8);
+pub struct Proofs {
+    bits: u8,
+}
+
+/// The samples in `crates/fixtures` record this form.
+impl std::fmt::Debug for Proofs {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Proofs").field(&self.bits).finish()
+    }
+}
 
 impl Proofs {
-    pub const NONE: Self = Self(0);
+    pub const NONE: Self = Self { bits: 0 };
 
     #[must_use]
     pub const fn with(self, proof: Proof) -> Self {
@@ -39,17 +48,17 @@ impl Proofs {
 
     #[must_use]
     pub const fn with_if(self, proof: Proof, is_added: bool) -> Self {
-        Self(self.0 | (is_added as u8) << proof as u8)
+        Self { bits: self.bits | (is_added as u8) << proof as u8 }
     }
 
     #[must_use]
     pub const fn has(self, proof: Proof) -> bool {
-        self.0 & (1 << proof as u8) != 0
+        self.bits & (1 << proof as u8) != 0
     }
 
     #[must_use]
     pub const fn is_empty(self) -> bool {
-        self.0 == 0
+        self.bits == 0
     }
 
     pub fn iter(self) -> impl Iterator<Item = Proof> {

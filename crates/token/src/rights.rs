@@ -72,7 +72,8 @@ pub enum RightsError {
     )]
     Subject,
     #[error(
-        "{0:?} is not a right; expected \"all\", or rights such as \"subscribe news.> chat.*, publish chat.*, manage monitor\""
+        "{0:?} is not a right; expected \"all\", or rights such as \"subscribe news.> chat.*, publish \
+         chat.*, manage monitor\""
     )]
     Unknown(String),
 }
@@ -81,19 +82,19 @@ impl Rights {
     /// All topics, consumer groups, presence and connection events, but no right on the node.
     #[must_use]
     pub const fn all_topics() -> Self {
-        let subscribe = Filters(SmolStr::new_static("> $group.* $presence.> $connections.>"));
-        Self { publish: Filters(SmolStr::new_static(">")), subscribe, manage: 0 }
+        let subscribe = Filters { text: SmolStr::new_static("> $group.* $presence.> $connections.>") };
+        Self { publish: Filters { text: SmolStr::new_static(">") }, subscribe, manage: 0 }
     }
 
     /// The rights of a user with a password, on a node without an access list.
     pub(crate) const fn of_unlisted_user() -> Self {
-        let subscribe = Filters(SmolStr::new_static("> $group.*"));
-        Self { publish: Filters(SmolStr::new_static(">")), subscribe, manage: 0 }
+        let subscribe = Filters { text: SmolStr::new_static("> $group.*") };
+        Self { publish: Filters { text: SmolStr::new_static(">") }, subscribe, manage: 0 }
     }
 
     /// Only the right to publish to one valid topic.
     pub(crate) fn to_publish(topic: &str) -> Self {
-        Self { publish: Filters(topic.into()), ..Self::default() }
+        Self { publish: Filters { text: topic.into() }, ..Self::default() }
     }
 
     /// Whether they allow publishing or subscribing to any topic.
@@ -144,10 +145,12 @@ impl Rights {
             }
             match right.split_whitespace().collect::<Vec<_>>()[..] {
                 ["all"] => rights = Self { manage: rights.manage, ..Self::all_topics() },
-                ["publish", ref filters @ ..] if rights.publish.0.is_empty() && !filters.is_empty() => {
+                ["publish", ref filters @ ..] if rights.publish.text.is_empty() && !filters.is_empty() => {
                     rights.publish = Filters::new(filters.iter().copied(), None)?;
                 }
-                ["subscribe", ref filters @ ..] if rights.subscribe.0.is_empty() && !filters.is_empty() => {
+                ["subscribe", ref filters @ ..]
+                    if rights.subscribe.text.is_empty() && !filters.is_empty() =>
+                {
                     rights.subscribe = Filters::new(filters.iter().copied(), None)?;
                 }
                 ["manage", ref words @ ..] if !words.is_empty() => {
@@ -172,7 +175,9 @@ impl FromStr for Manage {
 
 /// Valid filters. They are stored in one string, separated by spaces, since each client has its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub struct Filters(SmolStr);
+pub struct Filters {
+    text: SmolStr,
+}
 
 impl Filters {
     /// Validates the filters. With a subject, it replaces `${sub}`.
@@ -195,17 +200,17 @@ impl Filters {
             }
             checked.push(filter);
         }
-        Ok(Self(checked.join(" ").into()))
+        Ok(Self { text: checked.join(" ").into() })
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &str> {
-        self.0.split_terminator(' ')
+        self.text.split_terminator(' ')
     }
 
     /// Their total length, on which the time of [`Filters::allow`] depends.
     #[must_use]
     pub fn bytes(&self) -> usize {
-        self.0.len()
+        self.text.len()
     }
 
     /// Whether one of them matches all topics that `wanted`, a topic or filter, matches. Names that begin with `$` stand for other
@@ -213,7 +218,7 @@ impl Filters {
     #[must_use]
     #[inline]
     pub fn allow(&self, wanted: &str) -> bool {
-        (self.0 == ">" && !wanted.starts_with('$'))
+        (self.text == ">" && !wanted.starts_with('$'))
             || self.any_covers(wanted, |allowed, wanted| allowed == wanted)
     }
 

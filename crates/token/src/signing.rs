@@ -13,7 +13,9 @@ use rustls_pki_types::pem::PemObject;
 
 /// A private key or a shared secret. Only ES256 and RS256 use random numbers of the system.
 #[derive(Debug)]
-pub struct SigningKey(Kind);
+pub struct SigningKey {
+    kind: Kind,
+}
 
 #[derive(Debug)]
 enum Kind {
@@ -30,7 +32,7 @@ impl SigningKey {
     /// See [`KeyError`].
     pub fn parse(content: &[u8]) -> Result<Self, KeyError> {
         if !is_pem(content) {
-            return Ok(Self(Kind::Hs256(hmac::Key::new(hmac::HMAC_SHA256, secret(content)?))));
+            return Ok(Self { kind: Kind::Hs256(hmac::Key::new(hmac::HMAC_SHA256, secret(content)?)) });
         }
         let der = PrivatePkcs8KeyDer::from_pem_slice(content).map_err(|_| KeyError::NotPrivate)?;
         let der = der.secret_pkcs8_der();
@@ -39,7 +41,7 @@ impl SigningKey {
             .map(Kind::Ed25519)
             .or_else(|_| EcdsaKeyPair::from_pkcs8(es256, der, &SystemRandom::new()).map(Kind::Es256))
             .or_else(|_| RsaKeyPair::from_pkcs8(der).map(Kind::Rs256))
-            .map(Self)
+            .map(|kind| Self { kind })
             .map_err(|_| KeyError::Unsupported)
     }
 
@@ -49,7 +51,7 @@ impl SigningKey {
     /// If the system has no random numbers.
     #[must_use]
     pub fn sign(&self, kid: Option<&str>, claims: &Claims) -> String {
-        let alg = match self.0 {
+        let alg = match self.kind {
             Kind::Ed25519(_) => Algorithm::Ed25519,
             Kind::Es256(_) => Algorithm::Es256,
             Kind::Rs256(_) => Algorithm::Rs256,
@@ -59,7 +61,7 @@ impl SigningKey {
         let signed = format!("{}.{}", encode(&header), encode(claims));
         let message = signed.as_bytes();
         let random = SystemRandom::new();
-        let signature = match &self.0 {
+        let signature = match &self.kind {
             Kind::Ed25519(key) => key.sign(message).as_ref().to_vec(),
             Kind::Es256(key) => key.sign(&random, message).expect("random numbers").as_ref().to_vec(),
             Kind::Rs256(key) => {

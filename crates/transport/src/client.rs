@@ -13,7 +13,8 @@ use std::sync::{Arc, LazyLock};
 
 /// The request of a client that uses WebSocket.
 pub const REQUEST: &str = "GET / HTTP/1.1\r\nHost: node\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
-    Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Protocol: mb.v1\r\nSec-WebSocket-Version: 13\r\n\r\n";
+    Sec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Protocol: mb.v1\r\n\
+    Sec-WebSocket-Version: 13\r\n\r\n";
 
 /// A certificate for the name `node` and its key, as PEM. With Ed25519 all handshakes have the same length.
 pub static PEM: LazyLock<[String; 2]> = LazyLock::new(|| {

@@ -206,22 +206,24 @@ pub(crate) trait Sink {
 
 /// Number of bytes written.
 #[derive(Debug, Default)]
-pub(crate) struct Count(pub(crate) usize);
+pub(crate) struct Count {
+    pub(crate) bytes: usize,
+}
 
 impl Sink for Count {
     #[inline]
     fn byte(&mut self, _: u8) {
-        self.0 += 1;
+        self.bytes += 1;
     }
 
     #[inline]
     fn raw(&mut self, bytes: &[u8]) {
-        self.0 += bytes.len();
+        self.bytes += bytes.len();
     }
 
     #[inline]
     fn varint(&mut self, value: u64) {
-        self.0 += varint_bytes(value);
+        self.bytes += varint_bytes(value);
     }
 }
 
@@ -319,7 +321,7 @@ mod tests {
             let out = written(value);
             let mut count = Count::default();
             count.varint(value);
-            prop_assert_eq!(out.len(), count.0);
+            prop_assert_eq!(out.len(), count.bytes);
             prop_assert_eq!(Reader::new(&out).varint("x"), Ok(value));
         }
 

@@ -55,13 +55,13 @@ impl Encoder {
         let mut head = Count::default();
         payload.put_head(&mut head);
         let tail = payload.tail();
-        let len = head.0 + tail.len();
+        let len = head.bytes + tail.len();
         let frame_type = payload.frame_type();
         let header = header(frame_type, seq, ack_seq, window, len);
         if self.compact && frame_type.has_compact_form() {
             let compact = Compact::new(&header, &self.last);
             compact.put(&mut head);
-            append(out, head.0, tail, |writer| {
+            append(out, head.bytes, tail, |writer| {
                 compact.put(writer);
                 payload.put_head(writer);
             });
@@ -69,7 +69,7 @@ impl Encoder {
             out.reserve(HEADER_BYTES + len);
             out.extend_from_slice(&header.to_bytes());
             if len > 0 {
-                append(out, head.0, tail, |writer| payload.put_head(writer));
+                append(out, head.bytes, tail, |writer| payload.put_head(writer));
             }
         }
         self.last = Last::of(&header);

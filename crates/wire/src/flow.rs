@@ -102,7 +102,11 @@ mod tests {
     proptest! {
         /// Compares with plain integers, including wrap-around.
         #[test]
-        fn acknowledgements_outside_the_sent_range_are_rejected(acked: u32, in_flight in 0u32..100_000, step in -100_000i32..200_000) {
+        fn acknowledgements_outside_the_sent_range_are_rejected(
+            acked: u32,
+            in_flight in 0u32..100_000,
+            step in -100_000i32..200_000
+        ) {
             let at = |n: i64| Seq((i64::from(acked) + n) as u32);
             let header = Header { ack_seq: at(step.into()), ..header(FrameType::Ack, 0) };
             let newly = newly_acked(at(0), &header, at(in_flight.into()));
@@ -114,11 +118,15 @@ mod tests {
         }
 
         #[test]
-        fn bytes_in_flight_stay_within_the_window(window in 0u64..5_000, frames in proptest::collection::vec((1u64..3_000, 0usize..3), 1..60)) {
+        fn bytes_in_flight_stay_within_the_window(
+            window in 0u64..5_000,
+            frames in proptest::collection::vec((1u64..3_000, 0usize..3), 1..60)
+        ) {
             let mut in_flight = std::collections::VecDeque::new();
             for (payload, acked) in frames {
                 let bytes: u64 = in_flight.iter().sum();
-                prop_assert_eq!(fits_window(window, bytes, payload), within_window(window, bytes, payload).is_ok());
+                let is_within = within_window(window, bytes, payload).is_ok();
+                prop_assert_eq!(fits_window(window, bytes, payload), is_within);
                 if fits_window(window, bytes, payload) {
                     in_flight.push_back(payload);
                     prop_assert!(bytes + payload <= window || in_flight.len() == 1);

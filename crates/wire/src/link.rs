@@ -132,7 +132,7 @@ impl<'a> LinkPayload<'a> {
     pub fn encode(&self, seq: Seq, ack_seq: Seq, window: u16, out: &mut Vec<u8>) -> usize {
         let mut count = Count::default();
         self.put(&mut count);
-        let len = count.0;
+        let len = count.bytes;
         assert!(len <= PAYLOAD_BYTES_MAX, "{len} bytes of payload in a {}", self.frame_type().label());
         let header = Header { frame_type: self.frame_type(), seq, ack_seq, window, len: len as u16 };
         out.reserve(HEADER_BYTES + len);

@@ -235,7 +235,7 @@ impl<'a> Filters<'a> {
 
     /// The filters of an UNSUBSCRIBE have the default options.
     pub fn iter(&self) -> impl Iterator<Item = (&'a str, Options)> + use<'a> {
-        let mut reader = Reader(self.bytes);
+        let mut reader = Reader { rest: self.bytes };
         let has_options = self.has_options;
         std::iter::from_fn(move || {
             let filter = reader.checked_text()?;

@@ -183,7 +183,7 @@ fn take_digits(digits: &mut &[u8]) -> Option<u128> {
     let mut number = 0;
     for shift in (0..65).step_by(5) {
         let digit = digits.split_off_first()?;
-        let value = DIGITS.iter().position(|known| known == digit)? as u128;
+        let value = DIGITS.iter().position(|candidate| candidate == digit)? as u128;
         number |= (value % 32) << shift;
         if value < 32 {
             return Some(number);
@@ -235,7 +235,8 @@ mod tests {
         fn short_form_is_read_as_it_was_written(
             parts in proptest::collection::btree_map(
                 prop_oneof![0u32..8, any::<u32>(), Just(u32::MAX)].prop_map(PartitionId),
-                (prop_oneof![0u64..2, any::<u64>()], any::<u64>()).prop_map(|(generation, offset)| Position::new(generation, offset)),
+                (prop_oneof![0u64..2, any::<u64>()], any::<u64>())
+                    .prop_map(|(generation, offset)| Position::new(generation, offset)),
                 1..8,
             ),
         ) {

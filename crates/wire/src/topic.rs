@@ -23,7 +23,9 @@ pub enum TopicError {
 
 /// A valid topic name, cheap to clone.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct TopicName(Arc<str>);
+pub struct TopicName {
+    text: Arc<str>,
+}
 
 impl TopicName {
     /// Validates `name`.
@@ -32,7 +34,7 @@ impl TopicName {
     /// The first rule that `name` breaks.
     pub fn new(name: &str) -> Result<Self, TopicError> {
         Self::check(name)?;
-        Ok(Self(Arc::from(name)))
+        Ok(Self { text: Arc::from(name) })
     }
 
     /// Validates `name` without allocating.
@@ -45,25 +47,25 @@ impl TopicName {
 
     #[must_use]
     pub fn as_str(&self) -> &str {
-        &self.0
+        &self.text
     }
 }
 
 impl std::borrow::Borrow<str> for TopicName {
     fn borrow(&self) -> &str {
-        &self.0
+        &self.text
     }
 }
 
 impl fmt::Display for TopicName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        f.write_str(&self.text)
     }
 }
 
 impl fmt::Debug for TopicName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(&*self.0, f)
+        fmt::Debug::fmt(&*self.text, f)
     }
 }
 
@@ -130,7 +132,9 @@ pub enum FilterError {
 /// A valid filter: a topic name in which `*` matches any one segment and a final `>` one or more. A topic
 /// name without wildcards is a filter that matches itself.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct TopicFilter(Arc<str>);
+pub struct TopicFilter {
+    text: Arc<str>,
+}
 
 impl TopicFilter {
     /// Validates `filter`.
@@ -139,7 +143,7 @@ impl TopicFilter {
     /// The first rule that it breaks.
     pub fn new(filter: &str) -> Result<Self, FilterError> {
         Self::check(filter)?;
-        Ok(Self(Arc::from(filter)))
+        Ok(Self { text: Arc::from(filter) })
     }
 
     /// Validates `filter` without allocating.
@@ -193,19 +197,19 @@ impl TopicFilter {
 
     #[must_use]
     pub fn as_str(&self) -> &str {
-        &self.0
+        &self.text
     }
 }
 
 impl fmt::Display for TopicFilter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
+        f.write_str(&self.text)
     }
 }
 
 impl fmt::Debug for TopicFilter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Debug::fmt(&*self.0, f)
+        fmt::Debug::fmt(&*self.text, f)
     }
 }
 

@@ -121,9 +121,9 @@ proptest! {
         let reader = if is_established { decoder(direction) } else { LinkDecoder::new(direction) };
         match reader.step(&bytes) {
             Ok(Step::Partial(needed)) => {
-prop_assert!(needed > bytes.len());
-prop_assert!(needed <= 16 + 65_535);
-},
+                prop_assert!(needed > bytes.len());
+                prop_assert!(needed <= 16 + 65_535);
+            }
             Ok(Step::Frame(frame, used)) => {
                 let header = frame.header;
                 prop_assert!(used <= bytes.len());

@@ -96,9 +96,9 @@ proptest! {
         let input = [SIGNATURE, &[version_command, family], &length.to_be_bytes(), &rest].concat();
         match proxy_header(&input) {
             Ok(Step::Frame(_, end)) => {
-prop_assert_eq!(end, 16 + usize::from(length));
-prop_assert!(end <= input.len());
-},
+                prop_assert_eq!(end, 16 + usize::from(length));
+                prop_assert!(end <= input.len());
+            }
             Ok(Step::Partial(needed)) => prop_assert!(needed > input.len()),
             Err(error) => prop_assert_eq!(error, Malformed::ProxyHeader),
         }

@@ -139,9 +139,9 @@ proptest! {
             }
             Err(TemplateError::Key) => prop_assert!(!is_key),
             Err(TemplateError::Wildcard) => {
-prop_assert!(is_key);
-prop_assert_ne!(wildcards, 1);
-},
+                prop_assert!(is_key);
+                prop_assert_ne!(wildcards, 1);
+            }
             Err(TemplateError::Name(error)) => {
                 prop_assert!(is_key);
                 prop_assert_eq!(TopicName::check(expected), Err(error));

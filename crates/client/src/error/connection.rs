@@ -67,7 +67,11 @@ pub enum ConnectionError {
         detail: String,
     },
     /// The node does not admit the client now. The client connects again after the retry-after time, or at once to nodes that this one named.
-    #[error("{server} is not accepting this client at the moment: {detail} ({}); the next attempt is in {retry_after_ms} ms", label(*.number))]
+    #[error(
+        "{server} is not accepting this client at the moment: {detail} ({}); the next attempt is in \
+         {retry_after_ms} ms",
+        label(*.number)
+    )]
     Rejected {
         /// The server.
         server: String,
@@ -127,7 +131,8 @@ pub enum ConnectionError {
     },
     /// The token is too long and was not sent.
     #[error(
-        "the token is {len} bytes long, but at most {TOKEN_BYTES_MAX} are allowed; put fewer or shorter claims in it"
+        "the token is {len} bytes long, but at most {TOKEN_BYTES_MAX} are allowed; put fewer or shorter \
+         claims in it"
     )]
     TokenTooLong {
         /// Length of the token in bytes.

@@ -33,7 +33,8 @@ pub enum CursorStoreError {
     },
     /// The file is truncated or damaged.
     #[error(
-        "{path} is damaged: its checksum does not match; it was not changed; delete it to start without a cursor"
+        "{path} is damaged: its checksum does not match; it was not changed; delete it to start without a \
+         cursor"
     )]
     Damaged {
         /// The file.
@@ -41,7 +42,8 @@ pub enum CursorStoreError {
     },
     /// The stored cursor belongs to another topic or filter.
     #[error(
-        "the cursor {name} belongs to {stored}, not to {requested}; use a separate cursor for each topic or filter"
+        "the cursor {name} belongs to {stored}, not to {requested}; use a separate cursor for each topic \
+         or filter"
     )]
     TopicMismatch {
         /// Name of the cursor in the store.

@@ -78,7 +78,7 @@ pub(super) struct Credentials {
 
 impl Credentials {
     pub(super) fn new(source: Option<&TokenSource>, config: &Config) -> Self {
-        let (token, is_renewable) = match source.map(|source| &source.0) {
+        let (token, is_renewable) = match source.map(|TokenSource { source }| source) {
             None => (None, false),
             Some(Source::Fixed(token)) => (Some(Secret(token.clone())), false),
             Some(Source::Function(_)) => (None, true),

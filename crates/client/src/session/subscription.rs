@@ -345,7 +345,10 @@ impl Subscription {
         let trailing =
             self.queue.iter().rev().take_while(|queued| matches!(queued.event, Event::Progress { .. }));
         let shown = self.shown(partition);
-        let is_same = |queued: &QueuedEvent| matches!(queued.event, Event::Progress { partition: of, .. } if of == shown);
+        let is_same = |queued: &QueuedEvent| {
+            let Event::Progress { partition, .. } = queued.event else { return false };
+            partition == shown
+        };
         if let Some(back) = trailing.take(PARTS_MAX).position(is_same) {
             self.queue.remove(self.queue.len() - 1 - back);
         }

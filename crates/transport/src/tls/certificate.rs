@@ -21,8 +21,8 @@ pub struct Certificate {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
     #[error(
-        "the certificate is not X.509 in PEM form (-----BEGIN CERTIFICATE-----), or has the obsolete version 1; \
-         check the path of the file"
+        "the certificate is not X.509 in PEM form (-----BEGIN CERTIFICATE-----), or has the obsolete \
+         version 1; check the path of the file"
     )]
     Certificate,
     #[error(

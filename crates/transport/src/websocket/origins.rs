@@ -11,12 +11,15 @@ const SHOWN_MAX: usize = 100;
 
 /// The allowed origins. Pages from a loopback address, such as that of the admin server, are always allowed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Origins(Vec<String>);
+pub struct Origins {
+    allowed: Vec<String>,
+}
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OriginError {
     #[error(
-        "{0:?} is not an origin; expected \"*\", or scheme and host without a path, such as https://app.example.org or https://*.example.org"
+        "{0:?} is not an origin; expected \"*\", or scheme and host without a path, such as \
+         https://app.example.org or https://*.example.org"
     )]
     Malformed(String),
     #[error("{0} origins are listed; the limit is {ORIGINS_MAX}")]
@@ -35,19 +38,19 @@ impl Origins {
         let is_valid = |origin: &str| origin == "*" || host(&origin.replacen("://*.", "://", 1)).is_some();
         match origins.iter().find(|origin| !is_valid(origin)) {
             Some(origin) => Err(OriginError::Malformed(origin.clone())),
-            None => Ok(Self(origins)),
+            None => Ok(Self { allowed: origins }),
         }
     }
 
     #[must_use]
     pub fn as_slice(&self) -> &[String] {
-        &self.0
+        &self.allowed
     }
 
     /// Whether `*` is among them.
     #[must_use]
     pub fn allow_all(&self) -> bool {
-        self.0.iter().any(|allowed| allowed == "*")
+        self.allowed.iter().any(|allowed| allowed == "*")
     }
 
     /// The error message for a page whose origin is not allowed.
@@ -61,14 +64,14 @@ impl Origins {
     /// may, and no other page on the user's machine.
     #[must_use]
     pub fn allow_cookies(&self, origin: &[u8]) -> bool {
-        self.0.iter().any(|allowed| matches(allowed, origin))
+        self.allowed.iter().any(|allowed| matches(allowed, origin))
     }
 
     #[must_use]
     pub fn allow(&self, origin: &[u8]) -> bool {
         let is_loopback =
             |host: &str| host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-        self.0.iter().any(|allowed| allowed == "*" || matches(allowed, origin))
+        self.allowed.iter().any(|allowed| allowed == "*" || matches(allowed, origin))
             || str::from_utf8(origin).ok().and_then(host).is_some_and(is_loopback)
     }
 }
@@ -91,9 +94,8 @@ fn matches(listed: &str, origin: &[u8]) -> bool {
 /// The scheme and the authority. Browsers leave out the default port of the scheme, so this does too.
 fn parts(origin: &str) -> Option<(&str, &str)> {
     let (scheme, authority) = origin.split_once("://")?;
-    let default = [("http", ":80"), ("https", ":443")]
-        .into_iter()
-        .find(|(known, _)| known.eq_ignore_ascii_case(scheme));
+    let default =
+        [("http", ":80"), ("https", ":443")].into_iter().find(|(name, _)| name.eq_ignore_ascii_case(scheme));
     Some((scheme, default.and_then(|(_, port)| authority.strip_suffix(port)).unwrap_or(authority)))
 }
 

@@ -106,8 +106,8 @@ pub fn refuse(code: CloseCode, detail: &str, out: &mut Vec<u8>) {
     let status = if code.class() == CloseClass::Incompatible { "403 Forbidden" } else { "400 Bad Request" };
     let body = format!("{} {}: {detail}\n", code as u16, code.label());
     let response = format!(
-        "HTTP/1.1 {status}\r\nConnection: close\r\nSec-WebSocket-Version: 13\r\n\
-         Content-Type: text/plain; charset=utf-8\r\nX-Content-Type-Options: nosniff\r\nContent-Length: {}\r\n\r\n{body}",
+        "HTTP/1.1 {status}\r\nConnection: close\r\nSec-WebSocket-Version: 13\r\nContent-Type: text/plain; \
+         charset=utf-8\r\nX-Content-Type-Options: nosniff\r\nContent-Length: {}\r\n\r\n{body}",
         body.len()
     );
     out.extend_from_slice(response.as_bytes());
@@ -119,8 +119,9 @@ mod tests {
 
     /// Example of RFC 6455, section 1.3, with `Connection` as Firefox sends it.
     const REQUEST: &str = "GET /chat HTTP/1.1\r\nHost: server.example.com\r\nUpgrade: WebSocket\r\n\
-        Connection: keep-alive, Upgrade\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nOrigin: http://example.com\r\n\
-        Sec-WebSocket-Protocol: chat, superchat\r\nSec-WebSocket-Version: 13\r\n\r\n";
+        Connection: keep-alive, Upgrade\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n\
+        Origin: http://example.com\r\nSec-WebSocket-Protocol: chat, superchat\r\n\
+        Sec-WebSocket-Version: 13\r\n\r\n";
 
     #[test]
     fn request_of_the_specification_gets_its_response() {

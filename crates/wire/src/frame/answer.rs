@@ -101,24 +101,26 @@ impl Item<'_> for Receipt {
 
 /// RECEIPTS: where publishes to one topic were stored; 1 to [`RECEIPT_RANGES_MAX`] receipts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Receipts<'a>(List<'a, Receipt>);
+pub struct Receipts<'a> {
+    list: List<'a, Receipt>,
+}
 
 impl<'a> Receipts<'a> {
     #[must_use]
     pub const fn new(receipts: &'a [Receipt]) -> Self {
-        Self(List::Listed(receipts))
+        Self { list: List::Listed(receipts) }
     }
 
     pub fn iter(&self) -> impl Iterator<Item = Receipt> + Clone + 'a {
-        self.0.iter()
+        self.list.iter()
     }
 
     pub(super) fn put<S: Sink>(&self, sink: &mut S) {
-        self.0.put_some(sink, RECEIPT_RANGES_MAX);
+        self.list.put_some(sink, RECEIPT_RANGES_MAX);
     }
 
     pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, Unreadable> {
-        List::read_some(reader, "receipts", RECEIPT_RANGES_MAX).map(Self)
+        List::read_some(reader, "receipts", RECEIPT_RANGES_MAX).map(|list| Self { list })
     }
 }
 

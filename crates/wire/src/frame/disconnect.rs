@@ -134,25 +134,27 @@ impl<'a> GoAway<'a> {
 
 /// Addresses of nodes, `host:port` each, at most [`ADDRESSES_MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Addresses<'a>(List<'a, &'a str>);
+pub struct Addresses<'a> {
+    list: List<'a, &'a str>,
+}
 
 impl<'a> Addresses<'a> {
-    pub const NONE: Addresses<'static> = Addresses(List::Listed(&[]));
+    pub const NONE: Addresses<'static> = Addresses { list: List::Listed(&[]) };
 
     #[must_use]
     pub const fn new(addresses: &'a [&'a str]) -> Self {
-        Self(List::Listed(addresses))
+        Self { list: List::Listed(addresses) }
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &'a str> + Clone {
-        self.0.iter()
+        self.list.iter()
     }
 
     pub(super) fn put<S: Sink>(&self, sink: &mut S) {
-        self.0.put(sink, ADDRESSES_MAX);
+        self.list.put(sink, ADDRESSES_MAX);
     }
 
     pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, Unreadable> {
-        List::read(reader, "addresses", ADDRESSES_MAX).map(Self)
+        List::read(reader, "addresses", ADDRESSES_MAX).map(|list| Self { list })
     }
 }

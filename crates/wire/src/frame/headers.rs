@@ -7,7 +7,9 @@ use std::fmt;
 
 /// The encoded headers of a message: for each one its name and then its value, both with a length prefix.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub struct Headers<'a>(&'a [u8]);
+pub struct Headers<'a> {
+    encoded: &'a [u8],
+}
 
 /// Why a client may not publish these headers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -25,7 +27,7 @@ pub enum HeadersError {
 }
 
 impl<'a> Headers<'a> {
-    pub const NONE: Headers<'static> = Headers(&[]);
+    pub const NONE: Headers<'static> = Headers { encoded: &[] };
 
     /// Appends headers to `buffer`, which must be empty or contain encoded headers, and returns all that it has then. Use
     /// [`Headers::check`] before sending them.
@@ -39,28 +41,28 @@ impl<'a> Headers<'a> {
             buffer.push(length as u8);
             buffer.extend_from_slice(text.as_bytes());
         }
-        Self(buffer)
+        Self { encoded: buffer }
     }
 
     /// Headers from the result of [`Headers::as_bytes`].
     #[must_use]
     pub const fn from_encoded(bytes: &'a [u8]) -> Self {
-        Self(bytes)
+        Self { encoded: bytes }
     }
 
     #[must_use]
     pub const fn as_bytes(&self) -> &'a [u8] {
-        self.0
+        self.encoded
     }
 
     #[must_use]
     pub const fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.encoded.is_empty()
     }
 
     /// Names and values, in the order in which they were published.
     pub fn iter(&self) -> impl Iterator<Item = (&'a str, &'a str)> + Clone + use<'a> {
-        let mut reader = Reader::new(self.0);
+        let mut reader = Reader::new(self.encoded);
         std::iter::from_fn(move || {
             let mut text = || reader.str("headers", usize::MAX).ok();
             text().zip(text())
@@ -72,8 +74,8 @@ impl<'a> Headers<'a> {
     /// # Errors
     /// The first rule that is broken.
     pub fn check(&self) -> Result<(), HeadersError> {
-        if self.0.len() > HEADERS_BYTES_MAX {
-            return Err(HeadersError::TooLong(self.0.len()));
+        if self.encoded.len() > HEADERS_BYTES_MAX {
+            return Err(HeadersError::TooLong(self.encoded.len()));
         }
         let mut names = [""; HEADERS_MAX];
         for (at, (name, _)) in self.iter().enumerate() {
@@ -96,9 +98,9 @@ impl<'a> Headers<'a> {
     #[inline]
     pub(super) fn put<S: Sink>(&self, sink: &mut S) {
         if !self.is_empty() {
-            assert!(self.0.len() <= HEADERS_BYTES_MAX, "headers of {} bytes", self.0.len());
-            sink.varint(self.0.len() as u64);
-            sink.raw(self.0);
+            assert!(self.encoded.len() <= HEADERS_BYTES_MAX, "headers of {} bytes", self.encoded.len());
+            sink.varint(self.encoded.len() as u64);
+            sink.raw(self.encoded);
         }
     }
 
@@ -108,7 +110,7 @@ impl<'a> Headers<'a> {
         let mut pairs = Reader::new(bytes);
         while pairs.str("headers", bytes.len()).and_then(|_| pairs.str("headers", bytes.len())).is_ok() {
             if pairs.is_empty() {
-                return Ok(Self(bytes));
+                return Ok(Self { encoded: bytes });
             }
         }
         Err(reader.reject("headers", at, Fault::Rule("must be one or more pairs of strings")))

@@ -79,7 +79,7 @@ impl<'a> Publish<'a> {
     pub fn payload_bytes(&self) -> usize {
         let mut head = Count::default();
         self.put_head(&mut head);
-        head.0 + self.body.len()
+        head.bytes + self.body.len()
     }
 
     /// Whether its last number fits 64 bits.
@@ -107,7 +107,7 @@ impl<'a> Publish<'a> {
             sink.varint(ttl_ms);
         }
         if !self.keys.is_empty() {
-            self.keys.0.put(sink, KEYS_MAX);
+            self.keys.list.put(sink, KEYS_MAX);
         }
         if let Some(key) = self.idempotency_key {
             sink.str(key, IDEMPOTENCY_KEY_BYTES_MAX);
@@ -147,35 +147,37 @@ impl<'a> Publish<'a> {
 
 /// Keys of a publish, at most [`KEYS_MAX`]; without keys it is a publish to one topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Keys<'a>(List<'a, &'a str>);
+pub struct Keys<'a> {
+    list: List<'a, &'a str>,
+}
 
 impl<'a> Keys<'a> {
-    pub const NONE: Keys<'static> = Keys(List::Listed(&[]));
+    pub const NONE: Keys<'static> = Keys { list: List::Listed(&[]) };
 
     #[must_use]
     pub const fn new(keys: &'a [&'a str]) -> Self {
-        Self(List::Listed(keys))
+        Self { list: List::Listed(keys) }
     }
 
     #[must_use]
     pub fn len(&self) -> usize {
-        self.0.len()
+        self.list.len()
     }
 
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.len() == 0
+        self.list.len() == 0
     }
 
     pub fn iter(&self) -> impl Iterator<Item = &'a str> + Clone + 'a {
-        self.0.iter()
+        self.list.iter()
     }
 
     /// `number` is that of the first key. The last one has to fit 64 bits, so that no later code that counts
     /// through the numbers can overflow.
     fn decode(reader: &mut Reader<'a>, number: u64) -> Result<Self, Unreadable> {
         let at = reader.offset();
-        let keys = Self(List::read_some(reader, "keys", KEYS_MAX)?);
+        let keys = Self { list: List::read_some(reader, "keys", KEYS_MAX)? };
         if number.checked_add(keys.len() as u64 - 1).is_some() {
             Ok(keys)
         } else {
@@ -222,7 +224,7 @@ impl<'a> Delivery<'a> {
     pub fn payload_bytes(&self) -> usize {
         let mut head = Count::default();
         self.put_head(&mut head);
-        head.0 + self.body.len()
+        head.bytes + self.body.len()
     }
 
     #[inline]

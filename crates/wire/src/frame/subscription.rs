@@ -114,26 +114,28 @@ impl Item<'_> for Cursor {
 
 /// Cursor of a filter: one position per partition, ordered by partition number, at most [`PARTS_MAX`] in one frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Cursors<'a>(List<'a, Cursor>);
+pub struct Cursors<'a> {
+    list: List<'a, Cursor>,
+}
 
 impl<'a> Cursors<'a> {
     #[must_use]
     pub const fn new(cursors: &'a [Cursor]) -> Self {
-        Self(List::Listed(cursors))
+        Self { list: List::Listed(cursors) }
     }
 
     pub fn iter(&self) -> impl Iterator<Item = Cursor> + Clone + 'a {
-        self.0.iter()
+        self.list.iter()
     }
 
     pub(super) fn put<S: Sink>(&self, sink: &mut S) {
         assert!(self.are_in_order(), "cursors out of order: {self:?}");
-        self.0.put(sink, PARTS_MAX);
+        self.list.put(sink, PARTS_MAX);
     }
 
     pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, Unreadable> {
         let at = reader.offset();
-        let cursors = Self(List::read(reader, "cursors", PARTS_MAX)?);
+        let cursors = Self { list: List::read(reader, "cursors", PARTS_MAX)? };
         if cursors.are_in_order() { Ok(cursors) } else { Err(reader.reject("cursors", at, NOT_IN_ORDER)) }
     }
 
@@ -271,26 +273,28 @@ impl Item<'_> for Part {
 
 /// Parts of a SUBSCRIBED, ordered by partition number, at most [`PARTS_MAX`] in one frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Parts<'a>(List<'a, Part>);
+pub struct Parts<'a> {
+    list: List<'a, Part>,
+}
 
 impl<'a> Parts<'a> {
     #[must_use]
     pub const fn new(parts: &'a [Part]) -> Self {
-        Self(List::Listed(parts))
+        Self { list: List::Listed(parts) }
     }
 
     pub fn iter(&self) -> impl Iterator<Item = Part> + Clone + 'a {
-        self.0.iter()
+        self.list.iter()
     }
 
     pub(super) fn put<S: Sink>(&self, sink: &mut S) {
         assert!(self.are_in_order(), "parts out of order: {self:?}");
-        self.0.put(sink, PARTS_MAX);
+        self.list.put(sink, PARTS_MAX);
     }
 
     pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, Unreadable> {
         let at = reader.offset();
-        let parts = Self(List::read(reader, "parts", PARTS_MAX)?);
+        let parts = Self { list: List::read(reader, "parts", PARTS_MAX)? };
         if parts.are_in_order() { Ok(parts) } else { Err(reader.reject("parts", at, NOT_IN_ORDER)) }
     }
 

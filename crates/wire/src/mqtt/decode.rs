@@ -21,10 +21,10 @@ pub fn decode(
     direction: Direction,
     bytes_max: usize,
 ) -> Result<Step<Packet<'_>>, Violation> {
-    let mut reader = Reader(input);
+    let mut reader = Reader { rest: input };
     let Ok(first) = reader.byte() else { return Ok(Step::Partial(2)) };
     let Some(remaining) = reader.partial_varint()? else { return Ok(Step::Partial(input.len() + 1)) };
-    let length = input.len() - reader.0.len() + remaining as usize;
+    let length = input.len() - reader.rest.len() + remaining as usize;
     if length > bytes_max {
         return Err(Violation {
             reason: reason::PACKET_TOO_LARGE,
@@ -32,7 +32,7 @@ pub fn decode(
         });
     }
     let Ok(body) = reader.take(remaining as usize) else { return Ok(Step::Partial(length)) };
-    let mut body = Reader(body);
+    let mut body = Reader { rest: body };
     let packet = decode_body(first, &mut body, version, direction)?;
     if body.is_empty() {
         Ok(Step::Frame(packet, length))
@@ -45,23 +45,23 @@ pub fn decode(
 #[must_use]
 #[inline]
 pub fn publish_length(input: &[u8]) -> Option<usize> {
-    let mut reader = Reader(input);
+    let mut reader = Reader { rest: input };
     reader.byte().ok().filter(|first| first >> 4 == 3)?;
     let remaining = reader.partial_varint().ok()??;
-    Some(input.len() - reader.0.len() + remaining as usize)
+    Some(input.len() - reader.rest.len() + remaining as usize)
 }
 
 /// The topic of the PUBLISH at the start of `input`, even if the rest of the packet is missing.
 #[must_use]
 pub fn publish_topic(input: &[u8]) -> Option<&str> {
-    let mut reader = Reader(input);
+    let mut reader = Reader { rest: input };
     reader.byte().and_then(|_| reader.varint()).and_then(|_| topic_name(&mut reader, true)).ok()
 }
 
 /// The version that a CONNECT names, even if the packet is incomplete or invalid. A refusal has to be encoded in it.
 #[must_use]
 pub fn connect_version(input: &[u8]) -> Version {
-    let mut reader = Reader(input);
+    let mut reader = Reader { rest: input };
     let protocol = reader.byte().and_then(|_| reader.varint()).and_then(|_| protocol(&mut reader));
     protocol.unwrap_or_default().0
 }
@@ -247,7 +247,7 @@ fn optional_reason<'a>(
 
 /// `options_of` is the version for a SUBSCRIBE, and `None` for an UNSUBSCRIBE.
 fn filters<'a>(body: &mut Reader<'a>, options_of: Option<Version>) -> Result<Filters<'a>, Violation> {
-    let filters = Filters { bytes: body.0, has_options: options_of.is_some() };
+    let filters = Filters { bytes: body.rest, has_options: options_of.is_some() };
     if body.is_empty() {
         return Err(Violation::malformed("a SUBSCRIBE or UNSUBSCRIBE has no topic filter"));
     }

@@ -39,7 +39,7 @@ impl Packet<'_> {
             Self::PingResp => 0xd0,
             Self::Disconnect { reason, properties } => {
                 body.extend(is_v5.then_some(*reason));
-                if !properties.0.is_empty() {
+                if !properties.encoded.is_empty() {
                     put_properties(*properties, version, &mut body);
                 }
                 0xe0
@@ -80,7 +80,7 @@ impl Publish<'_> {
 
     fn remaining_len(&self, version: Version) -> usize {
         let id = if self.qos == Qos::AtMostOnce { 0 } else { 2 };
-        let properties = self.properties.0.len();
+        let properties = self.properties.encoded.len();
         let properties = if version == Version::V5 { varint_len(properties) + properties } else { 0 };
         2 + self.topic.len() + id + properties + self.payload.len()
     }
@@ -145,8 +145,8 @@ fn put_list(id: u16, properties: Properties<'_>, list: &[u8], version: Version, 
 
 fn put_properties(properties: Properties<'_>, version: Version, out: &mut Vec<u8>) {
     if version == Version::V5 {
-        put_varint(properties.0.len(), out);
-        out.extend_from_slice(properties.0);
+        put_varint(properties.encoded.len(), out);
+        out.extend_from_slice(properties.encoded);
     }
 }
 

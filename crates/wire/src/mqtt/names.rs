@@ -3,7 +3,7 @@
 //! | MQTT | native | rule |
 //! | --- | --- | --- |
 //! | `a/b`, `a/+`, `a/#` | `a.b`, `a.*`, `a.>` | separators and wildcards are exchanged |
-//! | `v1.0/a b` | `v1~2E0.a~20b` | a character that the other side forbids is written as `~` and its bytes in hexadecimal |
+//! | `v1.0/a b` | `v1~2E0.a~20b` | a forbidden character is `~` and its bytes in hexadecimal |
 //! | `a~2Fb` | `a/b` | the same in the other direction |
 //! | `/a` | `~.a` | an empty level is `~` |
 //!
@@ -175,7 +175,9 @@ mod tests {
         }
 
         #[test]
-        fn each_native_name_has_its_own_mqtt_name(name in "(a|/|a\\.a|\\+|#|~|7E|2E|2F|EF~BF~BF|\u{ffff}){1,12}") {
+        fn each_native_name_has_its_own_mqtt_name(
+            name in "(a|/|a\\.a|\\+|#|~|7E|2E|2F|EF~BF~BF|\u{ffff}){1,12}"
+        ) {
             prop_assert_eq!(mqtt(&name).find(['+', '#', '\u{ffff}']), None);
             prop_assert_eq!(native(&mqtt(&name)), name);
         }

@@ -147,20 +147,22 @@ impl Property {
 
 /// The encoded properties of a packet, without their length.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Properties<'a>(pub(super) &'a [u8]);
+pub struct Properties<'a> {
+    pub(super) encoded: &'a [u8],
+}
 
 impl<'a> Properties<'a> {
-    pub const NONE: Properties<'static> = Properties(&[]);
+    pub const NONE: Properties<'static> = Properties { encoded: &[] };
 
     /// Properties that [`Property::put`] has written.
     #[must_use]
     pub const fn from_encoded(bytes: &'a [u8]) -> Self {
-        Self(bytes)
+        Self { encoded: bytes }
     }
 
     /// All properties, in their order.
     pub fn iter(&self) -> impl Iterator<Item = (Property, Value<'a>)> + use<'a> {
-        let mut reader = Reader(self.0);
+        let mut reader = Reader { rest: self.encoded };
         std::iter::from_fn(move || read_one(&mut reader).ok())
     }
 
@@ -168,14 +170,14 @@ impl<'a> Properties<'a> {
     #[must_use]
     pub fn number(&self, property: Property) -> Option<u32> {
         self.iter().find_map(|found| match found {
-            (known, Value::Number(number)) if known == property => Some(number),
+            (found, Value::Number(number)) if found == property => Some(number),
             _ => None,
         })
     }
 
     #[must_use]
     pub fn has(&self, property: Property) -> bool {
-        self.iter().any(|(known, _)| known == property)
+        self.iter().any(|(found, _)| found == property)
     }
 
     /// Reads and checks the properties at one `place`. MQTT 3 has none.
@@ -185,12 +187,13 @@ impl<'a> Properties<'a> {
         }
         let length = reader.varint()?;
         let bytes = reader.take(length as usize)?;
-        let mut rest = Reader(bytes);
+        let mut rest = Reader { rest: bytes };
         let mut seen = 0u64;
         while !rest.is_empty() {
             read_one(&mut rest)?;
         }
-        for (property, value) in Self(bytes).iter() {
+        let properties = Self { encoded: bytes };
+        for (property, value) in properties.iter() {
             let may_repeat =
                 property == Property::User || (property, place) == (Property::SubscriptionId, DELIVERY);
             if property.places() & place == 0 {
@@ -207,7 +210,7 @@ impl<'a> Properties<'a> {
             property.check(value)?;
             seen |= 1 << property as u8;
         }
-        Ok(Self(bytes))
+        Ok(properties)
     }
 }
 

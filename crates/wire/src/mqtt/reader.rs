@@ -13,23 +13,25 @@ pub(super) const fn is_allowed(char: char) -> bool {
 
 /// The bytes that are not read yet.
 #[derive(Clone, Debug)]
-pub(super) struct Reader<'a>(pub(super) &'a [u8]);
+pub(super) struct Reader<'a> {
+    pub(super) rest: &'a [u8],
+}
 
 impl<'a> Reader<'a> {
     pub(super) const fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.rest.is_empty()
     }
 
     pub(super) fn take(&mut self, count: usize) -> Result<&'a [u8], Violation> {
-        self.0.split_off(..count).ok_or(TOO_SHORT)
+        self.rest.split_off(..count).ok_or(TOO_SHORT)
     }
 
     pub(super) fn rest(&mut self) -> &'a [u8] {
-        std::mem::take(&mut self.0)
+        std::mem::take(&mut self.rest)
     }
 
     pub(super) fn byte(&mut self) -> Result<u8, Violation> {
-        self.0.split_off_first().copied().ok_or(TOO_SHORT)
+        self.rest.split_off_first().copied().ok_or(TOO_SHORT)
     }
 
     pub(super) fn u16(&mut self) -> Result<u16, Violation> {
