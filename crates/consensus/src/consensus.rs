@@ -68,9 +68,15 @@ struct Inner {
     /// For [`Consensus::changed`]; `None` once openraft has stopped.
     servers: Mutex<Option<watch::Receiver<RaftServerMetrics<u64, EmptyNode>>>>,
     /// Notices reports of openraft, and counts them.
-    reports: std::sync::Mutex<(watch::Receiver<RaftMetrics<u64, EmptyNode>>, u64)>,
+    reports: std::sync::Mutex<Reports>,
     proposals: Semaphore,
     stopping: OnceLock<()>,
+}
+
+struct Reports {
+    receiver: watch::Receiver<RaftMetrics<u64, EmptyNode>>,
+    /// See [`Status::reports`].
+    count: u64,
 }
 
 impl std::fmt::Debug for Consensus {
@@ -94,14 +100,14 @@ impl Consensus {
             let machine = Machine::load(store.clone(), Arc::clone(&published))
                 .map_err(|error| ConsensusError::Stopped(error.to_string()))?;
             let config = Arc::new(settings.config());
-            let raft = Raft::new(id.0, config, Peers(rpcs), Log(store.clone()), machine);
+            let raft = Raft::new(id.0, config, Peers { rpcs }, Log { store: store.clone() }, machine);
             let raft = runtime::start(seed, settings.timeout, raft).await.map_err(stopped)?;
             // After the first answer the metrics are valid.
             raft.is_initialized().await.map_err(stopped)?;
             let servers = Mutex::new(Some(raft.server_metrics()));
             let proposals = Semaphore::new(PROPOSALS_MAX);
             let stopping = OnceLock::new();
-            let reports = std::sync::Mutex::new((raft.metrics(), 0));
+            let reports = std::sync::Mutex::new(Reports { receiver: raft.metrics(), count: 0 });
             let inner = Inner { raft, id, store, published, servers, reports, proposals, stopping };
             Ok(Self { inner: Arc::new(inner) })
         })
@@ -192,9 +198,12 @@ impl Consensus {
             let _permit = self.inner.proposals.try_acquire().map_err(|_| ProposeError::Overloaded)?;
             let Status { role, last_log, committed, .. } = self.status();
             let decided = committed.map_or(0, |index| index + 1);
+            // A leader without a majority commits nothing, and would otherwise fill its disk.
             if role == Role::Leader && last_log.is_some_and(|last| last + 1 >= decided + UNDECIDED_MAX) {
                 return Err(ProposeError::Overloaded);
             }
+            // openraft reports the same error whether or not a deposed leader had stored the entry. Only in
+            // the first case may it still be committed.
             let logged = Arc::clone(&proposal.logged);
             let Ok(written) = timeout(within, self.inner.raft.client_write(proposal)).await else {
                 return Err(ProposeError::Unknown);
@@ -307,11 +316,11 @@ impl Consensus {
     pub fn status(&self) -> Status {
         let reports = {
             let mut reports = self.inner.reports.lock().unwrap_or_else(PoisonError::into_inner);
-            if reports.0.has_changed().unwrap_or(false) {
-                reports.0.mark_unchanged();
-                reports.1 += 1;
+            if reports.receiver.has_changed().unwrap_or(false) {
+                reports.receiver.mark_unchanged();
+                reports.count += 1;
             }
-            reports.1
+            reports.count
         };
         Status::of(&self.inner.raft, &self.inner.store, reports)
     }

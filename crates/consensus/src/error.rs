@@ -15,12 +15,16 @@ pub enum ConsensusError {
     #[error("{0}")]
     Stopped(String),
     /// Nothing was changed.
-    #[error("a cluster must start with 1 to {VOTERS_MAX} voters, including this node (disk id {:016x}); check \
-         cluster.initial_voters", .0.0)]
+    #[error(
+        "a cluster must start with 1 to {VOTERS_MAX} voters, including this node (disk id {:016x}); check \
+         cluster.initial_voters",
+        .0.0
+    )]
     BadVoters(DiskId),
     /// Nothing was changed.
     #[error(
-        "this node belongs to a cluster with the voters {0}; to use it in another cluster, start it with an empty data directory"
+        "this node belongs to a cluster with the voters {0}; to use it in another cluster, start it with \
+         an empty data directory"
     )]
     OtherVoters(String),
 }

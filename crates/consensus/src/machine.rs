@@ -23,7 +23,8 @@ pub(crate) struct Published {
 
 impl Published {
     pub(crate) fn metadata(&self) -> Arc<ClusterMetadata> {
-        Arc::clone(&lock(&self.metadata).0)
+        let (metadata, _recent) = &*lock(&self.metadata);
+        Arc::clone(metadata)
     }
 
     /// The changes since `epoch`, and the epoch that they lead to. `None` if they are not kept.

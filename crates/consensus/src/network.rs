@@ -68,13 +68,15 @@ pub struct Rpc {
 
 /// Creates a [`Peer`] for each other node.
 #[derive(Debug)]
-pub(crate) struct Peers(pub(crate) mpsc::Sender<Rpc>);
+pub(crate) struct Peers {
+    pub(crate) rpcs: mpsc::Sender<Rpc>,
+}
 
 impl RaftNetworkFactory<Types> for Peers {
     type Network = Peer;
 
     async fn new_client(&mut self, target: u64, _node: &EmptyNode) -> Peer {
-        Peer { to: DiskId(target), rpcs: self.0.clone() }
+        Peer { to: DiskId(target), rpcs: self.rpcs.clone() }
     }
 }
 

@@ -10,7 +10,6 @@
 //! Only a leader acts on a tick, by sending heartbeats. The other nodes have none, which saves their wake-ups.
 
 use crate::types::Raft;
-use multibeam_proto::mutations::{self, Mutation};
 use multibeam_random::Random;
 use openraft::error::Fatal;
 use openraft::metrics::RaftServerMetrics;
@@ -50,7 +49,6 @@ pub(crate) async fn start(
     rpc_timeout: Duration,
     new: impl Future<Output = Result<Raft, Fatal<u64>>>,
 ) -> Result<Raft, Fatal<u64>> {
-    let rpc_timeout = if mutations::on(Mutation::AppendTimesOutEarly) { TICK / 2 } else { rpc_timeout };
     let server = Arc::new(Server { rpc_timeout, metrics: OnceLock::new() });
     let raft = SERVER.scope(Arc::clone(&server), with_seed(seed, new)).await?;
     server.metrics.get_or_init(|| raft.server_metrics());

@@ -22,7 +22,6 @@ pub use lane::{GroupOrder, Lane, LaneId};
 pub use pattern::{Pattern, PatternError};
 
 use crate::ids::ShardId;
-use crate::mutations::{self, Mutation};
 use defaults::{add_missing, takes_topics_of_groups};
 use std::ops::Range;
 use std::time::Duration;
@@ -59,6 +58,7 @@ impl PartitionId {
     #[must_use]
     pub fn home(self, shards: u16) -> ShardId {
         let shards = u64::from(shards);
+        // A hash chooses the first shard of a class, so that classes with one partition do not all share shard 0.
         let first = stable_hash(&Self { index: 0, ..self }.number().to_be_bytes()) % shards;
         ShardId(((first + u64::from(self.index)) % shards) as u16)
     }
@@ -313,8 +313,11 @@ impl ClassSet {
         let takes_topics = |other: &&Class| other.pattern.overlaps(class.pattern.as_filter());
         let is_covered =
             |other: &Class| before.iter().any(|earlier| earlier.pattern.covers(other.pattern.as_filter()));
+        // A class that took precedence before has to be covered by one that does so now. Otherwise its topics
+        // would move here, into a generation that may be older than the one in which their subscribers have
+        // cursors.
         let has_all = self.classes[..at].iter().filter(takes_topics).all(is_covered);
-        (has_all || mutations::on(Mutation::ClassIdKept)).then(|| self.ids[at])
+        has_all.then(|| self.ids[at])
     }
 
     fn check(&self) -> Result<(), ClassError> {
@@ -402,10 +405,7 @@ impl ClassSet {
     /// The classes on disk that lose messages if `next`, a result of [`ClassSet::replaced_by`], replaces this set: those that begin
     /// anew, and those from which another class takes topics (D13).
     pub fn discarded_by<'a>(&'a self, next: &'a Self) -> impl Iterator<Item = (ClassId, &'a Class)> {
-        self.losing_topics_to(next).filter(move |(id, class)| {
-            class.storage == Storage::Disk
-                && !(next.ids.contains(id) && mutations::on(Mutation::DiscardedUnasked))
-        })
+        self.losing_topics_to(next).filter(|(_, class)| class.storage == Storage::Disk)
     }
 
     /// The classes on disk that keep their messages in `next`, which is a later set, but retain fewer of them.
@@ -426,6 +426,7 @@ impl ClassSet {
         next: &'a Self,
     ) -> impl Iterator<Item = (ClassId, &'a Class)> {
         self.iter().filter(move |(id, class)| {
+            // A class that has not kept its id begins anew, so it loses all its topics.
             let Some(at) = next.ids.iter().position(|other| other == id) else { return true };
             let before = || self.iter().take_while(|(other, _)| other != id);
             let takes_topics = |other: &Class| {
@@ -491,6 +492,7 @@ impl ClassSet {
     fn ranges_of_filter(&self, filter: &str) -> impl Iterator<Item = (ClassId, Range<u16>)> {
         // Later classes have no topics of the filter if one class covers it.
         let covering = self.classes.iter().position(|class| class.pattern.covers(filter));
+        // A filter that begins with a wildcard matches no topic that begins with `$`.
         let is_hidden =
             |class: &Class| filter.starts_with(['*', '>']) && class.pattern.as_str().starts_with('$');
         let classes = self.iter().take(covering.map_or(self.classes.len(), |at| at + 1));

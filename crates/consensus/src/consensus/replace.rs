@@ -32,7 +32,8 @@ impl Consensus {
             let mut machine = Machine::load(store.clone(), Arc::clone(&published)).map_err(unreadable)?;
             let (applied, _) = machine.applied_state().await.map_err(unreadable)?;
             let first = applied.map_or(0, |applied| applied.index + 1);
-            let entries = Log(store.clone()).try_get_log_entries(first..).await.map_err(unreadable)?;
+            let entries =
+                Log { store: store.clone() }.try_get_log_entries(first..).await.map_err(unreadable)?;
             machine.apply(entries).await.map_err(unreadable)?;
             Ok(published.metadata())
         })

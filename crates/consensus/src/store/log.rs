@@ -13,7 +13,9 @@ use std::fmt::Debug;
 use std::ops::{Bound, RangeBounds};
 
 #[derive(Clone, Debug)]
-pub(crate) struct Log(pub(crate) Store);
+pub(crate) struct Log {
+    pub(crate) store: Store,
+}
 
 fn reading(subject: ErrorSubject<u64>) -> impl Fn(StoreError) -> StorageError {
     move |error| StorageIOError::new(subject.clone(), ErrorVerb::Read, openraft::AnyError::new(&error)).into()
@@ -30,35 +32,35 @@ impl Log {
         let start = first(range.0);
         let end = past(range.1);
         if start > end {
-            return Err(self.0.failed(StoreError::OtherLog(start, end)));
+            return Err(self.store.failed(StoreError::OtherLog(start, end)));
         }
-        let bytes = self.0.read("reading the log", |transaction| {
+        let bytes = self.store.read("reading the log", |transaction| {
             let table = transaction.open_table(ENTRIES)?;
             let values = table.range::<u64>(range)?;
             values.map(|entry| Ok(entry?.1.value().to_vec())).collect::<Result<Vec<_>, redb::Error>>()
         })?;
-        bytes.iter().map(|bytes| self.0.decode("log", bytes)).collect()
+        bytes.iter().map(|bytes| self.store.decode("log", bytes)).collect()
     }
 
     fn last(&self) -> Result<Option<LogId>, StoreError> {
-        let bytes = self.0.read("reading the log", |transaction| {
+        let bytes = self.store.read("reading the log", |transaction| {
             let table = transaction.open_table(ENTRIES)?;
             Ok(table.last()?.map(|(_, value)| value.value().to_vec()))
         })?;
-        let entry: Option<Entry> = bytes.map(|bytes| self.0.decode("log", &bytes)).transpose()?;
+        let entry: Option<Entry> = bytes.map(|bytes| self.store.decode("log", &bytes)).transpose()?;
         Ok(entry.map(|entry| entry.log_id))
     }
 
     /// Reads where the log begins and ends, and notes its end for [`Store::last_entry`].
     fn bounds(&self) -> Result<LogState<Types>, StoreError> {
-        let last_purged_log_id = self.0.state("purged")?;
+        let last_purged_log_id = self.store.state("purged")?;
         let last_log_id = self.last()?.or(last_purged_log_id);
-        *lock(&self.0.inner.last_entry) = last_log_id;
+        *lock(&self.store.inner.last_entry) = last_log_id;
         Ok(LogState { last_purged_log_id, last_log_id })
     }
 
     pub(super) fn write_entries(&self, entries: Vec<Entry>) -> Result<(), StoreError> {
-        self.0.write_counted("writing the log", synced(), |transaction| {
+        self.store.write_counted("writing the log", synced(), |transaction| {
             let mut table = transaction.open_table(ENTRIES)?;
             for entry in &entries {
                 table.insert(entry.log_id.index, encode(entry).as_slice())?;
@@ -77,7 +79,7 @@ impl Log {
             Ok(())
         };
         let cut = move |store: &Store| store.write("truncating the log", Durability::Immediate, cut);
-        self.0.in_background(cut).await.map_err(writing(ErrorSubject::Logs))?;
+        self.store.in_background(cut).await.map_err(writing(ErrorSubject::Logs))?;
         self.bounds().map(drop).map_err(reading(ErrorSubject::Logs))
     }
 }
@@ -127,27 +129,27 @@ impl RaftLogStorage<Types> for Log {
         // That the candidate of the stored vote has won need not be synced now. It becomes durable with the leader's first
         // entry, which follows at once. This saves two synced writes per election.
         let saved = if stored.is_some_and(|stored| stored.leader_id == vote.leader_id) {
-            self.0.queue(move |store| store.put_state("vote", Durability::None, &vote)).await
+            self.store.queue(move |store| store.put_state("vote", Durability::None, &vote)).await
         } else {
             let durability = synced();
-            self.0.in_background(move |store| store.put_state("vote", durability, &vote)).await
+            self.store.in_background(move |store| store.put_state("vote", durability, &vote)).await
         };
         saved.map_err(writing(ErrorSubject::Vote))
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        self.0.state("vote").map_err(reading(ErrorSubject::Vote))
+        self.store.state("vote").map_err(reading(ErrorSubject::Vote))
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
-        *lock(&self.0.inner.committed) = committed.map(|id| id.index);
+        *lock(&self.store.inner.committed) = committed.map(|id| id.index);
         let save = move |store: &Store| store.put_state("committed", Durability::None, &committed);
-        self.0.queue(save).await.map_err(writing(ErrorSubject::Store))
+        self.store.queue(save).await.map_err(writing(ErrorSubject::Store))
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
         let committed: Option<Option<LogId>> =
-            self.0.state("committed").map_err(reading(ErrorSubject::Store))?;
+            self.store.state("committed").map_err(reading(ErrorSubject::Store))?;
         Ok(committed.flatten())
     }
 
@@ -162,8 +164,8 @@ impl RaftLogStorage<Types> for Log {
                 let _ = proposal.logged.set(());
             }
         }
-        let write = move |store: &Store| Self(store.clone()).write_entries(entries);
-        self.0.in_background(write).await.map_err(writing(ErrorSubject::Logs))?;
+        let write = move |store: &Store| Self { store: store.clone() }.write_entries(entries);
+        self.store.in_background(write).await.map_err(writing(ErrorSubject::Logs))?;
         self.bounds().map_err(reading(ErrorSubject::Logs))?;
         flushed.log_io_completed(Ok(()));
         Ok(())
@@ -176,7 +178,7 @@ impl RaftLogStorage<Types> for Log {
 
     async fn purge(&mut self, to: LogId) -> Result<(), StorageError> {
         // openraft purges the log while another task still stores the leader's snapshot. A crash between the two would leave neither.
-        self.0.await_snapshot(to.index).await.map_err(writing(ErrorSubject::Logs))?;
+        self.store.await_snapshot(to.index).await.map_err(writing(ErrorSubject::Logs))?;
         let range = (Bound::Unbounded, Bound::Included(to.index));
         self.cut(range, Some(to)).await
     }
@@ -188,7 +190,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::Later`] if one is, and others if the log can't be read.
     pub fn check_metadata_version(&self) -> Result<(), StoreError> {
-        let entries = Log(self.clone()).entries((Bound::Unbounded, Bound::Unbounded))?;
+        let entries = Log { store: self.clone() }.entries((Bound::Unbounded, Bound::Unbounded))?;
         let in_snapshot = self.snapshot().and_then(|stored| ClusterMetadata::decode(&stored.metadata).err());
         let in_entries = entries.iter().filter_map(|entry| match &entry.payload {
             EntryPayload::Normal(proposal) => Batch::decode(&proposal.batch).err(),

@@ -28,6 +28,7 @@ impl Store {
     /// Stores a snapshot unless a newer one is stored already.
     pub(crate) fn put_snapshot(&self, snapshot: StoredSnapshot) -> Result<(), StoreError> {
         let newest = self.snapshot().map(|stored| stored.meta.last_log_id);
+        // openraft builds a snapshot in one task, while another may install a later one from the leader.
         if newest.is_some_and(|newest| newest > snapshot.meta.last_log_id) {
             return Ok(());
         }
@@ -47,7 +48,7 @@ impl Store {
         *lock(&self.inner.snapshot) = snapshot;
         self.inner
             .snapshot_entries
-            .send_modify(|entries| *entries = contained.map_or(0, |it| it.max(*entries)));
+            .send_modify(|entries| *entries = contained.map_or(0, |count| count.max(*entries)));
     }
 
     /// Waits until the stored snapshot contains the entry at this index.

@@ -21,20 +21,22 @@ use tokio::time::timeout;
 
 /// A disk without failures.
 #[derive(Clone, Debug, Default)]
-struct Memory(Arc<Mutex<Vec<u8>>>);
+struct Memory {
+    bytes: Arc<Mutex<Vec<u8>>>,
+}
 
 impl Disk for Memory {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.0.lock().unwrap().len() as u64)
+        Ok(self.bytes.lock().unwrap().len() as u64)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        out.copy_from_slice(&self.0.lock().unwrap()[offset as usize..][..out.len()]);
+        out.copy_from_slice(&self.bytes.lock().unwrap()[offset as usize..][..out.len()]);
         Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        self.0.lock().unwrap().resize(len as usize, 0);
+        self.bytes.lock().unwrap().resize(len as usize, 0);
         Ok(())
     }
 
@@ -47,7 +49,7 @@ impl Disk for Memory {
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.0.lock().unwrap()[offset as usize..][..data.len()].copy_from_slice(data);
+        self.bytes.lock().unwrap()[offset as usize..][..data.len()].copy_from_slice(data);
         Ok(())
     }
 }
@@ -60,7 +62,7 @@ impl StoreBuilder<Types, Log, Machine> for Builder {
         let machine = Machine::load(store.clone(), Arc::new(Published::default())).unwrap();
         // The suite purges entries that are in no snapshot.
         store.inner.snapshot_entries.send_replace(u64::MAX);
-        Ok(((), Log(store), machine))
+        Ok(((), Log { store }, machine))
     }
 }
 
@@ -83,7 +85,7 @@ fn entry(index: u64, payload: EntryPayload<Types>) -> Entry {
 fn inverted_log_range_is_an_error() {
     let store = Store::open(Memory::default()).unwrap();
     let range = std::ops::Range { start: 5, end: 3 };
-    block_on(Log(store.clone()).try_get_log_entries(range)).unwrap_err();
+    block_on(Log { store: store.clone() }.try_get_log_entries(range)).unwrap_err();
     assert!(store.fault().is_some());
 }
 
@@ -91,7 +93,7 @@ fn inverted_log_range_is_an_error() {
 fn log_is_not_purged_before_the_snapshot_is_stored() {
     let store = Store::open(Memory::default()).unwrap();
     let last = LogId::new(CommittedLeaderId::new(1, 1), 9);
-    let mut log = Log(store.clone());
+    let mut log = Log { store: store.clone() };
     block_on(async {
         timeout(Duration::from_secs(1), log.purge(last)).await.unwrap_err();
         assert_eq!(log.get_log_state().await.unwrap().last_purged_log_id, None);
@@ -151,8 +153,8 @@ fn fill(store: &Store) {
     store.put_snapshot(StoredSnapshot { meta, metadata: vec![7; 20_000].into() }).unwrap();
     let batch = |index| Proposal { batch: vec![index as u8; 100], ..Proposal::default() };
     let entries = (10..60).map(|index| entry(index, EntryPayload::Normal(batch(index)))).collect();
-    Log(store.clone()).write_entries(entries).unwrap();
-    block_on(Log(store.clone()).save_vote(&Vote::new(1, 1))).unwrap();
+    Log { store: store.clone() }.write_entries(entries).unwrap();
+    block_on(Log { store: store.clone() }.save_vote(&Vote::new(1, 1))).unwrap();
     store.put_properties(&[("node", Some(&[1; 8]))]).unwrap();
     // The last commit: it must not be lost without notice.
     store.put_properties(&[("incarnation", Some(&[2; 8]))]).unwrap();
@@ -165,9 +167,9 @@ fn flipped_bits_are_detected_or_harmless() {
     let store = Store::open(memory.clone()).unwrap();
     fill(&store);
     let expected = content(&store);
-    let killed = memory.0.lock().unwrap().clone();
+    let killed = memory.bytes.lock().unwrap().clone();
     drop(store);
-    let stopped = memory.0.lock().unwrap().clone();
+    let stopped = memory.bytes.lock().unwrap().clone();
     let reopened = Store::open(memory).unwrap();
     assert_eq!(content(&reopened), expected);
     let mut detected = 0;
@@ -180,7 +182,7 @@ fn flipped_bits_are_detected_or_harmless() {
             let mut flipped = file.clone();
             flipped[at] ^= mask;
             let opened = catch_unwind(AssertUnwindSafe(|| {
-                let store = Store::open(Memory(Arc::new(Mutex::new(flipped))))?;
+                let store = Store::open(Memory { bytes: Arc::new(Mutex::new(flipped)) })?;
                 Ok(content(&store))
             }));
             match opened.unwrap_or_else(|_| panic!("a panic after {mask:#x} was flipped at {at}")) {
@@ -204,16 +206,16 @@ fn damaged_last_vote_is_detected_or_lowers_the_count_of_writes() {
     let memory = Memory::default();
     let store = Store::open(memory.clone()).unwrap();
     fill(&store);
-    let before = memory.0.lock().unwrap().clone();
+    let before = memory.bytes.lock().unwrap().clone();
     let writes = store.writes();
-    block_on(Log(store.clone()).save_vote(&Vote::new(2, 1))).unwrap();
-    let killed = memory.0.lock().unwrap().clone();
+    block_on(Log { store: store.clone() }.save_vote(&Vote::new(2, 1))).unwrap();
+    let killed = memory.bytes.lock().unwrap().clone();
     let expected = content(&store);
     let mut went_back = 0;
     for at in (0..killed.len()).filter(|at| before.get(*at) != Some(&killed[*at])).step_by(7) {
         let mut flipped = killed.clone();
         flipped[at] ^= 1;
-        match Store::open(Memory(Arc::new(Mutex::new(flipped)))) {
+        match Store::open(Memory { bytes: Arc::new(Mutex::new(flipped)) }) {
             Ok(found) if content(&found) == expected => {}
             Ok(found) => {
                 assert_eq!(found.writes(), writes, "the vote was lost without notice; byte {at}");

@@ -14,7 +14,7 @@ pub(super) fn add_missing(classes: &mut Vec<Class>, defaults: Vec<Class>) {
     for class in defaults {
         let is_configured = classes.iter().any(|other| other.pattern == class.pattern);
         // Only one class may have `on_connect`.
-        let second = class.on_connect && classes.iter().any(|other| other.on_connect);
+        let is_second_on_connect = class.on_connect && classes.iter().any(|other| other.on_connect);
         // An internal class comes before all classes that would take its topics. The others only come before a class for topics of
         // any name, such as `{app}.>`.
         let is_general = |other: &Class| {
@@ -28,12 +28,13 @@ pub(super) fn add_missing(classes: &mut Vec<Class>, defaults: Vec<Class>) {
             ">" => None,
             _ => classes.iter().position(is_general),
         };
-        if !(is_configured || second) {
+        if !(is_configured || is_second_on_connect) {
             classes.insert(at.unwrap_or(classes.len()), class);
         }
     }
 }
 
+/// Whether a class matches internal topics that belong to the class of [`OWN_PATTERN`].
 pub(super) fn takes_topics_of_groups(class: &Class) -> bool {
     class.pattern.overlaps("$.*.>") && class.pattern.as_str() != LIVE_PATTERN
 }

@@ -25,6 +25,7 @@ use multibeam_wire::link::{
 use smol_str::SmolStr;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
+use tracing::debug;
 
 /// Heartbeats without activity after which a member without a vote is idle.
 const IDLE_HEARTBEATS: u64 = 20;
@@ -252,7 +253,7 @@ impl Agent {
 
     /// Where a peer has to answer after [`LinkCheck::Unproven`] or [`LinkCheck::Contested`].
     #[must_use]
-    pub fn known_addresses(&self, peer: &Identity) -> BTreeSet<SmolStr> {
+    pub fn addresses_on_record(&self, peer: &Identity) -> BTreeSet<SmolStr> {
         let listed = self.metadata.listed(peer.node, peer.disk).map(|listed| listed.address.into());
         let linked = self.peers.get(peer.disk).map(|state| state.address.clone());
         listed.chain(linked.filter(|address| !address.is_empty())).collect()
@@ -261,11 +262,14 @@ impl Agent {
     /// A control connection is open. `hello`: the peer's, if the peer dialled; it carries the addresses.
     /// Ignored unless [`Agent::check_link`] accepts it.
     pub fn handle_link_opened(&mut self, link: &PeerLink<'_>, hello: Option<&LinkHello<'_>>, now: Time) {
-        if let LinkCheck::Accepted(proof) = self.check_link(link, now) {
-            self.peers.handle_link_opened(link.peer, proof, hello, now);
-            self.mark_active();
-            self.update(now);
-        }
+        let check = self.check_link(link, now);
+        let LinkCheck::Accepted(proof) = check else {
+            debug!(peer = ?link.peer.node, ?check, "ignoring a control connection that is not accepted");
+            return;
+        };
+        self.peers.handle_link_opened(link.peer, proof, hello, now);
+        self.mark_active();
+        self.update(now);
     }
 
     /// Whether the table of peers has capacity for this one. Otherwise its connection is refused.
@@ -277,9 +281,11 @@ impl Agent {
     /// A control connection to that incarnation of a peer is closed.
     pub fn handle_link_closed(&mut self, disk: DiskId, incarnation: Incarnation, dialled: bool, now: Time) {
         if !self.peers.handle_link_closed(disk, incarnation, dialled) {
+            debug!(?disk, ?incarnation, "ignoring the end of a connection to an earlier incarnation");
             return;
         }
         self.mark_active();
+        // Lease requests and their answers use only the connection that this node has dialled.
         if dialled {
             self.holder.forget_requests(disk);
         }
@@ -309,7 +315,10 @@ impl Agent {
             consensus: self.consensus_report(now),
             wall_ms: self.clocks.wall_ms(self.own.disk, now).unwrap_or(0),
         };
-        let Some(peer) = self.peers.handle_heartbeat(from, heartbeat, now) else { return lease };
+        let Some(peer) = self.peers.handle_heartbeat(from, heartbeat, now) else {
+            debug!(disk = ?from, "refusing a lease to a peer without an accepted connection");
+            return lease;
+        };
         lease.incarnation = peer.incarnation;
         lease.granted = may_grant && self.grantor.grant(peer.node, peer.incarnation, &self.metadata, now);
         self.requests.granted += u64::from(lease.granted);
@@ -324,11 +333,15 @@ impl Agent {
 
     /// The answer to a heartbeat of this node arrived.
     pub fn handle_lease(&mut self, from: DiskId, lease: &Lease, now: Time) {
-        let Some(peer) = self.peers.handle_lease(from, lease, now) else { return };
+        let Some(peer) = self.peers.handle_lease(from, lease, now) else {
+            debug!(disk = ?from, "ignoring a lease from a peer without an accepted connection");
+            return;
+        };
         self.clocks.handle_lease(from, lease, now);
         // A grant to another incarnation of this node does not count.
         let mut lease = *lease;
         lease.granted &= lease.incarnation == self.own.incarnation && !self.signed_off;
+        // An answer that was left unread for a while would make the round trip look longer than it is.
         let measured = self.holder.handle_lease(from, &lease, now).filter(|_| lease.number > self.deferred);
         let round_trip = measured.or(peer.round_trip);
         peer.round_trip = peer.sends_since.and(round_trip);
@@ -368,6 +381,7 @@ impl Agent {
 
     /// Metadata was applied here or arrived from a voter. Epochs may be skipped; an older one is ignored.
     pub fn handle_metadata(&mut self, metadata: Arc<ClusterMetadata>, now: Time) {
+        // This is the usual case, because the driver passes the metadata of its Raft at each heartbeat.
         if metadata.epoch() <= self.metadata.epoch() {
             return;
         }
@@ -388,6 +402,8 @@ impl Agent {
         for FenceRequest { target, forced } in requests {
             let FenceTarget { node, incarnation, joined } = *target;
             let is_heard = self.peers.hears(node, incarnation, now);
+            // One broken connection to the controller must not remove a member that this voter hears. A vote
+            // that was cast already can't be taken back, so it is reported again.
             let vote = if is_heard && !forced && !self.grantor.is_fenced(node, joined) {
                 FenceVote::PeerAlive
             } else {
@@ -467,8 +483,10 @@ impl Agent {
         if self.signed_off {
             return None;
         }
-        let served = if mutations::on(Mutation::LeaseBeforeRoutes) { Epoch(u64::MAX) } else { self.served };
-        self.holder.lease_until(Epoch(self.metadata.epoch()).min(served), now)
+        // A shard with older metadata may still take itself for the leader of a partition that has moved. So a
+        // grant counts only once the shards, and not only this agent, have the epoch that it names.
+        let applied_everywhere = self.epoch().min(self.served);
+        self.holder.lease_until(applied_everywhere, now)
     }
 
     /// All shards act by the metadata of this epoch. Grants of voters with later metadata don't count yet.
@@ -490,6 +508,8 @@ impl Agent {
     #[must_use]
     pub fn leader(&self, now: Time) -> Option<DiskId> {
         let input = self.input();
+        // A leader that can't do its job stops saying that it leads, which lets the other voters start an
+        // election.
         let leads = self.raft.leads
             && self.raft.voters.majority(|disk| input.is_alive(disk, now))
             && !self.controller.is_resigning(&input, now);
@@ -594,14 +614,18 @@ impl Agent {
     /// Until when an idle member without a vote may leave the input of its links unread: its next heartbeat. A grant
     /// counts from when its request was sent, so reading it later does not shorten the lease.
     pub fn defer_input(&mut self, now: Time) -> Option<Time> {
+        // A voter has to answer the heartbeats of others at once, or they would lose their leases.
         let is_idle = self.heartbeats - self.active_at > IDLE_HEARTBEATS
             && !self.voters().contains(self.own.disk)
             && !self.heartbeats.is_multiple_of(MEASURED_EACH);
         let next = self.heartbeat_at;
-        (is_idle && self.lease_until(now) >= Some(next + self.config.heartbeat)).then(|| {
-            self.deferred = self.heartbeats;
-            next
-        })
+        // The lease has to outlast the pause, because the grants that extend it are among the unread input.
+        let may_defer = is_idle && self.lease_until(now) >= Some(next + self.config.heartbeat);
+        if !may_defer {
+            return None;
+        }
+        self.deferred = self.heartbeats;
+        Some(next)
     }
 
     /// For `silent_after`, this voter grants no lease unless it has dialled all other voters. One of them may know that
@@ -610,10 +634,13 @@ impl Agent {
         self.unconfirmed_until = now + self.config.silent_after;
     }
 
+    /// Whether this node may grant leases: it belongs to a set of voters that it has applied, and its peers
+    /// have had the chance to tell it that its disk was rolled back (see [`Agent::await_witnesses`]).
     fn may_grant(&self, now: Time) -> bool {
         let has_confirmed =
             |voter| voter == self.own.disk || self.peers.get(voter).is_some_and(|peer| peer.dialled);
-        self.basis.sets(&self.raft).0.contains(self.own.disk)
+        let (applied_voters, _pending) = self.basis.sets(&self.raft);
+        applied_voters.contains(self.own.disk)
             && (now >= self.unconfirmed_until || self.raft.voters.all().all(has_confirmed))
     }
 
@@ -638,6 +665,7 @@ impl Agent {
         let is_member = |node: NodeId, incarnation: Incarnation| {
             metadata.members().get(&node).is_some_and(|member| member.incarnation == incarnation)
         };
+        // A node that knows no voters or is no member yet has to learn both from whichever peers it has.
         let watches_all = voters.present.is_empty() || !is_member(self.own.node, self.own.incarnation);
         // The voters that an isolated node knows may all have been replaced.
         let sends_all = self.is_isolated();
@@ -725,6 +753,7 @@ impl Agent {
         let voters = self.voters();
         let input = controller_input!(self);
         let reaches_majority = voters.majority(|disk| input.is_dialled(disk) && input.is_alive(disk, now));
+        // A member whose links all work sends no reports.
         if !self.reachability.update(&input, reaches_majority, now) {
             return;
         }
@@ -741,6 +770,7 @@ impl Agent {
             self.assignment.update(&self.metadata, self.config.replace_after, now);
         }
         self.update_lease(now);
+        // A node that is about to stop must not win an election or begin a change.
         if self.signed_off {
             return;
         }

@@ -127,6 +127,7 @@ fn awaits_copy(metadata: &ClusterMetadata, partition: PartitionId) -> bool {
 fn disk_state_for(metadata: &ClusterMetadata, partition: PartitionId, node: NodeId) -> DiskState {
     let member = metadata.members().get(&node).filter(|_| metadata.is_on_disk(partition));
     match member.map_or(DiskState::Usable, |member| member.disk_state) {
+        // A nearly full disk keeps the replicas that it has, and only avoids new ones.
         DiskState::NearlyFull if is_in_sync(metadata, partition, node) => DiskState::Usable,
         // Equal disks fill together. If the others copied the partitions of the first full one, they would all be full at once.
         DiskState::NearlyFull if !awaits_copy(metadata, partition) => DiskState::Full,
@@ -153,6 +154,8 @@ impl Layout {
             self.candidates
                 .insert(*node, Candidate { weight: *weight, zone: zone.clone(), away_since: None });
         }
+        // A node that is expected back stays a candidate for `replace_after`, so that its restart moves no
+        // replicas.
         self.candidates.retain(|node, candidate| match members.get(node) {
             Some(member) => member.state != MemberState::Draining,
             None => {
@@ -167,6 +170,7 @@ impl Layout {
             .then_some(metadata.epoch());
         let mut nodes: Vec<_> =
             self.candidates.iter().map(|(node, candidate)| (*node, candidate.weight)).collect();
+        // The hash ring has a limit, which members and absent nodes together can exceed.
         if nodes.len() > MEMBERS_MAX {
             nodes.retain(|(node, _)| members.contains_key(node));
         }
@@ -175,6 +179,7 @@ impl Layout {
         if is_same && zones == self.basis.zones {
             return;
         }
+        // Building the hash ring is expensive, and it depends on neither zones nor classes.
         if nodes != self.basis.nodes {
             self.placement = Placement::among(&nodes).ok().filter(|_| !nodes.is_empty());
         }
@@ -183,6 +188,8 @@ impl Layout {
         self.version += 1;
     }
 
+    /// Chooses for each partition the first node in order of preference that does not lead [`LEADS_MAX`] of
+    /// its share yet.
     fn balanced_leaders(&self) -> BTreeMap<PartitionId, NodeId> {
         let Basis { nodes, classes: Some(classes), .. } = &self.basis else {
             return BTreeMap::new();
@@ -190,8 +197,8 @@ impl Layout {
         let Some(placement) = &self.placement else { return BTreeMap::new() };
         let partitions = classes.partitions().count();
         let units: usize = nodes.iter().map(|(_, weight)| usize::from(*weight)).sum();
-        let most =
-            |weight: u8| (partitions * usize::from(weight) * LEADS_MAX.0).div_ceil(units * LEADS_MAX.1);
+        let (numerator, denominator) = LEADS_MAX;
+        let most = |weight: u8| (partitions * usize::from(weight) * numerator).div_ceil(units * denominator);
         let mut free: BTreeMap<NodeId, usize> =
             nodes.iter().map(|(node, weight)| (*node, most(*weight))).collect();
         let leader = |partition: PartitionId| {

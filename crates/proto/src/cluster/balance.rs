@@ -66,6 +66,8 @@ impl Trial {
     /// Whether the member may ask `leaving` more of its `clients` to leave.
     fn allows(&mut self, clients: u64, leaving: u64, now: Time) -> bool {
         if self.asked > 0 && now >= self.began_at + TRIAL {
+            // The trial has failed if the member has lost less than a sixteenth of the clients that it asked
+            // to leave.
             let has_failed = 16 * self.clients_before.saturating_sub(clients) < self.asked;
             let pause =
                 if has_failed { (2 * self.pause).clamp(2 * TRIAL, PAUSE_MAX) } else { Duration::ZERO };
@@ -131,6 +133,7 @@ impl Balance {
         if !self.trials.entry(node).or_default().allows(clients, leaving, now) {
             return Surplus::default();
         }
+        // Until that node reports again, other members must not be offered the same capacity.
         if let Some(report) = self.reports.get_mut(&first) {
             report.promised += leaving;
         }

@@ -5,7 +5,6 @@
 //! include that of the controller, leaves no trace there.
 
 use super::placement::MEMBERS_MAX;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::link::{DiskId, Lease, Voters};
 use std::collections::BTreeMap;
@@ -40,6 +39,8 @@ impl Clocks {
 
     /// The wall clock of a node, which may be this one, shows `wall_ms`.
     pub(super) fn set(&mut self, disk: DiskId, wall_ms: u64, now: Time) {
+        // Each wiped disk adds an entry, so the table needs a limit. Only the clocks of voters enter the
+        // median.
         if self.offsets_ms.len() > 2 * MEMBERS_MAX {
             self.offsets_ms.retain(|disk, _| *disk == self.own || self.voters.contains(*disk));
         }
@@ -72,9 +73,6 @@ impl Clocks {
 
     /// `None` until the clocks of a majority of the voters are known.
     fn median(&self, now: Time) -> Option<Median> {
-        if mutations::on(Mutation::OwnClockBelieved) {
-            return self.wall_ms(self.own, now).map(|own_ms| Median { lower_ms: own_ms, upper_ms: own_ms });
-        }
         let voters = self.voters.present.disks();
         let mut times_ms: Vec<u64> = voters.iter().filter_map(|disk| self.wall_ms(*disk, now)).collect();
         times_ms.sort_unstable();

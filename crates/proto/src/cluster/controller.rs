@@ -37,6 +37,7 @@ use partitions::Partitions;
 use resignation::{Dropouts, Resignation};
 use std::collections::BTreeMap;
 use std::time::Duration;
+use tracing::debug;
 pub use voters::PROMOTE_LAG_MAX;
 use voters::VoterChange;
 pub(super) use voters::{is_gone, may_stop, stays};
@@ -173,45 +174,39 @@ impl Controller {
             self.leadership = None;
             return Vec::new();
         }
+        // What this node had begun in an earlier term may have been finished or undone by another controller.
         if self.leadership.as_ref().is_none_or(|leadership| leadership.term != input.raft.term) {
             self.leadership = Some(Term::new(input.raft.term));
             self.partitions.restart_offline();
         }
+        // The replicas of an offline partition may have been waiting to rejoin while this process stood
+        // still.
         if stood_still {
             self.partitions.restart_offline();
         }
-        // Raft notices a disk that hangs only when it has something to write, but fencing votes need the disk too.
-        let is_working = |voter| input.is_working(voter, now);
-        let has_successor = input.raft.voters.all().any(is_working);
-        if has_successor && self.has_stalled_disk(input, now) {
-            self.resignation.resign_from_term(input, now);
-        } else if has_successor && self.observed.dropouts.is_repeated(now) {
-            self.resignation.resign(input, now);
-        }
+        self.resign_if_unfit(input, now);
         let Some(leadership) = &mut self.leadership else { return Vec::new() };
         leadership.fencing.update(input, self.observed.listening_since, now);
-        // Fencing votes do not say why they were cast. If an excluded member counted as failed, it would join again at once.
-        for node in leadership.fencing.inherited() {
-            if self
-                .exclusion
-                .has_broken_link(input.metadata, node, |other| leadership.fencing.is_leaving(other))
-            {
-                leadership.fencing.exclude(node, &input.metadata.members()[&node]);
+        let fencing = &mut leadership.fencing;
+        let members = input.metadata.members();
+        // Fencing votes do not say why they were cast. If an excluded member counted as failed, it would join
+        // again at once.
+        for node in fencing.inherited() {
+            if self.exclusion.has_broken_link(input.metadata, node, |other| fencing.is_leaving(other)) {
+                fencing.exclude(node, &members[&node]);
             }
         }
-        if let Some(node) = self.exclusion.flapping(input, |node| leadership.fencing.is_leaving(node), now) {
-            leadership.fencing.exclude(node, &input.metadata.members()[&node]);
+        if let Some(node) = self.exclusion.flapping(input, |node| fencing.is_leaving(node), now) {
+            fencing.exclude(node, &members[&node]);
         }
-        for node in self.exclusion.choose(
-            input,
-            |node| leadership.fencing.is_leaving(node),
-            &mut self.resignation,
-            self.observed.listening_since,
-            now,
-        ) {
-            leadership.fencing.exclude(node, &input.metadata.members()[&node]);
+        let is_leaving = |node| fencing.is_leaving(node);
+        let listening_since = self.observed.listening_since;
+        for node in self.exclusion.choose(input, is_leaving, &mut self.resignation, listening_since, now) {
+            fencing.exclude(node, &members[&node]);
         }
         let mut actions = leadership.request_fences(input, now);
+        // Only one operation is under way at a time, because the next one is derived from the metadata that
+        // results.
         if leadership.busy || leadership.pause_until.is_some_and(|until| now < until) {
             return actions;
         }
@@ -226,6 +221,7 @@ impl Controller {
         };
         ops.extend(joins(input, now).into_iter().filter(|join| joining(join).is_some_and(is_due)));
         if input.metadata.classes().is_none() && !input.config.classes.is_empty() {
+            // The classes of a new cluster are those in the configuration of its first controller.
             ops.insert(0, Op::SetClasses { classes: input.config.classes.clone() });
         }
         let to = supported_level(input);
@@ -233,8 +229,10 @@ impl Controller {
             ops.push(Op::RaiseFeatureLevel { to });
         }
         ops.truncate(OPS_MAX);
+        // New leaders go into the same batch as the removals, so that a failover takes a single log entry.
         for (op, refusal) in self.partitions.complete(input, &mut ops, now) {
             if let Some(node) = joining(&op) {
+                debug!(peer = ?node, %refusal, "postponing a join that would be refused");
                 leadership.refused_joins.insert(node, now + REFUSED_PAUSE);
             }
             self.last_refusal = Some(refusal);
@@ -250,6 +248,17 @@ impl Controller {
         leadership.busy = action.is_some();
         actions.extend(action);
         actions
+    }
+
+    /// Resigns if the disk of this node hangs, or if its process keeps standing still.
+    fn resign_if_unfit(&mut self, input: &ControllerInput<'_>, now: Time) {
+        let has_successor = input.raft.voters.all().any(|voter| input.is_working(voter, now));
+        // Raft notices a disk that hangs only when it has something to write, but fencing votes need the disk too.
+        if has_successor && self.has_stalled_disk(input, now) {
+            self.resignation.resign_from_term(input, now);
+        } else if has_successor && self.observed.dropouts.is_repeated(now) {
+            self.resignation.resign(input, now);
+        }
     }
 
     /// The operation has ended, in whatever way. `outcome`: of a batch, if it is known.
@@ -280,7 +289,11 @@ impl Controller {
         pending: &[FenceTarget],
         now: Time,
     ) {
-        let Some(leadership) = &mut self.leadership else { return };
+        let Some(leadership) = &mut self.leadership else {
+            // The voter reports its open votes to the next controller too.
+            debug!(?voter, "ignoring fencing votes that arrive after the term as controller");
+            return;
+        };
         if leadership.fencing.handle_votes(voter, votes, pending, now) {
             // This node's own vote is asked for once the others have voted.
             leadership.fences_requested_at = None;
@@ -410,11 +423,7 @@ const fn joining(op: &Op) -> Option<(NodeId, Incarnation)> {
 /// while could not join any more if the others used a level that its build does not know.
 fn supported_level(input: &ControllerInput<'_>) -> u16 {
     let members = input.metadata.members().values().map(|member| member.feature_level);
-    let away = input
-        .metadata
-        .departed()
-        .values()
-        .filter(|gone| gone.reason.may_return() && !mutations::on(Mutation::LevelIgnored));
+    let away = input.metadata.departed().values().filter(|gone| gone.reason.may_return());
     let peers = input.peers.iter().filter(|(_, peer)| peer.proof != Proof::None && peer.is_linked());
     let others = away.map(|gone| gone.feature_level).chain(peers.map(|(_, peer)| peer.feature_level));
     members.chain(others).fold(input.config.feature_level, u16::min)

@@ -8,7 +8,6 @@ use super::handshake::RefusedPeer;
 use super::metadata::{ClusterMetadata, ListedNode};
 use super::peers::Contact;
 use super::proof::PeerLink;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::link::Identity;
 
@@ -38,14 +37,14 @@ pub(super) fn check_claim(
     now: Time,
 ) -> Claim {
     let peer = link.peer;
-    let Some(listed) =
-        incumbent(input.metadata, peer).filter(|_| !mutations::on(Mutation::DuplicateAccepted))
-    else {
+    let Some(listed) = incumbent(input.metadata, peer) else {
         return Claim::Accepted;
     };
     let is_incumbent = (listed.disk, listed.incarnation) == (peer.disk, peer.incarnation);
     let has_same_address = listed.address == link.address;
-    let was_accepted = input.peers.get(peer.disk).is_some_and(|known| known.is_same_process(peer));
+    let was_accepted = input.peers.get(peer.disk).is_some_and(|state| state.is_same_process(peer));
+    // If this node has dialled the incumbent's address and found the peer there, the incumbent no longer runs
+    // at that address.
     if is_incumbent
         || (has_same_address && link.dialled)
         || (was_accepted && (has_same_address || listed.disk == peer.disk))
@@ -62,6 +61,7 @@ pub(super) fn check_claim(
             Claim::Contested
         };
     }
+    // With another disk and another address, the peer shares only the name, as a copied configuration does.
     if !has_same_address && listed.disk != peer.disk && is_expected_back(peer, input, agreed_ms) {
         return Claim::Refused(RefusedPeer::NameTaken(peer.node));
     }

@@ -65,6 +65,7 @@ impl Elections {
         let election = election_time(input, own).min(config.consensus_timeout);
         // Waiting for other voters is of no use if all their logs are too old to win.
         let has_rival = has_rival(input, own, now);
+        // A new election would interrupt one that is still under way, which can take long on slow disks.
         let end_of_last = self.last.map(|last| match last.stage {
             Stage::Stood => last.since + config.consensus_timeout,
             Stage::OwnTerm => last.since + election,

@@ -3,7 +3,6 @@
 //! Both sides check before any message of the Raft group passes.
 
 use crate::cluster::metadata::ClusterMetadata;
-use crate::mutations::{self, Mutation};
 use multibeam_wire::link::{ClusterId, Identity, NodeId};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,7 +20,8 @@ pub enum HandshakeVerdict {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum RefusedPeer {
     #[error(
-        "the nodes belong to different clusters, {:032x} and {:032x}; check the address and both data directories",
+        "the nodes belong to different clusters, {:032x} and {:032x}; check the address and both data \
+         directories",
         .theirs.0, .ours.0
     )]
     OtherCluster { theirs: ClusterId, ours: ClusterId },
@@ -34,13 +34,14 @@ pub enum RefusedPeer {
     )]
     NotConfigured,
     #[error(
-        "two running nodes have the same name (node id {:016x}); give each node its own name and an empty data directory",
+        "two running nodes have the same name (node id {:016x}); give each node its own name and an empty \
+         data directory",
         .0.0
     )]
     DuplicateNodeId(NodeId),
     #[error(
-        "the name of node {id:016x} is still taken by a node with another disk and address; if that is gone, run \
-         'multibeam cluster remove {id:016x}'",
+        "the name of node {id:016x} is still taken by a node with another disk and address; if that is \
+         gone, run 'multibeam cluster remove {id:016x}'",
         id = .0.0
     )]
     NameTaken(NodeId),
@@ -84,15 +85,12 @@ pub fn check_peer(
     if (peer.node, peer.disk, peer.incarnation) == (own.node, own.disk, own.incarnation) {
         return HandshakeVerdict::Refused(RefusedPeer::SelfConnection);
     }
+    // The former majority of a recovered cluster may still run, and its log must not mix with the new one.
     if own.cluster.succeeds(peer.cluster) || peer.cluster.succeeds(own.cluster) {
         return HandshakeVerdict::Refused(RefusedPeer::Recovered);
     }
     let none = ClusterId::default();
-    if own.cluster != none
-        && peer.cluster != none
-        && own.cluster != peer.cluster
-        && !mutations::on(Mutation::ClustersJoined)
-    {
+    if own.cluster != none && peer.cluster != none && own.cluster != peer.cluster {
         let theirs = peer.cluster;
         let ours = own.cluster;
         return HandshakeVerdict::Refused(RefusedPeer::OtherCluster { theirs, ours });
@@ -103,11 +101,12 @@ pub fn check_peer(
     if peer.node == own.node {
         return HandshakeVerdict::Refused(RefusedPeer::DuplicateNodeId(own.node));
     }
+    // A later process of that node has joined, so this one is outdated or runs on a copy of an old disk.
     if metadata.last_incarnation(peer.node).is_some_and(|last| peer.incarnation < last) {
         return HandshakeVerdict::Refused(RefusedPeer::StaleIncarnation(peer.node));
     }
     let adopts = own.cluster == none && peer.cluster != none;
-    if adopts && !invited && !mutations::on(Mutation::ClustersJoined) {
+    if adopts && !invited {
         return HandshakeVerdict::Refused(RefusedPeer::NotConfigured);
     }
     if adopts { HandshakeVerdict::Adopt(peer.cluster) } else { HandshakeVerdict::Accepted }

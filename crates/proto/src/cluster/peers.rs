@@ -4,7 +4,6 @@
 use crate::cluster::placement::WEIGHT_MAX;
 use crate::cluster::proof::Proof;
 use crate::cluster::standstill::Standstill;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::link::StoreId;
 use multibeam_wire::link::{
@@ -45,7 +44,7 @@ impl Contact {
     #[must_use]
     pub fn of(heard: Time, heartbeat: Duration, silent_after: Duration, now: Time) -> Self {
         let silence = now.since(heard);
-        if silence >= silent_after && !mutations::on(Mutation::SilenceNeverNoticed) {
+        if silence >= silent_after {
             Self::Silent
         } else if silence >= heartbeat * 2 {
             Self::Degraded
@@ -131,7 +130,8 @@ impl PeerState {
         }
     }
 
-    /// Whether to send the metadata of `epoch` to the peer, which has that of `peer_epoch`.
+    /// Whether to send the metadata of `epoch` to the peer, which has that of `peer_epoch`. If so, it counts
+    /// as sent, and is not due again for [`METADATA_RETRY`].
     pub(super) fn needs_metadata(&mut self, epoch: Epoch, peer_epoch: Epoch, now: Time) -> bool {
         let sent =
             self.metadata_sent.is_some_and(|(sent, at)| sent == epoch && now.since(at) < METADATA_RETRY);
@@ -223,11 +223,12 @@ impl Peers {
         hello: Option<&LinkHello<'_>>,
         now: Time,
     ) {
+        // Nothing that an earlier process has said holds for a new one.
         if !self.by_disk.get(&peer.disk).is_some_and(|state| state.is_same_process(peer)) {
             self.evict_if_full(now);
             self.by_disk.insert(peer.disk, PeerState::new(peer, proof, now));
         }
-        let Some(state) = self.by_disk.get_mut(&peer.disk) else { return };
+        let state = self.by_disk.get_mut(&peer.disk).expect("the entry was found or inserted just now");
         state.proof = state.proof.max(proof);
         state.cluster = peer.cluster;
         state.heard = now;
@@ -245,7 +246,7 @@ impl Peers {
         }
         state.linked_since.get_or_insert(now);
         self.has_changed = true;
-        self.index();
+        self.update_index();
     }
 
     /// If the table is full, evicts the unconnected peer that was heard longest ago.
@@ -286,7 +287,7 @@ impl Peers {
         if !peer.is_linked() {
             peer.linked_since = None;
         }
-        self.index();
+        self.update_index();
         true
     }
 
@@ -357,10 +358,11 @@ impl Peers {
                 peer.write_ms = 0;
             }
         }
-        self.index();
+        self.update_index();
     }
 
     pub(super) fn contact(&self, peer: &PeerState, now: Time) -> Contact {
+        // Without heartbeats, silence means nothing, so only the connection counts.
         match peer.is_watched() {
             false if peer.is_linked() => Contact::Alive,
             false => Contact::Silent,
@@ -409,7 +411,8 @@ impl Peers {
         &self.watched
     }
 
-    fn index(&mut self) {
+    /// Derives `watched` and `linked` from the table.
+    fn update_index(&mut self) {
         self.watched = self.iter().filter(|(_, peer)| peer.is_watched()).map(|(disk, _)| disk).collect();
         self.linked = self.by_disk.values().filter(|peer| peer.is_linked()).count();
     }

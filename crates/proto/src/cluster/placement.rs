@@ -76,7 +76,7 @@ impl Placement {
     /// All members in order of preference for a partition: the first should lead, the next ones should have
     /// replicas.
     pub fn preferred_nodes(&self, partition: PartitionId) -> impl Iterator<Item = NodeId> + '_ {
-        self.ring.replicas(Key(partition)).copied()
+        self.ring.replicas(Key { partition }).copied()
     }
 }
 
@@ -87,12 +87,14 @@ impl std::fmt::Debug for Placement {
 }
 
 /// A partition as it is hashed. The prefix keeps it apart from a member with the same number.
-struct Key(PartitionId);
+struct Key {
+    partition: PartitionId,
+}
 
 impl Hash for Key {
     fn hash<H: Hasher>(&self, state: &mut H) {
         state.write(b"partition");
-        state.write(&self.0.number().to_le_bytes());
+        state.write(&self.partition.number().to_le_bytes());
     }
 }
 
@@ -104,27 +106,23 @@ impl BuildHasher for Stable {
     type Hasher = StableHasher;
 
     fn build_hasher(&self) -> StableHasher {
-        StableHasher(Bytes { bytes: [0; Bytes::MAX], len: 0 })
+        StableHasher { input: [0; HASH_INPUT_BYTES_MAX], len: 0 }
     }
 }
 
-/// Input of a hash, collected.
-struct Bytes {
-    bytes: [u8; Bytes::MAX],
+/// The ring hashes a [`Key`], or a node id with the number of a virtual node.
+const HASH_INPUT_BYTES_MAX: usize = 16;
+
+/// Collects its input, because [`stable_hash`] takes all of it at once.
+struct StableHasher {
+    input: [u8; HASH_INPUT_BYTES_MAX],
     len: usize,
 }
 
-impl Bytes {
-    const MAX: usize = 16;
-}
-
-struct StableHasher(Bytes);
-
 impl Hasher for StableHasher {
     fn write(&mut self, bytes: &[u8]) {
-        let Bytes { bytes: all, len } = &mut self.0;
-        all[*len..*len + bytes.len()].copy_from_slice(bytes);
-        *len += bytes.len();
+        self.input[self.len..self.len + bytes.len()].copy_from_slice(bytes);
+        self.len += bytes.len();
     }
 
     fn write_u64(&mut self, number: u64) {
@@ -132,7 +130,7 @@ impl Hasher for StableHasher {
     }
 
     fn finish(&self) -> u64 {
-        stable_hash(&self.0.bytes[..self.0.len])
+        stable_hash(&self.input[..self.len])
     }
 }
 
@@ -213,7 +211,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_partition_prefers_all_members_once_in_any_input_order(members in members(), number in 0u16..4096) {
+        fn each_partition_prefers_all_members_once_in_any_input_order(
+            members in members(),
+            number in 0u16..4096
+        ) {
             let placement = of(&members);
             let reversed = of(&members.iter().rev().copied().collect::<Vec<_>>());
             let all = preferred(&placement, number, usize::MAX);

@@ -70,14 +70,19 @@ pub(super) fn check_link(
     }
 }
 
+/// How well this connection shows that the peer has the ids that it states.
 fn proof_of(link: &PeerLink<'_>, existing: Option<&PeerState>, metadata: &ClusterMetadata) -> Proof {
     let Identity { node, disk, .. } = *link.peer;
     if link.certified {
         return Proof::Trusted;
     }
+    // Any process can listen at an address of its own choice, so that proves nothing about a node that the
+    // cluster has at another address.
     if !link.configured && !metadata.expects(node, disk, link.address) {
         return Proof::None;
     }
+    // Only a dial shows who is at an address. A peer that has dialled this node keeps the proof of an earlier
+    // dial of the same process.
     match existing {
         _ if link.dialled && link.configured => Proof::Trusted,
         _ if link.dialled => Proof::Address,

@@ -114,6 +114,7 @@ impl Reachability {
         }
         self.lacks_majority_since = (!reaches_majority).then(|| self.lacks_majority_since.unwrap_or(now));
 
+        // An excluded node reports each failure at once, because it may only return after a time without any.
         let patience = if is_excluded { Duration::ZERO } else { config.exclude_after };
         let has_lasted = |since: Option<Time>| since.is_some_and(|since| now.since(since) >= patience);
         let mut report =

@@ -4,7 +4,6 @@ use super::Agent;
 use super::controller::{is_gone, stays};
 use super::metadata::{MemberState, PartitionRecord};
 use crate::ids::Replica;
-use crate::mutations::{self, Mutation};
 use crate::replication::PartitionInfo;
 use crate::time::Time;
 use multibeam_wire::link::{DiskId, NodeId};
@@ -43,6 +42,7 @@ impl Readiness {
     ) {
         let metadata = agent.metadata();
         let own = agent.own_replica();
+        // A node that has had all its replicas once stays ready.
         if !metadata.is_current(&own) || self.copying == Some(0) {
             return;
         }
@@ -73,6 +73,8 @@ impl Readiness {
         let joined_at = *self.joined_at.get_or_insert(now);
         let voters = agent.voters();
         let present = voters.present.disks();
+        // A rolling replacement stops the next node as soon as this one is ready. So this one waits until a
+        // vote that it is due has been committed; otherwise the cluster could lose its majority.
         let is_due = if present.contains(&input.own.disk) {
             !voters.before.is_empty() || (voters == input.raft.voters && !input.raft.voters_committed)
         } else {
@@ -83,7 +85,7 @@ impl Readiness {
                 && now.since(joined_at) < input.config.consensus_timeout * GROWTH_TIMEOUTS_MAX;
             present.is_empty() || can_grow || voters.all().any(|disk| is_gone(&input, disk))
         };
-        self.has_settled_vote = !is_due || mutations::on(Mutation::ReadyWithoutVote);
+        self.has_settled_vote = !is_due;
     }
 }
 

@@ -14,8 +14,17 @@ use std::collections::BTreeMap;
 const DISKS_MAX: usize = 2 * MEMBERS_MAX;
 
 /// The highest count of writes that each other node has reported for its disk.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Witness(BTreeMap<DiskId, u64>);
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Witness {
+    writes_by_disk: BTreeMap<DiskId, u64>,
+}
+
+/// The samples in `crates/fixtures` record this form.
+impl std::fmt::Debug for Witness {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Witness").field(&self.writes_by_disk).finish()
+    }
+}
 
 impl Witness {
     /// Records a count. When the table is full, disks that `metadata` does not know or has given up are evicted.
@@ -23,23 +32,29 @@ impl Witness {
         if writes <= self.writes(disk) || mutations::on(Mutation::RollbackUnnoticed) {
             return;
         }
-        if self.0.len() >= DISKS_MAX {
-            self.0.retain(|disk, _| metadata.address_of(*disk).is_some() && !metadata.is_lost(*disk));
+        if self.writes_by_disk.len() >= DISKS_MAX {
+            self.writes_by_disk
+                .retain(|disk, _| metadata.address_of(*disk).is_some() && !metadata.is_lost(*disk));
         }
-        if self.0.len() < DISKS_MAX || self.0.contains_key(&disk) {
-            self.0.insert(disk, writes);
+        if self.writes_by_disk.len() < DISKS_MAX || self.writes_by_disk.contains_key(&disk) {
+            self.writes_by_disk.insert(disk, writes);
         }
     }
 
     #[must_use]
     pub fn writes(&self, disk: DiskId) -> u64 {
-        self.0.get(&disk).copied().unwrap_or(0)
+        self.writes_by_disk.get(&disk).copied().unwrap_or(0)
     }
 
     /// What a node of the cluster `own` tells a peer that has dialled it. `None`: this node can't tell yet whether the
     /// peer has survived the recovery, since it still has the metadata from before.
     #[must_use]
-    pub fn known(&self, own: ClusterId, peer: &Identity, metadata: &ClusterMetadata) -> Option<KnownPeer> {
+    pub fn describe_dialler(
+        &self,
+        own: ClusterId,
+        peer: &Identity,
+        metadata: &ClusterMetadata,
+    ) -> Option<KnownPeer> {
         let listed = metadata.listed(peer.node, peer.disk).find(|listed| listed.node == peer.node);
         let (disk, incarnation) = listed.map(|listed| (listed.disk, listed.incarnation)).unwrap_or_default();
         let is_survivor = if own.succeeds(peer.cluster) { metadata.has_survived(own, peer)? } else { false };
@@ -94,10 +109,13 @@ impl Standing {
                 (_, false, true) => Self::Unchanged,
             };
         }
+        // A node of an unrelated cluster knows nothing about this disk. The handshake refuses it.
         if cluster != theirs && cluster != ClusterId::default() {
             return Self::Unchanged;
         }
         let is_same_disk = recorded.disk == disk;
+        // Writes and incarnations only grow, so a peer can remember higher ones only if this disk has gone
+        // back.
         if recorded.disk_writes > own.disk_writes || (is_same_disk && recorded.incarnation > incarnation) {
             return Self::RolledBack;
         }
@@ -144,9 +162,9 @@ mod tests {
     #[test]
     fn disk_is_rolled_back_if_the_cluster_knows_more_writes_or_a_later_start() {
         let of = |theirs, disk, incarnation, disk_writes| {
-            let known =
+            let dialler =
                 KnownPeer { disk, incarnation: Incarnation(incarnation), disk_writes, is_survivor: false };
-            standing(theirs, known, true, false)
+            standing(theirs, dialler, true, false)
         };
         assert_eq!(of(CLUSTER, DISK, 50, 20), Standing::Unchanged);
         assert_eq!(of(CLUSTER, DISK, 49, 21), Standing::RolledBack);
@@ -181,7 +199,7 @@ mod tests {
         [5, 9, 7].into_iter().for_each(|writes| witness.record(DISK, writes, &metadata));
         assert_eq!(witness.writes(DISK), 9);
         (0..1000).for_each(|disk| witness.record(DiskId(disk), 1, &metadata));
-        assert!(witness.0.len() <= DISKS_MAX);
+        assert!(witness.writes_by_disk.len() <= DISKS_MAX);
         assert_eq!(witness.writes(DiskId(999)), 1);
     }
 }

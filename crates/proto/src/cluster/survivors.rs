@@ -54,7 +54,8 @@ impl Agent {
             return Err(NotRecoverable::NoMetadata);
         }
         let is_listed = |disk: DiskId| metadata.address_of(disk).is_some() && !metadata.is_lost(disk);
-        let peers = self.peers(now).filter(|it| it.peer.cluster == own.cluster && is_listed(it.disk));
+        let peers =
+            self.peers(now).filter(|status| status.peer.cluster == own.cluster && is_listed(status.disk));
         let (survivors, missing): (Vec<PeerStatus>, Vec<PeerStatus>) = peers.partition(PeerStatus::is_alive);
         let was_just_heard = |status: &PeerStatus| !status.silence.is_zero() && status.silence < SILENT_MIN;
         if !self.has_lost_quorum(now) || missing.iter().any(was_just_heard) {

@@ -26,11 +26,12 @@ impl Default for WatchdogSettings {
 #[derive(Debug)]
 pub struct Watchdog {
     limit: Duration,
-    shards: Vec<Progress>,
+    shards: Vec<ShardHistory>,
 }
 
+/// What the watchdog remembers of one shard from earlier rounds.
 #[derive(Clone, Copy, Debug, Default)]
-struct Progress {
+struct ShardHistory {
     /// [`SelfChecks::passed`] in the last round.
     passed: u64,
     /// The replies in the last [`PendingCheck::AwaitsReplies`].
@@ -45,7 +46,7 @@ impl Watchdog {
     pub fn new(shards: usize, limit_min: Duration, random: u64) -> Self {
         let spread_ms = 2 * limit_min.as_millis() as u64;
         let limit = limit_min + Duration::from_millis(random % (spread_ms + 1));
-        Self { limit, shards: vec![Progress::default(); shards] }
+        Self { limit, shards: vec![ShardHistory::default(); shards] }
     }
 
     /// The time without a success after which a shard is stuck.
@@ -63,15 +64,16 @@ impl Watchdog {
         silent: &[usize],
         interval: Duration,
     ) -> Vec<usize> {
-        for (shard, (progress, report)) in self.shards.iter_mut().zip(reports).enumerate() {
-            let mut is_working = std::mem::replace(&mut progress.passed, report.passed) < report.passed;
+        for (shard, (history, report)) in self.shards.iter_mut().zip(reports).enumerate() {
+            let mut is_working = std::mem::replace(&mut history.passed, report.passed) < report.passed;
             if let Some(PendingCheck::AwaitsReplies { shard: other, replies }) = report.pending {
-                let gets_replies = std::mem::replace(&mut progress.replies, replies) != replies;
+                // A self-check that waits for another shard is only slow as long as replies keep arriving.
+                let gets_replies = std::mem::replace(&mut history.replies, replies) != replies;
                 // The other shard waits for other nodes or a disk then, and a restart would not help.
                 let is_excused = reports[other].keeps_reply_slots && !silent.contains(&shard);
                 is_working |= gets_replies || is_excused;
             }
-            progress.waited = if is_working { Duration::ZERO } else { progress.waited + interval };
+            history.waited = if is_working { Duration::ZERO } else { history.waited + interval };
         }
         (0..self.shards.len()).filter(|shard| self.shards[*shard].waited >= self.limit).collect()
     }

@@ -33,8 +33,9 @@ impl Zones {
         let mut taken: SmallVec<[usize; 4]> = smallvec![0; self.sizes.len()];
         let mut skipped = Vec::new();
         std::iter::from_fn(move || {
-            let round =
-                taken.iter().zip(&self.sizes).filter(|(taken, size)| taken < size).map(|it| *it.0).min()?;
+            // A zone is due if no other zone that has nodes left has been used less often.
+            let unfinished = taken.iter().zip(&self.sizes).filter(|(taken, size)| taken < size);
+            let round = unfinished.map(|(taken, _)| *taken).min()?;
             let is_due = |node: &NodeId| taken[self.of_node[node]] == round;
             let node = match skipped.iter().position(is_due) {
                 Some(at) => skipped.remove(at),

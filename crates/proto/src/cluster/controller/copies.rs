@@ -2,7 +2,6 @@
 
 use crate::class::PartitionId;
 use crate::cluster::metadata::{ClusterMetadata, PartitionRecord};
-use crate::mutations::{self, Mutation};
 use crate::store::{LogExtent, LogExtents};
 use crate::time::Time;
 use multibeam_wire::Position;
@@ -29,7 +28,8 @@ pub(super) struct Copies {
 }
 
 impl Copies {
-    /// The logs of all members, if they are known for this metadata. Otherwise they will be requested.
+    /// The logs of all members, if they are known for this metadata. Otherwise this notes that they are
+    /// wanted, so that [`Copies::poll_request`] asks for them.
     pub(super) fn of_all(&mut self, metadata: &ClusterMetadata) -> Option<&MemberLogs> {
         let current = self.answers.as_ref().filter(|(epoch, logs)| {
             *epoch == metadata.epoch() && metadata.members().keys().all(|node| logs.contains_key(node))
@@ -66,12 +66,10 @@ pub fn best_copy(
     record: &PartitionRecord,
     logs: &MemberLogs,
 ) -> Option<(NodeId, Position)> {
+    // A log from before the last generation that began empty has other messages at the same offsets.
     let is_copy = |(_, log): &(NodeId, &LogExtent)| log.generation >= record.first_generation;
     let copies =
         || logs.iter().filter_map(|(node, logs)| Some((*node, logs.get(&partition)?))).filter(is_copy);
-    if mutations::on(Mutation::AnyCopyKept) {
-        return copies().next().map(|(node, log)| (node, log.committed()));
-    }
     let (_, longest) = copies().max_by_key(|(_, log)| (log.commit, log.generation, !log.is_copying))?;
     // Another log may have acknowledged messages in its tail, but it must also have all that is committed. Only the tail epochs can
     // show that, and the one of a replica that was copying a snapshot is out of date.

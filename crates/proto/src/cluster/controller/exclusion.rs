@@ -150,6 +150,8 @@ impl Exclusion {
             return true;
         }
         let exclusions = self.history.get(&process.node).map_or(1, |history| history.count);
+        // A long probation keeps a node with a recurring fault out, but must not prolong the outage of a
+        // partition.
         let doublings = if is_needed(metadata, process) { 0 } else { (exclusions - 1).min(16) };
         let probation = (PROBATION_MIN * (1 << doublings)).min(PROBATION_MAX);
         let clean_since = self.reports.get(&process).and_then(|received| received.clean_since);
@@ -211,6 +213,8 @@ impl Exclusion {
         if !excluded.contains(&own) {
             return excluded;
         }
+        // The best choice includes this controller. Another voter should then carry it out. If none can, the
+        // controller stays, and all nodes that it does not reach are excluded instead.
         let could_take_over = |(node, member): (&NodeId, &Member)| {
             !excluded.contains(node)
                 && input.raft.voters.contains(member.disk)
@@ -247,7 +251,9 @@ impl Exclusion {
         };
         // Reports name only the node. For a while after it has joined, they may still concern its earlier process.
         let has_just_joined = |node: NodeId| {
-            let is_new = |it: &Membership| !it.is_initial && now.since(it.since) < report_lifetime(input);
+            let is_new = |membership: &Membership| {
+                !membership.is_initial && now.since(membership.since) < report_lifetime(input)
+            };
             self.memberships.iter().any(|(process, membership)| process.node == node && is_new(membership))
         };
         let mut links = BTreeSet::new();
@@ -268,7 +274,7 @@ impl Exclusion {
                 reports().flat_map(|(node, report)| report.unstable.iter().map(move |other| (node, *other)));
             links.filter(|(node, other)| counts(*other) && node != other)
         };
-        let degree = |node: &NodeId| unstable().filter(|link| link.0 == *node || link.1 == *node).count();
+        let degree = |node: &NodeId| unstable().filter(|(from, to)| from == node || to == node).count();
         if links.is_empty()
             && !metadata.members().keys().any(|node| is_leaving(*node))
             && !self.reports.keys().any(|from| metadata.is_excluded(from.node))
@@ -277,7 +283,7 @@ impl Exclusion {
         {
             // A node that keeps standing still reports nothing. So if only one end reports a link, the other end is at fault.
             let is_mutual = |(from, to): (NodeId, NodeId)| unstable().any(|link| link == (to, from));
-            let of_worst: Vec<_> = unstable().filter(|link| link.0 == worst || link.1 == worst).collect();
+            let of_worst: Vec<_> = unstable().filter(|(from, to)| *from == worst || *to == worst).collect();
             match of_worst[..] {
                 [link @ (_, to)]
                     if !is_mutual(link) && (to != own || input.raft.voters.all().count() > 1) =>

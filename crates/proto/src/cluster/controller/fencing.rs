@@ -10,6 +10,7 @@ use crate::time::Time;
 use multibeam_wire::link::{DiskId, Incarnation, NodeId, Voters};
 use std::collections::BTreeMap;
 use std::time::Duration;
+use tracing::debug;
 
 /// A member that is being fenced.
 #[derive(Clone, Debug)]
@@ -82,6 +83,8 @@ impl Fencing {
     pub(super) fn update(&mut self, input: &ControllerInput<'_>, listening_since: Time, now: Time) {
         self.pending.retain(|node, joined| !input.metadata.has_decided(*node, *joined));
         let members = input.metadata.members();
+        // A fence ends with the membership that it is about. A node that has joined again begins without
+        // votes.
         self.by_node
             .retain(|node, fence| members.get(node).is_some_and(|member| member.joined == fence.joined));
         for (node, member) in members {
@@ -101,6 +104,8 @@ impl Fencing {
             };
             let signed_off = peer.is_some_and(|peer| peer.leaving);
             let is_excluded = self.by_node.get(node).is_some_and(|fence| fence.reason == Departure::Excluded);
+            // A voter can't take its vote back, and refuses the member leases until that is decided. So a
+            // member that is heard again after any vote is still removed, and then joins again.
             let forced = is_excluded || (self.pending.contains_key(node) && contact == Contact::Alive);
             if contact != Contact::Silent && !signed_off && !forced {
                 self.by_node.remove(node);
@@ -140,7 +145,11 @@ impl Fencing {
         let mut is_new = false;
         for (FenceTarget { node, incarnation, joined }, vote) in votes {
             let same = |fence: &&mut Fence| (fence.incarnation, fence.joined) == (*incarnation, *joined);
-            let Some(fence) = self.by_node.get_mut(node).filter(same) else { continue };
+            let Some(fence) = self.by_node.get_mut(node).filter(same) else {
+                // The member was removed or heard again while the request was under way.
+                debug!(peer = ?node, ?voter, joined, "ignoring a vote on a member that is not being fenced");
+                continue;
+            };
             match vote {
                 // The delay was measured by the voter's clock, and this node's clock may be faster.
                 FenceVote::Cast { effective_in_us } => {
@@ -149,6 +158,7 @@ impl Fencing {
                     fence.effective_at.entry(voter).or_insert(effective_at);
                 }
                 FenceVote::PeerAlive => fence.is_disputed = true,
+                // The request is repeated with the next heartbeat.
                 FenceVote::TableFull => {}
             }
         }

@@ -28,6 +28,7 @@ pub(super) struct Partitions {
 }
 
 impl Partitions {
+    /// Makes the next [`Partitions::complete`] examine all records, even if the epoch is the same.
     pub(super) fn invalidate(&mut self) {
         self.settled = None;
     }
@@ -61,19 +62,21 @@ impl Partitions {
         now: Time,
     ) -> Vec<(Op, Refusal)> {
         let mut refused = Vec::new();
-        let is_overdue =
-            |since: &Time| input.config.abandon_after.is_some_and(|limit| now.since(*since) >= limit);
         let is_settled = self.settled == Some(input.metadata.epoch());
-        let is_waiting = self.abandoned.is_empty() && !self.offline.values().any(is_overdue);
+        let is_waiting =
+            self.abandoned.is_empty() && !self.offline.values().any(|since| is_overdue(input, *since, now));
+        // This runs after each event, so the records are only examined if their outcome can have changed.
         if ops.is_empty() && is_settled && is_waiting {
             return refused;
         }
+        // The records have to fit the members after `ops`, so those are tried on a copy of the metadata.
         let applied;
         let metadata = if ops.is_empty() {
             input.metadata
         } else {
             let mut scratch = input.metadata.clone();
             let outcome = scratch.apply(&Batch { if_epoch: None, ops: ops.clone() });
+            // Removing from the end keeps the remaining indexes valid.
             for (at, refusal) in outcome.refused.into_iter().rev() {
                 refused.push((ops.remove(at), refusal));
             }
@@ -81,50 +84,25 @@ impl Partitions {
             &applied
         };
         self.assignment.update(metadata, input.config.replace_after, now);
-        let assignment = &self.assignment;
         let mut offline = BTreeMap::new();
         let mut awaits_survivor = false;
         for (id, record) in metadata.records().iter().filter(|(_, record)| record.leader.is_none()) {
             let has_member = record.in_sync.iter().any(|replica| metadata.is_current(replica));
+            // The nodes that a recovery has given up may have continued this generation. If a survivor were
+            // simply elected, it could give their offsets to other messages.
             if has_member && metadata.predates_recovery(record.generation) {
                 let running = running_replicas(input, metadata, record, now);
                 let logs = if running.is_empty() { None } else { self.copies.of_all(metadata) };
-                let op = logs.and_then(|logs| renew_at_survivor(metadata, assignment, *id, running, logs));
+                let op =
+                    logs.and_then(|logs| renew_at_survivor(metadata, &self.assignment, *id, running, logs));
                 awaits_survivor |= op.is_none();
                 ops.extend(op.filter(|_| ops.len() < OPS_MAX));
                 continue;
             }
-            let op = elect(metadata, assignment, *id, record).or_else(|| {
-                let is_dead = record.in_sync.iter().all(|replica| metadata.is_dead(*id, replica));
-                let key = (*id, record.generation);
-                let since = self.offline.get(&key).copied().unwrap_or(now);
-                // An excluded node that is heard still has its messages, so only an operator gives them up.
-                let is_kept = |replica: &Replica| {
-                    metadata.is_excluded(replica.node)
-                        && !metadata.is_dead(*id, replica)
-                        && (replica.node == input.own.node
-                            || input.peers.hears(replica.node, replica.incarnation, now))
-                };
-                // The same holds for messages on disk (D12).
-                let is_on_disk = metadata.is_on_disk(*id) && !mutations::on(Mutation::DiskAbandoned);
-                let is_protected = is_on_disk || record.in_sync.iter().any(is_kept);
-                let since = if is_overdue(&since) && is_protected { now } else { since };
-                offline.insert(key, since);
-                // A node that is away may have the best of the copies that were not in sync.
-                let may_have_copy = || {
-                    let replicas = metadata.classes().map_or(1, |classes| classes.class(id.class).replicas);
-                    is_on_disk && replicas > 1 && metadata.has_absent_nodes()
-                };
-                let is_given_up = (is_dead && !may_have_copy())
-                    || is_overdue(&since)
-                    || self.abandoned.contains(&key)
-                    || (!is_on_disk && mutations::on(Mutation::AbandonedAtOnce));
-                if !is_given_up {
-                    return None;
-                }
-                let best =
-                    if is_on_disk { best_copy(*id, record, self.copies.of_all(metadata)?) } else { None };
-                renew(metadata, assignment, *id, record, best)
+            let op = elect(metadata, &self.assignment, *id, record).or_else(|| {
+                let since = self.offline_since(input, metadata, *id, record, now);
+                offline.insert((*id, record.generation), since);
+                self.renew_if_given_up(metadata, *id, record, is_overdue(input, since, now))
             });
             if ops.len() < OPS_MAX {
                 ops.extend(op);
@@ -138,7 +116,8 @@ impl Partitions {
             if ops.len() >= OPS_MAX {
                 break;
             }
-            let in_sync = assignment.placed(metadata, partition);
+            let in_sync = self.assignment.placed(metadata, partition);
+            // No member can take replicas, so no other partition can be created either.
             let Some(leader) = in_sync.first().map(|replica| replica.node) else { break };
             ops.push(Op::Create { partition, leader, in_sync });
         }
@@ -147,6 +126,62 @@ impl Partitions {
         }
         refused
     }
+
+    /// The time from which an offline partition counts towards `abandon_after`. It starts again when it is
+    /// up, if only an operator may give up the messages.
+    fn offline_since(
+        &self,
+        input: &ControllerInput<'_>,
+        metadata: &ClusterMetadata,
+        partition: PartitionId,
+        record: &PartitionRecord,
+        now: Time,
+    ) -> Time {
+        let since = self.offline.get(&(partition, record.generation)).copied().unwrap_or(now);
+        // An excluded node that is heard still has its messages.
+        let is_kept = |replica: &Replica| {
+            metadata.is_excluded(replica.node)
+                && !metadata.is_dead(partition, replica)
+                && (replica.node == input.own.node
+                    || input.peers.hears(replica.node, replica.incarnation, now))
+        };
+        // So does a disk, however long its node is away (D12).
+        let is_protected = metadata.is_on_disk(partition) || record.in_sync.iter().any(is_kept);
+        if is_overdue(input, since, now) && is_protected { now } else { since }
+    }
+
+    /// Begins a new generation of an offline partition, unless it has to keep waiting for its replicas. For a
+    /// partition on disk, this first has the logs of all members requested, and returns `None` meanwhile.
+    fn renew_if_given_up(
+        &mut self,
+        metadata: &ClusterMetadata,
+        partition: PartitionId,
+        record: &PartitionRecord,
+        is_overdue: bool,
+    ) -> Option<Op> {
+        let is_on_disk = metadata.is_on_disk(partition);
+        let is_dead = record.in_sync.iter().all(|replica| metadata.is_dead(partition, replica));
+        // A node that is away may have the best of the copies that were not in sync.
+        let may_have_copy = || {
+            let replicas = metadata.classes().map_or(1, |classes| classes.class(partition.class).replicas);
+            is_on_disk && replicas > 1 && metadata.has_absent_nodes()
+        };
+        let is_given_up = (is_dead && !may_have_copy())
+            || is_overdue
+            || self.abandoned.contains(&(partition, record.generation))
+            || (!is_on_disk && mutations::on(Mutation::AbandonedAtOnce));
+        if !is_given_up {
+            return None;
+        }
+        let best =
+            if is_on_disk { best_copy(partition, record, self.copies.of_all(metadata)?) } else { None };
+        renew(metadata, &self.assignment, partition, record, best)
+    }
+}
+
+/// Whether a partition that is offline `since` that time has waited for `abandon_after`.
+fn is_overdue(input: &ControllerInput<'_>, since: Time, now: Time) -> bool {
+    input.config.abandon_after.is_some_and(|limit| now.since(since) >= limit)
 }
 
 /// Makes an in-sync replica the leader, if one is a member. Whether the others are still there is up to the new
@@ -192,7 +227,8 @@ fn renew_at_survivor(
         let log = logs[node].get(&partition).filter(|log| log.generation >= record.first_generation);
         log.map_or(Position { generation: record.generation, offset: Offset(0) }, LogExtent::committed)
     };
-    let kept = survivors.iter().map(committed).max_by_key(|it| (it.offset, it.generation))?;
+    let kept =
+        survivors.iter().map(committed).max_by_key(|position| (position.offset, position.generation))?;
     survivors.retain(|node| committed(node) == kept);
     let leader = assignment.leader(metadata, partition, &survivors)?;
     Some(Op::Renew {

@@ -13,15 +13,23 @@ const DROPOUTS_MAX: u32 = 3;
 /// Dropouts that are further apart leave the controller enough time for its work.
 const DROPOUT_INTERVAL_MAX: Duration = Duration::from_millis(2500);
 
-/// The term in which this node last resigned, and when.
+/// Remembers when this node last resigned as controller.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Resignation(Option<(u64, Time)>);
+pub(super) struct Resignation {
+    last: Option<Resigned>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Resigned {
+    term: u64,
+    at: Time,
+}
 
 impl Resignation {
     /// Resigns, unless that was tried recently. Returns whether this controller waits for a successor.
     pub(super) fn resign(&mut self, input: &ControllerInput<'_>, now: Time) -> bool {
         if !self.is_recent(now) {
-            self.0 = Some((input.raft.term, now));
+            self.last = Some(Resigned { term: input.raft.term, at: now });
         }
         self.is_under_way(input, now)
     }
@@ -29,19 +37,19 @@ impl Resignation {
     /// Resigns once in each term, however recent the last time was. This is for a disk that hangs. The node has stored
     /// its vote since it last resigned, so this is a new fault.
     pub(super) fn resign_from_term(&mut self, input: &ControllerInput<'_>, now: Time) {
-        self.0.take_if(|(term, _)| *term != input.raft.term);
+        self.last.take_if(|last| last.term != input.raft.term);
         self.resign(input, now);
     }
 
     /// Whether this controller waits for a successor.
     pub(super) fn is_under_way(&self, input: &ControllerInput<'_>, now: Time) -> bool {
-        self.0.is_some_and(|(term, at)| {
+        self.last.is_some_and(|Resigned { term, at }| {
             term == input.raft.term && now.since(at) < input.config.consensus_timeout
         })
     }
 
     pub(super) fn is_recent(&self, now: Time) -> bool {
-        self.0.is_some_and(|(_, at)| now.since(at) < RESIGNATION_INTERVAL)
+        self.last.is_some_and(|last| now.since(last.at) < RESIGNATION_INTERVAL)
     }
 }
 

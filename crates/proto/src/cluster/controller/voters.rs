@@ -36,6 +36,7 @@ impl VoterChange {
         now: Time,
     ) -> Option<Action> {
         let raft = input.raft;
+        // Raft allows only one change of voters at a time.
         if !raft.voters_committed {
             return None;
         }
@@ -118,6 +119,7 @@ impl VoterChange {
             return None;
         }
         let (staying, away): (Vec<_>, Vec<_>) = voters.iter().partition(|disk| stays(input, **disk, now));
+        // Voters that are away keep the seats that no member can take, but fewer than the voters that stay.
         let mut wanted = self.filled(input, staying, voters.len(), now);
         let seats = (wanted.len().checked_sub(1)?).min(voters.len() - wanted.len());
         wanted.extend(away.into_iter().filter(|disk| !is_gone(input, *disk)).take(seats));
@@ -127,6 +129,7 @@ impl VoterChange {
     /// The next odd number of voters, up to the configured one.
     fn grown(&self, input: &ControllerInput<'_>, now: Time) -> Option<Vec<DiskId>> {
         let voters = input.raft.voters.present.disks();
+        // An even number of voters tolerates no more failures than one voter fewer.
         let count = (voters.len() + 1) | 1;
         let wanted =
             (count <= input.config.voters).then(|| self.filled(input, voters.to_vec(), count, now))?;

@@ -30,6 +30,8 @@ impl GrantBasis {
     /// if this node has to apply more of its log first.
     pub(in crate::cluster) fn sets(&self, raft: &RaftState) -> (Voters, VoterSet) {
         let newest = raft.voters;
+        // With another change in between, the voters of that set could have removed a node that this voter
+        // still takes for a member.
         let follows = newest.before.is_empty() || newest.before == self.voters.present;
         if raft.applied >= newest.index {
             (newest, VoterSet::default())

@@ -81,15 +81,12 @@ impl Grantor {
     /// # Errors
     /// They cannot be decoded. Without them nothing may be granted.
     pub fn new(lease: Duration, fences: Option<&[u8]>, now: Time) -> Result<Self, DamagedFences> {
-        let (lease_us, mut ended, mut fenced): Durable<BTreeMap<_, _>> = match fences {
+        let (lease_us, ended, mut fenced): Durable<BTreeMap<_, _>> = match fences {
             Some(bytes) => postcard::from_bytes(bytes).map_err(|_| DamagedFences)?,
             None => Durable::default(),
         };
         if mutations::on(Mutation::FenceForgottenOnRestart) {
             fenced.clear();
-        }
-        if mutations::on(Mutation::EndedForgottenOnRestart) {
-            ended = 0;
         }
         let lease_before = Duration::from_micros(lease_us);
         Ok(Self { lease, started: now, lease_before, granted: BTreeMap::new(), fenced, ended })
@@ -119,9 +116,11 @@ impl Grantor {
         now: Time,
     ) -> bool {
         let Some(member) = metadata.members().get(&node) else { return false };
-        let current = member.incarnation == incarnation
-            || (mutations::on(Mutation::StaleIncarnationGranted) && incarnation < member.incarnation);
-        if !current || metadata.epoch() < self.ended || self.is_fenced(node, member.joined) {
+        // An earlier process of the node may still run, and its partitions have other leaders by now.
+        let is_current = member.incarnation == incarnation;
+        // Metadata from before the last fence ended would show the node that it removed as a member.
+        let is_metadata_outdated = metadata.epoch() < self.ended;
+        if !is_current || is_metadata_outdated || self.is_fenced(node, member.joined) {
             return false;
         }
         self.granted.insert(node, (incarnation, now));
@@ -135,10 +134,14 @@ impl Grantor {
             return None;
         }
         let fenced = self.fenced.entry(node).or_insert((incarnation, joined));
-        if fenced.1 < joined {
+        // A vote on a later membership covers all earlier ones.
+        let (_, fenced_joined) = *fenced;
+        if fenced_joined < joined {
             *fenced = (incarnation, joined);
         }
         let started = if mutations::on(Mutation::StartIsNoGrant) { Time(0) } else { self.started };
+        // The vote takes effect when the last grant has ended on every clock. Grants are not stored, so the
+        // previous process may have made one just before this one started.
         let before = started + with_clock_drift(self.longest_lease());
         let last = self.granted.get(&node).map(|(_, at)| *at);
         if mutations::on(Mutation::FenceEffectiveAtOnce) {
@@ -325,11 +328,6 @@ mod tests {
         let restarted = || Grantor::new(LEASE, Some(&grantor.fences()), ms(10)).unwrap();
         assert!(!restarted().grant(NODE, INCARNATION, &after(&ops[..1]), ms(11)));
         assert!(restarted().grant(NODE, INCARNATION, &after(&ops), ms(12)), "it has joined again");
-
-        mutations::activate(Some(Mutation::EndedForgottenOnRestart));
-        let mut forgetful = restarted();
-        mutations::activate(None);
-        assert!(forgetful.grant(NODE, INCARNATION, &after(&ops[..1]), ms(11)));
     }
 
     /// The controller has seen the node join again; this voter still has older metadata.

@@ -31,6 +31,8 @@ struct Grant {
 }
 
 impl Grant {
+    /// Whether the grant counts for a node with metadata of `epoch`. With older metadata than its voter has,
+    /// the node could lead a partition that has another leader by now.
     fn counts_in(&self, epoch: Epoch) -> bool {
         self.epoch <= epoch || mutations::on(Mutation::GrantWithOldMetadata)
     }
@@ -81,9 +83,12 @@ impl LeaseHolder {
         let state = self.voters.get_mut(&voter)?;
         let at = state.requests.iter().position(|(number, _)| *number == lease.number)?;
         let (_, requested_at) = state.requests[at];
+        // A voter answers in order, so earlier requests will get no answer any more.
         state.requests.drain(..=at);
         state.named = lease.voters;
         if lease.granted {
+            // The voter counts from when the request arrived. Only a grant that counts from when it was sent
+            // is sure to end before a fencing vote of that voter takes effect.
             let from = if mutations::on(Mutation::LeaseFromAnswer) { now } else { requested_at };
             if state.grants.len() == GRANTS_MAX {
                 state.grants.pop_front();
@@ -123,6 +128,7 @@ impl LeaseHolder {
             Some(grant.until.min(self.majority_until(&grant.pending, epoch, confirms)?))
         };
         let present = self.majority_until(&voters.present, epoch, counts_until)?;
+        // A change of voters may end with either set, whose majority can then fence this node. So it needs both.
         let until = if voters.before.is_empty() {
             present
         } else {
@@ -145,6 +151,7 @@ impl LeaseHolder {
             grants.iter().filter(|grant| grant.counts_in(epoch)).filter_map(&until).max()
         };
         let mut untils: Vec<Time> = set.disks().iter().filter_map(last).collect();
+        // With the latest end first, a majority is left until the grant in the middle of the set ends.
         untils.sort_unstable_by(|a, b| b.cmp(a));
         untils.get(set.disks().len() / 2).copied()
     }

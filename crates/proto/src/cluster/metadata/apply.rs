@@ -151,7 +151,10 @@ pub enum Refusal {
     NoSuchMember(NodeId),
     #[error("node {:016x} is not a former member, or has restarted in the meantime", .0.0)]
     NotFormerMember(NodeId),
-    #[error("the data directory belongs to node {:016x}; use that node's name, or an empty data directory", .0.0)]
+    #[error(
+        "the data directory belongs to node {:016x}; use that node's name, or an empty data directory",
+        .0.0
+    )]
     DiskTaken(NodeId),
     #[error("the cluster already has the maximum of {MEMBERS_MAX} members")]
     TooManyMembers,
@@ -194,7 +197,11 @@ pub enum Refusal {
          messages", .0.0)]
     DeclaredLost(NodeId),
     /// The earlier process may still run, and is not fenced.
-    #[error("node {:016x} is already a member with a different data directory or address; that member must be removed first", .0.0)]
+    #[error(
+        "node {:016x} is already a member with a different data directory or address; that member must be \
+         removed first",
+        .0.0
+    )]
     OtherDisk(NodeId),
     #[error("node {:016x} cannot leave the cluster, because all other members are leaving too", .0.0)]
     LastMember(NodeId),
@@ -214,10 +221,12 @@ impl ClusterMetadata {
     pub fn apply(&mut self, batch: &Batch) -> Outcome {
         let before = self.epoch;
         let mut outcome = Outcome { epoch: before, changed: false, refused: Vec::new() };
-        let other = batch.if_epoch.is_some_and(|epoch| epoch != before);
+        let is_other_epoch = batch.if_epoch.is_some_and(|epoch| epoch != before);
+        // Operations record the epoch that their batch makes, so it is set first, and taken back if nothing
+        // changes.
         self.epoch = next_epoch(before, batch);
         for (at, op) in batch.ops.iter().enumerate() {
-            let result = if other { Err(Refusal::OtherEpoch(before)) } else { self.apply_op(op) };
+            let result = if is_other_epoch { Err(Refusal::OtherEpoch(before)) } else { self.apply_op(op) };
             match result {
                 Ok(changed) => outcome.changed |= changed,
                 Err(refusal) => outcome.refused.push((at, refusal)),
@@ -318,6 +327,7 @@ impl ClusterMetadata {
             return Err(Refusal::TooOld(node, self.feature_level()));
         }
         let existing = self.members.get(&node);
+        // A controller repeats a join whose outcome it has not learned.
         if existing.is_some_and(|existing| {
             *existing
                 == Member {
@@ -334,6 +344,7 @@ impl ClusterMetadata {
         {
             return Err(Refusal::StaleIncarnation(node, existing.incarnation));
         }
+        // Only the lock on the same data directory proves that the earlier process has ended.
         if existing.is_some_and(|existing| !existing.is_restarted_as(disk, address)) {
             return Err(Refusal::OtherDisk(node));
         }
@@ -343,11 +354,11 @@ impl ClusterMetadata {
         {
             return Err(Refusal::StaleIncarnation(node, gone.incarnation));
         }
+        // The replicas of such a process count as dead, so their partitions may be given up without them.
         if self
             .departed
             .get(&node)
             .is_some_and(|gone| gone.reason.ends_process() && gone.incarnation == incarnation)
-            && !mutations::on(Mutation::LostNodeJoins)
         {
             return Err(Refusal::DeclaredLost(node));
         }
@@ -368,17 +379,24 @@ impl ClusterMetadata {
             self.departed.remove(&node).map(|gone| (gone.incarnation, gone.store, gone.predecessor));
         let earlier =
             self.members.get(&node).map(|before| (before.incarnation, before.store, before.predecessor));
-        let earlier = earlier.or(departed).filter(|(_, store, _)| {
-            (*store == member.store || mutations::on(Mutation::OtherStoreKept))
-                && !mutations::on(Mutation::SameStoreDropped)
-        });
+        // Replicas on disk pass to the new process only with the same store. Another one lacks their messages.
+        let earlier = earlier.or(departed).filter(|(_, store, _)| *store == member.store);
         let continued = earlier.map(|(incarnation, ..)| Replica { node, incarnation });
         member.predecessor = earlier.and_then(
             |(before, _, predecessor)| if before == incarnation { predecessor } else { Some(before) },
         );
         self.members.insert(node, member);
         self.origin = if self.origin == 0 { self.epoch } else { self.origin };
+        // The new process has none of the state that a leader keeps in memory.
         self.end_leadership(node);
+        self.update_replicas_of(Replica { node, incarnation }, continued);
+        Ok(true)
+    }
+
+    /// Updates the in-sync sets that name an earlier process of a node that has `joined`. Replicas on disk pass
+    /// to the new process if they are of the `continued` one, and all others are dead.
+    fn update_replicas_of(&mut self, joined: Replica, continued: Option<Replica>) {
+        let Replica { node, incarnation } = joined;
         for (partition, record) in &mut self.records {
             let Some(at) = record
                 .in_sync
@@ -393,11 +411,11 @@ impl ClusterMetadata {
             } else if record.in_sync.len() > 1 {
                 record.in_sync.remove(at);
             } else {
+                // An in-sync set is never empty. The dead replica shows the controller that a new generation is due.
                 continue;
             }
             record.partition_epoch += 1;
         }
-        Ok(true)
     }
 
     fn drain(&mut self, node: NodeId, incarnation: Incarnation, for_good: bool) -> Result<bool, Refusal> {
@@ -460,12 +478,9 @@ impl ClusterMetadata {
                 reason,
             },
         );
+        // Its replicas stay in the in-sync sets: the process may still run, and have the only copy of the newest
+        // messages. Only a leader, which has its own copy, may drop them.
         self.end_leadership(node);
-        if mutations::on(Mutation::RemovedLeavesInSync) {
-            for record in self.records.values_mut().filter(|record| record.in_sync.len() > 1) {
-                record.in_sync.retain(|replica| replica.node != node);
-            }
-        }
         Ok(true)
     }
 
@@ -489,6 +504,7 @@ impl ClusterMetadata {
         if self.classes.as_deref() == Some(&set) {
             return Ok(false);
         }
+        // The progress of groups is stored in the internal class, and is lost when that begins anew.
         self.has_lost_progress |= self
             .classes
             .as_ref()
@@ -577,9 +593,8 @@ impl ClusterMetadata {
         }
         self.check_leader(leader, &record.in_sync)?;
         let record = self.records.get_mut(&partition).ok_or(Refusal::NoSuchPartition)?;
-        if mutations::on(Mutation::TakeoverShrinksInSync) {
-            record.in_sync.retain(|replica| self.members.contains_key(&replica.node));
-        }
+        // Absent replicas stay in the set, because the new leader may have crashed already. They would then be
+        // the only ones with the messages.
         record.partition_epoch += 1;
         record.set_leader(Some(leader));
         Ok(true)
@@ -598,15 +613,9 @@ impl ClusterMetadata {
             return Err(Refusal::NotLeader(proposer));
         }
         let mut in_sync = sorted(in_sync)?;
-        if mutations::on(Mutation::IncarnationIgnored) {
-            for replica in &mut in_sync {
-                let member = self.members.get(&replica.node);
-                replica.incarnation = member.map_or(replica.incarnation, |member| member.incarnation);
-            }
-        }
-        let is_new = |replica: &&Replica| {
-            !record.in_sync.contains(replica) || mutations::on(Mutation::AbsentReplicaRefused)
-        };
+        // A replica that is added must be of the present process of its node. If that has restarted since the
+        // proposal, it no longer has what it had acknowledged.
+        let is_new = |replica: &&Replica| !record.in_sync.contains(replica);
         // Those that are in sync may stay although their nodes are away: the leader drops them one by one.
         if let Some(stale) = in_sync.iter().filter(is_new).find(|replica| !self.is_current(replica)) {
             return Err(Refusal::NotCurrent(stale.node));
@@ -615,12 +624,12 @@ impl ClusterMetadata {
         let is_up = |replica: &Replica| self.members[&replica.node].state == MemberState::Up;
         in_sync.retain(|replica| record.in_sync.contains(replica) || is_up(replica));
         self.check_leader(leader, &in_sync)?;
+        // Only a replica that was in sync before is known to have all committed messages.
         check_in_sync(leader, &record.in_sync)?;
-        if in_sync == record.in_sync && mutations::on(Mutation::EqualSetIgnored) {
-            return Ok(false);
-        }
         let min_in_sync = self.min_in_sync(partition);
         let record = self.records.get_mut(&partition).ok_or(Refusal::NoSuchPartition)?;
+        // The epoch grows even if nothing differs. That tells the leader that its earlier proposals can no
+        // longer be applied, so that its commits need not wait for the replicas that they would add.
         record.partition_epoch += 1;
         record.set_leader(Some(leader));
         record.set_in_sync(in_sync, min_in_sync);
@@ -637,24 +646,26 @@ impl ClusterMetadata {
         reason: RenewReason,
     ) -> Result<bool, Refusal> {
         let record = self.expected(partition, if_epoch)?;
-        if let Some(present) = record.leader.filter(|_| !mutations::on(Mutation::RenewedUnderLeader)) {
+        // A leader may still be acknowledging messages, which the new generation would lose.
+        if let Some(present) = record.leader {
             return Err(Refusal::HasLeader(present));
         }
         let find =
             |is_kept: &dyn Fn(&Replica) -> bool| record.in_sync.iter().find(|replica| is_kept(replica));
+        // The reason is checked again, because a replica may have returned since the controller proposed
+        // this.
         match reason {
-            RenewReason::Dead if !mutations::on(Mutation::LivingReplicaIgnored) => {
+            RenewReason::Dead => {
                 if let Some(alive) = find(&|replica| !self.is_dead(partition, replica)) {
                     return Err(Refusal::NotDead(alive.node));
                 }
             }
-            RenewReason::Away if !mutations::on(Mutation::ReturnedReplicaIgnored) => {
+            RenewReason::Away => {
                 if let Some(back) = find(&|replica| self.is_current(replica)) {
                     return Err(Refusal::NotAway(back.node));
                 }
             }
             RenewReason::Recovered => self.check_leader(leader, &record.in_sync)?,
-            RenewReason::Dead | RenewReason::Away => {}
         }
         let in_sync = self.current_set(in_sync)?;
         check_in_sync(leader, &in_sync)?;
@@ -702,7 +713,9 @@ impl PartitionRecord {
     /// Sets the in-sync set. `min_in_sync` applies once the set has had that many replicas.
     fn set_in_sync(&mut self, in_sync: Vec<Replica>, min_in_sync: u8) {
         self.min_in_sync = self.min_in_sync.max(min_in_sync.min(in_sync.len() as u8));
-        self.keeps_log &= in_sync == self.in_sync || mutations::on(Mutation::LateRelabel);
+        // If this outlasted a change of the set, a disk that goes back later could pass its old log off as
+        // that of the new generation.
+        self.keeps_log &= in_sync == self.in_sync;
         self.in_sync = in_sync;
     }
 }

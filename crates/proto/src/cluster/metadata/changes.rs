@@ -46,6 +46,7 @@ impl ClusterMetadata {
     pub fn apply_changes(&mut self, bytes: &[u8]) -> Result<(), Undecodable> {
         let batches: Vec<(u64, Vec<u8>)> = decode(bytes)?;
         for (before, batch) in &batches {
+            // A batch only has the same result on all nodes if it is applied to the same epoch.
             if *before > self.epoch {
                 return Err(Undecodable::Damaged);
             }

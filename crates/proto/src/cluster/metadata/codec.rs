@@ -21,7 +21,8 @@ pub(super) const EPOCH_MAX: u64 = 1 << 53;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Undecodable {
     #[error(
-        "cluster metadata has version {0}, and this build supports version {VERSION}; use the build that wrote it"
+        "cluster metadata has version {0}, and this build supports version {VERSION}; use the build that \
+         wrote it"
     )]
     Version(u8),
     #[error("cluster metadata is damaged")]
@@ -163,7 +164,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn decoding_any_bytes_does_not_panic(mut bytes in proptest::collection::vec(any::<u8>(), 0..200), flips in 0..20_usize) {
+        fn decoding_any_bytes_does_not_panic(
+            mut bytes in proptest::collection::vec(any::<u8>(), 0..200),
+            flips in 0..20_usize
+        ) {
             let _ = (ClusterMetadata::decode(&bytes), Batch::decode(&bytes));
             let mut whole = joined(3, 5).encode();
             for _ in 0..flips.min(bytes.len()) {

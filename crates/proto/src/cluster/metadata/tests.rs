@@ -567,10 +567,16 @@ fn check(metadata: &ClusterMetadata, before: &ClusterMetadata, model: &Model) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 2000, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        cases: 2000,
+        failure_persistence: None,
+        ..ProptestConfig::default()
+    })]
 
     #[test]
-    fn leader_always_has_the_history(batches in proptest::collection::vec(proptest::collection::vec(draw(), 1..4), 1..40)) {
+    fn leader_always_has_the_history(
+        batches in proptest::collection::vec(proptest::collection::vec(draw(), 1..4), 1..40)
+    ) {
         let mut metadata = ClusterMetadata::default();
         let mut model = Model::default();
         let mut disks = 0;

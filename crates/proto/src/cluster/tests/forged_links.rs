@@ -73,7 +73,7 @@ fn restarted_node_is_accepted_once_it_answers_at_its_address() {
     }
     // While the node is down, another process claims to be its next incarnation.
     assert_eq!(claim(&mut agent, incarnation(9), "b:1", ms(20)), LinkCheck::Unproven);
-    let addresses: Vec<_> = agent.known_addresses(&incarnation(2)).into_iter().collect();
+    let addresses: Vec<_> = agent.addresses_on_record(&incarnation(2)).into_iter().collect();
     assert_eq!(addresses, ["b:1"]);
     assert_eq!(claim(&mut agent, incarnation(2), "b:1", ms(30)), LinkCheck::Unproven);
     assert_eq!(dial(&mut agent, incarnation(2), "b:1", ms(40)), BY_ADDRESS);
@@ -94,7 +94,10 @@ fn moved_node_is_accepted_at_an_address_of_the_configuration() {
     agent.handle_link_opened(&configured(dialled(&moved, "c:1")), None, ms(0));
     agent.handle_link_opened(&configured(accepted(&moved, "c:1")), Some(&hello(moved, "c:1")), ms(0));
     // The earlier process may still run with a copy of the disk, so it has to be fenced and removed first.
-    let joins = |action: &Action| matches!(action, Action::Propose(batch) if matches!(batch.ops[..], [Op::Join { .. }]));
+    let joins = |action: &Action| {
+        let Action::Propose(batch) = action else { return false };
+        matches!(batch.ops[..], [Op::Join { .. }])
+    };
     assert!(!operations_until(&mut agent, &[102], 100, 200).iter().any(joins));
     agent.handle_metadata(metadata(&[&[join(1, 1, 101), join(2, 1, 102)], &[remove(2)]]), ms(200));
     let proposed = operations_until(&mut agent, &[102], 300, 500);

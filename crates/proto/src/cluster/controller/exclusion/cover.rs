@@ -30,6 +30,7 @@ pub(super) struct Graph {
 struct Search<'a, F, C> {
     graph: &'a Graph,
     cost: F,
+    /// The size, the cost and the nodes of the best cover so far. Tuples compare in that order.
     best: Option<(u32, C, Set)>,
     steps: u32,
     covers: u32,
@@ -76,6 +77,7 @@ impl<F: Fn(&[NodeId]) -> C, C: Ord> Search<'_, F, C> {
         let size = chosen.count_ones();
         self.steps += 1;
         let is_exhausted = self.steps > STEPS_MAX || self.covers >= COVERS_MAX;
+        // The limits apply only once there is a cover, so that the search always has a result.
         if self.best.as_ref().is_some_and(|(smallest, ..)| size > *smallest || is_exhausted) {
             return;
         }
@@ -102,9 +104,12 @@ mod tests {
     proptest! {
         /// The reference tries every set of seven nodes. The cost of a set is the sum of its ids.
         #[test]
-        fn cover_is_the_cheapest_of_the_smallest(links in proptest::collection::btree_set((0..7_u64, 0..7_u64), 1..12)) {
+        fn cover_is_the_cheapest_of_the_smallest(
+            links in proptest::collection::btree_set((0..7_u64, 0..7_u64), 1..12)
+        ) {
             let covers = |set: &Vec<u64>| links.iter().all(|(a, b)| set.contains(a) || set.contains(b));
-            let sets = (0..128).map(|bits| (0..7).filter(|node| bits & (1 << node) != 0).collect::<Vec<u64>>());
+            let sets = (0..128)
+                .map(|bits| (0..7).filter(|node| bits & (1 << node) != 0).collect::<Vec<u64>>());
             let rank = |set: &Vec<u64>| (set.len(), set.iter().sum::<u64>());
             let expected = sets.filter(covers).map(|set| rank(&set)).min();
             let graph = Graph::new(&links.iter().map(|(a, b)| (NodeId(*a), NodeId(*b))).collect());
