@@ -135,7 +135,8 @@ pub enum ClusterError {
     Consensus(String),
     /// The data directory is of a node in a larger cluster, but `[cluster]` is not configured.
     #[error(
-        "the data directory belongs to a cluster with {0} voters, but [cluster] listen is not set: set it, or use another data directory"
+        "the data directory belongs to a cluster with {0} voters, but [cluster] listen is not set: set it, \
+         or use another data directory"
     )]
     NotConfigured(usize),
 }

@@ -101,12 +101,13 @@ pub fn restore<P: Platform, R: Read>(
     let directory = config.data_dir.display();
     let newest = backups
         .iter()
-        .map(|it| &it.manifest)
-        .max_by_key(|it| it.metadata.epoch)
+        .map(|backup| &backup.manifest)
+        .max_by_key(|manifest| manifest.metadata.epoch)
         .ok_or("there is no backup")?
         .clone();
-    let is_foreign = |it: &&BackupFile<R>| {
-        (&it.manifest.metadata.cluster, &it.manifest.classes) != (&newest.metadata.cluster, &newest.classes)
+    let is_foreign = |backup: &&BackupFile<R>| {
+        (&backup.manifest.metadata.cluster, &backup.manifest.classes)
+            != (&newest.metadata.cluster, &newest.classes)
     };
     if let Some(BackupFile { name, .. }) = backups.iter().find(is_foreign) {
         return Err(format!(
@@ -134,7 +135,11 @@ pub fn restore<P: Platform, R: Read>(
 pub fn mark_restored<P: Platform>(platform: &P, config: &NodeConfig) -> Result<usize, Box<dyn Error>> {
     if !platform.has_disk(MESSAGES_FILE)? {
         let directory = config.data_dir.display();
-        return Err(format!("{directory} has no file {MESSAGES_FILE}; name the restored data directory with --config or --data-dir").into());
+        return Err(format!(
+            "{directory} has no file {MESSAGES_FILE}; name the restored data directory with --config or \
+             --data-dir"
+        )
+        .into());
     }
     let store = Storage::open(platform, config.store)?.0.store;
     store.replace_id(StoreId(platform.random()))?;
@@ -149,8 +154,10 @@ fn load<P: Platform, R: Read>(
     progress: impl Fn(u64),
 ) -> Result<Counts, Box<dyn Error>> {
     let opened = control::open(platform, &config.cluster)?;
+    // A node must not start with a part of the messages, if the restore is interrupted.
     opened.begin_restore()?;
     let store = Storage::open(platform, config.store)?.0.store;
+    // Each partition is taken from the backup with the highest commit position.
     let mut sources = BTreeMap::new();
     for (file, backup) in backups.iter().enumerate() {
         for (id, commit) in &backup.manifest.partitions {
@@ -179,7 +186,8 @@ fn load<P: Platform, R: Read>(
     let ancestors: Vec<_> = backups.iter().map(|backup| backup.manifest.ancestors.clone()).collect();
     for (file, backup) in backups.into_iter().enumerate() {
         backup.for_each_page(|partition, page| {
-            if sources[&partition].1 != file {
+            let (_, source_file) = sources[&partition];
+            if source_file != file {
                 return Ok(());
             }
             counts.add(&newest.classes, partition, &page);
@@ -226,8 +234,8 @@ impl<P: Platform> Loader<'_, P> {
             let values = chunk
                 .retained
                 .iter()
-                .filter(|it| it.entry.properties.is_last_value && it.offset > self.values_at);
-            chunk.values.extend(values.map(|it| (it.offset, Arc::clone(&it.entry))));
+                .filter(|message| message.entry.properties.is_last_value && message.offset > self.values_at);
+            chunk.values.extend(values.map(|message| (message.offset, Arc::clone(&message.entry))));
             changes.push((partition, Change::Snapshot(Box::new(chunk))));
         }
         let clock = Clock { now: self.platform.now(), wall_ms: self.platform.wall_ms() };

@@ -144,7 +144,9 @@ pub async fn run<P: Platform>(
     platform.spawn(runtime::serve_mailbox(platform.clone(), mailbox, config.shards, requests));
     let shards = control.clone();
     let watched = MonitorSetup {
-        listening: std::iter::once(listening).chain(config.listeners.iter().map(|it| it.address)).collect(),
+        listening: std::iter::once(listening)
+            .chain(config.listeners.iter().map(|listener| listener.address))
+            .collect(),
         ask: Box::new(move |query| Box::pin(shards.ask(query))),
         metrics: Arc::clone(&metrics),
         settings: settings.clone(),
@@ -176,7 +178,7 @@ pub async fn run<P: Platform>(
             started_ms: platform.wall_ms(),
             storage: storage.into_watch(),
             thread_times: P::thread_times,
-            tracker: monitor.as_ref().map(|it| Arc::clone(&it.tracker)),
+            tracker: monitor.as_ref().map(|monitor| Arc::clone(&monitor.tracker)),
         }),
         clients: cluster.own().clients.to_string(),
         calls: calls.clone(),
@@ -220,7 +222,9 @@ pub async fn run<P: Platform>(
     let result = tokio::select! {
         biased;
         end = &mut ended => Err(unexpected_end(end)),
-        Ok(Err(error)) = &mut store_ended => Err(RunError::Storage(storage::stop_reason(&platform, &config, &error))),
+        Ok(Err(error)) = &mut store_ended => {
+            Err(RunError::Storage(storage::stop_reason(&platform, &config, &error)))
+        }
         Ok(Err(error)) = &mut admin_ended => Err(RunError::Admin(error)),
         failure = cluster.failure() => Err(failure_error(&cluster, failure)),
         for_good = drained(&platform, &cluster, &metrics, &mut shutdown, &node) => {
@@ -243,6 +247,7 @@ pub async fn run<P: Platform>(
         }
     }
     cluster.shutdown().await;
+    // Dropping these senders stops the admin server and the store thread.
     drop((stop_admin, stop_store));
     if !store_ended.is_terminated()
         && let Some(Ok(Err(error))) = platform.timeout(STORE_STOP_MAX, store_ended).await
@@ -354,6 +359,7 @@ async fn start<P: Platform>(
     };
     let metrics = Arc::clone(metrics);
     let lease = lease.clone();
+    // The shards begin without metadata: epoch 0, no classes and no partitions.
     let routes = Arc::new(Routes::new(own, 0, None, BTreeMap::new()));
     let restored = Arc::new(Mutex::new(restored));
     let reserves = Reserves::new(&config.shard, config.shards);
@@ -433,8 +439,8 @@ fn open_files<P: Platform>(
         && !platform.has_disk(MESSAGES_FILE).map_err(|error| RunError::Storage(error.to_string()))?
     {
         return Err(RunError::Storage(format!(
-            "the files {JOURNAL_FILE} and {MESSAGES_FILE} in {} are missing; put them back, or start once with --discard, which \
-             loses all messages",
+            "the files {JOURNAL_FILE} and {MESSAGES_FILE} in {} are missing; put them back, or start once \
+             with --discard, which loses all messages",
             config.data_dir.display()
         )));
     }
@@ -489,8 +495,8 @@ fn open_error(config: &NodeConfig, error: IdentityError) -> RunError {
         "delete it and start the node again, and it rejoins its cluster with a new disk id; do not restore \
          the file from a backup, because it would contain outdated votes"
     } else {
-        "save the messages with 'multibeam salvage --backup FILE', and load them into an empty directory with \
-         'multibeam restore FILE'"
+        "save the messages with 'multibeam salvage --backup FILE', and load them into an empty directory \
+         with 'multibeam restore FILE'"
     };
     RunError::Damaged {
         path: config.data_dir.join(crate::storage::CONSENSUS_FILE),

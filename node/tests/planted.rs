@@ -5,10 +5,10 @@
 use multibeam_client::{Client, Config, TcpConnector};
 use multibeam_node::Ready;
 use multibeam_node::config::NodeConfig;
-use multibeam_proto::mutations::{Mutation, activate};
 use serde_json::Value;
+use socket2::{Domain, Socket, Type};
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Mutex, mpsc};
 use std::time::Duration;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
@@ -129,18 +129,29 @@ async fn planted_delays_and_a_leaked_descriptor_are_found() {
     compare_flame_graphs(node.admin);
 
     assert!(get(node.admin, "/metrics", "").contains("multibeam_tcp_troubles_total{trouble=\"leaked\"} 0\n"));
-    plant(&node, || activate(Some(Mutation::CloseLeaks)));
-    let mut leaked = TcpStream::connect(node.listening).unwrap();
-    leaked.shutdown(std::net::Shutdown::Write).unwrap();
+    let peer = TcpListener::bind("127.0.0.1:0").unwrap();
+    let peer_address = peer.local_addr().unwrap();
+    let _leaked = connect_from(node.listening, peer_address);
     for _ in 0..600 {
-        if get(node.admin, "/connections?state=leaked", "")
-            .contains(&format!("\"{}\"", leaked.local_addr().unwrap()))
-        {
-            return leaked.flush().unwrap();
+        if get(node.admin, "/connections?state=leaked", "").contains(&format!("\"{peer_address}\"")) {
+            return;
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     panic!("the leaked descriptor is not found");
+}
+
+/// Opens a connection from the node's client port. In the kernel's table it looks like one that a shard has
+/// accepted, and has forgotten without closing it.
+fn connect_from(listening: SocketAddr, peer: SocketAddr) -> Socket {
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a descriptor is free");
+    socket
+        .set_reuse_address(true)
+        .and_then(|()| socket.set_reuse_port(true))
+        .expect("Linux has these options");
+    socket.bind(&listening.into()).expect("the listeners of the node share their port");
+    socket.connect(&peer.into()).expect("the peer listens");
+    socket
 }
 
 fn compare_flame_graphs(admin: SocketAddr) {
@@ -153,9 +164,9 @@ fn compare_flame_graphs(admin: SocketAddr) {
     if p99["error"].as_str().is_some_and(|error| error.contains("perf_event_open failed")) {
         return println!("SKIPPED: {}", p99["error"]);
     }
-    let time = |graph: &Value, is_meant: &dyn Fn(&str) -> bool| -> u64 {
+    let time = |graph: &Value, matches: &dyn Fn(&str) -> bool| -> u64 {
         let stacks = graph["stacks_us"].as_object().expect("stacks").iter();
-        stacks.filter(|(stack, _)| is_meant(stack)).filter_map(|(_, us)| us.as_u64()).sum()
+        stacks.filter(|(stack, _)| matches(stack)).filter_map(|(_, us)| us.as_u64()).sum()
     };
     // Without CAP_PERFMON, waits are not sampled.
     let names = ["planted_busy_loop", "planted_lock_wait", "planted_disk_wait"];

@@ -53,6 +53,8 @@ impl<P: Platform> Backups<P> {
         let at_start = self.extents(&metadata).await;
         let mut commits: BTreeMap<_, _> = at_start.iter().map(|(id, extent)| (*id, extent.commit)).collect();
         let deadline = self.base.now() + COMMITS_WAIT_MAX;
+        // A message that all in-sync replicas have synced may have been acknowledged already, so the backup
+        // has to wait until their stores know that it is committed.
         while commits.iter().any(|(id, commit)| commit.offset < at_start[id].synced)
             && self.base.now() < deadline
         {
@@ -99,14 +101,16 @@ impl<P: Platform> Backups<P> {
         let mut nodes: Vec<NodeId> = in_sync.map(|replica| replica.node).collect();
         let may_hang =
             |node| metadata.members().get(&node).is_none_or(|member| member.disk_state == DiskState::Hanging);
+        // This node comes first, which saves the network, unless its disk hangs.
         nodes.sort_by_key(|node| (may_hang(*node), *node != own));
         let mut reason = "no in-sync replica has answered".to_owned();
         for node in nodes {
-            match if node == own {
+            let answer = if node == own {
                 self.own_page(cursor.clone()).await
             } else {
                 self.page_of(node, cursor).await
-            } {
+            };
+            match answer {
                 Some(Ok(frame)) => return Ok(frame),
                 Some(Err(error)) => reason = error,
                 None => {}

@@ -44,6 +44,7 @@ impl<P: Platform> Balancer<P> {
                 .await?;
             let room = self.room(&mut counted);
             let is_alone = self.base.metadata().members().len() < 2;
+            // A node that is isolated or drains redirects all its clients anyway.
             let is_quiet = is_alone || self.base.is_isolated() || self.drain.is_draining();
             let answer = if is_quiet { None } else { self.report_clients(room).await };
             let (mut surplus, mut room) = answer.unwrap_or_default();
@@ -69,6 +70,7 @@ impl<P: Platform> Balancer<P> {
         let before = std::mem::replace(counted, present);
         let by_rate = sum(Stat::AdmissionsMax).saturating_sub(present.admitted - before.admitted);
         let by_limit = sum(Stat::ConnectionsMax).saturating_sub(sum(Stat::Connections));
+        // A node that has had to delay a client since the last report has no capacity to offer.
         let room = if present.delayed == before.delayed { by_rate.min(by_limit) } else { 0 };
         // A power of two changes seldom, and each change wakes the shards of all nodes.
         room.checked_ilog2().map_or(0, |bits| 1 << bits.min(u32::BITS - 1))

@@ -92,7 +92,7 @@ impl<P: Platform> Base<P> {
 
     /// Records that the node belongs to cluster `id`, which is durable already. Closes all links: their
     /// handshakes named no cluster, or the one before a recovery.
-    pub(super) fn joined(&self, id: ClusterId) {
+    pub(super) fn enter_cluster(&self, id: ClusterId) {
         self.agent.borrow_mut().set_cluster(id);
         self.links.table.borrow().close_all();
     }
@@ -109,16 +109,18 @@ impl<P: Platform> Base<P> {
         let sent_at = self.now();
         self.links.table.borrow().request(to, kind, bytes, response);
         let Some(answer) = self.platform.timeout(within, receiver).await else {
+            tracing::debug!(disk = %crate::peer::hex(to.0), kind, "a request to a peer has timed out");
             self.close_if_unheard(to, sent_at);
             return None;
         };
+        // The request fails at once without a connection, and is dropped when its connection ends.
         answer.ok()?.ok()
     }
 
     /// Closes the connection on which a request has timed out, if it carries no heartbeats and nothing has arrived on it since the request
     /// was sent. Nothing else would notice that such a connection is broken, for example because a firewall has forgotten it.
     fn close_if_unheard(&self, to: DiskId, sent_at: Time) {
-        if let Some(outbox) = self.links.table.borrow().outbox(to, true)
+        if let Some(outbox) = self.links.table.borrow().dialled_outbox(to)
             && outbox.heard.get() <= sent_at
             && !self.agent.borrow().sends_heartbeats_to(to)
         {

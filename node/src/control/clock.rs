@@ -31,7 +31,10 @@ impl<P: Platform> WallClock<P> {
             if count.replace(0) > WRONG_HEARTBEATS {
                 tracing::info!(node = %self.base.id(), "the wall clock agrees with the voters' clocks again");
             }
-        } else if count.replace(count.get().saturating_add(1)) == WRONG_HEARTBEATS {
+            return;
+        }
+        let wrong_before = count.replace(count.get().saturating_add(1));
+        if wrong_before == WRONG_HEARTBEATS {
             tracing::warn!(
                 node = %self.base.id(),
                 ahead_s = error_ms / 1000,
@@ -71,10 +74,10 @@ impl<P: Platform> WallClock<P> {
             self.base.agreed_ms().map_or(0, |agreed_ms| metadata.epoch().saturating_sub(agreed_ms));
         if ahead_ms > CLOCK_DIFFERENCE_MAX_MS {
             warnings.push(format!(
-                "The cluster's epoch is {} s ahead of the voters' clocks. Epochs are taken from these clocks, so \
-                 most of them are wrong now or were wrong earlier. Until the clocks have passed the epoch, do \
-                 not restore copies of data directories; use 'multibeam backup --metadata-only' and 'multibeam \
-                 restore' instead.",
+                "The cluster's epoch is {} s ahead of the voters' clocks. Epochs are taken from these \
+                 clocks, so most of them are wrong now or were wrong earlier. Until the clocks have passed \
+                 the epoch, do not restore copies of data directories; use 'multibeam backup \
+                 --metadata-only' and 'multibeam restore' instead.",
                 ahead_ms / 1000
             ));
         }

@@ -42,6 +42,15 @@ struct Left {
     replicas: usize,
 }
 
+/// Which replicas a node has to hand over before it stops.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum HandOver {
+    /// Its disk may be deleted next.
+    All,
+    /// It is expected back, so it keeps those that too few members are left to take over.
+    Movable,
+}
+
 /// Drains this node, and tells the shards when to redirect their clients.
 pub(super) struct Drain<P: Platform> {
     base: Rc<Base<P>>,
@@ -67,7 +76,7 @@ impl<P: Platform> Drain<P> {
         let agent = self.base.agent.borrow();
         let own = agent.node_identity();
         let member = agent.metadata().members().get(&own.node);
-        member.is_some_and(|it| it.incarnation == own.incarnation && it.state != MemberState::Up)
+        member.is_some_and(|member| member.incarnation == own.incarnation && member.state != MemberState::Up)
     }
 
     /// Whether another member is alive that does not drain.
@@ -101,7 +110,7 @@ impl<P: Platform> Drain<P> {
         };
         while self.can_drain_soon().await {
             self.announce(for_good).await;
-            let left @ Left { clients, leads, replicas } = self.left(false);
+            let left @ Left { clients, leads, replicas } = self.left(HandOver::Movable);
             let may_stop = self.base.agent.borrow().may_stop(self.base.now());
             if may_stop && left == Left::default() {
                 return tracing::info!(%node, "drained");
@@ -118,6 +127,8 @@ impl<P: Platform> Drain<P> {
                 }
                 return;
             }
+            // Stopping with a vote that is needed stops the whole cluster, so that gets more time than the
+            // rest.
             if self.base.now() >= until.max(began + VOTE_MOVED_MAX) {
                 return tracing::warn!(
                     %node,
@@ -127,7 +138,10 @@ impl<P: Platform> Drain<P> {
             }
             self.base.platform.sleep(CHECK_INTERVAL).await;
         }
-        tracing::info!(%node, "no other node can take over; stopping without handing over partitions and clients");
+        tracing::info!(
+            %node,
+            "no other node can take over; stopping without handing over partitions and clients"
+        );
     }
 
     /// As [`Drain::drain`], for a node whose disk may be deleted next. It never returns while the node has a replica or its vote
@@ -136,7 +150,8 @@ impl<P: Platform> Drain<P> {
         while !self.hand_over_all().await {
             tracing::warn!(
                 node = %self.base.id(),
-                "no other node can take over, so this node keeps serving; start another node to let the drain finish"
+                "no other node can take over, so this node keeps serving; start another node to let the \
+                 drain finish"
             );
             self.deadline.set(None);
             self.update_redirect();
@@ -152,9 +167,10 @@ impl<P: Platform> Drain<P> {
         let until = self.begin_redirect();
         let mut logged_at = self.base.now();
         while self.can_drain() {
-            self.announce(true).await;
+            let for_good = true;
+            self.announce(for_good).await;
             let now = self.base.now();
-            let Left { clients, leads, replicas } = self.left(true);
+            let Left { clients, leads, replicas } = self.left(HandOver::All);
             let may_stop = self.base.agent.borrow().may_stop(now);
             if may_stop && replicas == 0 && (clients == 0 || now >= until) {
                 tracing::info!(%node, "drained");
@@ -198,7 +214,7 @@ impl<P: Platform> Drain<P> {
 
     /// Begins to redirect the clients, and returns the deadline for that.
     fn begin_redirect(&self) -> Time {
-        let Left { clients, leads, replicas } = self.left(true);
+        let Left { clients, leads, replicas } = self.left(HandOver::All);
         tracing::info!(node = %self.base.id(), clients, leads, replicas, "draining");
         let until = self.base.now() + self.base.settings.drain_max;
         self.deadline.set(Some(until));
@@ -222,8 +238,8 @@ impl<P: Platform> Drain<P> {
         }
     }
 
-    /// Unless the node leaves `for_good`, it keeps the replicas that too few members are left to take over.
-    fn left(&self, for_good: bool) -> Left {
+    /// The clients, leaderships and replicas that this node still has to hand over.
+    fn left(&self, hand_over: HandOver) -> Left {
         let own = self.base.own().node;
         let metadata = self.base.metadata();
         let staying = metadata.members().values().filter(|member| member.state == MemberState::Up).count();
@@ -232,7 +248,7 @@ impl<P: Platform> Drain<P> {
             clients: self.base.clients(),
             leads: records().filter(|record| record.leader == Some(own)).count(),
             replicas: records()
-                .filter(|record| for_good || usize::from(record.min_in_sync) <= staying)
+                .filter(|record| hand_over == HandOver::All || usize::from(record.min_in_sync) <= staying)
                 .count(),
         }
     }

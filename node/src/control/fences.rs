@@ -37,6 +37,7 @@ impl<P: Platform> Fences<P> {
         voter: DiskId,
         requests: Vec<FenceRequest>,
     ) -> Option<FenceVotes> {
+        // The controller asks again with each heartbeat, and requests must not pile up at a slow voter.
         if !self.asked.borrow_mut().insert(voter) {
             return None;
         }
@@ -64,6 +65,7 @@ impl<P: Platform> Fences<P> {
             let results = agent.handle_fence_requests(requests, self.base.now());
             (results, fenced_before, agent.pending_fences(), agent.fences())
         };
+        // A vote that a restart could undo would let this voter grant a lease to a node that was removed.
         if fences != *stored {
             // If this future is dropped during the write, it is not known what the disk has.
             stored.clear();

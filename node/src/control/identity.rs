@@ -5,7 +5,6 @@ use crate::platform::Platform;
 use crate::storage::CONSENSUS_FILE;
 use multibeam_consensus::{Store, StoreError};
 use multibeam_proto::cluster::metadata::ClusterMetadata;
-use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::stable_hash;
 use multibeam_wire::link::{ClusterId, DiskId, Incarnation, NodeId};
 use std::io;
@@ -56,7 +55,8 @@ pub enum IdentityError {
     #[error(transparent)]
     Store(#[from] StoreError),
     #[error(
-        "a restore into the data directory did not finish; empty the directory, and run 'multibeam restore' again"
+        "a restore into the data directory did not finish; empty the directory, and run 'multibeam \
+         restore' again"
     )]
     RestoreUnfinished,
     /// The configured name differs from the stored one.
@@ -92,6 +92,7 @@ pub(super) fn open<P: Platform>(
     if store.property(RESTORING)?.is_some() {
         return Err(IdentityError::RestoreUnfinished);
     }
+    // The node keeps its name and its incarnations. The rest goes, including the disk id and its votes.
     if store.property(GIVEN_UP)?.is_some() {
         store.clear(&[NODE, NAME_HASH, INCARNATION, CLUSTER, USED_LEVEL])?;
     }
@@ -119,7 +120,7 @@ fn identify<P: Platform>(
         }));
     let disk = match read_u64(store, DISK)? {
         Some(stored) => DiskId(stored),
-        None if mutations::on(Mutation::WipedDiskKeepsItsVote) => DiskId(node.0),
+        // A wiped disk has forgotten its votes. With a new id, Raft does not take it for the same voter.
         None => DiskId(platform.random()),
     };
     let incarnation =

@@ -1,4 +1,7 @@
 //! [`Lease`]: passes the agent's lease on to the shards, and remembers when it was lost.
+//!
+//! The *lease cell* is memory that the shards and the HTTP threads read. It holds two times: until when this
+//! node may commit messages, and until when it may accept tokens.
 
 use crate::control::base::{Base, millis};
 use crate::platform::Platform;
@@ -23,20 +26,38 @@ impl<P: Platform> Lease<P> {
         Self { base: Rc::clone(base), cell, ended: Cell::new(base.now()), times_lost: Cell::default() }
     }
 
-    /// Writes the lease of the agent into the cell.
-    pub(super) fn renew(&self) {
+    /// Writes the agent's lease into the cell, and extends the time for which the node accepts tokens. It
+    /// requests no lease; heartbeats do that. It also tells the runtime thread how long it may leave its
+    /// sockets unread. It has to be called after each input to the agent.
+    pub(super) fn publish(&self) {
         let now = self.base.now();
         let until = {
             let mut agent = self.base.agent.borrow_mut();
+            // A grant counts only once all shards have the metadata that it names. With older metadata, a shard
+            // could lead a partition that has moved.
             agent.set_served(Epoch(self.base.control.served_epoch()));
+            // An idle node without a vote saves wake-ups this way, for as long as its lease allows.
             self.base.platform.defer_input(agent.defer_input(now));
             agent.lease_until(now)
         };
         if let Some(until) = until {
-            self.cell.set_metadata_current_until(until + self.base.settings.times.isolated_after);
+            self.extend_acceptance_of_tokens(until);
         }
         let before = self.cell.until();
         self.cell.set(until.unwrap_or_default());
+        self.record_change(before, until, now);
+    }
+
+    /// A lease proves that the shards have the metadata of a majority of the voters, and so all revocations.
+    /// Without one, the node may miss a revocation, so it must stop accepting tokens (P13). It does so only
+    /// when it counts as isolated, so that clients do not notice a short interruption of the lease.
+    fn extend_acceptance_of_tokens(&self, lease_until: Time) {
+        self.cell.set_metadata_current_until(lease_until + self.base.settings.times.isolated_after);
+    }
+
+    /// Logs and counts the beginning or the end of a lease, and wakes the tasks that wait for one. `before` is
+    /// the previous value of the cell, which is 0 if there was no lease.
+    fn record_change(&self, before: Time, until: Option<Time>, now: Time) {
         match until {
             Some(_) if before <= now => {
                 let missing_ms = millis(now.since(before.max(self.ended.get())));

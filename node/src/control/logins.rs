@@ -84,16 +84,16 @@ impl<P: Platform> Logins<P> {
         let calls = Rc::new(Semaphore::new(CALLS_MAX));
         let hashes = Rc::new(Semaphore::new(HASHES_MAX));
         while let Some((shard, login)) = logins.recv().await {
+            let (connection, login) = *login;
             let policy = Arc::clone(self.reloader.current().policy());
-            let is_listed = |passwords: &Passwords| {
-                login.1.username.as_ref().is_some_and(|name| passwords.has_user(name))
-            };
+            let is_listed =
+                |passwords: &Passwords| login.username.as_ref().is_some_and(|name| passwords.has_user(name));
             if !policy.asks_backend || policy.users.passwords().is_some_and(is_listed) {
                 let users = Arc::clone(&policy.users);
                 let (owner, hashes) = (Rc::clone(&self), Rc::clone(&hashes));
                 self.base.platform.spawn(async move {
-                    let result = owner.check_password(users, &hashes, login.1).await;
-                    owner.base.control.end_login(shard, login.0, result);
+                    let result = owner.check_password(users, &hashes, login).await;
+                    owner.base.control.end_login(shard, connection, result);
                 });
                 continue;
             }
@@ -102,10 +102,10 @@ impl<P: Platform> Logins<P> {
             let calls = Rc::clone(&calls);
             self.base.platform.spawn(async move {
                 let result = match checker {
-                    Ok(checker) => owner.check_login(&checker, &calls, &login.1).await,
+                    Ok(checker) => owner.check_login(&checker, &calls, &login).await,
                     Err(error) => LoginResult::Failed(error),
                 };
-                owner.base.control.end_login(shard, login.0, result);
+                owner.base.control.end_login(shard, connection, result);
             });
         }
     }

@@ -39,6 +39,7 @@ impl<P: Platform> StoredLogs<P> {
         let in_memory = in_memory.await;
         let mut all = self.of_members().await;
         for (node, answer) in in_memory {
+            // A member counts only with both answers. Otherwise a log that it has would look empty.
             let (Some(logs), Some(QueryResult::Commits(commits))) = (all.get_mut(&node), answer) else {
                 all.remove(&node);
                 continue;

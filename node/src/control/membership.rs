@@ -28,7 +28,6 @@ use events::EventLog;
 use leadership::LeaderWatch;
 use multibeam_consensus::{ProposeError, Role, Rpc, Store};
 use multibeam_proto::cluster::{Action, Isolation, LinkReport, Output};
-use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{Class, Time};
 use multibeam_wire::link::{DiskId, Epoch, LinkPayload};
 use std::cell::{Cell, RefCell};
@@ -143,7 +142,7 @@ impl<P: Platform> Membership<P> {
         let write_time = self.base.store.write_time();
         let timeout = self.base.settings.times.consensus_timeout;
         let raft = self.leadership.borrow_mut().raft_state(status, write_time, timeout, now);
-        self.events.borrow_mut().consensus(&raft);
+        self.events.borrow_mut().log_consensus(&raft);
         {
             let mut agent = self.base.agent.borrow_mut();
             agent.handle_metadata(metadata, now);
@@ -152,10 +151,12 @@ impl<P: Platform> Membership<P> {
         self.process_outputs();
     }
 
-    /// Carries out the agent's outputs until there are none.
+    /// Carries out the agent's outputs until there are none. Then it passes routes and lease on to the
+    /// shards, logs what has changed in the metadata, and updates the addresses that this node dials.
     pub(super) fn process_outputs(self: &Rc<Self>) {
         let before = self.base.agent.borrow().metadata().epoch();
         loop {
+            // The borrow has to end before the output is carried out, because that may call the agent again.
             let output = self.base.agent.borrow_mut().poll_output();
             match output {
                 None => break,
@@ -169,22 +170,25 @@ impl<P: Platform> Membership<P> {
                 Some(Output::Action(action)) => self.run_action(action),
             }
         }
+        // The lease counts only with the epoch that the shards have confirmed, so they get new routes first.
         self.parts.routes.update();
-        self.parts.lease.renew();
+        self.parts.lease.publish();
         let epoch = self.base.agent.borrow().metadata().epoch();
         let is_new_epoch = epoch != self.events.borrow().epoch();
         if is_new_epoch {
             let agent = self.base.agent.borrow();
             let offline = self.parts.routes.partition_counts().offline;
-            self.events.borrow_mut().metadata(agent.metadata(), offline);
+            self.events.borrow_mut().log_metadata(agent.metadata(), offline);
             self.parts.tickets.update(agent.metadata());
         }
+        // The addresses to dial come from the metadata and from the linked peers.
         let version = (epoch, self.base.agent.borrow().linked());
         if epoch != before || version != self.base.links.table.borrow().targets_version {
             self.base.links.table.borrow_mut().targets_version = version;
             dial::update_targets(self);
             self.base.progress.notify_waiters();
         }
+        // This comes last, because a node that has to restart calls this function again.
         if is_new_epoch {
             self.parts.standing.handle_metadata(|| self.process_outputs());
         }
@@ -251,9 +255,6 @@ impl<P: Platform> Membership<P> {
 
     /// Closes control connections of silent peers.
     pub(super) fn close_silent(&self, now: Time) {
-        if mutations::on(Mutation::SilenceNeverNoticed) {
-            return;
-        }
         let agent = self.base.agent.borrow();
         let links = self.base.links.table.borrow();
         for (disk, dialled) in agent.watched().iter().flat_map(|disk| [(*disk, false), (*disk, true)]) {
@@ -276,6 +277,8 @@ impl<P: Platform> Membership<P> {
                     tracing::debug!(node = %membership.base.id(), %error, "proposal failed");
                 }
                 let outcome = outcome.ok();
+                // The agent needs the resulting metadata first, or its controller would propose the same
+                // again.
                 membership.update_consensus();
                 membership
                     .base
@@ -283,7 +286,7 @@ impl<P: Platform> Membership<P> {
                     .borrow_mut()
                     .handle_action_done(outcome.as_ref(), membership.base.now());
                 let refusal = membership.base.agent.borrow().controller().last_refusal();
-                membership.events.borrow_mut().refusal(refusal);
+                membership.events.borrow_mut().log_refusal(refusal);
                 membership.process_outputs();
             }),
             Action::RequestLogs => self.base.platform.spawn(async move {
@@ -372,7 +375,8 @@ impl<P: Platform> Membership<P> {
 
     /// Logs which replicas have become slow, and which no longer are.
     pub(super) fn log_slow_replicas(&self, now: Time) {
-        self.events.borrow_mut().slow_replicas(self.base.control.slow_replicas(now));
+        let slow_now = self.base.control.slow_replicas(now);
+        self.events.borrow_mut().log_slow_replicas(slow_now);
     }
 
     pub(super) fn counters(&self) -> Counters {

@@ -92,6 +92,7 @@ impl<P: Platform> Proposer<P> {
     /// Runs on the controller. Proposes the first change at once, and merges those that arrive soon after it into one
     /// batch.
     pub(super) fn merge_changes(self: &Rc<Self>, ops: Vec<Op>) {
+        // A task that is running already takes these changes too.
         if !self.waiting_changes.borrow_mut().add(ops) {
             return;
         }
@@ -106,7 +107,10 @@ impl<P: Platform> Proposer<P> {
                 if ops.is_empty() || !proposer.base.accepts_changes() {
                     continue;
                 }
-                let _ = proposer.propose(Batch { if_epoch: None, ops }).await;
+                // The proposers repeat a change until the metadata shows it, so an error needs no handling.
+                if let Err(error) = proposer.propose(Batch { if_epoch: None, ops }).await {
+                    tracing::debug!(%error, "a batch of changes was not confirmed");
+                }
                 if !is_full {
                     proposer.base.platform.sleep(MERGED_WITHIN).await;
                 }
@@ -151,6 +155,9 @@ impl WaitingChanges {
     fn add(&mut self, ops: Vec<Op>) -> bool {
         if self.ops.len() + ops.len() <= CHANGES_MAX {
             self.ops.extend(ops);
+        } else {
+            // Their proposers repeat them until the metadata shows them.
+            tracing::debug!(changes = ops.len(), "dropping changes because too many wait at the controller");
         }
         !std::mem::replace(&mut self.is_proposed, true)
     }

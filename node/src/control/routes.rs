@@ -44,8 +44,13 @@ impl<P: Platform> RouteSender<P> {
         let version = (metadata.epoch(), assignment.version());
         let now = self.base.now();
         let before = self.base.control.routes();
+        // Routes of another cluster would make the store discard its messages, so the node stops instead.
         if before.origin != metadata.origin() && self.has_foreign_messages(metadata.origin()) {
-            return self.base.fail(format!("the files {JOURNAL_FILE} and {MESSAGES_FILE} in the data directory have messages of another cluster than the file consensus; put the matching files together, or save the messages with 'multibeam salvage --backup FILE' and move them away"));
+            return self.base.fail(format!(
+                "the files {JOURNAL_FILE} and {MESSAGES_FILE} in the data directory have messages of \
+                 another cluster than the file consensus; put the matching files together, or save the \
+                 messages with 'multibeam salvage --backup FILE' and move them away"
+            ));
         }
         self.readiness.borrow_mut().update_vote(&agent, now);
         let own = agent.own_replica();
@@ -54,6 +59,7 @@ impl<P: Platform> RouteSender<P> {
         let has_time_moved = agreed_offset_ms.is_some_and(|offset_ms| {
             before.agreed_offset_ms.is_none_or(|before_ms| before_ms.abs_diff(offset_ms) > AGREED_STEP_MS)
         });
+        // This runs after each input to the agent, and computing the routes visits every partition.
         if self.routed.replace(version) == version && !has_time_moved {
             return;
         }

@@ -169,7 +169,9 @@ impl Control {
         self.redirect.send_replace(redirect);
     }
 
-    /// Replicas on other nodes that keep delaying the commits of this one.
+    /// The replicas on other nodes that count as slow at `now`, because they keep acknowledging late to a
+    /// leader on this node. Each shard decides that for itself, and reports until when its verdict holds. The
+    /// list is only for logs, status and metrics.
     #[must_use]
     pub fn slow_replicas(&self, now: Time) -> Vec<Replica> {
         self.slow.borrow().iter().filter(|(_, until)| now < **until).map(|(replica, _)| *replica).collect()
@@ -356,7 +358,7 @@ impl<M: Mailbox> MailboxTask<M> {
     fn settle(&mut self) -> bool {
         self.mailbox.disarm();
         while let Some((from, command)) = self.mailbox.receive() {
-            self.take(from, command);
+            self.handle_command(from, command);
         }
         self.mailbox.drained();
         for to in 0..self.shards.len() {
@@ -366,21 +368,21 @@ impl<M: Mailbox> MailboxTask<M> {
         if self.round.is_some() && self.shards.iter().all(|shard| shard.answered) {
             self.end_round();
         }
+        // A command that arrived before the doorbell was armed wakes nobody, so the mailbox is checked
+        // afterwards.
         self.mailbox.arm();
         self.mailbox.is_empty()
     }
 
-    fn take(&mut self, from: usize, command: RuntimeCommand) {
+    fn handle_command(&mut self, from: usize, command: RuntimeCommand) {
         match command {
             RuntimeCommand::Propose(proposals) => {
                 // If the queue is full, the shards repeat their proposals later.
-                let _ = self.proposals.try_send(proposals);
+                if self.proposals.try_send(proposals).is_err() {
+                    tracing::debug!(shard = from, "dropping proposals because their queue is full or closed");
+                }
             }
-            RuntimeCommand::SlowReplica { replica, until } => self.slow.send_modify(|slow| {
-                // An entry that expires this long before the new one has expired by now.
-                slow.retain(|_, other| *other + PROBATION_MAX > until);
-                slow.entry(replica).and_modify(|value| *value = until.max(*value)).or_insert(until);
-            }),
+            RuntimeCommand::SlowReplica { replica, until } => self.note_slow_replica(replica, until),
             RuntimeCommand::Login(login) => {
                 let _ = self.logins.send((from, login));
             }
@@ -395,11 +397,23 @@ impl<M: Mailbox> MailboxTask<M> {
             RuntimeCommand::RoutesApplied { epoch } => {
                 if self.note_answer(from, InFlight::Routes) {
                     self.shards[from].served = epoch;
+                    // The lease waits for this epoch, so it has to be one that every shard has applied.
                     let served = self.shards.iter().map(|shard| shard.served).min().unwrap_or_default();
                     self.served.send_if_modified(|value| std::mem::replace(value, served) != served);
                 }
             }
         }
+    }
+
+    /// Records that a shard considers a replica slow `until` that time. Of several shards, the latest time counts.
+    fn note_slow_replica(&mut self, replica: Replica, until: Time) {
+        self.slow.send_modify(|slow| {
+            // This task has no clock. But a verdict lasts at most `PROBATION_MAX`, so an entry that ends that long
+            // before the new one has ended by now.
+            slow.retain(|_, other_until| *other_until + PROBATION_MAX > until);
+            let latest = slow.entry(replica).or_insert(until);
+            *latest = until.max(*latest);
+        });
     }
 
     /// Notes an answer, which shows that the shard is running, whatever it was asked and when. Returns whether the answer
@@ -412,16 +426,20 @@ impl<M: Mailbox> MailboxTask<M> {
         asked == Some(answered)
     }
 
+    /// Sends a shard its pending commands, the most urgent first, while its ring has capacity.
     fn send(&mut self, to: usize) {
         loop {
             let shard = &self.shards[to];
+            // Probes and routes are answered, and each shard has a single reply slot for this task.
             let may_ask = shard.in_flight.is_none();
             let probe = may_ask && shard.probe_pending;
             let routes = may_ask && shard.routes_pending;
-            if !(shard.stop_pending || !shard.unsent.is_empty() || routes || probe) {
+            let has_command = shard.stop_pending || routes || probe || !shard.unsent.is_empty();
+            if !has_command {
                 return;
             }
             if self.mailbox.free_capacity(to) == 0 {
+                // A slot may have become free since the check, and then no wake-up would follow.
                 if self.mailbox.want_capacity(to) {
                     continue;
                 }
@@ -482,6 +500,8 @@ impl<M: Mailbox> MailboxTask<M> {
     fn enqueue(&mut self, answer: oneshot::Sender<Health>) {
         if self.waiting.len() < WAITING_MAX {
             self.waiting.push(answer);
+        } else {
+            tracing::debug!("dropping a health request because too many are waiting");
         }
     }
 

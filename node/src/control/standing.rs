@@ -120,8 +120,9 @@ impl<P: Platform> OwnStanding<P> {
             Standing::IncarnationTooLow(highest) => self.restart_above(highest, process_outputs)?,
             Standing::Survivor(cluster) => {
                 identity::store_recovered(store, cluster)?;
-                self.base.joined(cluster);
-                tracing::info!(%node, %peer, cluster = %format_args!("{:032x}", cluster.0), "joined the recovered cluster");
+                self.base.enter_cluster(cluster);
+                let cluster = format!("{:032x}", cluster.0);
+                tracing::info!(%node, %peer, %cluster, "joined the recovered cluster");
             }
             Standing::LeftOut(cluster) => {
                 tracing::info!(
@@ -179,8 +180,8 @@ impl<P: Platform> OwnStanding<P> {
             return tracing::error!(
                 %node,
                 feature_level = level,
-                "the cluster uses a higher feature level than this version supports, so this node can't join; \
-                 upgrade it"
+                "the cluster uses a higher feature level than this version supports, so this node can't \
+                 join; upgrade it"
             );
         }
         tracing::info!(%node, feature_level = level, "the feature level has risen");
@@ -212,10 +213,12 @@ impl<P: Platform> OwnStanding<P> {
     ) -> Result<(), StoreError> {
         self.withdraw(Withdrawal::Restart, process_outputs);
         if let Err(error) = prepare() {
+            // A restart without the note would only repeat this, so the node stops with the error instead.
             self.withdrawal.set(None);
             self.base.fail(error.to_string());
             return Err(error);
         }
+        // This stops the node without an error in the log. `wants_restart` then makes it start again.
         self.base.failure.set_with(String::new);
         Ok(())
     }

@@ -52,8 +52,9 @@ impl<P: Platform> Ticker<P> {
                     has_cursor_ahead = true;
                     tracing::warn!(
                         node = %base.id(),
-                        "a subscriber has a cursor past the end of a partition on disk; if the volumes were restored from \
-                         snapshots, stop all nodes and run 'multibeam mark-restored' on each, or positions will be used twice"
+                        "a subscriber has a cursor past the end of a partition on disk; if the volumes \
+                         were restored from snapshots, stop all nodes and run 'multibeam mark-restored' on \
+                         each, or positions will be used twice"
                     );
                 }
                 if counters_at <= now && base.total(Stat::MqttConnections) > 0 {
@@ -61,6 +62,8 @@ impl<P: Platform> Ticker<P> {
                     let totals = Stat::ALL.iter().map(|stat| base.total(*stat)).collect();
                     base.control.set_counters(NodeCounters { uptime: now.since(started_at), totals });
                 }
+                // A node whose shards have run since the last heartbeat is not idle, and must read its links
+                // at once.
                 let present = base.total(Stat::Turns);
                 if std::mem::replace(&mut turns, present) != present {
                     base.agent.borrow_mut().mark_active();

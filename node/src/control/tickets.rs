@@ -45,6 +45,7 @@ impl<P: Platform> TicketKeys<P> {
         }
     }
 
+    /// Publishes the keys in the metadata for the shards, if they differ from those that were published last.
     pub(super) fn update(self: &Rc<Self>, metadata: &ClusterMetadata) {
         let Some(rotation) = self.ticket_rotation() else { return };
         if self.published.replace(metadata.ticket_keys().to_vec()) == metadata.ticket_keys() {

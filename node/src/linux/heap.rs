@@ -104,8 +104,8 @@ mod tests {
     fn only_memory_that_is_in_use_and_in_small_pages_is_collapsed() {
         let mapping = |(start, resident, huge): (usize, usize, usize)| {
             format!(
-                "{start:x}-{:x} rw-p 00000000 00:00 0\nSize: 65536 kB\nKernelPageSize: 4 kB\nAnonymous: {resident} kB\n\
-                 AnonHugePages: {huge} kB\nVmFlags: rd wr mr mw me ac\n",
+                "{start:x}-{:x} rw-p 00000000 00:00 0\nSize: 65536 kB\nKernelPageSize: 4 kB\nAnonymous: \
+                 {resident} kB\nAnonHugePages: {huge} kB\nVmFlags: rd wr mr mw me ac\n",
                 start + (64 << 20)
             )
         };

@@ -72,12 +72,14 @@ struct Inner {
 
 /// Requests shutdown of a node, from any thread.
 #[derive(Clone, Debug)]
-pub struct StopHandle(Arc<Notify>);
+pub struct StopHandle {
+    stop: Arc<Notify>,
+}
 
 impl StopHandle {
     /// Has the same effect as the first SIGTERM.
     pub fn stop(&self) {
-        self.0.notify_one();
+        self.stop.notify_one();
     }
 }
 
@@ -203,7 +205,7 @@ impl OsPlatform {
 
     #[must_use]
     pub fn stop_handle(&self) -> StopHandle {
-        StopHandle(Arc::clone(&self.inner.stop))
+        StopHandle { stop: Arc::clone(&self.inner.stop) }
     }
 }
 
@@ -391,7 +393,7 @@ impl Platform for OsPlatform {
     where
         F: AsyncFnOnce(OsLinkThread, RingMailbox) + Send + 'static,
     {
-        let thread = OsLinkThread(self.inner.clock);
+        let thread = OsLinkThread { clock: self.inner.clock };
         spawn_runtime(name, async move || serve(thread, mailbox).await)
     }
 

@@ -126,7 +126,11 @@ pub(crate) struct DialCounters {
 
 impl DialCounters {
     fn count_tls_handshake<S>(&mut self, stream: &tokio_rustls::TlsStream<S>) {
-        *(if link_tls::is_resumed(stream) { &mut self.tls_resumed } else { &mut self.tls_full }) += 1;
+        if link_tls::is_resumed(stream) {
+            self.tls_resumed += 1;
+        } else {
+            self.tls_full += 1;
+        }
     }
 }
 
@@ -169,7 +173,8 @@ struct RejectedPeer {
     at: Time,
 }
 
-/// A connection's peer, and whether this node dialled.
+/// A connection's peer, and whether this node dialled. Each of two nodes dials a control connection to the other,
+/// and sends its heartbeats and requests on that one.
 type Key = (DiskId, bool);
 
 #[derive(Default)]
@@ -198,8 +203,10 @@ impl LinkTable {
     /// Number of established connections that this node dialled, or accepted.
     pub(crate) fn count(&self, purpose: LinkPurpose, dialled: bool) -> usize {
         match purpose {
-            LinkPurpose::Control => self.established.keys().filter(|key| key.1 == dialled).count(),
-            LinkPurpose::Data => self.data.iter().filter(|key| key.1 == dialled).count(),
+            LinkPurpose::Control => {
+                self.established.keys().filter(|(_, is_dialled)| *is_dialled == dialled).count()
+            }
+            LinkPurpose::Data => self.data.iter().filter(|(_, is_dialled)| *is_dialled == dialled).count(),
         }
     }
 
@@ -208,16 +215,28 @@ impl LinkTable {
         self.established.get(&(peer, dialled)).map(|link| &link.outbox)
     }
 
+    /// The outbox for this node's heartbeats and requests to a peer.
+    pub(crate) fn dialled_outbox(&self, peer: DiskId) -> Option<&Rc<Outbox>> {
+        let dialled = true;
+        self.outbox(peer, dialled)
+    }
+
+    /// The outbox for this node's answers to a peer.
+    fn accepted_outbox(&self, peer: DiskId) -> Option<&Rc<Outbox>> {
+        let dialled = false;
+        self.outbox(peer, dialled)
+    }
+
     /// Queues an urgent frame, such as a heartbeat.
     pub(crate) fn send(&self, to: DiskId, payload: &LinkPayload<'_>) {
-        if let Some(outbox) = self.outbox(to, true) {
+        if let Some(outbox) = self.dialled_outbox(to) {
             outbox.send_urgent(outbox.frame(payload));
         }
     }
 
     /// Queues the newest metadata for a peer that dialled this node.
     pub(crate) fn send_metadata(&self, to: DiskId, state: &outbox::MetadataToSend) {
-        if let Some(outbox) = self.outbox(to, false) {
+        if let Some(outbox) = self.accepted_outbox(to) {
             outbox.send_metadata(state.clone());
         }
     }
@@ -230,7 +249,7 @@ impl LinkTable {
         bytes: Vec<u8>,
         response: oneshot::Sender<Result<Vec<u8>, Unreachable>>,
     ) {
-        match self.outbox(to, true) {
+        match self.dialled_outbox(to) {
             Some(outbox) => outbox.request(kind, bytes, response),
             None => {
                 let _ = response.send(Err(Unreachable));
@@ -272,6 +291,7 @@ impl LinkTable {
         if was_registered {
             self.established.remove(&key);
         }
+        // The peer may still be reachable by another of its addresses.
         if was_registered && established.dialled {
             self.other_targets(established.peer.disk, &established.address)
                 .for_each(|target| target.due.notify_one());

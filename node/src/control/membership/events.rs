@@ -22,6 +22,7 @@ pub(super) struct EventLog {
     controller_term: Option<u64>,
     voters: VoterSet,
     refusal: Option<Refusal>,
+    /// The replicas that were logged as slow, and not yet as recovered.
     slow_replicas: Vec<Replica>,
     /// Times that a replica became slow.
     slow_replicas_found: u64,
@@ -46,11 +47,13 @@ impl EventLog {
         self.metadata.epoch()
     }
 
-    /// `offline`: partitions without a leader and without a live in-sync replica.
-    pub(super) fn metadata(&mut self, metadata: &Arc<ClusterMetadata>, offline: usize) {
+    /// Logs the changes of members, classes and offline partitions since the last call. `offline` is the
+    /// number of partitions without a leader and without a live in-sync replica.
+    pub(super) fn log_metadata(&mut self, metadata: &Arc<ClusterMetadata>, offline: usize) {
         let node = self.node.as_str();
         let epoch = metadata.epoch();
         let before = std::mem::replace(&mut self.metadata, Arc::clone(metadata));
+        // The first metadata would otherwise log a join for each member.
         if before.members().is_empty() {
             tracing::info!(%node, epoch, members = metadata.members().len(), "cluster metadata received");
         } else {
@@ -134,7 +137,8 @@ impl EventLog {
         }
     }
 
-    pub(super) fn consensus(&mut self, raft: &RaftState) {
+    /// Logs when this node becomes or ceases to be the controller, and when a change of voters is complete.
+    pub(super) fn log_consensus(&mut self, raft: &RaftState) {
         let node = self.node.as_str();
         let term = raft.term;
         let controller_term = raft.is_controller.then_some(term);
@@ -155,7 +159,8 @@ impl EventLog {
         }
     }
 
-    pub(super) fn refusal(&mut self, refusal: Option<Refusal>) {
+    /// Logs why the controller's last proposal was refused, unless the reason is the same as before.
+    pub(super) fn log_refusal(&mut self, refusal: Option<Refusal>) {
         if let Some(error) = refusal
             && self.refusal != refusal
         {
@@ -164,7 +169,12 @@ impl EventLog {
         self.refusal = refusal;
     }
 
-    pub(super) fn slow_replicas(&mut self, slow: Vec<Replica>) {
+    /// Logs the replicas that have become slow since the last call, and those that no longer are. `slow`
+    /// lists all that are slow now.
+    ///
+    /// A replica is *slow* if its acknowledgements to a leader on this node keep arriving late. The shards
+    /// decide that, and drop it from the in-sync sets; this function only reports it.
+    pub(super) fn log_slow_replicas(&mut self, slow: Vec<Replica>) {
         let node = self.node.as_str();
         for replica in slow.iter().filter(|replica| !self.slow_replicas.contains(replica)) {
             let address = self.metadata.members().get(&replica.node).map(|member| member.address.as_str());

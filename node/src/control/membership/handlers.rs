@@ -52,13 +52,14 @@ impl<P: Platform> ControlPlane for Rc<Membership<P>> {
 
     fn join(&self, cluster: ClusterId) -> Result<(), StoreError> {
         identity::store_cluster(&self.base.store, cluster, None)?;
-        self.base.joined(cluster);
+        self.base.enter_cluster(cluster);
         Ok(())
     }
 
     async fn handle_request(&self, peer: &Identity, kind: u16, bytes: &[u8]) -> Reply {
         // A node without a cluster does not vote.
         if self.base.agent.borrow().node_identity().cluster == ClusterId::default() {
+            tracing::debug!(peer = %hex(peer.node.0), kind, "ignoring a request: no cluster yet");
             return Reply::None;
         }
         match kind {
@@ -71,6 +72,7 @@ impl<P: Platform> ControlPlane for Rc<Membership<P>> {
                     .map_or(Reply::None, |votes| Reply::Bytes(requests::encode(&votes))),
                 None => Reply::Close,
             },
+            // A sign-off removes a member without fencing, so only that process itself may send it.
             requests::SIGN_OFF => match requests::decode::<SignOff>(bytes) {
                 Some(SignOff { node, incarnation })
                     if (node, incarnation) == (peer.node, peer.incarnation) =>
@@ -115,15 +117,20 @@ impl<P: Platform> ControlPlane for Rc<Membership<P>> {
                 None => Reply::Close,
             },
             requests::ABANDON => Reply::Bytes(requests::encode(&self.abandon_as_controller())),
-            requests::LOGS => {
-                Reply::Bytes(self.parts.logs.own().map(|it| requests::encode(&it)).unwrap_or_default())
-            }
+            requests::LOGS => Reply::Bytes(
+                self.parts.logs.own().map(|answer| requests::encode(&answer)).unwrap_or_default(),
+            ),
             requests::BACKUP_PAGE => match requests::decode(bytes) {
                 Some(cursor) => Reply::Bytes(self.parts.backups.answer(cursor).await),
                 None => Reply::Close,
             },
             requests::OVERVIEW => Reply::Bytes(
-                self.parts.monitoring.overview().await.map(|it| requests::encode(&it)).unwrap_or_default(),
+                self.parts
+                    .monitoring
+                    .overview()
+                    .await
+                    .map(|answer| requests::encode(&answer))
+                    .unwrap_or_default(),
             ),
             requests::RECORDING => match requests::decode(bytes) {
                 Some(span) => Reply::Bytes(requests::encode(&self.parts.monitoring.recording(span))),
@@ -138,7 +145,7 @@ impl<P: Platform> ControlPlane for Rc<Membership<P>> {
                             .queries
                             .ask_shards(query)
                             .await
-                            .map(|it| requests::encode(&it))
+                            .map(|answer| requests::encode(&answer))
                             .unwrap_or_default(),
                     ),
                 }

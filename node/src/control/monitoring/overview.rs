@@ -42,8 +42,9 @@ impl<P: Platform> Monitoring<P> {
             return None;
         };
         let sum = |stat: &Stat| (stat.metric().to_owned(), self.base.total(*stat));
-        let slowest =
-            |stage| report.slowest.iter().filter(|it| it.stage == stage).max_by_key(|it| it.us).cloned();
+        let slowest = |stage| {
+            report.slowest.iter().filter(|timed| timed.stage == stage).max_by_key(|timed| timed.us).cloned()
+        };
         let tracked = self.monitor.as_ref().map(|monitor| monitor.tracker.tracked()).unwrap_or_default();
         Some(Overview {
             now: self.base.now(),

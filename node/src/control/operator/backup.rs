@@ -69,7 +69,8 @@ impl<P: Platform> Operator<P> {
             for some in backup.revocations.iter().collect::<Vec<_>>().chunks(REVOCATIONS_AT_ONCE) {
                 self.add_revocations(some, self.base.now() + APPLIED_MAX).await?;
             }
-            self.apply_classes(backup.classes, false).await?;
+            let may_discard_messages = false;
+            self.apply_classes(backup.classes, may_discard_messages).await?;
         }
         tracing::info!(node = %self.base.id(), of = ?backup.cluster, classes, revocations, "backup restored");
         Ok(RestoreReport {

@@ -31,11 +31,16 @@ pub enum BootstrapError {
     #[error("no link to {address}: {reason}")]
     NotLinked { address: String, reason: String },
     /// An initial voter belongs to another cluster.
-    #[error("{address} already belongs to cluster {:032x}: let this node join it, or empty the data directory of {address}", .cluster.0)]
+    #[error(
+        "{address} already belongs to cluster {:032x}: let this node join it, or empty the data directory \
+         of {address}",
+        .cluster.0
+    )]
     InOtherCluster { address: String, cluster: ClusterId },
     /// Two addresses of one node.
     #[error(
-        "{one} and {other} in initial_voters are the same node: list each node once, with its advertised address"
+        "{one} and {other} in initial_voters are the same node: list each node once, with its advertised \
+         address"
     )]
     DuplicateVoter { one: String, other: String },
     /// Too many, or an even number.
@@ -95,8 +100,13 @@ fn failed(error: impl ToString) -> BootstrapError {
 async fn create<P: Platform>(operator: &Operator<P>, voters: &[DiskId]) -> Result<(), BootstrapError> {
     let id = identity::new_cluster_id(&operator.base.platform);
     identity::store_cluster(&operator.base.store, id, Some(voters)).map_err(failed)?;
-    operator.base.joined(id);
-    tracing::info!(node = %operator.base.id(), cluster = %format_args!("{:032x}", id.0), voters = voters.len(), "cluster bootstrapped");
+    operator.base.enter_cluster(id);
+    tracing::info!(
+        node = %operator.base.id(),
+        cluster = %format_args!("{:032x}", id.0),
+        voters = voters.len(),
+        "cluster bootstrapped"
+    );
     initialize(operator, voters).await
 }
 
@@ -151,7 +161,7 @@ impl<P: Platform> Operator<P> {
         metadata: &ClusterMetadata,
     ) -> Result<(), BootstrapError> {
         identity::store_beginning(&self.base.store, id, first_voters, metadata).map_err(failed)?;
-        self.base.joined(id);
+        self.base.enter_cluster(id);
         resume(self).await
     }
 
@@ -172,9 +182,9 @@ impl<P: Platform> Operator<P> {
         let links = self.base.links.table.borrow();
         let mut voters: BTreeMap<DiskId, &String> = BTreeMap::new();
         for address in &self.base.settings.initial_voters {
-            let store =
+            let disk =
                 if self.is_own(address) { own.disk } else { self.clusterless_disk_at(address, &links)? };
-            if let Some(one) = voters.insert(store, address) {
+            if let Some(one) = voters.insert(disk, address) {
                 return Err(BootstrapError::DuplicateVoter { one: one.clone(), other: address.clone() });
             }
         }
@@ -261,7 +271,7 @@ mod tests {
         with_node("bootstrap", async |operator| {
             let id = ClusterId(9);
             identity::store_cluster(&operator.base.store, id, Some(&[operator.base.own().disk])).unwrap();
-            operator.base.joined(id);
+            operator.base.enter_cluster(id);
             assert!(!operator.base.consensus.is_initialized().await);
             for _ in 0..2 {
                 assert_eq!(operator.bootstrap().await.unwrap().cluster, id);

@@ -24,10 +24,18 @@ pub enum ClassesError {
     #[error("another command changed the classes at the same time: check them, and apply your change again")]
     ChangedMeanwhile,
     /// The patterns of the classes on disk that would lose messages.
-    #[error("the new topic classes would discard messages on disk of {}; use the configuration with the present classes, or add --discard if that is intended", .0.join(", "))]
+    #[error(
+        "the new topic classes would discard messages on disk of {}; use the configuration with the \
+         present classes, or add --discard if that is intended",
+        .0.join(", ")
+    )]
     Discards(Vec<String>),
     /// The patterns of the classes on disk whose retention a start would lower.
-    #[error("the configuration lowers the retention of {}, which would delete messages on disk; use the configuration with the present classes, or start once with --discard if that is intended", .0.join(", "))]
+    #[error(
+        "the configuration lowers the retention of {}, which would delete messages on disk; use the \
+         configuration with the present classes, or start once with --discard if that is intended",
+        .0.join(", ")
+    )]
     LowersRetention(Vec<String>),
 }
 

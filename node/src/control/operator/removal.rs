@@ -92,9 +92,9 @@ impl<P: Platform> Operator<P> {
         let drain = Op::Drain { node: *node, incarnation: member.incarnation, for_good: true };
         let agreed = self.proposer.propose_until(self.base.now() + self.proposer.agreed_max(), |metadata| {
             let present = metadata.members().get(node);
-            if present
-                .is_none_or(|it| it.state == MemberState::Draining || it.incarnation != member.incarnation)
-            {
+            if present.is_none_or(|present| {
+                present.state == MemberState::Draining || present.incarnation != member.incarnation
+            }) {
                 return Ok(Vec::new());
             }
             metadata.has_successor(*node).then(|| vec![drain.clone()]).ok_or(DrainError::Last)
@@ -113,6 +113,7 @@ impl<P: Platform> Operator<P> {
         let noticed_at = self.base.now() + REMOVED_MAX;
         // If the node was the controller, its membership only ends after an election.
         let agreed_at = noticed_at + self.proposer.agreed_max();
+        // The command may follow the death of the node at once, before the cluster has noticed that.
         let is_awaited = || {
             let now = self.base.now();
             if self.hears(node) { now < noticed_at } else { is_member() && now < agreed_at }

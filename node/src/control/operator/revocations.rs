@@ -4,7 +4,6 @@ use super::Operator;
 use crate::control::proposals::APPLIED_MAX;
 use crate::platform::Platform;
 use multibeam_proto::cluster::metadata::{ClusterMetadata, Op, Refusal};
-use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{Query, QueryResult, Time};
 use multibeam_token::{Revocation, Revocations};
 use multibeam_wire::link::ClusterId;
@@ -63,11 +62,8 @@ impl<P: Platform> Operator<P> {
             }
         };
         let policy = Arc::clone(self.reloader.current().policy());
-        let default_s = if mutations::on(Mutation::SkewNotRevoked) {
-            now_ms / 1000
-        } else {
-            policy.issued_up_to_s(now_ms)
-        };
+        // The clock of an issuer may be ahead, so a node accepts tokens that seem to be issued a little later.
+        let default_s = policy.issued_up_to_s(now_ms);
         let issued_up_to_s = issued_up_to_s.unwrap_or(default_s);
         let latest_s = default_s + policy.lifetime_max.as_secs();
         // Nothing undoes a revocation, so a time in milliseconds would lock the subject out for good.
@@ -124,7 +120,8 @@ impl<P: Platform> Operator<P> {
         deadline: Time,
     ) -> Result<(), RevokeError> {
         let agreed = self.proposer.propose_until(deadline, |metadata| {
-            let mut missing = revocations.iter().filter(|it| !metadata.revoked().has(it)).peekable();
+            let mut missing =
+                revocations.iter().filter(|revocation| !metadata.revoked().has(revocation)).peekable();
             missing.peek().map_or(Ok(()), |first| metadata.check_revocation(first))?;
             Ok::<_, Refusal>(missing.cloned().map(Op::Revoke).collect())
         });

@@ -119,12 +119,13 @@ fn remedy_for_copies(metadata: &ClusterMetadata) -> String {
     if let Some(Departed { address, .. }) = metadata.departed().values().find(|gone| gone.reason.may_return())
     {
         format!(
-            "Start node {address} again, or run 'multibeam cluster remove {address}' if it is permanently gone."
+            "Start node {address} again, or run 'multibeam cluster remove {address}' if it is permanently \
+             gone."
         )
     } else if usable < replicas {
         format!(
-            "That takes {replicas} nodes with usable disks, and the cluster has {usable}. Start more with 'multibeam serve', or \
-             lower the replicas with 'multibeam classes apply'."
+            "That takes {replicas} nodes with usable disks, and the cluster has {usable}. Start more with \
+             'multibeam serve', or lower the replicas with 'multibeam classes apply'."
         )
     } else {
         "The members are copying them.".to_owned()
@@ -145,9 +146,9 @@ fn awaited(metadata: &ClusterMetadata, node: NodeId, gone: &Departed) -> Option<
     let address = &gone.address;
     (count > 0).then(|| {
         format!(
-            "{count} partitions accept no publishes, and wait for their replicas on node {address}. \
-             Start it again. If it is permanently gone, 'multibeam cluster remove {address}' ends the wait, and gives up any \
-             messages that only this node has."
+            "{count} partitions accept no publishes, and wait for their replicas on node {address}. Start \
+             it again. If it is permanently gone, 'multibeam cluster remove {address}' ends the wait, and \
+             gives up any messages that only this node has."
         )
     })
 }
@@ -192,8 +193,8 @@ fn risks(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<((&'static str
     let own = agent.node_identity();
     let is_removed = |gone: &Departed| gone.reason == Departure::Lost && gone.incarnation == own.incarnation;
     if metadata.departed().get(&own.node).is_some_and(is_removed) {
-        let sentence = "An operator has removed this node from the cluster. Stop it, or restart it to rejoin without \
-             its stored messages.";
+        let sentence = "An operator has removed this node from the cluster. Stop it, or restart it to \
+            rejoin without its stored messages.";
         return vec![(("removed", own.disk), sentence.to_owned())];
     }
     let is_alone = metadata.members().len() <= 1 && absent(agent, now).is_empty();
@@ -256,7 +257,8 @@ fn risks(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<((&'static str
             "link",
             disk,
             format!(
-                "A round trip to {} takes {} ms, but the settings allow only {} ms. Raise lease_ms on all nodes.",
+                "A round trip to {} takes {} ms, but the settings allow only {} ms. Raise lease_ms on all \
+                 nodes.",
                 name(disk),
                 millis(time),
                 millis(config.round_trip_max())

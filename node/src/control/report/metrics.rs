@@ -58,7 +58,11 @@ impl LeaseStatus {
     #[must_use]
     pub fn no_lease_reason(&self) -> Option<String> {
         if !self.in_cluster {
-            return Some("not in a cluster yet; run `multibeam cluster bootstrap` for a new cluster, or see the log for why this node cannot join one".to_owned());
+            return Some(
+                "not in a cluster yet; run `multibeam cluster bootstrap` for a new cluster, or see the log \
+                 for why this node cannot join one"
+                    .to_owned(),
+            );
         }
         if self.excluded {
             return Some(
@@ -345,7 +349,8 @@ impl ClusterMetric {
         ),
         gauge(
             "partitions_under_replicated",
-            "Partitions with fewer in-sync replicas than the setting replicas of their class. It is 0 on a standalone node.",
+            "Partitions with fewer in-sync replicas than the setting replicas of their class. It is 0 on a \
+             standalone node.",
             |now| one(now.partitions.under_replicated as u64),
         ),
         gauge("partitions_moving", "Partitions whose replicas are being moved to other nodes.", |now| {
@@ -573,7 +578,8 @@ mod tests {
         assert_eq!(
             lease_status(false, 0, 2100, true).as_deref(),
             Some(
-                "not in a cluster yet; run `multibeam cluster bootstrap` for a new cluster, or see the log for why this node cannot join one"
+                "not in a cluster yet; run `multibeam cluster bootstrap` for a new cluster, or see the log \
+                 for why this node cannot join one"
             )
         );
     }

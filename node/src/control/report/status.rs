@@ -276,8 +276,9 @@ impl<P: Platform> Reporter<P> {
         let behind = self.base.total(Stat::ReplicasFallingBehind);
         if behind > 0 {
             warnings.push(format!(
-                "{behind} replicas of partitions that this node leads cannot catch up, because they copy more slowly than \
-                 messages are published. Check the disks and the network of the nodes with fewer in-sync replicas."
+                "{behind} replicas of partitions that this node leads cannot catch up, because they copy \
+                 more slowly than messages are published. Check the disks and the network of the nodes with \
+                 fewer in-sync replicas."
             ));
         }
         warnings

@@ -35,10 +35,13 @@ impl<M: Mailbox> MailboxTask<M> {
     pub(super) fn begin_query(&mut self, pending: PendingQuery) {
         self.queries.retain(|_, pending| !pending.reply.is_closed());
         if self.stopping || (self.queries.len() >= QUERIES_MAX && *pending.query != Query::Probe) {
+            // Dropping the reply channel tells the caller.
+            tracing::debug!(stopping = self.stopping, pending = self.queries.len(), "refusing a query");
             return;
         }
         self.queries_begun += 1;
         for shard in &mut self.shards {
+            // Queries whose callers have given up must not pile up for a shard that does not run.
             shard.unsent.retain(
                 |unsent| !matches!(unsent, ShardCommand::Query(id, _) if !self.queries.contains_key(id)),
             );
@@ -48,6 +51,7 @@ impl<M: Mailbox> MailboxTask<M> {
     }
 
     pub(super) fn handle_answer(&mut self, id: u64, result: QueryResult) {
+        // The query is gone if its caller has given up.
         let Some(pending) = self.queries.get_mut(&id) else { return };
         match &mut pending.result {
             Some(merged) => merged.merge(result, &pending.query),

@@ -26,30 +26,32 @@ const LIFETIME_BUCKETS: usize = 11;
 
 /// Counters since the programs were loaded.
 #[derive(Clone, Debug)]
-pub struct KernelCounts([u64; LIFETIMES + LIFETIME_BUCKETS]);
+pub struct KernelCounts {
+    counters: [u64; LIFETIMES + LIFETIME_BUCKETS],
+}
 
 impl KernelCounts {
     /// Changes to each state.
     pub fn states(&self) -> impl Iterator<Item = (&'static str, u64)> {
-        STATES.into_iter().zip(self.0).filter(|(name, _)| !name.is_empty())
+        STATES.into_iter().zip(self.counters).filter(|(name, _)| !name.is_empty())
     }
 
     #[must_use]
     pub const fn retransmits(&self) -> u64 {
-        self.0[RETRANSMITS]
+        self.counters[RETRANSMITS]
     }
 
     /// Events that found a map full.
     #[must_use]
     pub const fn untracked(&self) -> u64 {
-        self.0[UNTRACKED]
+        self.counters[UNTRACKED]
     }
 
     /// The sum of the lifetimes of closed connections, and the upper bound and count of each bucket; in seconds.
     pub fn lifetimes(&self) -> (f64, impl Iterator<Item = (Option<f64>, u64)>) {
         let bound = |at: usize| (at < LIFETIME_BUCKETS - 1).then(|| 0.25 * 4_f64.powi(at as i32));
-        let buckets = (0..LIFETIME_BUCKETS).map(move |at| (bound(at), self.0[LIFETIMES + at]));
-        (self.0[LIFETIME_SUM] as f64 / 1000.0, buckets)
+        let buckets = (0..LIFETIME_BUCKETS).map(move |at| (bound(at), self.counters[LIFETIMES + at]));
+        (self.counters[LIFETIME_SUM] as f64 / 1000.0, buckets)
     }
 }
 
@@ -151,6 +153,6 @@ impl Ebpf {
 
     pub(super) fn counts(&self) -> KernelCounts {
         let sum = |at: usize| self.counters.get(&(at as u32), 0).map_or(0, |values| values.iter().sum());
-        KernelCounts(std::array::from_fn(sum))
+        KernelCounts { counters: std::array::from_fn(sum) }
     }
 }

@@ -85,7 +85,8 @@ impl Heading {
         let title = if is_p99 {
             let p99_ms = p99_us as f64 / 1000.0;
             format!(
-                "The slowest 1 % of {turns} event loop iterations in the last {seconds} s (longer than {p99_ms:.2} ms)"
+                "The slowest 1 % of {turns} event loop iterations in the last {seconds} s (longer than \
+                 {p99_ms:.2} ms)"
             )
         } else {
             format!("All {turns} event loop iterations in the last {seconds} s")
@@ -93,7 +94,10 @@ impl Heading {
         let remedy =
             if is_p99 { "Try again under load, or look at all iterations." } else { "Try again under load." };
         let warning = (samples < SAMPLES_MIN).then(|| {
-            format!("Too few samples for a reliable graph: it has {samples} and needs at least {SAMPLES_MIN}. {remedy}")
+            format!(
+                "Too few samples for a reliable graph: it has {samples} and needs at least {SAMPLES_MIN}. \
+                 {remedy}"
+            )
         });
         Self { title, warning }
     }

@@ -25,28 +25,31 @@ const BUCKETS: usize = 100;
 
 /// Durations of turns.
 #[derive(Clone, Debug)]
-pub(super) struct Turns([u32; BUCKETS]);
+pub(super) struct Turns {
+    buckets: [u32; BUCKETS],
+}
 
 impl Default for Turns {
     fn default() -> Self {
-        Self([0; BUCKETS])
+        Self { buckets: [0; BUCKETS] }
     }
 }
 
 impl Turns {
     #[inline]
     pub(super) fn record(&mut self, us: u64) {
+        // The three highest bits choose the bucket: `us >> shift` is 4 to 7, except for durations below 4.
         let shift = (us | 4).ilog2() - 2;
-        let count = &mut self.0[((u64::from(shift) * 4 + (us >> shift)) as usize).min(BUCKETS - 1)];
+        let count = &mut self.buckets[((u64::from(shift) * 4 + (us >> shift)) as usize).min(BUCKETS - 1)];
         *count = count.saturating_add(1);
     }
 
     fn merge(&mut self, other: &Self) {
-        self.0.iter_mut().zip(other.0).for_each(|(own, other)| *own = own.saturating_add(other));
+        self.buckets.iter_mut().zip(other.buckets).for_each(|(own, other)| *own = own.saturating_add(other));
     }
 
     fn count(&self) -> u64 {
-        self.0.iter().copied().map(u64::from).sum()
+        self.buckets.iter().copied().map(u64::from).sum()
     }
 
     /// The largest duration of the bucket of the 99th percentile.
@@ -57,7 +60,8 @@ impl Turns {
             slower -= u64::from(*count);
             slower <= slower_max
         };
-        let next = self.0.iter().position(is_reached).unwrap_or(0) as u64 + 1;
+        let next = self.buckets.iter().position(is_reached).unwrap_or(0) as u64 + 1;
+        // This inverts `record`: it is the first duration of the next bucket, minus one.
         if next < 4 { next - 1 } else { ((next % 4 + 4) << (next / 4 - 1)) - 1 }
     }
 }
@@ -193,9 +197,9 @@ impl Profile {
         second.turns.merge(&std::mem::take(turns));
         second.samples.append(samples);
         if second.samples.len() > SECOND_SAMPLES_MAX {
-            second
-                .samples
-                .select_nth_unstable_by_key(SECOND_SAMPLES_MAX * 3 / 4, |it| std::cmp::Reverse(it.turn_us));
+            second.samples.select_nth_unstable_by_key(SECOND_SAMPLES_MAX * 3 / 4, |sample| {
+                std::cmp::Reverse(sample.turn_us)
+            });
             second.samples.truncate(SECOND_SAMPLES_MAX * 3 / 4);
         }
         let interval = settings.sample_interval;
@@ -213,7 +217,8 @@ impl Profile {
         let p99_us = turns.p99_us();
         let mut stacks = BTreeMap::<&Stack, u64>::new();
         let mut samples = 0;
-        for sample in seconds().flat_map(|second| &second.samples).filter(|it| !is_p99 || it.turn_us > p99_us)
+        for sample in
+            seconds().flat_map(|second| &second.samples).filter(|sample| !is_p99 || sample.turn_us > p99_us)
         {
             samples += 1;
             *stacks.entry(&sample.stack).or_default() += sample.weight_us;

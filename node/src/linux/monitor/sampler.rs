@@ -63,7 +63,7 @@ fn parse(record: &perf_event::Record<'_>) -> Option<(u64, Box<[u64]>)> {
     let Ok(Record::Sample(sample)) = record.parse_record() else { return None };
     Some((
         sample.time()? / 1000,
-        sample.callchain()?.iter().copied().filter(|it| *it < CONTEXT_MIN).collect(),
+        sample.callchain()?.iter().copied().filter(|address| *address < CONTEXT_MIN).collect(),
     ))
 }
 
@@ -95,6 +95,8 @@ impl Sampler {
             let turn_us = if at_us >= began_us { turn_us } else { 0 };
             self.pending.push(Sample { stack: Stack { addresses, place }, weight_us, turn_us });
         }
+        // A sample marks where the thread left the processor, and the next switch record tells when it was
+        // back.
         let mut left = None;
         while let Some(record) = self.off_cpu.as_mut().and_then(perf_event::Sampler::next_record) {
             if record.ty() != RECORD_SWITCH {
@@ -123,9 +125,10 @@ impl Sampler {
         if plan.interval != before.interval {
             let open = |period: Duration| {
                 let on_cpu = |with_kernel| open(Software::CPU_CLOCK, period.as_nanos() as u64, with_kernel);
+                // Samples within system calls need CAP_PERFMON, so without it only user code is sampled.
                 on_cpu(true)
-                    .map(|it| (it, Sampling::Complete))
-                    .or_else(|_| on_cpu(false).map(|it| (it, Sampling::UserOnly)))
+                    .map(|sampler| (sampler, Sampling::Complete))
+                    .or_else(|_| on_cpu(false).map(|sampler| (sampler, Sampling::UserOnly)))
             };
             let (on_cpu, sampling) = match plan.interval.map(open) {
                 None => (None, Sampling::Off),

@@ -91,7 +91,7 @@ fn read_listener(listening: SocketAddr, with_details: bool, mut found: impl FnMu
             let body = rest.get(HEADER_BYTES..length).ok_or(io::ErrorKind::InvalidData)?;
             if let Some(DONE | ERROR) = u16_at(rest, 4) {
                 let error = u32_at(body, 0).filter(|error| *error != 0);
-                return error.map_or(Ok(()), |it| Err(io::Error::from_raw_os_error(-it.cast_signed())));
+                return error.map_or(Ok(()), |code| Err(io::Error::from_raw_os_error(-code.cast_signed())));
             }
             if let Some(socket) = parse(body, listening) {
                 found(socket);

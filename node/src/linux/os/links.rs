@@ -9,13 +9,15 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 
 #[derive(Clone, Copy, Debug)]
-pub struct OsLinkThread(pub(super) Clock);
+pub struct OsLinkThread {
+    pub(super) clock: Clock,
+}
 
 impl LinkThread for OsLinkThread {
     type Stream = TcpStream;
 
     fn now(&self) -> Time {
-        self.0.now()
+        self.clock.now()
     }
 
     async fn sleep(&self, duration: Duration) {

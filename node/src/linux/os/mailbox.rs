@@ -46,7 +46,7 @@ impl Mailboxes {
         let tasks = (shards..ShardSetup::threads_for(shards)).map(|_| Bell::Task(Arc::new(Notify::new())));
         let bells = doorbells.into_iter().map(Bell::Shard).chain(tasks).collect();
         let quota = |_from, _to| Quota { commands, replies };
-        let mut mailboxes = mesh(quota, bells).into_iter().map(RingMailbox);
+        let mut mailboxes = mesh(quota, bells).into_iter().map(|endpoint| RingMailbox { endpoint });
         let shards = mailboxes.by_ref().take(shards).collect();
         let [runtime, links, admin, store] =
             std::array::from_fn(|_| mailboxes.next().expect("the mesh has as many endpoints as bells"));
@@ -56,7 +56,9 @@ impl Mailboxes {
 
 /// The mailbox of one thread.
 #[derive(Debug)]
-pub struct RingMailbox(Endpoint<Command, Bell>);
+pub struct RingMailbox {
+    endpoint: Endpoint<Command, Bell>,
+}
 
 /// The mesh has at most 2^16 threads, so every valid number fits.
 fn index(to: usize) -> u16 {
@@ -65,50 +67,50 @@ fn index(to: usize) -> u16 {
 
 impl Mailbox for RingMailbox {
     fn free_capacity(&mut self, to: usize) -> usize {
-        self.0.free_capacity(index(to))
+        self.endpoint.free_capacity(index(to))
     }
 
     fn want_capacity(&mut self, to: usize) -> bool {
-        self.0.want_capacity(index(to))
+        self.endpoint.want_capacity(index(to))
     }
 
     #[inline]
     fn push(&mut self, to: usize, command: Command) {
         let lane = if command.is_reply() { Lane::Reply } else { Lane::Command };
-        self.0.push(index(to), lane, command);
+        self.endpoint.push(index(to), lane, command);
     }
 
     fn flush(&mut self) {
-        self.0.flush();
+        self.endpoint.flush();
     }
 
     #[inline]
     fn pop(&mut self) -> Option<(usize, Command)> {
-        self.0.pop().map(|(from, command)| (usize::from(from), command))
+        self.endpoint.pop().map(|(from, command)| (usize::from(from), command))
     }
 
     fn drained(&mut self) {
-        self.0.released();
+        self.endpoint.released();
     }
 
     fn is_empty(&mut self) -> bool {
-        self.0.is_empty()
+        self.endpoint.is_empty()
     }
 
     fn arm(&mut self) {
-        self.0.arm();
+        self.endpoint.arm();
     }
 
     /// Also clears notifications of free capacity, since an awake thread checks the free capacity itself.
     fn disarm(&mut self) {
-        self.0.disarm();
-        while self.0.granted().is_some() {}
+        self.endpoint.disarm();
+        while self.endpoint.granted().is_some() {}
     }
 }
 
 impl RuntimeMailbox for RingMailbox {
     async fn rung(&mut self) {
-        match self.0.wake() {
+        match self.endpoint.wake() {
             Bell::Task(notify) => notify.notified().await,
             Bell::Shard(_) => unreachable!("shards wait in epoll"),
         }

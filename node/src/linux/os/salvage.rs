@@ -64,6 +64,7 @@ impl<F: Fn(u64)> Job<'_, F> {
         let (report, _locks) = copied.inspect_err(|_| drop(fs::remove_file(path(COPY_FILE))))?;
         give_to_owner(&path(COPY_FILE), &path(MESSAGES_FILE))?;
         fs::create_dir(&former)?;
+        // A link instead of a move keeps a file of messages in place at every moment.
         fs::hard_link(path(MESSAGES_FILE), former.join(MESSAGES_FILE))?;
         fs::rename(path(COPY_FILE), path(MESSAGES_FILE))?;
         File::open(self.data_dir)?.sync_all()?;

@@ -18,9 +18,9 @@ pub(super) fn open_compatible(path: &Path, feature_level: u16) -> io::Result<Dat
     for name in [CONSENSUS_FILE, MESSAGES_FILE] {
         if let Some(found) = newer_content(&directory, name, feature_level) {
             return Err(io::Error::other(format!(
-                "the data directory {} was written by a newer version of Multibeam: the file {name} has {found}, which \
-                 version {} does not support; nothing was changed, so use the newer version, or restore a backup from \
-                 before the upgrade into an empty directory",
+                "the data directory {} was written by a newer version of Multibeam: the file {name} has \
+                 {found}, which version {} does not support; nothing was changed, so use the newer version, \
+                 or restore a backup from before the upgrade into an empty directory",
                 path.display(),
                 env!("CARGO_PKG_VERSION")
             )));

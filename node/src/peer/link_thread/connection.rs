@@ -96,7 +96,7 @@ impl<T: LinkThread> Connection<T> {
         loop {
             let was_quiet = self.busy_intervals == 0;
             let mut interval = pin!(thread.sleep(self.interval(was_quiet)));
-            let is_over = loop {
+            let has_interval_ended = loop {
                 // The timer comes first: a connection that is never idle must not starve it.
                 let moved = tokio::select! {
                     biased;
@@ -110,11 +110,13 @@ impl<T: LinkThread> Connection<T> {
                 if let Err(end) = moved {
                     return end;
                 }
+                // The first message ends the long interval of a quiet connection, so that a dead peer is
+                // noticed soon.
                 if was_quiet && self.busy_intervals > 0 {
                     break false;
                 }
             };
-            if !is_over {
+            if !has_interval_ended {
                 // Silence counts from the first message.
                 self.silent_intervals = 0;
             } else if let Err(end) = self.begin_interval() {
@@ -146,6 +148,7 @@ impl<T: LinkThread> Connection<T> {
             self.pace = pace;
         }
         self.idle_intervals = self.idle_intervals.saturating_add(1);
+        // While a slow shard keeps this connection from being read, the peer's silence can't be judged.
         let is_reading = self.port.received.borrow().is_empty();
         self.silent_intervals = if is_reading { self.silent_intervals + 1 } else { 0 };
         let has_waiting = !is_reading || to_send.iter().any(|next| matches!(next, Outgoing::Messages(..)));
@@ -153,11 +156,13 @@ impl<T: LinkThread> Connection<T> {
             _ if has_waiting => self.busy_intervals = BUSY_INTERVALS,
             0 => {}
             1 => {
+                // The connection becomes quiet. Its intervals get longer, so silence is counted anew.
                 self.busy_intervals = 0;
                 self.silent_intervals = 0;
             }
             _ => self.busy_intervals -= 1,
         }
+        // A peer with a slower pace leaves that many more intervals without a keep-alive.
         let extra_intervals = if self.busy_intervals > 0 { self.peer_pace.saturating_sub(1) } else { 0 };
         let allowed = setup.silent_after + setup.heartbeat * extra_intervals.into();
         if setup.heartbeat * self.silent_intervals > allowed {

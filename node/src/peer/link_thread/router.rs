@@ -8,6 +8,10 @@
 //!
 //! Nothing here waits: what a shard can't take stays in its port, and only the connection of that port remains
 //! unread (R-flow).
+//!
+//! `SendToPeer` and `FromPeer` are *requests*. Before a thread sends a request, it reserves a slot for the reply
+//! in the ring that leads back to it. So a reply needs no check of capacity, but each request must get exactly
+//! one: otherwise its slot would stay reserved for ever.
 
 use super::Shared;
 use super::port::{Outgoing, Port};
@@ -16,6 +20,7 @@ use crate::shard::kernel::Mailbox;
 use multibeam_proto::{LinksCommand, NodeId, PeerMessages, Replica, ShardCommand, ShardId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
+use tracing::debug;
 
 /// Unanswered [`ShardCommand::FromPeer`] for each shard and peer: the shard handles one while the next one is under way.
 pub(super) const UNANSWERED_MAX: usize = 2;
@@ -54,7 +59,7 @@ pub(super) struct Router<M> {
     peers: BTreeMap<NodeId, Peer>,
     /// Number of the newest link.
     last_link: u64,
-    /// By shard: unanswered [`ShardCommand::FromPeer`] of all peers.
+    /// By shard: unanswered [`ShardCommand::FromPeer`] of all peers. Each of them holds a reply slot.
     unanswered: Vec<usize>,
     /// Nodes with received messages that wait for a shard, in the order in which they came.
     waiting: VecDeque<NodeId>,
@@ -80,6 +85,7 @@ impl<M: Mailbox> Router<M> {
         let shards = vec![ShardLink::default(); self.unanswered.len()];
         let peer = self.peers.entry(replica.node).or_insert(Peer { replica, port: None, shards });
         if peer.port.is_some() && peer.replica.incarnation > replica.incarnation {
+            debug!(peer = ?replica, "refusing a data connection to an earlier incarnation");
             return None;
         }
         self.last_link += 1;
@@ -115,45 +121,69 @@ impl<M: Mailbox> Router<M> {
         self.mailbox.flush();
         #[cfg(debug_assertions)]
         self.invariants();
+        // A command that arrived before the doorbell was armed wakes nobody, so the mailbox is checked
+        // afterwards.
         self.mailbox.arm();
         self.mailbox.is_empty()
     }
 
     fn handle_command(&mut self, from: ShardId, command: LinksCommand) {
         match command {
-            LinksCommand::SendToPeer(messages) => {
-                let port = self.peers.get(&messages.peer.node).and_then(|peer| peer.port.as_ref());
-                let is_present =
-                    |port: &&Rc<Port>| (port.number, port.peer) == (messages.link, messages.peer);
-                match port.filter(is_present).filter(|_| !messages.bytes.is_empty()) {
-                    Some(port) => {
-                        port.to_send.borrow_mut().push_back(Outgoing::Messages(from, messages));
-                        port.changed.notify_one();
-                    }
-                    None => self.return_sent(from, messages),
-                }
-            }
-            LinksCommand::HandledFromPeer(messages) => {
-                self.unanswered[usize::from(from.0)] -= 1;
-                let node = messages.peer.node;
-                if let Some(peer) = self.peers.get_mut(&node) {
-                    peer.shards[usize::from(from.0)].unanswered -= 1;
-                }
-                self.forget_if_gone(node);
-                self.shared.reuse(messages);
-            }
+            LinksCommand::SendToPeer(messages) => self.send_to_peer(from, messages),
+            LinksCommand::HandledFromPeer(messages) => self.handle_reply(from, messages),
         }
     }
 
+    /// Queues the messages of a shard for their connection, or drops them if that has ended. In either case the
+    /// shard gets its buffer back by [`Router::return_sent`].
+    fn send_to_peer(&mut self, from: ShardId, messages: Box<PeerMessages>) {
+        // Shards send no empty buffers. This guard is only defensive: a write of no bytes would look like a
+        // closed connection.
+        if messages.bytes.is_empty() {
+            return self.return_sent(from, messages);
+        }
+        // A shard learns of a new link a moment after this thread. What it has sent meanwhile continues the
+        // earlier link, whose last messages may be lost, so it must not go out on the new one.
+        let port = self.peers.get(&messages.peer.node).and_then(|peer| peer.port.as_ref());
+        let Some(port) = port.filter(|port| (port.number, port.peer) == (messages.link, messages.peer))
+        else {
+            let PeerMessages { peer, link, .. } = *messages;
+            debug!(peer = ?peer.node, link,  "dropping messages for a link that has ended");
+            return self.return_sent(from, messages);
+        };
+        port.to_send.borrow_mut().push_back(Outgoing::Messages(from, messages));
+        port.changed.notify_one();
+    }
+
+    /// A shard has handled a [`ShardCommand::FromPeer`], and returns the buffer. That frees the reply slot
+    /// which [`Router::pass_on`] had reserved, so that the shard can get further messages.
+    fn handle_reply(&mut self, from: ShardId, messages: Box<PeerMessages>) {
+        let shard = usize::from(from.0);
+        let node = messages.peer.node;
+        self.unanswered[shard] -= 1;
+        // This guard is only defensive: `forget_if_gone` keeps a peer until all its messages are answered.
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.shards[shard].unanswered -= 1;
+        }
+        self.forget_if_gone(node);
+        self.shared.reuse(messages);
+    }
+
+    /// Replies to a `SendToPeer`, whether or not its messages were written. The ring has capacity, because the
+    /// shard has reserved the slot for this reply.
     fn return_sent(&mut self, to: ShardId, messages: Box<PeerMessages>) {
         self.mailbox.send_to_shard(to.0.into(), ShardCommand::SentToPeer(messages));
     }
 
+    /// Returns the buffers that a connection has written, and acts on its end or on the messages that it has
+    /// read.
     fn handle_port(&mut self, port: &Rc<Port>) {
         let node = port.peer.node;
         for (to, messages) in std::mem::take(&mut *port.sent.borrow_mut()) {
             self.return_sent(to, messages);
         }
+        // A link that was replaced or has ended was closed at that time, and what it has read since is not
+        // passed on.
         let Some(peer) = self.peers.get_mut(&node).filter(|peer| peer.link() == Some(port.number)) else {
             return;
         };
@@ -170,6 +200,13 @@ impl<M: Mailbox> Router<M> {
     fn close(&mut self, port: &Port) {
         port.is_closed.set(true);
         port.changed.notify_one();
+        debug!(
+            peer = ?port.peer.node,
+            link = port.number,
+            unsent_buffers = port.to_send.borrow().len(),
+            unhandled_buffers = port.received.borrow().len(),
+            "closing a link and dropping its queued messages"
+        );
         port.received.borrow_mut().clear();
         for outgoing in std::mem::take(&mut *port.to_send.borrow_mut()) {
             if let Outgoing::Messages(from, messages) = outgoing {
@@ -200,14 +237,18 @@ impl<M: Mailbox> Router<M> {
 
     /// Passes received messages on to the shards. Returns whether none are left.
     fn pass_on(&mut self, node: NodeId) -> bool {
+        // The messages of a link that has ended were dropped with it.
         let Some(Peer { port: Some(port), shards, .. }) = self.peers.get_mut(&node) else { return true };
         let mut received = port.received.borrow_mut();
         for (to, messages) in std::mem::take(&mut *received) {
             let index = usize::from(to.0);
             let shard_link = &mut shards[index];
             let unanswered = &mut self.unanswered[index];
+            // The first limit keeps one peer from taking all reply slots of a shard, and the second is their
+            // number.
             let may_ask =
                 shard_link.unanswered < UNANSWERED_MAX && *unanswered < self.shared.setup.ring_replies;
+            // A shard has to know a link before it gets messages that came by it.
             if shard_link.announced == Some(port.number) && may_ask && has_capacity(&mut self.mailbox, index)
             {
                 shard_link.unanswered += 1;
@@ -217,6 +258,7 @@ impl<M: Mailbox> Router<M> {
                 received.push((to, messages));
             }
         }
+        // The connection stops reading while messages wait here, so it has to be woken.
         if received.is_empty() {
             port.changed.notify_one();
         }

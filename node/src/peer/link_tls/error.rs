@@ -41,7 +41,10 @@ impl fmt::Display for LinkTlsFile {
 /// Why TLS for links can't be configured, or a handshake failed.
 #[derive(Debug, thiserror::Error)]
 pub enum LinkTlsError {
-    #[error("can't read {file} from {}: {error}; check the setting {} in [cluster.tls]", path.display(), file.setting())]
+    #[error(
+        "can't read {file} from {}: {error}; check the setting {} in [cluster.tls]",
+        path.display(), file.setting()
+    )]
     Unreadable { file: LinkTlsFile, path: PathBuf, error: io::Error },
     /// The content is not what it should be, or peers would reject it.
     #[error("{file}{} {why}", in_file(path))]
@@ -145,7 +148,8 @@ pub enum HandshakeFailure {
     RefusedOtherCa,
     /// For the peer, this node's certificate is expired or not valid yet.
     #[error(
-        "says that this node's certificate has expired or is not valid yet; issue a new one, or correct the clocks"
+        "says that this node's certificate has expired or is not valid yet; issue a new one, or correct \
+         the clocks"
     )]
     RefusedDates,
     /// The peer rejected this node's certificate for another reason.
@@ -159,7 +163,8 @@ pub enum HandshakeFailure {
     #[error("does not speak TLS; is this a cluster port, and does that node have a section [cluster.tls]?")]
     NotTls,
     #[error(
-        "closed the connection during the handshake; see the log of that node, and check that this is a cluster port"
+        "closed the connection during the handshake; see the log of that node, and check that this is a \
+         cluster port"
     )]
     Closed,
     #[error("violated the TLS protocol ({0}); is this a cluster port?")]

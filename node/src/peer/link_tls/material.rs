@@ -63,7 +63,8 @@ impl Material {
                 format!("{dates}; correct this machine's clock, or issue a new one")
             } else {
                 format!(
-                    "can't be used for links ({error}); it needs the extended key usages serverAuth and clientAuth"
+                    "can't be used for links ({error}); it needs the extended key usages serverAuth and \
+                     clientAuth"
                 )
             };
             unusable(LinkTlsFile::Certificate, &why)

@@ -88,10 +88,11 @@ impl<C: ControlPlane> Accept<C> {
         if !is_unproven() {
             return Ok(());
         }
-        let addresses = control.agent().borrow().known_addresses(&established.peer);
+        let addresses = control.agent().borrow().addresses_on_record(&established.peer);
         dial::start_proof(control, established.peer.disk, &addresses);
         let proven = async {
             loop {
+                // The wait begins before the check, so that no notification between the two is missed.
                 let progress = control.progress().notified();
                 if !is_unproven() {
                     break;

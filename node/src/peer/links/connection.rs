@@ -145,9 +145,11 @@ struct Connection<C: ControlPlane> {
     flushed: bool,
     requests: Parts,
     responses: Parts,
+    /// The parts of the metadata that have arrived so far.
     state: Vec<u8>,
     /// The number of disk writes that the peer was told last.
     disk_writes: u64,
+    /// Requests of the peer that are being answered.
     in_progress: Rc<Cell<usize>>,
 }
 
@@ -162,6 +164,7 @@ pub(super) async fn run<C: ControlPlane>(
         || control.is_withdrawn();
     if has_moved || !matches!(checked, LinkCheck::Accepted(_)) {
         // During this handshake the peer has restarted, or this node has left the peer's cluster.
+        tracing::debug!(peer = ?established.peer.node, ?checked, has_moved, "closing an outdated connection");
         return Ended::ByThisNode;
     }
     match established.purpose {
@@ -223,6 +226,7 @@ async fn run_control<C: ControlPlane>(
     let was_registered = control.links().table.borrow_mut().unregister(established, outbox);
     outbox.close();
     tracing::info!(%node, %peer, address = %established.address, dialled, reason = %ended, "link closed");
+    // If a newer connection has replaced this one, the peer is still linked as far as the agent knows.
     if was_registered {
         let Identity { disk, incarnation, .. } = established.peer;
         control.agent().borrow_mut().handle_link_closed(
@@ -254,6 +258,8 @@ impl<C: ControlPlane> Connection<C> {
                 self.output.clear();
                 self.outbox.fill(&mut self.output);
                 self.send_disk_writes();
+                // `fill` has only dropped a request whose sender has given up, and no wake-up would follow
+                // for the rest.
                 if self.output.is_empty() && !self.outbox.is_empty() {
                     continue;
                 }
@@ -366,11 +372,12 @@ impl<C: ControlPlane> Connection<C> {
         let now = control.links().platform.now();
         self.outbox.heard.set(now);
         let ack = frame.header.ack_seq;
-        if (self.outbox.sent().0.wrapping_sub(ack.0)) as i32 >= 0 {
-            self.outbox.acked(ack);
-        } else {
+        // Sequence numbers wrap around, so only their distance tells which one is later.
+        let is_beyond_sent = self.outbox.sent().0.wrapping_sub(ack.0).cast_signed() < 0;
+        if is_beyond_sent {
             return Err(Ended::violation(CloseCode::AckInvalid, "acknowledged an unsent frame"));
         }
+        self.outbox.acked(ack);
         control.agent().borrow_mut().mark_heard(peer, now);
         match &frame.payload {
             LinkPayload::Bye(bye) => return Err(Ended::Bye(bye.detail.to_owned())),
@@ -399,6 +406,7 @@ impl<C: ControlPlane> Connection<C> {
             }
             LinkPayload::Request(request) => {
                 control.agent().borrow_mut().mark_active();
+                // A node that gets requests is not idle, so it stops leaving its sockets unread.
                 control.links().platform.defer_input(None);
                 let whole = self.requests.add(request.number, &request.part);
                 if let Some(bytes) = whole
@@ -439,36 +447,40 @@ impl<C: ControlPlane> Connection<C> {
             let epoch = Epoch(self.control.agent().borrow().metadata().epoch());
             let beat = multibeam_wire::link::LinkHeartbeat { number: 0, epoch };
             self.outbox.send_urgent(self.outbox.frame(&LinkPayload::Heartbeat(beat)));
+            return Ok(());
         }
-        if !state.part.more {
-            let bytes = std::mem::take(&mut self.state);
-            let mut metadata = Arc::clone(self.control.agent().borrow().metadata());
-            if !state.snapshot && metadata.epoch() >= state.to.0 {
-                return Ok(());
-            }
-            let decoded = if state.snapshot {
-                ClusterMetadata::decode(&bytes).map(|all| metadata = Arc::new(all))
-            } else {
-                Arc::make_mut(&mut metadata).apply_changes(&bytes)
-            };
-            decoded.map_err(|error| match error {
-                Undecodable::Version(_) => Ended::LaterVersion(error),
-                Undecodable::Damaged => Ended::violation(CloseCode::BadPayload, error),
-            })?;
-            if metadata.epoch() != state.to.0 {
-                return Err(Ended::violation(
-                    CloseCode::BadPayload,
-                    "metadata has another epoch than announced",
-                ));
-            }
-            if self.accepts_metadata() {
-                self.control
-                    .agent()
-                    .borrow_mut()
-                    .handle_metadata(metadata, self.control.links().platform.now());
-                self.control.process_outputs();
-            }
+        self.handle_whole_metadata(state)
+    }
+
+    /// Decodes the parts that were collected, and passes the result to the agent. `last` is the last part.
+    fn handle_whole_metadata(&mut self, last: &State<'_>) -> Result<(), Ended> {
+        let bytes = std::mem::take(&mut self.state);
+        let peer = self.established.peer.node;
+        let epoch = last.to.0;
+        let mut metadata = Arc::clone(self.control.agent().borrow().metadata());
+        // Each voter sends the same changes, so another one has usually been faster.
+        if !last.snapshot && metadata.epoch() >= epoch {
+            tracing::debug!(?peer, epoch, "ignoring changes of the metadata that this node has already");
+            return Ok(());
         }
+        let decoded = if last.snapshot {
+            ClusterMetadata::decode(&bytes).map(|all| metadata = Arc::new(all))
+        } else {
+            Arc::make_mut(&mut metadata).apply_changes(&bytes)
+        };
+        decoded.map_err(|error| match error {
+            Undecodable::Version(_) => Ended::LaterVersion(error),
+            Undecodable::Damaged => Ended::violation(CloseCode::BadPayload, error),
+        })?;
+        if metadata.epoch() != epoch {
+            return Err(Ended::violation(CloseCode::BadPayload, "metadata has another epoch than announced"));
+        }
+        if !self.accepts_metadata() {
+            tracing::debug!(?peer, epoch, "ignoring metadata from a peer that may not send it to this node");
+            return Ok(());
+        }
+        self.control.agent().borrow_mut().handle_metadata(metadata, self.control.links().platform.now());
+        self.control.process_outputs();
         Ok(())
     }
 
@@ -487,6 +499,8 @@ impl<C: ControlPlane> Connection<C> {
     /// Answers a request in a task of its own.
     fn respond(&self, number: u64, kind: u16, bytes: Vec<u8>) {
         if self.is_busy() {
+            let peer = self.established.peer.node;
+            tracing::debug!(?peer, kind, "ignoring a request because too many are in progress");
             return;
         }
         let control = self.control.clone();
@@ -505,8 +519,11 @@ impl<C: ControlPlane> Connection<C> {
                 Reply::Bytes(bytes) => {
                     outbox.respond(number, bytes);
                 }
-                Reply::None => {}
-                Reply::Close => outbox.close(),
+                Reply::None => tracing::debug!(peer = ?peer.node, kind, "leaving a request unanswered"),
+Reply::Close => {
+tracing::debug!(peer = ?peer.node, kind, "closing a link after a malformed or forbidden request");
+outbox.close();
+}
             }
             in_progress.set(in_progress.get() - 1);
             outbox.wake();

@@ -66,6 +66,7 @@ pub(crate) fn update_targets<C: ControlPlane>(control: &C) {
             target.stop();
             return false;
         };
+        // The address has led to this node, but now another one is expected there, so its long pause ends.
         if !expected.is_empty() && target.is_own.take() {
             target.due.notify_one();
         }
@@ -153,6 +154,17 @@ impl DialTarget {
     }
 }
 
+/// How an attempt to keep a link has ended.
+#[derive(Clone, Copy)]
+enum AttemptEnd {
+    /// A connection was established, and has logged its own end.
+    Disconnected,
+    /// The dial has failed, and the next one may succeed.
+    Unreachable,
+    /// The dial has failed, and so will the next ones until an operator intervenes.
+    Blocked,
+}
+
 /// Keeps one connection to an address.
 struct Dialler<C: ControlPlane> {
     control: C,
@@ -174,10 +186,10 @@ impl<C: ControlPlane> Dialler<C> {
                 // A peer may wait to take the place of the node at this address.
                 self.control.progress().notify_waiters();
             }
-            let (last_error, is_lasting) = match dialled {
+            let (last_error, end) = match dialled {
                 Ok((ended, lasted)) => {
                     pause = self.pause_after(&ended, lasted, pause);
-                    (ended.to_string(), None)
+                    (ended.to_string(), AttemptEnd::Disconnected)
                 }
                 Err(error) if error.is_itself() && self.target.expected.borrow().is_empty() => {
                     self.target.is_own.set(true);
@@ -194,11 +206,12 @@ impl<C: ControlPlane> Dialler<C> {
                             | HandshakeError::Unproven(_)
                     );
                     pause = if rejected { PAUSE_REJECTED } else { (pause * 2).min(PAUSE_MAX) };
-                    (error.to_string(), Some(error.is_lasting()))
+                    let end = if error.is_lasting() { AttemptEnd::Blocked } else { AttemptEnd::Unreachable };
+                    (error.to_string(), end)
                 }
             };
             if self.purpose == LinkPurpose::Control {
-                self.log_failure(&last_error, is_lasting);
+                self.log_failure(&last_error, end);
                 *self.target.last_error.borrow_mut() = Some(last_error);
             }
             self.pause(self.jittered(pause)).await;
@@ -224,18 +237,19 @@ impl<C: ControlPlane> Dialler<C> {
         }
     }
 
-    /// Logs why a dial failed, unless the last one failed the same way. `is_lasting`: `None` if a connection was
-    /// established, which logs its own end.
-    fn log_failure(&self, error: &str, is_lasting: Option<bool>) {
+    /// Logs why a dial failed, unless the last one failed the same way.
+    fn log_failure(&self, error: &str, end: AttemptEnd) {
         if self.target.last_error.borrow().as_deref() == Some(error) {
             return;
         }
         let node = &self.control.links().node;
         let address = &self.address;
-        match is_lasting {
-            Some(true) => tracing::warn!(%node, %address, error, "can't establish a link with a node"),
-            Some(false) => tracing::info!(%node, %address, error, "can't reach a node"),
-            None => {}
+        match end {
+            AttemptEnd::Blocked => {
+                tracing::warn!(%node, %address, error, "can't establish a link with a node")
+            }
+            AttemptEnd::Unreachable => tracing::info!(%node, %address, error, "can't reach a node"),
+            AttemptEnd::Disconnected => {}
         }
     }
 

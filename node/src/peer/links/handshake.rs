@@ -138,7 +138,8 @@ pub(super) async fn dial<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
     let mut input = Vec::new();
     let received = read_frame(stream, LinkDirection::ToDialler, &mut input).await?;
     // The answer of a duplicate must not be used to decide whether this node's disk is out of date.
-    match check_claim(control, &received.identity, address, true) {
+    let dialled = true;
+    match check_claim(control, &received.identity, address, dialled) {
         Claim::Accepted => {}
         Claim::Contested => return Err(HandshakeError::Contested(received.identity.node)),
         Claim::Refused(refused) => return Err(HandshakeError::Rejected(refused)),
@@ -151,7 +152,7 @@ pub(super) async fn dial<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
     let established = Established {
         peer: received.identity,
         purpose,
-        dialled: true,
+        dialled,
         address: address.to_owned(),
         clients: String::new(),
         weight: 1,
@@ -179,12 +180,13 @@ pub(super) async fn accept<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
         return Err(HandshakeError::NotALink.into());
     };
     let invited = control.links().settings.names(&address);
+    let dialled = false;
     let full = control.links().table.borrow().accepted >= ACCEPTED_MAX;
     let checked = if full {
         Err(HandshakeError::Full)
     } else if cluster_name != control.links().settings.cluster_name {
         Err(reject(control, RefusedPeer::OtherClusterName))
-    } else if let Claim::Refused(refused) = check_claim(control, &received.identity, &address, false) {
+    } else if let Claim::Refused(refused) = check_claim(control, &received.identity, &address, dialled) {
         Err(reject(control, refused))
     } else {
         check_peer(control, &received.identity, invited)
@@ -219,7 +221,7 @@ pub(super) async fn accept<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
     Ok(Established {
         peer: received.identity,
         purpose,
-        dialled: false,
+        dialled,
         address,
         clients,
         weight,
@@ -229,11 +231,11 @@ pub(super) async fn accept<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
     })
 }
 
-/// The answer to the LINK_HELLO of `peer`; see [`Witness::known`] for `None`.
+/// The answer to the LINK_HELLO of `peer`; see [`Witness::describe_dialler`] for `None`.
 fn welcome<C: ControlPlane>(control: &C, peer: &Identity) -> Option<LinkWelcome> {
     let agent = control.agent().borrow();
     let identity = agent.handshake_identity();
-    let dialler = control.witness().borrow().known(identity.cluster, peer, agent.metadata())?;
+    let dialler = control.witness().borrow().describe_dialler(identity.cluster, peer, agent.metadata())?;
     Some(LinkWelcome { identity, disk_writes: control.disk_writes(), dialler })
 }
 
@@ -245,12 +247,14 @@ fn check_welcome<C: ControlPlane>(
     address: &str,
 ) -> Result<(), HandshakeError> {
     let Identity { node, disk, .. } = welcome.identity;
+    // This node has dialled itself or a copy of its disk, which `check_peer` refuses.
     if disk == control.agent().borrow().node_identity().disk {
         return Ok(());
     }
     if !control.handle_welcome(welcome, address).map_err(|error| HandshakeError::Store(error.to_string()))? {
         return Err(HandshakeError::Changed);
     }
+    // The peer's disk has gone back, so it may have forgotten votes that it has cast.
     if welcome.disk_writes < witness.writes(disk) {
         return Err(reject(control, RefusedPeer::RolledBack(node)));
     }
@@ -295,7 +299,8 @@ fn join_cluster<C: ControlPlane>(
     control.join(adopted).map_err(|error| HandshakeError::Store(error.to_string()))?;
     let node = &control.links().node;
     let peer = hex(peer.node.0);
-    tracing::info!(%node, %peer, cluster = %format_args!("{:032x}", adopted.0), "joined the cluster of a peer");
+    let cluster = format!("{:032x}", adopted.0);
+    tracing::info!(%node, %peer, %cluster, "joined the cluster of a peer");
     Ok(())
 }
 

@@ -80,6 +80,8 @@ impl Names {
 
     /// A warning for the status if a name can only be dialled because of this cache.
     pub(crate) fn warning(&self) -> Option<String> {
+        // A third reference, beside those of this table and of the name's task, means that the name is
+        // dialled.
         self.by_text.iter().filter(|(_, name)| Rc::strong_count(name) > 2).find_map(|(text, name)| {
             let error = name.error.borrow().clone()?;
             let address = *name.addresses().first()?;
@@ -229,7 +231,7 @@ fn leave_former_address<C: ControlPlane>(control: &C, text: &str) {
         return target.name.refresh();
     }
     addresses.order.sort_by_key(|other| *other == address);
-    if let Some(outbox) = target.disk.take().and_then(|disk| links.outbox(disk, true)) {
+    if let Some(outbox) = target.disk.take().and_then(|disk| links.dialled_outbox(disk)) {
         outbox.close();
     }
 }

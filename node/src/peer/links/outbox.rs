@@ -54,6 +54,22 @@ enum Bulk {
     Response { number: u64 },
 }
 
+/// Requests and responses share a queue, but each kind has its own limits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BulkKind {
+    Request,
+    Response,
+}
+
+impl Bulk {
+    const fn kind(&self) -> BulkKind {
+        match self {
+            Self::Request { .. } => BulkKind::Request,
+            Self::Response { .. } => BulkKind::Response,
+        }
+    }
+}
+
 type ResponseSender = oneshot::Sender<Result<Vec<u8>, Unreachable>>;
 
 /// See [the module](self).
@@ -64,6 +80,7 @@ pub(crate) struct Outbox {
     /// When the last frame arrived.
     pub(crate) heard: Cell<Time>,
     urgent: RefCell<VecDeque<Vec<u8>>>,
+    /// Requests and responses, each with its bytes and the number of those that are sent.
     bulk: RefCell<VecDeque<(Bulk, Vec<u8>, usize)>>,
     last_request: Cell<u64>,
     pending: RefCell<BTreeMap<u64, ResponseSender>>,
@@ -107,6 +124,8 @@ impl Outbox {
         if urgent.len() < URGENT_MAX {
             urgent.push_back(frame);
             self.changed.notify_one();
+        } else {
+            tracing::debug!("dropping a heartbeat or lease because the peer does not read");
         }
     }
 
@@ -121,12 +140,19 @@ impl Outbox {
         let mut pending = self.pending.borrow_mut();
         // Requests whose sender has given up free their slots.
         pending.retain(|_, waiting| !waiting.is_closed());
+        // A request that is partly sent has to be completed, or the peer would keep its parts for ever.
         self.bulk.borrow_mut().retain(|(message, _, at)| match message {
             Bulk::Request { number, .. } => *at > 0 || pending.contains_key(number),
             Bulk::Response { .. } => true,
         });
-        let full = !self.has_capacity(false, bytes.len());
+        let full = !self.has_capacity(BulkKind::Request, bytes.len());
         if pending.len() >= PENDING_MAX || full || self.is_closed() {
+            tracing::debug!(
+                kind,
+                pending = pending.len(),
+                full,
+                "failing a request on a full or closed link"
+            );
             let _ = response.send(Err(Unreachable));
             return;
         }
@@ -139,29 +165,35 @@ impl Outbox {
 
     /// Queues a response. Returns `false` and drops it if the queue is full; the request then times out.
     pub(super) fn respond(&self, number: u64, bytes: Vec<u8>) -> bool {
-        let room = self.has_capacity(true, bytes.len());
+        let room = self.has_capacity(BulkKind::Response, bytes.len());
         if room {
             self.bulk.borrow_mut().push_back((Bulk::Response { number }, bytes, 0));
             self.changed.notify_one();
+        } else {
+            tracing::debug!(number, bytes = bytes.len(), "dropping a response because the queue is full");
         }
         room
     }
 
     /// Responses in the queue.
     pub(super) fn queued_responses(&self) -> usize {
-        self.waiting(true).0
+        let (count, _bytes) = self.waiting(BulkKind::Response);
+        count
     }
 
-    fn has_capacity(&self, responses: bool, more: usize) -> bool {
-        let (count, bytes) = self.waiting(responses);
-        count < if responses { RESPONSES_MAX } else { REQUESTS_MAX } && bytes + more <= BULK_BYTES_MAX
+    fn has_capacity(&self, kind: BulkKind, more_bytes: usize) -> bool {
+        let count_max = match kind {
+            BulkKind::Request => REQUESTS_MAX,
+            BulkKind::Response => RESPONSES_MAX,
+        };
+        let (count, bytes) = self.waiting(kind);
+        count < count_max && bytes + more_bytes <= BULK_BYTES_MAX
     }
 
     /// Number and bytes of the queued responses, or of the queued requests.
-    fn waiting(&self, responses: bool) -> (usize, usize) {
+    fn waiting(&self, kind: BulkKind) -> (usize, usize) {
         let bulk = self.bulk.borrow();
-        let such =
-            bulk.iter().filter(|(message, _, _)| matches!(message, Bulk::Response { .. }) == responses);
+        let such = bulk.iter().filter(|(message, _, _)| message.kind() == kind);
         such.fold((0, 0), |(count, sum), (_, bytes, _)| (count + 1, sum + bytes.len()))
     }
 

@@ -15,7 +15,8 @@ const FRAME_MIN: f64 = 3.0;
 /// A label that would have to be cut to fewer characters says nothing, and is left out.
 const LABEL_CHARACTERS_MIN: usize = 6;
 
-const HOW_TO_READ: &str = "Each box is a function, and the boxes below it are the functions that it calls. A wider box took more time.";
+const HOW_TO_READ: &str = "Each box is a function, and the boxes below it are the functions that it calls. \
+    A wider box took more time.";
 
 const STYLE: &str = "
 text { font: 13px system-ui, sans-serif; fill: #171b24 }
@@ -104,8 +105,9 @@ pub fn svg(folded: &Folded, heading: &Heading) -> String {
     }
     let height = bottom + MARGIN as usize;
     format!(
-        "<svg xmlns='http://www.w3.org/2000/svg' width='{WIDTH}' height='{height}' viewBox='0 0 {WIDTH} {height}'>\n\
-         <style>{STYLE}</style>\n<rect class='page' width='100%' height='100%'/>\n{body}</svg>\n"
+        "<svg xmlns='http://www.w3.org/2000/svg' width='{WIDTH}' height='{height}' viewBox='0 0 {WIDTH} \
+         {height}'>\n<style>{STYLE}</style>\n<rect class='page' width='100%' \
+         height='100%'/>\n{body}</svg>\n"
     )
 }
 
@@ -145,7 +147,8 @@ fn draw_heading(out: &mut String, Heading { title, warning }: &Heading) -> usize
     for (class, text) in Kind::ALL.map(Kind::class_and_legend) {
         let _ = writeln!(
             out,
-            "<rect class='{class}' x='{x:.0}' y='{}' width='14' height='14' rx='3'/><text x='{:.0}' y='{}'>{text}</text>",
+            "<rect class='{class}' x='{x:.0}' y='{}' width='14' height='14' rx='3'/><text x='{:.0}' \
+             y='{}'>{text}</text>",
             y + 14,
             x + 20.0,
             y + 26
@@ -160,8 +163,8 @@ fn draw_frame(out: &mut String, name: &str, us: u64, share: f64, x: f64, y: usiz
     let label = label(name, ((width - 2.0 * LABEL_PADDING) / CHARACTER) as usize);
     let _ = writeln!(
         out,
-        "<g><title>{} ({:.1} ms, {:.1} %)</title><rect class='{class}' x='{x:.1}' y='{y}' width='{:.1}' height='{}' rx='2'/>\
-         <text x='{:.1}' y='{}'>{}</text></g>",
+        "<g><title>{} ({:.1} ms, {:.1} %)</title><rect class='{class}' x='{x:.1}' y='{y}' width='{:.1}' \
+         height='{}' rx='2'/><text x='{:.1}' y='{}'>{}</text></g>",
         escape(name),
         us as f64 / 1000.0,
         100.0 * share,
