@@ -46,6 +46,7 @@ impl ClusterMetadata {
     pub fn apply_changes(&mut self, bytes: &[u8]) -> Result<(), Undecodable> {
         let batches: Vec<(u64, Vec<u8>)> = decode(bytes)?;
         for (before, batch) in &batches {
+            // A batch only has the same result on all nodes if it is applied to the same epoch.
             if *before > self.epoch {
                 return Err(Undecodable::Damaged);
             }
@@ -115,6 +116,7 @@ mod tests {
         for epoch in 0..10 {
             recent.push(epoch, vec![0; CHANGES_BYTES_MAX / 4].into());
         }
-        assert!(recent.since(5).is_none() && recent.since(6).is_some());
+        assert!(recent.since(5).is_none());
+        assert!(recent.since(6).is_some());
     }
 }
