@@ -35,6 +35,7 @@ use publish::Publishing;
 use smol_str::SmolStr;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
+use tracing::debug;
 
 /// Time for which a client waits for the next call of its caller.
 const IDLE_MAX: Duration = Duration::from_secs(10);
@@ -82,13 +83,20 @@ struct OpenCall {
     number: u64,
     call: Box<Call>,
     /// `None` until the client is admitted.
-    progress: Option<Progress>,
+    operation: Option<Operation>,
 }
 
+/// What a call does on its client, and how far it has come.
 #[derive(Debug)]
-enum Progress {
+enum Operation {
     Publishing(Publishing),
     Reading(Reading),
+}
+
+/// A call that has its result.
+struct EndedCall {
+    call: OpenCall,
+    result: CallResult,
 }
 
 /// The clients of the HTTP API on a shard.
@@ -112,6 +120,7 @@ impl ApiState {
 
     /// A client may have output, or may send requests again.
     pub(crate) fn handle_touched(&mut self, id: ConnectionId) {
+        // A client that is due already is in the queue.
         let Some(session) = self.session(id).filter(|session| !session.is_due) else { return };
         session.is_due = true;
         let user = session.user;
@@ -143,7 +152,8 @@ impl ApiState {
             assert!(session.is_due || self.timers.contains(&(session.timer, id)), "{id:?} has no timer");
             assert_eq!(session.call.is_none(), self.idle.contains(&(session.caller.clone(), id)), "{id:?}");
         }
-        assert!(self.idle.len() <= IDLE_CLIENTS_MAX && self.timers.len() <= self.sessions.len());
+        assert!(self.idle.len() <= IDLE_CLIENTS_MAX, "{} clients are idle", self.idle.len());
+        assert!(self.timers.len() <= self.sessions.len(), "a timer has outlived its client");
     }
 }
 
@@ -152,19 +162,20 @@ impl Api<'_> {
     pub(crate) fn handle_call(&mut self, from: ShardId, number: u64, call: Box<Call>, now: Time) {
         let caller = call.sender.clone();
         let idle = self.state.idle.range((caller.clone(), ConnectionId::default())..).next();
-        let id = match idle.filter(|(known, _)| *known == caller).cloned() {
-            Some(entry) => {
-                self.state.idle.remove(&entry);
-                entry.1
+        let id = match idle.filter(|(idle_caller, _)| *idle_caller == caller).cloned() {
+            Some((idle_caller, id)) => {
+                self.state.idle.remove(&(idle_caller, id));
+                id
             }
             None => self.open(caller, now),
         };
         let session = self.state.session(id).expect("the client exists");
-        session.call = Some(OpenCall { from, number, call, progress: None });
+        session.call = Some(OpenCall { from, number, call, operation: None });
         session.deadline = now + CALL_MAX;
         self.state.handle_touched(id);
     }
 
+    /// Creates a client for a caller. It connects when it first runs.
     fn open(&mut self, caller: CallSender, now: Time) -> ConnectionId {
         let address = caller.address();
         let token = SmolStr::default();
@@ -206,6 +217,7 @@ impl Api<'_> {
         }
     }
 
+    /// Continues the call of a client. Afterwards the client has a timer, is due again, or is removed.
     fn run(&mut self, id: ConnectionId, now: Time) {
         let session = self.state.session(id).expect("only its own run removes a client");
         session.is_due = false;
@@ -214,7 +226,7 @@ impl Api<'_> {
         let session = self.state.session(id).expect("the client exists");
         let ended = session.advance(&mut self.broker, id, now);
         let client = self.broker.client(id);
-        // A node that drains waits for its clients to leave.
+        // The client can only take a further call if nothing of this one is left. One that is owed a redirect has to go, because a node that drains waits for its clients to leave.
         let is_usable = client.phase() == Phase::Open
             && client.are_requests_done()
             && !client.has_answers()
@@ -223,18 +235,21 @@ impl Api<'_> {
         let request_deadline = client.request_deadline();
         let caller = session.caller.clone();
         match ended {
-            Some((open, CallResult::Closed { code: CloseCode::TopicsMoved, .. }))
-                if now < session.deadline =>
-            {
+            // Other clients reconnect after a change of the classes. Here the call begins again on a new client, so that its caller need not retry.
+            Some(EndedCall {
+                call: open,
+                result: CallResult::Closed { code: CloseCode::TopicsMoved, .. },
+            }) if now < session.deadline => {
+                debug!(client = ?id, "repeating a call whose topics have moved");
                 let deadline = session.deadline;
                 self.remove(id);
                 let id = self.open(caller, now);
                 let session = self.state.session(id).expect("the client exists");
-                session.call = Some(OpenCall { progress: None, ..open });
+                session.call = Some(OpenCall { operation: None, ..open });
                 session.deadline = deadline;
                 return self.state.handle_touched(id);
             }
-            Some((OpenCall { from, number, .. }, result)) => {
+            Some(EndedCall { call: OpenCall { from, number, .. }, result }) => {
                 session.deadline = now + IDLE_MAX;
                 self.state.results.entry(from).or_default().push_back((number, result));
                 if !is_usable || self.state.idle.len() >= IDLE_CLIENTS_MAX {
@@ -242,6 +257,7 @@ impl Api<'_> {
                 }
                 self.state.idle.insert((caller, id));
             }
+            // The client has waited for a further call in vain, or was closed meanwhile.
             None if session.call.is_none() && !is_usable => return self.remove(id),
             None => {}
         }
@@ -261,37 +277,35 @@ impl Api<'_> {
 
 impl Session {
     /// Continues the call, if there is one. Returns it with its result once it has ended.
-    fn advance(
-        &mut self,
-        broker: &mut Broker<'_>,
-        id: ConnectionId,
-        now: Time,
-    ) -> Option<(OpenCall, CallResult)> {
+    fn advance(&mut self, broker: &mut Broker<'_>, id: ConnectionId, now: Time) -> Option<EndedCall> {
         let mut open = self.call.take()?;
         let is_late = now >= self.deadline;
         self.authenticate(broker, id, &open.call.token, now);
         match broker.client(id).phase() {
-            Phase::Open if open.progress.is_none() => {
-                open.progress = Some(self.begin(broker, id, &open.call, now))
+            Phase::Open if open.operation.is_none() => {
+                open.operation = Some(self.begin(broker, id, &open.call, now))
             }
+            // The call has waited for admission until its deadline.
             Phase::Connecting if is_late => broker.time_out(id, CloseCode::Surge, now),
             Phase::Connecting | Phase::Open | Phase::Ending | Phase::Closing(_) => {}
         }
-        let result = match (&mut open.progress, &open.call.request) {
-            (Some(Progress::Publishing(publishing)), CallRequest::Publish { key, messages }) => {
+        let result = match (&mut open.operation, &open.call.request) {
+            (Some(Operation::Publishing(publishing)), CallRequest::Publish { key, messages }) => {
                 let mut result = publishing.advance(broker, id, messages, is_late, now);
                 if let (Some(CallResult::Published(results)), Some(_)) = (&mut result, key) {
                     publish::allow_for_earlier_attempts(results);
                 }
                 result
             }
-            (Some(Progress::Reading(reading)), CallRequest::History(request)) => {
+            (Some(Operation::Reading(reading)), CallRequest::History(request)) => {
                 reading.advance(broker, id, request, is_late, now)
             }
+            // The client is not admitted yet. An operation always has the kind of its request.
             _ => None,
         };
-        if let Some(result) = result.or_else(|| closed(broker, id, now)) {
-            return Some((open, result));
+        // The operation's own result comes first, because it tells which messages were stored before the close.
+        if let Some(result) = result.or_else(|| result_of_close(broker, id, now)) {
+            return Some(EndedCall { call: open, result });
         }
         self.call = Some(open);
         None
@@ -312,6 +326,7 @@ impl Session {
                     wants_receipts: true,
                     wants_nodes: false,
                 };
+                // The caller finds the outcome in the phase of the client. A stalled client tries again when it is resumed.
                 let _ = broker.connect(id, &credentials, SystemStart::None, now);
             }
             (Phase::Open, _) if self.token != *token => broker.renew(id, token, now),
@@ -327,22 +342,34 @@ impl Session {
         self.token = token.clone();
     }
 
-    fn begin(&mut self, broker: &mut Broker<'_>, id: ConnectionId, call: &Call, now: Time) -> Progress {
+    /// Begins the operation of a call on a client that is open. For a publish, this also chooses the producer.
+    fn begin(&mut self, broker: &mut Broker<'_>, id: ConnectionId, call: &Call, now: Time) -> Operation {
         match &call.request {
             CallRequest::Publish { key: Some(key), messages } => {
                 broker.use_key(id, key);
                 self.has_own_producer = false;
                 let order = Some(PublishOrder::new(&broker.turn().config.classes));
-                Progress::Publishing(Publishing::new(broker, id, messages, &mut 0, order, now))
+                // The key gives the producer, and each attempt numbers its messages from the start, so that a retry is recognised as a duplicate.
+                let mut last_number = 0;
+                Operation::Publishing(Publishing::new(broker, id, messages, &mut last_number, order, now))
             }
             CallRequest::Publish { key: None, messages } => {
                 if !std::mem::replace(&mut self.has_own_producer, true) {
                     let producer = own_producer(broker, id);
                     broker.use_producer(id, producer);
                 }
-                Progress::Publishing(Publishing::new(broker, id, messages, &mut self.last_number, None, now))
+                // Without a key there is no retry that a later message could overtake.
+                let order = None;
+                Operation::Publishing(Publishing::new(
+                    broker,
+                    id,
+                    messages,
+                    &mut self.last_number,
+                    order,
+                    now,
+                ))
             }
-            CallRequest::History(_) => Progress::Reading(Reading::default()),
+            CallRequest::History(_) => Operation::Reading(Reading::default()),
         }
     }
 }
@@ -354,8 +381,8 @@ fn own_producer(broker: &mut Broker<'_>, id: ConnectionId) -> ProducerId {
     ordinary_producer(u128::from(mix(seed)) << 64 | u128::from(mix(seed ^ u64::from(id.generation))))
 }
 
-/// The result for a call whose client is closing.
-fn closed(broker: &mut Broker<'_>, id: ConnectionId, now: Time) -> Option<CallResult> {
+/// The result for a call whose client is closing. `None` for any other client.
+fn result_of_close(broker: &mut Broker<'_>, id: ConnectionId, now: Time) -> Option<CallResult> {
     let out = broker.outgoing(id, now);
     let code = out.client().close_code()?;
     let (detail, retry_after_ms) = match out.close_detail() {

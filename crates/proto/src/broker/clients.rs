@@ -1,5 +1,7 @@
 //! [`Clients`]: one row for each connection, whatever protocol it speaks, and the decisions about who may connect.
 //!
+//! A client is *stalled* while its input is not read, and it is *touched* when the event loop has to look at it again. A *ring* is the bounded queue of commands to another thread.
+//!
 //! | module | what it does |
 //! | --- | --- |
 //! | `client` | the row: identity, rights, phase, and the three parts below |
@@ -12,6 +14,8 @@
 //! | `pending` | connections that are not admitted yet, by address |
 //! | `rates` | the publish rate of each user |
 //! | `ring_queue` | clients that wait for a slot in a ring, by user |
+//! | `user_windows` | the bytes of each user's publishes that have no result yet |
+//! | `large_bodies` | the bodies that are received or sent in pieces |
 //! | `busiest` | the users that cause the most work |
 //! | `access` | tokens and rights |
 //! | `presented` | the credentials of a new client, and the authorization that they give it |
@@ -46,7 +50,8 @@ mod view;
 pub(crate) mod window;
 
 pub use access::{CONSOLE_PREFIX, Denial};
-pub(crate) use admission::{Admitted, Credentials};
+pub(crate) use access::{Renewed, SubscriptionTokenError, topic_for_log};
+pub(crate) use admission::{Admitted, Credentials, RetrySchedule};
 pub use client::Stall;
 pub(crate) use client::{Client, CloseDetail, Phase};
 pub(crate) use ledger::Exceeded;
@@ -62,7 +67,7 @@ use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, Turn};
 use crate::broker::log::topic_log::SubscriberRef;
 use crate::broker::mail::Outbox;
-use crate::broker::mail::command::{PublishRequest, PublishResult, WindowCharge};
+use crate::broker::mail::command::{PublishRefusal, PublishRequest, PublishResult, WindowCharge};
 use crate::broker::partition::Reply;
 use crate::class::Storage;
 use crate::ids::{ConnectionId, ShardId};
@@ -86,6 +91,7 @@ use ring_queue::RingQueue;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Index, IndexMut};
 use subscription_tokens::SubscriptionTokens;
+use tracing::debug;
 use user_windows::UserWindows;
 use window::Runs;
 
@@ -103,8 +109,8 @@ pub(crate) struct ClientsState {
     awaiting_ring: Vec<RingQueue>,
     /// Clients whose further input waits for the next turn.
     awaiting_turn: Vec<ConnectionId>,
-    /// The client whose input is being handled, and the value of [`Turn::work`] at which its share ends.
-    reading: Option<(ConnectionId, u64)>,
+    /// The share of the client whose input is being handled.
+    reading: Option<InputShare>,
     /// Few clients have one at any time, so it is not part of the row.
     close_details: BTreeMap<ClientSlot, CloseDetail>,
     redirects: Redirects,
@@ -121,6 +127,24 @@ pub(crate) struct ClientsState {
     logins: Logins,
     /// Whether the node is stopping.
     is_stopping: bool,
+}
+
+/// The part of a turn that the input of one client may use.
+#[derive(Clone, Copy, Debug)]
+struct InputShare {
+    client: ConnectionId,
+    /// The value of [`Turn::work`] at which it ends.
+    work_max: u64,
+}
+
+/// What a user's window for publishes without a result says about one more publish.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum UserWindow {
+    Open,
+    /// The client has to be stalled until one of its user's publishes has a result.
+    Full,
+    /// The user has waited for a result in vain, so the publish has to be refused with this code.
+    Stuck(ErrorCode),
 }
 
 /// The clients of a shard, with the owners that they use.
@@ -173,9 +197,7 @@ impl ClientsState {
 
     #[inline]
     pub(crate) fn get_mut(&mut self, id: ConnectionId) -> Option<&mut Client> {
-        self.rows
-            .at_mut(id.slot)
-            .filter(|client| client.generation == id.generation || mutations::on(Mutation::StaleToken))
+        self.rows.at_mut(id.slot).filter(|client| client.generation == id.generation)
     }
 
     /// The client in a slot, if there is one, with its id.
@@ -227,6 +249,7 @@ impl ClientsState {
     #[inline]
     pub(crate) fn for_output(&mut self, slot: ClientSlot) -> ClientOutput<'_> {
         let client = &mut self.rows[slot];
+        // Only a closing client can have a detail, so all others are spared the search.
         let close_detail = client.close_code().and_then(|_| self.close_details.get(&slot));
         ClientOutput { client, runs: &mut self.runs, redirects: &self.redirects, close_detail }
     }
@@ -255,6 +278,7 @@ impl ClientsState {
         if let Some(client) = self.get_mut(id).filter(|client| client.phase == Phase::Connecting) {
             client.address = address;
             self.ledger.assign(id.slot, User::Address(address));
+            // Pending connections are counted by address, so this one moves to the count of its real address.
             if let Some(accepted_at) = self.pending.remove(id.slot) {
                 self.pending.insert(id.slot, address, accepted_at);
             }
@@ -270,10 +294,11 @@ impl ClientsState {
         }
     }
 
-    /// A subscription has something to deliver, unless it has not started yet.
+    /// Makes a cursor pending, and touches its client. A cursor that has not started yet is left alone, because its start makes it pending.
     #[inline]
     pub(crate) fn wake_subscriber(&mut self, subscriber: SubscriberRef) {
         let client = &mut self.rows[subscriber.client];
+        // This is `touch` without a second lookup of the row. A cursor that was pending before needs no touch, because its client already waits for its socket or its window.
         if !client.cursors[subscriber.sub].is_waiting()
             && client.cursors.push_pending(subscriber.sub)
             && !std::mem::replace(&mut client.is_touched, true)
@@ -287,6 +312,7 @@ impl ClientsState {
     pub(crate) fn poll_touched(&mut self) -> Option<ConnectionId> {
         loop {
             let id = self.touched.pop_front()?;
+            // A client that has left stays in the queue.
             if let Some(client) = self.get_mut(id) {
                 client.is_touched = false;
                 return Some(id);
@@ -296,27 +322,37 @@ impl ClientsState {
 
     /// Queues an answer for a client.
     pub(crate) fn answer(&mut self, slot: ClientSlot, answer: Answer) {
+        log_refusal(self.id(slot), answer);
         self[slot].requests.answer(answer);
         self.touch(slot);
     }
 
     /// Ends the stall of a client if it is of this kind. Returns false if it is not, or if the client has left.
     pub(crate) fn resume(&mut self, id: ConnectionId, stall: Stall) -> bool {
-        let is_resumed =
-            self.get_mut(id).is_some_and(|client| client.stalled.take_if(|known| *known == stall).is_some());
+        let is_resumed = self
+            .get_mut(id)
+            .is_some_and(|client| client.stalled.take_if(|present| *present == stall).is_some());
         if is_resumed {
             self.touch(id.slot);
         }
         is_resumed
     }
 
-    /// Moves a client to [`Phase::Closing`]. Returns false if it is closing already. The caller ends its subscriptions.
+    /// Moves a client to [`Phase::Closing`]. Returns false if it is closing already, and keeps its first code then. The caller ends its subscriptions. Every close code of every protocol passes through here.
     pub(crate) fn begin_close(&mut self, slot: ClientSlot, code: CloseCode) -> bool {
         let client = &mut self[slot];
         if client.close_code().is_some() {
             return false;
         }
+        debug!(
+            client = ?ConnectionId { slot, generation: client.generation },
+            code = code.label(),
+            phase = ?client.phase,
+            stall = client.stalled.map(tracing::field::debug),
+            "closing a client"
+        );
         client.phase = Phase::Closing(code);
+        // Its input is discarded from now on, so nothing has to resume it.
         client.stalled = None;
         self.ledger.begin_close(slot);
         self.pending.end_grace(slot);
@@ -326,11 +362,13 @@ impl ClientsState {
 
     /// Sets what a closing client is told besides its close code.
     pub(crate) fn set_close_detail(&mut self, slot: ClientSlot, detail: CloseDetail) {
+        debug!(client = ?self.id(slot), ?detail, "telling a client why it is closed");
         self.close_details.insert(slot, detail);
     }
 
     /// From now on, new clients are closed at once. The others are closed in the next turns.
     pub(crate) fn stop(&mut self) {
+        debug!("closing all clients because the node stops");
         self.is_stopping = true;
         self.begin_announcement();
     }
@@ -344,6 +382,7 @@ impl ClientsState {
     pub(crate) fn acknowledge(&mut self, slot: ClientSlot, count: u32, window: u32, now: Time) {
         let client = &mut self.rows[slot];
         client.window.acknowledge(&mut self.runs, count, window, now);
+        // The next delivery may fit now. If it does not, staging it blocks the client again.
         client.is_blocked = false;
     }
 
@@ -470,6 +509,24 @@ impl ClientsState {
     }
 }
 
+/// Writes an answer to the debug log if it refuses a request or withdraws a subscription.
+fn log_refusal(id: ConnectionId, answer: Answer) {
+    if let Answer::Refused { request, code, outcome } = answer {
+        // The self-check of a shard is a request that is meant to be refused, and it repeats for ever.
+        let is_self_check = id.is_internal() && code == ErrorCode::SubscriptionUnknown;
+        if !is_self_check {
+            debug!(client = ?id, request = request.0, code = code.label(), ?outcome, "refusing a request");
+        }
+    } else if let Answer::Unsubscribed { subscription, code } = answer {
+        debug!(
+            client = ?id,
+            subscription = subscription.0,
+            code = code.label(),
+            "withdrawing a subscription"
+        );
+    }
+}
+
 impl Clients<'_> {
     /// Adds a connection that was just accepted.
     pub(crate) fn open(&mut self, id: ConnectionId, now: Time) {
@@ -483,7 +540,7 @@ impl Clients<'_> {
         }
     }
 
-    /// Removes a client without subscriptions. Returns its row, unless it has neither been a session nor been refused.
+    /// Removes a client without subscriptions, and releases all that is charged for it. Returns its row for the delivery history, unless it has neither been admitted nor been refused.
     pub(crate) fn remove(&mut self, id: ConnectionId) -> Option<Client> {
         let mut client = self.state.rows.take(id.slot).expect("the slot has a client");
         self.state.take_presented(id.slot);
@@ -492,6 +549,7 @@ impl Clients<'_> {
         self.state.pending.remove(id.slot);
         self.state.subscription_tokens.remove_client(id.slot);
         client.window.release_all(&mut self.state.runs);
+        // A trusted client is not counted as a connection.
         let connections = u64::from(!client.is_trusted());
         self.turn.stats.sub(Stat::Connections, connections);
         self.turn.stats.add(Stat::Closed, u64::from(!id.is_internal()));
@@ -515,12 +573,12 @@ impl Clients<'_> {
         }
     }
 
-    /// Stalls a client until the next turn if its input has used up its share of this one. Input that comes in many pieces has
-    /// one share, and the first request in a turn is always handled.
+    /// Fails with the stall that the caller has to apply if the input of a client has used up its share of this turn. Input that comes in many pieces has one share, and the first request in a turn is always handled, so that every client makes progress.
     #[inline]
     pub(crate) fn check_share(&mut self, id: ConnectionId) -> Result<(), Stall> {
-        let Some((_, work_max)) = self.state.reading.filter(|(reading, _)| *reading == id) else {
-            self.state.reading = Some((id, self.turn.end_of_share().min(self.turn.config.turn_work_max)));
+        let Some(InputShare { work_max, .. }) = self.state.reading.filter(|share| share.client == id) else {
+            let work_max = self.turn.end_of_share().min(self.turn.config.turn_work_max);
+            self.state.reading = Some(InputShare { client: id, work_max });
             return Ok(());
         };
         if self.turn.work < work_max || mutations::on(Mutation::WorkUnlimited) {
@@ -545,6 +603,7 @@ impl Clients<'_> {
                 let user = self.state[id.slot].user_id();
                 self.state.user_windows(storage).wait(user, id, self.turn.now);
             }
+            // These need no queue here: an answer, the admission, a login or the protocol resumes the client.
             Stall::Requests | Stall::Admission | Stall::Login | Stall::Protocol => {}
         }
         self.state[id.slot].stalled = Some(stall);
@@ -556,8 +615,9 @@ impl Clients<'_> {
         let at = usize::from(to.0);
         let free = self.outbox.quotas().requests(to);
         while let Some((user, id)) = self.state.awaiting_ring[at].pop(free) {
+            // A client that has left or is closing stays in the queue, and must not have a slot kept for it.
             if self.state.resume(id, Stall::RingFull(to)) {
-                self.state.awaiting_ring[at].expect(user);
+                self.state.awaiting_ring[at].keep_slot_for(user);
             }
         }
         !self.state.awaiting_ring[at].is_empty()
@@ -568,6 +628,7 @@ impl Clients<'_> {
     pub(crate) fn take_ring_slot(&mut self, id: ConnectionId, to: ShardId) -> bool {
         let queue = &mut self.state.awaiting_ring[usize::from(to.0)];
         let quotas = self.outbox.quotas_mut();
+        // Slots are kept for the users that were resumed and have not been read yet. The ring is not full then, so the quota has to be told that a client waits, or nothing would resume it.
         if queue.is_contended() && !queue.may_take(self.state.ledger.user_key(id.slot), quotas.requests(to)) {
             quotas.requests_wait(to, true);
             return false;
@@ -575,25 +636,23 @@ impl Clients<'_> {
         quotas.take_request(to)
     }
 
-    /// Whether its user's window for this storage allows a client one more publish. Fails if the user has waited for that in vain.
-    pub(crate) fn is_user_window_open(
-        &mut self,
-        id: ConnectionId,
-        storage: Storage,
-    ) -> Result<bool, ErrorCode> {
+    /// Whether its user's window for this storage allows a client one more publish.
+    pub(crate) fn user_window(&mut self, id: ConnectionId, storage: Storage) -> UserWindow {
         if self.state[id.slot].is_trusted() {
-            return Ok(true);
+            return UserWindow::Open;
         }
         let user = self.state[id.slot].user_id();
         let windows = self.state.user_windows(storage);
-        let is_open = windows.is_open(user, self.turn.config.publishes_budget());
-        if is_open || !windows.is_stuck(user) {
-            return Ok(is_open);
+        if windows.is_open(user, self.turn.config.publishes_budget()) {
+            UserWindow::Open
+        } else if windows.is_stuck(user) {
+            UserWindow::Stuck(match storage {
+                Storage::Disk => ErrorCode::DiskStalled,
+                Storage::Memory => ErrorCode::Offline,
+            })
+        } else {
+            UserWindow::Full
         }
-        Err(match storage {
-            Storage::Disk => ErrorCode::DiskStalled,
-            Storage::Memory => ErrorCode::Offline,
-        })
     }
 
     /// Charges the messages of a request to a window of its client's user, until the request returns.
@@ -604,9 +663,11 @@ impl Clients<'_> {
         request.window_charge = Some(WindowCharge { user, storage, bytes });
     }
 
+    /// Releases what [`Clients::charge_user_window`] has charged for a request, if anything, and resumes clients that wait for that window.
     fn release_user_window(&mut self, request: &mut PublishRequest) {
         let Some(WindowCharge { user, storage, bytes }) = request.window_charge.take() else { return };
         let budget = self.turn.config.publishes_budget();
+        // The windows are taken out for a moment, because resuming a client needs the rest of the state.
         let mut windows = std::mem::take(self.state.user_windows(storage));
         windows.release(user, bytes, budget, self.turn.now, |id| {
             self.state.resume(id, Stall::UserWindow(storage))
@@ -629,12 +690,24 @@ impl Clients<'_> {
             Reply::One(id, request, result) => return self.end_publish(id, request, result),
             Reply::Request(request) => request,
         };
+        // The charge belongs to the user, so it is released even if the client has left.
         self.release_user_window(&mut request);
         let id = request.connection;
         let number = request.request;
         if request.keys.is_empty() {
             self.end_publish(id, number, request.results[0]);
         } else if self.is_awaited(id, number) {
+            let mut refusals = request.results.iter().filter_map(|result| result.err());
+            if let Some(first) = refusals.next() {
+                debug!(
+                    client = ?id,
+                    request = number.0,
+                    code = first.code.label(),
+                    outcome = ?first.outcome,
+                    keys = 1 + refusals.count(),
+                    "refusing keys of a publish"
+                );
+            }
             let results = request.keys.iter().map(|(index, _)| *index).zip(request.results.iter().copied());
             if self.state[id.slot].requests.end_keys(number, results) {
                 self.publish_answered(id);
@@ -646,16 +719,24 @@ impl Clients<'_> {
     /// Answers a publish without keys.
     pub(crate) fn end_publish(&mut self, id: ConnectionId, request: RequestNumber, result: PublishResult) {
         if self.is_awaited(id, request) {
+            if let Err(PublishRefusal { code, outcome }) = result {
+                log_refusal(id, Answer::Refused { request, code, outcome });
+            }
             self.state[id.slot].requests.end_publish(request, result);
             self.publish_answered(id);
         }
     }
 
-    /// False if the client has left, or was already told that the deadline of the request has passed.
+    /// Whether a client still waits for the result of a publish. It does not if it has left, which counts as a stale command, or if it was already told that the deadline has passed.
     fn is_awaited(&mut self, id: ConnectionId, request: RequestNumber) -> bool {
         let client = self.state.get_mut(id);
         self.turn.stats.add(Stat::StaleCommands, u64::from(client.is_none()));
-        client.is_some_and(|client| client.requests.waits(request))
+        let has_left = client.is_none();
+        let is_awaited = client.is_some_and(|client| client.requests.waits(request));
+        if !is_awaited {
+            debug!(client = ?id, request = request.0, has_left, "ignoring the late result of a publish");
+        }
+        is_awaited
     }
 
     fn publish_answered(&mut self, id: ConnectionId) {

@@ -3,17 +3,15 @@
 //! A protocol decodes what its clients send, calls these functions, and encodes what they have to get. `native`, `sse`, `mqtt`, `api`
 //! and `internal` are protocols. Each has its own state in a column by the slot of the client.
 //!
-//! | step | function | result |
-//! | --- | --- | --- |
-//! | connect | [`Broker::connect`] | admitted, refused, or stalled until later |
-//! | before each request | [`Broker::check_share`], [`Broker::check_request`] | go on, or stalled until later |
-//! | publish | [`Broker::publish`] | later, the request is done or has an answer |
-//! | subscribe | [`Broker::subscribe`], [`Broker::unsubscribe`] | later, an answer |
-//! | tokens | [`Broker::renew`], [`Broker::authorize_subscription`] | an answer |
-//! | answers | [`Broker::outgoing`], then [`Outgoing::take_answer`] | the next answer |
-//! | messages | [`Outgoing::deliver`], then [`Broker::end_output`] | the protocol's sink gets messages and gaps, and the cursors move |
-//! | acknowledged | [`Broker::acknowledge`] | the window opens, and groups make progress |
-//! | close | [`Broker::close`], then [`Broker::remove`] | the subscriptions end |
+//! * **Connect.** [`Broker::connect`] admits the client, refuses it, or stalls it until later. A *stalled* client is not read until it is resumed.
+//! * **Before each request,** [`Broker::check_share`] and [`Broker::check_request`] let the protocol go on, or stall the client.
+//! * **Publish.** After [`Broker::publish`], the request is done or gets an answer later.
+//! * **Subscribe.** [`Broker::subscribe`] and [`Broker::unsubscribe`] lead to an answer later.
+//! * **Tokens.** [`Broker::renew`] and [`Broker::authorize_subscription`] queue an answer.
+//! * **Answers.** [`Broker::outgoing`] and then [`Outgoing::take_answer`] return the next one.
+//! * **Messages.** [`Outgoing::deliver`] passes messages and gaps to the protocol's sink, and moves the cursors. [`Broker::end_output`] follows it.
+//! * **Acknowledgements.** [`Broker::acknowledge`] opens the window, and lets groups make progress.
+//! * **Close.** [`Broker::close`] ends the subscriptions, and [`Broker::remove`] follows when the connection is gone.
 //!
 //! A protocol reads a client through a [`ClientView`]. One with sockets also implements the traits in [`socket`].
 //!
@@ -40,7 +38,9 @@ use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{Turn, work};
 use crate::broker::clients::requests::Answer;
-use crate::broker::clients::{Admitted, ClientView, CloseDetail, Credentials, Exceeded, Stall};
+use crate::broker::clients::{
+    Admitted, ClientView, CloseDetail, Credentials, Exceeded, RetrySchedule, Stall, topic_for_log,
+};
 use crate::broker::services::groups::MemberKind;
 use crate::broker::services::{Services, is_without_presence};
 use crate::broker::subscription::outgoing::Outgoing;
@@ -55,13 +55,17 @@ use multibeam_wire::{
     TopicFilter,
 };
 use std::collections::BTreeSet;
+use tracing::debug;
 
 /// Bytes in flight to a member of a group. The shard remembers each of these deliveries, and the next member of a partition waits for
 /// them.
 const MEMBER_WINDOW_MAX: u32 = 64 * 1024;
 
 /// See the module's documentation.
-pub(crate) struct Broker<'a>(Services<'a>);
+pub(crate) struct Broker<'a> {
+    /// The services, and through them all other owners of the shard's state.
+    services: Services<'a>,
+}
 
 /// A request was not taken, because its client is stalled or closing now. If it is stalled, the protocol has to pass the request again
 /// when the client is resumed.
@@ -71,19 +75,19 @@ pub(crate) struct Halted;
 impl<'a> Broker<'a> {
     #[inline]
     pub(crate) const fn new(services: Services<'a>) -> Self {
-        Self(services)
+        Self { services }
     }
 
     /// Settings, routes, statistics, and the work that was done in this turn.
     #[inline]
     pub(crate) const fn turn(&mut self) -> &mut Turn {
-        self.0.turn
+        self.services.turn
     }
 
     /// `None` if the connection is gone.
     #[inline]
     pub(crate) fn find_client(&self, id: ConnectionId) -> Option<ClientView<'_>> {
-        self.0.clients.view(id, &self.0.turn.config)
+        self.services.clients.view(id, &self.services.turn.config)
     }
 
     #[inline]
@@ -94,13 +98,13 @@ impl<'a> Broker<'a> {
 
     /// The key of a user that may have no account yet, for a queue that has no keys of accounts.
     pub(crate) fn key_of_user(&self, user: &User) -> UserKey {
-        self.0.clients.ledger.hashed_key(user)
+        self.services.clients.ledger.hashed_key(user)
     }
 
     /// Lets the event loop check the output, deadline and stall of a client.
     #[inline]
     pub(crate) fn touch(&mut self, id: ConnectionId) {
-        self.0.clients.touch(id.slot);
+        self.services.clients.touch(id.slot);
     }
 
     /// Handles the handshake of a client. Once it is admitted, it gets [`Answer::Connected`] and its system subscription.
@@ -111,14 +115,15 @@ impl<'a> Broker<'a> {
         system: SystemStart,
         now: Time,
     ) -> Result<(), Halted> {
-        match self.0.clients().connect(id, credentials, now) {
+        match self.services.clients().connect(id, credentials, now) {
             Admitted::Yes => {
-                self.0.subscriptions().add_system(id, system);
-                self.0.note_connection(id, true);
+                self.services.subscriptions().add_system(id, system);
+                self.services.note_connection(id, true);
                 self.touch(id);
+                // The new client may have taken memory or a slot that a larger user has to give up.
                 self.displace();
                 // It may have been displaced itself, and must not subscribe then.
-                if self.0.clients[id.slot].accepts_input() { Ok(()) } else { Err(Halted) }
+                if self.services.clients[id.slot].accepts_input() { Ok(()) } else { Err(Halted) }
             }
             Admitted::Later(stall) => Err(self.stall(id, stall)),
             Admitted::No => Err(Halted),
@@ -127,28 +132,35 @@ impl<'a> Broker<'a> {
 
     /// Adds a client without a socket, which has to connect like any other.
     pub(crate) fn open(&mut self, id: ConnectionId, address: ClientAddress, now: Time) {
-        self.0.clients().open(id, now);
-        self.0.clients.set_address(id, address);
-        self.0.turn.stats.add(Stat::Accepted, 1);
+        self.services.clients().open(id, now);
+        self.services.clients.set_address(id, address);
+        self.services.turn.stats.add(Stat::Accepted, 1);
     }
 
     /// Admits a client without a socket that publishes for the node itself. It needs no token, and has all rights.
     pub(crate) fn connect_node(&mut self, id: ConnectionId) {
-        self.0.clients().admit_trusted(id);
+        self.services.clients().admit_trusted(id);
     }
 
     /// Adds the internal client, which needs no handshake.
     pub(crate) fn connect_internal(&mut self, id: ConnectionId, producer: ProducerId, now: Time) {
-        self.0.clients.open_internal(id, producer, now);
+        self.services.clients.open_internal(id, producer, now);
     }
 
     /// Called before each piece of input is handled. Stalls the client if it has used up its share of this turn and `has_more` input.
     #[inline]
     pub(crate) fn check_share(&mut self, id: ConnectionId, has_more: bool) -> Result<(), Halted> {
-        match self.0.clients().check_share(id) {
+        match self.services.clients().check_share(id) {
             Err(stall) if has_more => Err(self.stall(id, stall)),
             Ok(()) | Err(_) => Ok(()),
         }
+    }
+
+    /// As [`Broker::check_share`], for a caller that certainly has more to do.
+    #[inline]
+    pub(crate) fn require_share(&mut self, id: ConnectionId) -> Result<(), Halted> {
+        let has_more = true;
+        self.check_share(id, has_more)
     }
 
     /// Called before a publish, subscribe or unsubscribe. Stalls the client if it has too many unanswered requests, and closes it if
@@ -156,8 +168,8 @@ impl<'a> Broker<'a> {
     #[inline]
     pub(crate) fn check_request(&mut self, id: ConnectionId, now: Time) -> Result<(), Halted> {
         self.check_dismissal(id)?;
-        let client = &self.0.clients[id.slot];
-        let config = &self.0.turn.config;
+        let client = &self.services.clients[id.slot];
+        let config = &self.services.turn.config;
         if client.requests.are_full(config) {
             return Err(self.stall(id, Stall::Requests));
         }
@@ -168,7 +180,7 @@ impl<'a> Broker<'a> {
     /// Closes the client if its token has expired.
     #[inline]
     pub(crate) fn check_expiry(&mut self, id: ConnectionId, now: Time) -> Result<(), Halted> {
-        self.0.clients[id.slot].check_expiry(&self.0.turn.config, now).map_err(|error| {
+        self.services.clients[id.slot].check_expiry(&self.services.turn.config, now).map_err(|error| {
             self.deny(id, &error);
             Halted
         })
@@ -176,17 +188,26 @@ impl<'a> Broker<'a> {
 
     /// Answers the publishes of a client whose deadlines have passed.
     pub(crate) fn expire_requests(&mut self, id: ConnectionId, now: Time) {
-        if self.client(id).is_held_up() && self.0.clients[id.slot].may_have_unread_ack() {
+        // The node itself is not reading the client, so it must not blame the client for an acknowledgement that may be waiting in the socket.
+        if self.client(id).is_held_up() && self.services.clients[id.slot].may_have_unread_ack() {
             self.restart_ack_timeout(id, now);
         }
-        let expired = self.0.clients[id.slot].requests.expire(now);
-        self.0.turn.stats.add(Stat::DeadlinePassed, if id.is_internal() { 0 } else { expired });
+        let expired = self.services.clients[id.slot].requests.expire(now);
+        if expired > 0 {
+            debug!(
+                client = ?id,
+                publishes = expired,
+                code = ErrorCode::Deadline.label(),
+                "publishes have passed their deadline"
+            );
+        }
+        self.services.turn.stats.add(Stat::DeadlinePassed, if id.is_internal() { 0 } else { expired });
     }
 
     /// Frees the memory that a client only needs while it publishes.
     pub(crate) fn handle_idle(&mut self, id: ConnectionId) {
-        let client = &mut self.0.clients[id.slot];
-        client.requests.release_memory(true, client.window.acked());
+        let client = &mut self.services.clients[id.slot];
+        client.requests.release_memory(client.window.acked());
     }
 
     /// Takes the next request of a client, which is answered with [`Answer::Subscribed`] or [`Answer::Refused`].
@@ -209,118 +230,144 @@ impl<'a> Broker<'a> {
         kind: MemberKind,
     ) -> RequestNumber {
         let Subscribe { subscription, topic, start } = *subscribe;
-        let request = self.0.clients[id.slot].requests.open(0, None);
+        let request = self.services.clients[id.slot].requests.open_without_deadline();
+        debug!(
+            client = ?id,
+            request = request.0,
+            subscription = subscription.0,
+            topic = topic_for_log(topic),
+            "subscription requested"
+        );
         // Several steps look at all cursors of the client.
-        self.0.turn.work += work::of_subscribers(self.0.clients[id.slot].cursors.end() as usize);
+        self.services.turn.work +=
+            work::of_subscribers(self.services.clients[id.slot].cursors.end() as usize);
         let result = if subscription == SubscriptionId::SYSTEM || self.has_subscription(id, subscription) {
             Err(ErrorCode::SubscriptionTaken)
         } else if is_internal(topic) && TopicFilter::has_wildcard(topic) && !id.is_internal() {
             // It would match the records of groups, and the secret topic of the console.
             Err(ErrorCode::TopicReserved)
-        } else if is_without_presence(&self.0.turn.config.presence, topic) {
-            self.0.clients().check_subscribe(id, subscription, topic).and(Err(ErrorCode::PresenceUnavailable))
+        } else if is_without_presence(&self.services.turn.config.presence, topic) {
+            // The right is checked first, so that a client without it learns nothing about the settings.
+            self.services
+                .clients()
+                .check_subscribe(id, subscription, topic)
+                .and(Err(ErrorCode::PresenceUnavailable))
         } else if let Start::Group(name) = start {
-            self.0.join_group(id, subscription, request, name, topic, (GroupOrder::ByKey, kind))
+            self.services.join_group(id, subscription, request, name, topic, (GroupOrder::ByKey, kind))
         } else if let Start::UnorderedGroup(name) = start {
-            self.0.join_group(id, subscription, request, name, topic, (GroupOrder::Unordered, kind))
+            self.services.join_group(id, subscription, request, name, topic, (GroupOrder::Unordered, kind))
         } else {
-            let parts = self.0.subscriptions().parts(subscribe, cursors);
+            let parts = self.services.subscriptions().parts(subscribe, cursors);
             if matches!(parts, Err(ErrorCode::Offline)) && id.has_socket() {
-                // Clients give up a subscription that is refused, but resume it after a reconnect.
+                // The client has seen later classes than this node. It would give up a subscription that is refused, but resumes it after a reconnect.
                 self.close(id, CloseCode::TopicsMoved);
                 return request;
             }
             parts.and_then(|parts| {
-                self.0.clients().check_subscribe(id, subscription, topic)?;
-                if !id.is_internal() && !self.may_add(id, parts.len()) {
+                self.services.clients().check_subscribe(id, subscription, topic)?;
+                if !id.is_internal() && !self.may_add_subscription(id, parts.len()) {
                     return Err(ErrorCode::SubscriptionsMax);
                 }
-                self.0.subscriptions().add(id, subscription, Some(request), parts)
+                self.services.subscriptions().add(id, subscription, Some(request), parts)
             })
         };
         if let Err(code) = result {
-            self.0.trace.record_event(id, self.0.turn.now, Event::Refused { text: topic.into(), code });
-            self.0.clients.answer(id.slot, Answer::Refused { request, code, outcome: Outcome::NotStored });
+            self.services.trace.record_event(
+                id,
+                self.services.turn.now,
+                Event::Refused { text: topic.into(), code },
+            );
+            self.services
+                .clients
+                .answer(id.slot, Answer::Refused { request, code, outcome: Outcome::NotStored });
         }
+        // The subscription may have taken memory that a larger user has to give up.
         self.displace();
         request
     }
 
     /// Takes the next request of a client, which is done at once unless it is refused.
     pub(crate) fn unsubscribe(&mut self, id: ConnectionId, subscription: SubscriptionId) {
-        let request = self.0.clients[id.slot].requests.open(0, None);
-        let had_token = self.0.clients.remove_subscription_token(id.slot, subscription);
+        let request = self.services.clients[id.slot].requests.open_without_deadline();
+        // The token of a subscription comes before its SUBSCRIBE, so it can exist alone.
+        let had_token = self.services.clients.remove_subscription_token(id.slot, subscription);
         if !had_token && !self.has_subscription(id, subscription) {
             let code = ErrorCode::SubscriptionUnknown;
             let outcome = Outcome::NotStored;
-            return self.0.clients.answer(id.slot, Answer::Refused { request, code, outcome });
+            return self.services.clients.answer(id.slot, Answer::Refused { request, code, outcome });
         }
         self.end_subscription(id, subscription);
-        self.0.clients[id.slot].requests.finish(request);
-        self.0.clients().resume_for_requests(id);
+        self.services.clients[id.slot].requests.finish(request);
+        self.services.clients().resume_for_requests(id);
     }
 
-    /// Also completes the request of the subscription, if that has no answer yet.
+    /// Ends a subscription. Also completes its request if that has no answer yet, which would otherwise hold up all later ones.
     fn end_subscription(&mut self, id: ConnectionId, subscription: SubscriptionId) {
-        let unanswered =
-            self.0.clients[id.slot].cursors.with_id(subscription).next().and_then(|(_, sub)| sub.request());
-        self.0.subscriptions().end(id, subscription);
+        let unanswered = self.services.clients[id.slot]
+            .cursors
+            .with_id(subscription)
+            .next()
+            .and_then(|(_, sub)| sub.request());
+        self.services.subscriptions().end(id, subscription);
         if let Some(request) = unanswered {
-            self.0.clients[id.slot].requests.finish(request);
+            self.services.clients[id.slot].requests.finish(request);
         }
         self.touch(id);
     }
 
     /// Whether a client may have another subscription with this many partitions.
-    fn may_add(&self, id: ConnectionId, parts: usize) -> bool {
-        let config = &self.0.turn.config;
-        let subs = || {
-            self.0.clients[id.slot]
-                .cursors
-                .iter()
-                .map(|(_, sub)| sub.id)
-                .filter(|id| *id != SubscriptionId::SYSTEM)
-        };
-        let count = subs().count();
-        count + parts <= config.subscriptions_max
-            || (count + parts <= config.subscriptions_max + config.classes.partition_count()
-                && subs().collect::<BTreeSet<_>>().len() < config.subscriptions_max)
+    fn may_add_subscription(&self, id: ConnectionId, parts: usize) -> bool {
+        let config = &self.services.turn.config;
+        let cursors = &self.services.clients[id.slot].cursors;
+        // The subscription of each cursor. The system subscription does not count against the limit.
+        let subscriptions =
+            || cursors.iter().map(|(_, sub)| sub.id).filter(|id| *id != SubscriptionId::SYSTEM);
+        let cursor_count = subscriptions().count() + parts;
+        if cursor_count <= config.subscriptions_max {
+            return true;
+        }
+        // A filter has a cursor in each of its partitions. There is an allowance for one filter over all partitions, which might otherwise never fit.
+        cursor_count <= config.subscriptions_max + config.classes.partition_count()
+            && subscriptions().collect::<BTreeSet<_>>().len() < config.subscriptions_max
     }
 
+    /// Whether a client has this subscription. A member of a group has it even while it has no cursor.
     pub(crate) fn has_subscription(&self, id: ConnectionId, subscription: SubscriptionId) -> bool {
-        self.0.clients[id.slot].cursors.with_id(subscription).next().is_some()
-            || self.0.state.is_member(id.slot, subscription)
+        self.services.clients[id.slot].cursors.with_id(subscription).next().is_some()
+            || self.services.state.is_member(id.slot, subscription)
     }
 
     /// What a client has to get, and the means to report what it was sent.
     #[inline]
     pub(crate) fn outgoing(&mut self, id: ConnectionId, now: Time) -> Outgoing<'_> {
-        self.0.subscriptions().outgoing(id, now)
+        self.services.subscriptions().outgoing(id, now)
     }
 
     /// Called after all that was sent to a client has been reported to [`Outgoing`].
     #[inline]
     pub(crate) fn end_output(&mut self, id: ConnectionId, now: Time) {
-        let client = &mut self.0.clients[id.slot];
-        client.requests.release_memory(false, client.window.acked());
+        let client = &mut self.services.clients[id.slot];
+        client.requests.release_memory_unless_publishing(client.window.acked());
         if client.is_in_group {
-            self.0.note_sent_to_member(id.slot, now);
+            self.services.note_sent_to_member(id.slot, now);
         }
+        // A large body stays charged to its publisher until its publish has a result.
         if self.client(id).are_requests_done() {
-            let clients = &mut *self.0.clients;
+            let clients = &mut *self.services.clients;
             clients.large_bodies.release_published(id.slot, &mut clients.ledger);
         }
-        self.0.clients().resume_for_requests(id);
+        self.services.clients().resume_for_requests(id);
     }
 
     /// The client has acknowledged `count` more of the deliveries in flight, and has granted a window of this many bytes.
     #[inline]
     pub(crate) fn acknowledge(&mut self, id: ConnectionId, count: u32, window: u32, now: Time) {
-        let window_max = if self.0.clients[id.slot].is_in_group { MEMBER_WINDOW_MAX } else { u32::MAX };
-        self.0.clients.acknowledge(id.slot, count, window.min(window_max), now);
-        let client = &mut self.0.clients[id.slot];
+        let window_max =
+            if self.services.clients[id.slot].is_in_group { MEMBER_WINDOW_MAX } else { u32::MAX };
+        self.services.clients.acknowledge(id.slot, count, window.min(window_max), now);
+        let client = &mut self.services.clients[id.slot];
         if client.tracing == Tracing::Ack
-            && self.0.trace.latencies().handle_ack(id, client.window.acked(), now)
+            && self.services.trace.latencies().handle_ack(id, client.window.acked(), now)
         {
             client.tracing = Tracing::None;
         }
@@ -330,104 +377,115 @@ impl<'a> Broker<'a> {
     pub(crate) fn acknowledge_all(&mut self, id: ConnectionId, now: Time) {
         let client = self.client(id);
         let in_flight = client.acked().distance(client.sent());
-        self.acknowledge(id, in_flight.cast_unsigned(), 0, now);
+        // These protocols never look at the window.
+        let window = 0;
+        self.acknowledge(id, in_flight.cast_unsigned(), window, now);
     }
 
     /// The protocol of a client with a socket has no acknowledgements, so a delivery leaves the window as soon as it is sent.
     pub(crate) fn disable_acknowledgements(&mut self, id: ConnectionId) {
-        self.0.clients[id.slot].acknowledges = false;
+        self.services.clients[id.slot].acknowledges = false;
     }
 
     /// Gives the client the full time again to acknowledge the deliveries in flight.
     pub(crate) fn restart_ack_timeout(&mut self, id: ConnectionId, now: Time) {
-        self.0.clients[id.slot].window.restart_wait(now);
+        self.services.clients[id.slot].window.restart_wait(now);
     }
 
     /// The client will send nothing more. Its subscriptions end, and its other requests are still answered.
     pub(crate) fn end_input(&mut self, id: ConnectionId) {
-        self.0.clients[id.slot].end_input();
-        self.0.subscriptions().end_all(id);
+        debug!(client = ?id, "client has ended its input");
+        self.services.clients[id.slot].end_input();
+        self.services.subscriptions().end_all(id);
     }
 
     /// Closes a client, unless it is closing already. The protocol sends its queued answers, and then the code.
     pub(crate) fn close(&mut self, id: ConnectionId, code: CloseCode) {
-        self.0.subscriptions().close(id, code);
+        self.services.subscriptions().close(id, code);
     }
 
     /// As [`Broker::close`], with a text that says what the client has done wrong.
     pub(crate) fn close_with(&mut self, id: ConnectionId, code: CloseCode, detail: String) {
         self.close(id, code);
-        self.0.clients.set_close_detail(id.slot, CloseDetail::Text(detail));
+        self.services.clients.set_close_detail(id.slot, CloseDetail::Text(detail));
     }
 
     /// Closes connections of the largest user while smaller users need what they hold.
     pub(crate) fn displace(&mut self) {
-        while let Some((slot, limit)) = self.0.clients.poll_displaced(&self.0.turn.config) {
-            self.close_at_limit(self.0.clients.id(slot), limit);
+        while let Some((slot, limit)) = self.services.clients.poll_displaced(&self.services.turn.config) {
+            self.close_at_limit(self.services.clients.id(slot), limit);
         }
     }
 
     /// Attributes work to the user of a client: the amount by which [`Turn::work`] has grown since it was `before`.
     pub(crate) fn record_work(&mut self, id: ConnectionId, before: u64) {
-        self.0.clients.record_work(id.slot, self.0.turn.work - before, self.0.turn.now);
+        self.services.clients.record_work(id.slot, self.services.turn.work - before, self.services.turn.now);
     }
 
     /// Changes the charge for the buffers that the protocol, the event loop and the kernel hold for a client. Closes the client if they have grown
     /// beyond what its user may have.
     pub(crate) fn charge_buffers(&mut self, id: ConnectionId, released: usize, charged: usize) {
-        self.0.clients.ledger.adjust(id.slot, released, charged);
+        self.services.clients.ledger.adjust(id.slot, released, charged);
         if charged > released {
             self.check_buffers(id);
         }
     }
 
+    /// Releases a part of what [`Broker::charge_buffers`] has charged.
+    pub(crate) fn release_buffers(&mut self, id: ConnectionId, bytes: usize) {
+        self.services.clients.ledger.release(id.slot, bytes);
+    }
+
     /// Closes a client whose buffers have grown beyond what its user may have, or closes larger users to make space for it.
     fn check_buffers(&mut self, id: ConnectionId) {
-        if self.0.clients[id.slot].close_code().is_none() {
-            match self.0.clients.check_buffers(id.slot, &self.0.turn.config) {
-                Ok(()) => self.displace(),
-                Err(limit) => self.close_at_limit(id, limit),
-            }
-            // The connections that have given way may still hold their memory.
-            if self.0.clients.ledger.is_exceeded(&self.0.turn.config)
-                && self.0.clients[id.slot].close_code().is_none()
-            {
-                self.close_at_limit(id, Exceeded::Bytes);
-            }
+        // A closing client frees its buffers anyway.
+        if self.services.clients[id.slot].close_code().is_some() {
+            return;
+        }
+        match self.services.clients.check_buffers(id.slot, &self.services.turn.config) {
+            Ok(()) => self.displace(),
+            Err(limit) => self.close_at_limit(id, limit),
+        }
+        // The connections that have given way may still hold their memory, and the budget as a whole must not stay exceeded.
+        if self.services.clients.ledger.is_exceeded(&self.services.turn.config)
+            && self.services.clients[id.slot].close_code().is_none()
+        {
+            self.close_at_limit(id, Exceeded::Bytes);
         }
     }
 
     /// Notes that a closed client keeps its memory for a while. Other clients are closed if that memory is needed.
     pub(crate) fn linger(&mut self, id: ConnectionId) {
-        self.0.clients.ledger.begin_linger(id.slot);
+        self.services.clients.ledger.begin_linger(id.slot);
         self.displace();
     }
 
     fn close_at_limit(&mut self, id: ConnectionId, limit: Exceeded) {
-        self.0.turn.work += work::FRAME;
-        self.0.turn.stats.add(Stat::Displaced, 1);
+        self.services.turn.work += work::FRAME;
+        self.services.turn.stats.add(Stat::Displaced, 1);
         self.close(id, limit.close_code());
-        self.0.clients.report_close(id, limit.close_code());
+        self.services.clients.report_close(id, limit.close_code());
     }
 
     /// Removes a client whose connection is gone.
     pub(crate) fn remove(&mut self, id: ConnectionId) {
-        self.0.note_connection(id, false);
-        self.0.subscriptions().remove_client(id);
+        self.services.note_connection(id, false);
+        self.services.subscriptions().remove_client(id);
     }
 
     /// Closes a client because of a timeout. One that has waited too long for admission is told when to return.
     pub(crate) fn time_out(&mut self, id: ConnectionId, code: CloseCode, now: Time) {
         if code == CloseCode::Surge {
-            self.0.clients().refuse_in_surge(id, false, now);
+            self.services.clients().refuse_in_surge(id, RetrySchedule::Common, now);
         }
         self.close(id, code);
     }
 
+    /// Closes a client because of its token, and tells the client and the log what is wrong with it.
     #[cold]
     fn deny(&mut self, id: ConnectionId, error: &TokenError) {
         self.close(id, error.close_code());
-        self.0.clients.report_denial(id, error);
+        self.services.clients.report_denial(id, error);
     }
 
     /// Stops the input of a client until its protocol calls [`Broker::resume`].
@@ -436,22 +494,22 @@ impl<'a> Broker<'a> {
     }
 
     pub(crate) fn resume(&mut self, id: ConnectionId) {
-        self.0.clients.resume(id, Stall::Protocol);
+        self.services.clients.resume(id, Stall::Protocol);
     }
 
     /// As [`Broker::close_with`], and tells the log.
     pub(crate) fn close_and_report(&mut self, id: ConnectionId, code: CloseCode, detail: String) {
-        self.0.clients.report_close_with(id, code, detail.clone());
+        self.services.clients.report_close_with(id, code, detail.clone());
         self.close_with(id, code, detail);
     }
 
     /// Tells the log that a request was refused, unless that has happened to this client before.
     pub(crate) fn report_refusal(&mut self, id: ConnectionId, code: ErrorCode) {
-        self.0.clients().report_once(id, code, || code.sentence().to_owned());
+        self.services.clients().report_once(id, code, || code.sentence().to_owned());
     }
 
     fn stall(&mut self, id: ConnectionId, stall: Stall) -> Halted {
-        self.0.clients().stall(id, stall);
+        self.services.clients().stall(id, stall);
         Halted
     }
 }

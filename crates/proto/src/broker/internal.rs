@@ -31,6 +31,7 @@ use multibeam_wire::{
 };
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, VecDeque};
+use tracing::debug;
 
 /// The state that [`Internal`] works on.
 #[derive(Debug, Default)]
@@ -83,7 +84,7 @@ impl InternalState {
     }
 
     fn take_publish(&mut self, request: RequestNumber) -> Option<Task> {
-        let index = self.publishes.iter().position(|(known, _)| *known == request)?;
+        let index = self.publishes.iter().position(|(open, _)| *open == request)?;
         self.publishes.remove(index).map(|(_, task)| task)
     }
 
@@ -109,19 +110,19 @@ impl Internal<'_> {
     /// Passes answers and messages on to the services, as far as its share of the turn allows.
     pub(crate) fn receive(&mut self, now: Time) {
         let id = self.state.id();
-        let is_due = std::mem::take(&mut self.state.is_due)
-            || self
-                .broker()
-                .find_client(id)
-                .and_then(ClientView::request_deadline)
-                .is_some_and(|at| at <= now);
-        if !is_due || self.broker().find_client(id).is_none() {
+        let was_touched = std::mem::take(&mut self.state.is_due);
+        let broker = self.broker();
+        // The client is only connected while the services need it.
+        let Some(client) = broker.find_client(id) else { return };
+        let has_overdue_request = || client.request_deadline().is_some_and(|at| at <= now);
+        if !was_touched && !has_overdue_request() {
             return;
         }
         self.broker().expire_requests(id, now);
         self.receive_answers(id, now);
         self.receive_receipts(id, now);
         let work_max = self.services.turn.end_of_share();
+        // If it stops before it has all deliveries, nothing would touch it again, so it marks itself as due.
         while !self.state.is_due {
             if !self.services.state.topics_mut().may_receive() {
                 self.state.is_due = true;
@@ -132,6 +133,7 @@ impl Internal<'_> {
             }
         }
         self.broker().end_output(id, now);
+        // It has no socket whose close would remove it.
         if self.broker().find_client(id).is_some_and(|client| client.close_code().is_some()) {
             self.disconnect();
         }
@@ -160,6 +162,7 @@ impl Internal<'_> {
                 | Answer::SubscriptionAuthorized { .. }
                 | Answer::Unsubscribed { .. }
                 | Answer::Results { .. } => {
+                    // It has no handshake and no token, and never publishes with keys.
                     unreachable!("the internal client got {answer:?}")
                 }
             }
@@ -181,6 +184,7 @@ impl Internal<'_> {
         }
     }
 
+    /// Passes the result of a publish to the service that has asked for it. A value that was not stored is retried, unless there is no space for it.
     fn handle_result(&mut self, publish: Task, result: SendResult, now: Time) {
         let topics = self.services.state.topics_mut();
         match (publish, result.map_err(|refusal| refusal.code)) {
@@ -191,14 +195,20 @@ impl Internal<'_> {
         }
     }
 
+    /// Finds out whether a refusal is for the self-check, a publish or a subscription. It is for none of them if the subscription has ended since.
     fn handle_refusal(&mut self, request: RequestNumber, refusal: PublishRefusal, now: Time) {
-        if self.state.self_check.take_if(|known| *known == request).is_some() {
+        if self.state.self_check.take_if(|check| *check == request).is_some() {
             self.services.state.topics_mut().handle_self_check_passed();
         } else if let Some(task) = self.state.take_publish(request) {
             self.handle_result(task, Err(refusal), now);
         } else if let Some((subscription, _)) =
-            { self.state.subscriptions.extract_if(.., |_, known| *known == request).next() }
+            { self.state.subscriptions.extract_if(.., |_, subscribed| *subscribed == request).next() }
         {
+            debug!(
+                subscription = subscription.0,
+                code = refusal.code.label(),
+                "retrying a subscription of the internal client"
+            );
             self.services.state.topics_mut().retry(Task::Subscribe(subscription), now);
         }
     }
@@ -218,7 +228,7 @@ impl Internal<'_> {
         broker.turn().work += work::FRAME;
         broker.acknowledge_all(id, now);
         let topics = self.services.state.topics_mut();
-        for Arrival { watch, reached, watched } in inbox.0 {
+        for Arrival { watch, reached, watched } in inbox.arrivals {
             if let Some(watched) = watched {
                 topics.handle_watched(watch, watched);
             }
@@ -230,19 +240,20 @@ impl Internal<'_> {
     /// Sends the requests of the services until the client stalls.
     pub(crate) fn send(&mut self, now: Time) {
         let id = self.state.id();
-        match (self.services.state.topics_mut().is_idle(), self.broker().find_client(id).is_some()) {
-            (true, true) => return self.disconnect(),
-            (true, false) => return,
-            (false, true) => {}
-            (false, false) => {
-                let seed = mix(self.services.turn.setup.seed) ^ u64::from(self.services.turn.setup.id.0);
-                self.broker().connect_internal(
-                    id,
-                    ordinary_producer(u128::from(mix(seed)) << 64 | u128::from(mix(!seed))),
-                    now,
-                );
+        let is_connected = self.broker().find_client(id).is_some();
+        if self.services.state.topics_mut().is_idle() {
+            if is_connected {
+                self.disconnect();
             }
+            return;
         }
+        if !is_connected {
+            // The producer is the same for all its connections, which is why `last_number` outlives them.
+            let seed = mix(self.services.turn.setup.seed) ^ u64::from(self.services.turn.setup.id.0);
+            let producer = ordinary_producer(u128::from(mix(seed)) << 64 | u128::from(mix(!seed)));
+            self.broker().connect_internal(id, producer, now);
+        }
+        // A task leaves its queue only once it is sent, so that one which stalls is tried again.
         for priority in [Priority::Probes, Priority::Services] {
             while let Some(task) = self.services.state.topics_mut().next_task(priority, now)
                 && self.broker().find_client(id).is_some_and(|client| takes_tasks(client, priority))
@@ -264,6 +275,7 @@ impl Internal<'_> {
         }
     }
 
+    /// Describes why the self-check has not passed, for the report of the watchdog.
     fn pending_check(&mut self) -> PendingCheck {
         let id = self.state.id();
         let stall = self.broker().find_client(id).and_then(ClientView::stalled);
@@ -274,7 +286,8 @@ impl Internal<'_> {
             return PendingCheck::AwaitsReplies { shard: to.0.into(), replies: quotas.replies(to) };
         }
         PendingCheck::Waits(format!(
-            "its internal client is {}, with {} probes and {} other tasks queued and {} publishes in progress",
+            "its internal client is {}, with {} probes and {} other tasks queued and {} publishes in \
+             progress",
             stall.map_or_else(|| "not stalled".to_owned(), |stall| format!("stalled ({stall:?})")),
             self.services.state.queued(Priority::Probes),
             self.services.state.queued(Priority::Services),
@@ -289,7 +302,8 @@ impl Internal<'_> {
         task: Task,
         now: Time,
     ) -> Result<(), Halted> {
-        self.broker().check_share(id, true)?;
+        self.broker().require_share(id)?;
+        // Probes skip the limit on open requests, or publishes that wait for another node would make this one look stuck.
         if priority == Priority::Services {
             self.broker().check_request(id, now)?;
         }
@@ -304,6 +318,7 @@ impl Internal<'_> {
                 self.publish(id, task, &message, now)?;
             }
             Task::Subscribe(subscription) => {
+                // The service may have ended the watch while the task was queued.
                 if let Some((topic, start)) = self.services.state.topics_mut().watched(subscription) {
                     let request =
                         self.broker().subscribe(id, &Subscribe { subscription, topic: &topic, start }, &[]);
@@ -326,14 +341,17 @@ impl Internal<'_> {
 
     fn publish(&mut self, id: ConnectionId, task: Task, message: &Message, now: Time) -> Result<(), Halted> {
         let Message { topic, properties, body, producer } = message;
+        // A message with a producer of its own is the first and only one of that producer.
+        let number = if producer.is_some() { 1 } else { self.state.last_number + 1 };
         let publish = Publish {
             ttl_ms: Some(properties.ttl_ms).filter(|ttl_ms| *ttl_ms > 0),
             headers: Headers::from_encoded(&properties.headers),
             is_last_value: properties.is_last_value,
-            ..Publish::new(if producer.is_some() { 1 } else { self.state.last_number + 1 }, topic, body)
+            ..Publish::new(number, topic, body)
         };
         let author = Author { producer: *producer, user: Some((properties.user, &properties.sender)) };
-        let request = self.broker().publish_as(id, author, &publish, None, body.len() as u32, now)?;
+        let order = None;
+        let request = self.broker().publish_as(id, author, &publish, order, body.len() as u32, now)?;
         self.state.last_number += 1;
         self.state.publishes.push_back((request, task));
         Ok(())
@@ -355,9 +373,13 @@ impl Internal<'_> {
 
 /// The sink of the internal client. It keeps the deliveries of one step, because the services can't run while the client is borrowed.
 #[derive(Default)]
-struct Inbox(SmallVec<[Arrival; 3]>);
+struct Inbox {
+    /// A step has at most two gaps and a message.
+    arrivals: SmallVec<[Arrival; 3]>,
+}
 
 struct Arrival {
+    /// The subscription, which the services call a *watch*.
     watch: SubscriptionId,
     /// The position to which it has moved the watch.
     reached: Position,
@@ -367,7 +389,7 @@ struct Arrival {
 
 impl Inbox {
     fn push(&mut self, source: &CursorView<'_>, reached: Position, watched: Option<Watched>) {
-        self.0.push(Arrival { watch: source.subscription, reached, watched });
+        self.arrivals.push(Arrival { watch: source.subscription, reached, watched });
     }
 }
 

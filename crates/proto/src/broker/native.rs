@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `session` | the state of one connection: decoder, heartbeats, deadlines |
 //! | `input` | decodes frames, and passes them to the broker |
-//! | `output` | encodes answers and deliveries when the socket is writable, and reports what the socket has accepted |
+//! | `output` | encodes answers and deliveries for a writable socket, and reports what it has accepted |
 //!
 //! The sequence numbers of a client's frames are the numbers of its requests, and those of the node's frames are the numbers of its
 //! deliveries.
@@ -95,6 +95,7 @@ impl NativeState {
 }
 
 impl Native<'_> {
+    /// The session of a connection, together with its client.
     #[inline]
     #[track_caller]
     fn session(&mut self, id: ConnectionId) -> (&mut Session, ClientView<'_>) {
@@ -112,6 +113,7 @@ impl Native<'_> {
     fn jittered_heartbeat(&mut self) -> Duration {
         let turn = self.broker.turn();
         let interval_us = turn.config.heartbeat_interval.as_micros() as u64;
+        // The random part is a multiple of 1/256 of that quarter.
         let share = turn.random.below(256);
         Duration::from_micros(interval_us - (interval_us / 4 * share).div_ceil(256))
     }
@@ -123,6 +125,7 @@ impl SocketProtocol for Native<'_> {
     }
 
     fn handle_end_of_input(&mut self, id: ConnectionId, now: Time) {
+        // A client that has shut down its sending direction gets no more heartbeats. Its timer is used as the deadline for the answers to its publishes instead.
         let deadline = now + self.broker.turn().config.publish_deadline;
         let (session, client) = self.session(id);
         if client.accepts_input() {
@@ -139,17 +142,19 @@ impl SocketProtocol for Native<'_> {
         self.broker.expire_requests(id, now);
         let (session, client) = self.session(id);
         let phase = client.phase();
-        // The last answer may have come just now, and the socket may have taken only a part of it.
+        // The last answer may have come just now, and the socket may have taken only a part of it. So the deadline for answers is extended, but only once.
         let is_extended = session.heartbeat_at > session.received_at + client.config().publish_deadline;
         if phase == Phase::Ending && now >= session.heartbeat_at && !is_extended {
             session.heartbeat_at = now + LAST_ANSWER_MAX;
         }
+        // The shard itself may be late, and the heartbeat of the client may be among the unread input.
         if is_unread && !matches!(phase, Phase::Connecting | Phase::Ending) {
             session.postpone_silence(client.config(), now);
         }
         if phase == Phase::Open && now >= session.heartbeat_at {
             self.owe_heartbeat(id);
         }
+        // A client that is closed below still has to get its BYE, so its connection must not be dropped yet.
         if self.broker.dismiss_if_expired(id, now).is_err() {
             return false;
         }
@@ -158,9 +163,9 @@ impl SocketProtocol for Native<'_> {
             self.broker.time_out(id, code, now);
             return false;
         }
-        let is_over = phase == Phase::Ending && now >= session.heartbeat_at;
+        let may_drop_connection = phase == Phase::Ending && now >= session.heartbeat_at;
         self.broker.touch(id);
-        is_over
+        may_drop_connection
     }
 
     fn restart_timeouts(&mut self, id: ConnectionId, now: Time) {

@@ -40,6 +40,7 @@ use request::{Head, Parameters};
 use response::StreamError;
 use std::ops::Index;
 use std::time::Duration;
+use tracing::debug;
 
 /// Time for the subscriptions of a stream to start. It includes a failover of a partition, which takes up to 4 s.
 const START_MAX: Duration = Duration::from_secs(8);
@@ -149,6 +150,7 @@ impl Stream {
     fn own_deadline(&self, client: ClientView<'_>) -> Time {
         let config = client.config();
         match self.step {
+            // The client has left, and the event loop gets this long to send the rest of the output.
             _ if client.phase() == Phase::Ending => self.timer + config.ack_timeout,
             Step::Requesting(_) => self.timer + client.handshake_timeout().0,
             Step::Starting { .. } => self.timer + START_MAX,
@@ -161,10 +163,12 @@ impl Stream {
         self.rare.as_ref()?.leaves_at
     }
 
+    /// The rare state, which is allocated if there is none.
     fn rare(&mut self) -> &mut Rare {
         self.rare.get_or_insert_default()
     }
 
+    /// Frees the rare state if it is empty.
     fn free_unused(&mut self) {
         self.rare.take_if(|rare| {
             rare.origin.is_none()
@@ -236,6 +240,7 @@ impl Sse<'_> {
         (&mut self.state.streams[id.slot], self.broker.client(id))
     }
 
+    /// Parses a request, connects its client, and subscribes to its topics. It runs again from the start if the client has to wait for admission.
     fn handle_request(
         &mut self,
         id: ConnectionId,
@@ -249,6 +254,7 @@ impl Sse<'_> {
             self.state.streams[id.slot].rare().origin = Some(origin.into());
         }
         if let Some(headers) = head.preflight {
+            // A preflight request has no stream. Its response is written as the last output of the close.
             self.state.streams[id.slot].rare().preflight = Some(headers.into());
             self.broker.close(id, CloseCode::Normal);
             return Ok(());
@@ -265,10 +271,11 @@ impl Sse<'_> {
             wants_receipts: false,
             wants_nodes: false,
         };
+        // A stalled client passes its request again. For a refused one, the close code makes the response.
         if let Err(Halted) = self.broker.connect(id, &credentials, SystemStart::None, now) {
             return Ok(());
         }
-        let authorization = self.stream(id).1.authorization();
+        let authorization = self.broker.client(id).authorization();
         if rules.needs_token && authorization.is_none() {
             return Err(StreamError::closed(
                 CloseCode::OriginRefused,
@@ -277,7 +284,10 @@ impl Sse<'_> {
             ));
         }
         let mut topics = parameters.topics.clone();
-        if let (true, Some(authorization)) = (topics.is_empty(), authorization) {
+        // Without topics in the URL, the stream has those that the token lists.
+        if topics.is_empty()
+            && let Some(authorization) = authorization
+        {
             topics.extend(authorization.topics.iter().map(str::to_owned));
         }
         self.subscribe(id, topics, &parameters, now)
@@ -294,7 +304,8 @@ impl Sse<'_> {
         topics.dedup();
         if !(1..=TOKEN_TOPICS_MAX).contains(&topics.len()) {
             return Err(StreamError::malformed(format!(
-                "a stream needs 1 to {TOKEN_TOPICS_MAX} topics; add them to the URL, as in ?topic=alarm.fire"
+                "a stream needs 1 to {TOKEN_TOPICS_MAX} topics; add them to the URL, as in \
+                 ?topic=alarm.fire"
             )));
         }
         let stream = &mut self.state.streams[id.slot];
@@ -302,6 +313,7 @@ impl Sse<'_> {
         stream.step = Step::Starting { unanswered: count };
         stream.timer = now;
         stream.topics = count;
+        // The topics of a token can differ at the next request, so their ids have tags even if there is only one.
         stream.is_tagged = parameters.topics.len() != 1;
         let is_tagged = stream.is_tagged;
         for (number, topic) in (0..).zip(&topics) {
@@ -312,8 +324,11 @@ impl Sse<'_> {
                 TopicName::check(topic)
                     .map_err(|error| StreamError::refused(ErrorCode::TopicInvalid, error))?;
             }
-            let after = parameters.after.as_deref().map(|after| id::cursor_of(topic, after, is_tagged));
-            let (start, cursors) = match after.transpose()?.flatten() {
+            let saved = match &parameters.after {
+                Some(last_id) => id::cursor_of(topic, last_id, is_tagged)?,
+                None => None,
+            };
+            let (start, cursors) = match saved {
                 None => (parameters.start, Vec::new()),
                 Some(SavedCursor::Topic(position)) => (Start::After(position), Vec::new()),
                 Some(SavedCursor::Filter(positions))
@@ -344,10 +359,11 @@ impl Sse<'_> {
         Ok(())
     }
 
-    /// Closes a stream, whose last output is this problem.
+    /// Closes a stream, whose last output is this problem. A stream that is closing already keeps its first reason.
     fn end(&mut self, id: ConnectionId, problem: StreamError) {
         let (stream, client) = self.stream(id);
         if client.close_code().is_none() {
+            debug!(client = ?id, ?problem, "ending an event stream");
             let code = problem.close_code();
             stream.rare().problem = Some(problem);
             self.broker.close(id, code);
@@ -360,17 +376,17 @@ impl SocketProtocol for Sse<'_> {
     fn handle_input(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received {
         let (stream, client) = self.stream(id);
         if let (Step::Requesting(rules), Phase::Connecting) = (stream.step, client.phase())
-            && self.broker.check_share(id, true).is_ok()
+            && self.broker.require_share(id).is_ok()
             && let Err(problem) = self.handle_request(id, bytes, rules, now)
         {
             self.end(id, problem);
         }
         // A request that has to wait is passed again.
-        let is_stalled = self.stream(id).1.stalled().is_some();
+        let is_stalled = self.broker.client(id).stalled().is_some();
         Received { used: if is_stalled { 0 } else { bytes.len() }, needed: 0 }
     }
 
-    /// That is how a client leaves a stream.
+    /// A client leaves a stream by closing its connection.
     fn handle_end_of_input(&mut self, id: ConnectionId, now: Time) {
         let (stream, client) = self.stream(id);
         if client.accepts_input() {
@@ -390,6 +406,7 @@ impl SocketProtocol for Sse<'_> {
         let (stream, client) = self.stream(id);
         let is_due = now >= stream.own_deadline(client);
         match (client.phase(), stream.step) {
+            // Only a client that has left is dropped. All others first get the end of their response.
             (Phase::Ending, _) => return is_due,
             (Phase::Open, _) if stream.leaves_at().is_some_and(|at| now >= at) => {
                 self.end(
@@ -413,6 +430,7 @@ impl SocketProtocol for Sse<'_> {
                     ),
                 );
             }
+            // The socket has had no space for the heartbeat during the whole timeout.
             (Phase::Open, _) if is_due && stream.is_heartbeat_owed => {
                 self.end(
                     id,

@@ -1,8 +1,11 @@
 //! [`Subscriptions`]: starts and ends the cursors of clients in topic logs, and decides what each of them gets next.
 //!
+//! A subscription has one *cursor* in each partition that it reads. The cursor is stored in the row of its client, and is listed as a subscriber in the topic log. It is *waiting* until its start position is known, and *pending* while it is in its client's queue of cursors that may have something to deliver. To *wake* a subscriber is to make its cursor pending.
+//!
 //! | module | what it does |
 //! | --- | --- |
-//! | `start` | lets a subscription wait until the state of its topic logs is known, and then places its cursors |
+//! | `start` | waits until the state of a subscription's topic logs is known, and then places its cursors |
+//! | `early_logs` | wakes cursors from an earlier generation when the routes say where they go on |
 //! | `fan_out` | adds messages to topic logs, and wakes their subscribers |
 //! | `broadcasts` | wakes the subscribers of large topic logs over several turns |
 //! | `catch_up` | reads pages for the subscriptions that are before the log of their filter |
@@ -11,7 +14,7 @@
 //! | `lookahead` | decides what a subscription gets next: messages, gaps or progress |
 //! | `outgoing` | what a client has to get, and moves its cursors once that was sent |
 //! | `delivery` | the loop that passes deliveries to the sink of a protocol |
-//! | `merge` | the same loop for a client that gets each partition in one order, across its subscriptions |
+//! | `merge` | the same loop for a client that gets each partition in one order across subscriptions |
 //! | `order_waits` | wakes such a client when no earlier message can be on its way any more |
 //! | `missed` | counts the messages that subscribers miss, and reports them |
 //! | `prefetch` | loads what the next messages need into the processor's cache |
@@ -40,7 +43,7 @@ use crate::broker::base::stats::Stat;
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, LogSlot, SubIndex, Turn, work};
 use crate::broker::clients::cursors::{Sub, SubState};
-use crate::broker::clients::{Client, Clients, ClientsState};
+use crate::broker::clients::{Client, Clients, ClientsState, topic_for_log};
 use crate::broker::feed::{Feeds, FeedsState};
 use crate::broker::log::idle::log_bytes;
 use crate::broker::log::topic_log::{SubscriberRef, TopicLog};
@@ -60,6 +63,7 @@ use order_waits::OrderWaits;
 use outgoing::SentToMember;
 use progress::ProgressQueue;
 use std::collections::{BTreeMap, VecDeque};
+use tracing::debug;
 
 /// The charge for an entry among the subscribers of a topic log, whose list is at least a quarter full.
 const SUBSCRIBER_BYTES: usize = 4 * size_of::<SubscriberRef>();
@@ -78,7 +82,7 @@ pub(crate) struct SubscriptionsState {
     /// Topic logs with many waiting subscriptions that may be able to start, each with the next one to try.
     starting: BTreeMap<LogSlot, SubscriberRef>,
     /// Subscriptions that resume past the end of a partition. They are refused after the commits of the turn, if that is still so.
-    ahead: Vec<(ConnectionId, SubscriptionId)>,
+    seemingly_ahead: Vec<(ConnectionId, SubscriptionId)>,
     /// Set while the commits of the turn are known, so that such a subscription is refused at once.
     is_end_final: bool,
     /// A topic log whose subscribers were not woken for its last messages. Consecutive messages wake them only once.
@@ -134,6 +138,26 @@ pub(crate) trait Observer {
     );
 }
 
+/// The outcome of [`Subscriptions::dismiss`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Dismissal {
+    /// The client has no subscriptions any more, and waits in the queue of clients that will be closed.
+    Queued,
+    /// Nothing has changed, and the caller has to close the client at once.
+    MustCloseNow,
+}
+
+/// Why a cursor leaves its topic log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LeaveCause {
+    /// All subscriptions of the client end, because it closes or is dismissed.
+    ClientEnds,
+    /// The subscription ends, for example because it is unsubscribed or refused.
+    SubscriptionEnds,
+    /// The group has taken this lane from its member.
+    LaneTaken,
+}
+
 /// The subscriptions of a shard, with the owners that they use.
 pub(crate) struct Subscriptions<'a> {
     pub(crate) state: &'a mut SubscriptionsState,
@@ -173,7 +197,9 @@ impl SubscriptionsState {
     pub(crate) fn wake(&self, turn: &Turn) -> Wake {
         Wake::earliest([
             Wake::now_if(self.broadcasts.has_backlog()),
-            Wake::now_if(!self.starting.is_empty() || !self.ahead.is_empty() || !self.exhausted.is_empty()),
+            Wake::now_if(
+                !self.starting.is_empty() || !self.seemingly_ahead.is_empty() || !self.exhausted.is_empty(),
+            ),
             self.catch_ups.wake(turn.config.page_requests_max()),
             Wake::now_if(!self.awaited_pages.is_empty()),
             self.progress.wake(turn.now),
@@ -206,8 +232,9 @@ impl SubscriptionsState {
                     sub.id
                 );
                 if let SubState::Active { next_index, .. } = sub.state {
-                    // A copy can get messages that are before the cursor.
+                    // The index alone does not tell, because a copy can get messages that are before the cursor.
                     let has_all = next_index >= log.next_index() || sub.cursor >= log.last();
+                    // A cursor with unread messages that nothing is going to wake would wait for ever.
                     let catches_up = sub.reads_pages() || self.exhausted.contains(&subscriber);
                     assert!(
                         has_all
@@ -259,87 +286,86 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Ends all subscriptions of an open client, and queues it to be closed with `code`. Returns false if the client has to be closed at
-    /// once instead: it waits for an answer or for the partitions of a group, which it would never get.
+    /// Ends all subscriptions of an open client, and queues it to be closed with `code`. The queue spreads the reconnects of many clients over time.
     #[must_use]
-    pub(crate) fn dismiss(&mut self, id: ConnectionId, code: CloseCode) -> bool {
+    pub(crate) fn dismiss(&mut self, id: ConnectionId, code: CloseCode) -> Dismissal {
         let client = &self.clients[id.slot];
         if client.dismissal().is_some() {
-            return true;
+            return Dismissal::Queued;
         }
+        // A client that waits for an answer, or for the partitions of a group, would never get them once its subscriptions have ended.
         let awaits_answer = client.is_in_group
             || client.requests.has_answers()
             || client.cursors.iter().any(|(_, sub)| sub.is_waiting());
         if awaits_answer || !id.has_socket() {
-            return false;
+            return Dismissal::MustCloseNow;
         }
         self.clients.queue_dismissal(id, code);
         self.end_all(id);
-        true
+        Dismissal::Queued
     }
 
     /// Removes a client whose connection is gone.
     pub(crate) fn remove_client(&mut self, id: ConnectionId) {
         self.end_all(id);
-        if self.clients[id.slot].tracing != Tracing::None {
+        let client = &self.clients[id.slot];
+        if client.tracing != Tracing::None {
             self.trace.latencies().cancel(id, None);
         }
-        // Removing the client empties its window.
-        let acked = self.clients[id.slot].window.acked();
-        if let Some(client) =
-            (Clients { state: self.clients, turn: self.turn, outbox: self.outbox }).remove(id)
-        {
-            let ending = client.ending().unwrap_or(Ending::Broken);
-            let sent = client.window.sent();
-            self.trace.record_event(
-                id,
-                self.turn.now,
-                Event::Closed {
-                    client: client.info(),
-                    ending,
-                    sent,
-                    acked,
-                    acknowledges: client.acknowledges,
-                },
-            );
-        }
+        // These are read first, because removing the client empties its window.
+        let acked = client.window.acked();
+        let sent = client.window.sent();
+        debug!(client = ?id, phase = ?client.phase(), sent = sent.0, acked = acked.0, "removing a client");
+        let removed = Clients { state: self.clients, turn: self.turn, outbox: self.outbox }.remove(id);
+        // A connection that was neither admitted nor refused leaves nothing in the delivery history.
+        let Some(client) = removed else { return };
+        let closed = Event::Closed {
+            client: client.info(),
+            ending: client.ending().unwrap_or(Ending::Broken),
+            sent,
+            acked,
+            acknowledges: client.acknowledges,
+        };
+        self.trace.record_event(id, self.turn.now, closed);
     }
 
     /// Ends all subscriptions of a client.
     pub(crate) fn end_all(&mut self, id: ConnectionId) {
         self.end_membership(id, None);
-        self.clients[id.slot].requests.withdraw(None);
+        self.clients[id.slot].requests.withdraw_all_subscribed();
+        // Removing the cursors from the queue one by one would search it for each of them.
         self.clients[id.slot].cursors.clear_pending();
+        // The last entry of the table is never free, so this visits each cursor once.
         while let Some(last) = self.clients[id.slot].cursors.end().checked_sub(1) {
             let client = &mut self.clients[id.slot];
+            // A waiting subscription will get no answer now, and its open request would hold up all later ones.
             if let Some(request) = client.cursors[last].request() {
                 client.requests.finish(request);
             }
-            self.leave(id, last, true);
+            self.leave(id, last, LeaveCause::ClientEnds);
         }
     }
 
     /// Ends one subscription, in all its partitions.
     pub(crate) fn end(&mut self, id: ConnectionId, subscription: SubscriptionId) {
         self.end_membership(id, Some(subscription));
-        self.clients[id.slot].requests.withdraw(Some(subscription));
-        for index in
-            self.clients[id.slot].cursors.with_id(subscription).map(|(index, _)| index).collect::<Vec<_>>()
-        {
-            self.leave(id, index, false);
+        self.clients[id.slot].requests.withdraw_subscribed(subscription);
+        let cursors = &self.clients[id.slot].cursors;
+        let indexes: Vec<SubIndex> = cursors.with_id(subscription).map(|(index, _)| index).collect();
+        for index in indexes {
+            self.leave(id, index, LeaveCause::SubscriptionEnds);
         }
     }
 
     /// Takes one lane from the subscription of a member of a group, if it has that lane.
     pub(crate) fn end_lane(&mut self, id: ConnectionId, subscription: SubscriptionId, lane: LaneId) {
-        let is_there = |(_, sub): &(SubIndex, &Sub)| self.logs[sub.log].lane_id() == lane;
-        if let Some(index) =
-            { self.clients[id.slot].cursors.with_id(subscription).find(is_there).map(|(index, _)| index) }
-        {
-            self.clients[id.slot].requests.answer_again(subscription);
-            self.leave(id, index, false);
-            self.clients.touch(id.slot);
-        }
+        let reads_lane = |(_, sub): &(SubIndex, &Sub)| self.logs[sub.log].lane_id() == lane;
+        let cursors = &self.clients[id.slot].cursors;
+        let Some((index, _)) = cursors.with_id(subscription).find(reads_lane) else { return };
+        // The member learns of the change from a new answer, which lists the lanes that it still has.
+        self.clients[id.slot].requests.answer_again(subscription);
+        self.leave(id, index, LeaveCause::LaneTaken);
+        self.clients.touch(id.slot);
     }
 
     /// Tells presence again about the subscriptions of a client, whose token or whose settings may have changed.
@@ -347,65 +373,87 @@ impl Subscriptions<'_> {
         for index in 0..self.clients[id.slot].cursors.end() {
             let client = &self.clients[id.slot];
             let Some(sub) = client.cursors.at(index) else { continue };
+            let log = &self.logs[sub.log];
+            let is_subscribed = true;
             let (released, charged) =
-                self.observer.handle_presence(self.turn, &self.logs[sub.log], id, client, sub.id, true);
+                self.observer.handle_presence(self.turn, log, id, client, sub.id, is_subscribed);
             self.clients.ledger.adjust(id.slot, released, charged);
         }
     }
 
+    /// Takes a client out of the group of one subscription, or out of all its groups if `subscription` is `None`.
     fn end_membership(&mut self, id: ConnectionId, subscription: Option<SubscriptionId>) {
         let client = &mut self.clients[id.slot];
         if client.is_in_group {
             self.observer.handle_member_left(self.turn, id, client, subscription);
+            // The observer clears this flag when the client has left its last group.
             if !client.is_in_group {
                 self.clients.ledger.release_member(id.slot);
             }
         }
     }
 
-    /// Removes a cursor from its topic log.
-    fn leave(&mut self, id: ConnectionId, index: SubIndex, is_by_close: bool) {
+    /// Removes a cursor from its client and from its topic log, and releases what was charged for it. The topic log may be removed too.
+    fn leave(&mut self, id: ConnectionId, index: SubIndex, cause: LeaveCause) {
         let client = &mut self.clients[id.slot];
         let subscriber = SubscriberRef { client: id.slot, sub: index };
-        let before = client.cursors.memory();
+        let cursors_bytes_before = client.cursors.memory();
         let sub = client.cursors.remove(index);
-        let memory = client.cursors.memory();
+        let cursors_bytes = client.cursors.memory();
         if sub.reads_pages() {
             self.state.catch_ups.remove(subscriber);
         }
         let log = &mut self.logs[sub.log];
-        let (presence_bytes, _) = self.observer.handle_presence(self.turn, log, id, client, sub.id, false);
+        debug!(
+            client = ?id,
+            subscription = sub.id.0,
+            topic = topic_for_log(&log.text),
+            partition = %log.partition,
+            position = %sub.cursor,
+            head = %log.head(),
+            had_started = !sub.is_waiting(),
+            ?cause,
+            "subscription ended"
+        );
+        let is_subscribed = false;
+        let (presence_bytes, _) =
+            self.observer.handle_presence(self.turn, log, id, client, sub.id, is_subscribed);
+        // A latency sample that waits for a delivery of this cursor would never be completed.
         if client.tracing == Tracing::Send && self.trace.latencies().cancel(id, Some(index)) {
             client.tracing = Tracing::None;
         }
         self.turn.work += work::SUBSCRIPTION;
         self.turn.stats.sub(Stat::Subscriptions, u64::from(!id.is_internal()));
-        if self.state.waiting.remove(&(sub.log, subscriber)).is_none() {
-            let text = log.text.clone();
-            let lane = log.lane_id();
-            let last_sent = client.window.sent();
-            self.trace.record_event(
-                id,
-                self.turn.now,
-                Event::Left { sub: index, text, lane, to: sub.cursor, last_sent, is_by_close },
-            );
+        let was_waiting = self.state.waiting.remove(&(sub.log, subscriber)).is_some();
+        // The delivery history has no start of a waiting cursor, so it gets no end either.
+        if !was_waiting {
+            let left = Event::Left {
+                sub: index,
+                text: log.text.clone(),
+                lane: log.lane_id(),
+                to: sub.cursor,
+                last_sent: client.window.sent(),
+                is_by_close: cause == LeaveCause::ClientEnds,
+            };
+            self.trace.record_event(id, self.turn.now, left);
         }
-        assert_eq!(
-            log.subscribers.swap_remove(sub.subscriber as usize),
-            subscriber,
-            "{} has another subscriber there",
-            log.text
-        );
+
+        let removed = log.subscribers.swap_remove(sub.subscriber as usize);
+        assert_eq!(removed, subscriber, "{} has another subscriber there", log.text);
+        // The user of the first subscriber pays for the topic log itself.
         let shared = if sub.subscriber == 0 {
             shared_bytes(&log.text, log.filter, log.partition, self.turn)
         } else {
             0
         };
-        self.clients.ledger.adjust(id.slot, SUBSCRIBER_BYTES + shared + before + presence_bytes, memory);
+        let released = SUBSCRIBER_BYTES + shared + cursors_bytes_before + presence_bytes;
+        self.clients.ledger.adjust(id.slot, released, cursors_bytes);
+        // The last subscriber has moved to the free index, and takes over the charge if it is the first one now.
         if let Some(moved) = log.subscribers.get(sub.subscriber as usize) {
             self.clients[moved.client].cursors[moved.sub].subscriber = sub.subscriber;
-            self.clients.ledger.adjust(moved.client, 0, shared);
+            self.clients.ledger.force_charge(moved.client, shared);
         }
+        // `SUBSCRIBER_BYTES` only covers a list that is a quarter full. Despite its name, `grow` also shrinks.
         if log.subscribers.len() < log.subscribers.capacity() / 4 {
             log.subscribers.grow(2 * log.subscribers.len());
         }

@@ -14,6 +14,7 @@ use multibeam_wire::{
     CloseCode, Cursor, Cursors, ErrorCode, Offset, Position, Replay, SavedCursor, Start, Subscribe,
     SubscriptionId, TopicFilter,
 };
+use tracing::debug;
 
 const SUBSCRIPTION: SubscriptionId = SubscriptionId(1);
 
@@ -22,6 +23,14 @@ pub(super) struct Reading {
     has_subscribed: bool,
     /// `None` until the subscription has started.
     page: Option<JsonPage>,
+}
+
+/// How far the page has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum PageState {
+    Complete,
+    /// The client is touched when it can go on.
+    Incomplete,
 }
 
 impl Reading {
@@ -39,42 +48,54 @@ impl Reading {
             return None;
         }
         let result = if client.is_node_isolated() {
+            // An isolated node may lack the latest messages, and could not tell.
+            debug!(client = ?id, "refusing a request for history because the node is isolated");
             CallResult::Isolated
         } else {
             match self.read(broker, id, request, now) {
-                Ok(true) => CallResult::Page(self.page.take()?.finish(request)),
-                Ok(false) if is_late => CallResult::Refused(ErrorCode::Deadline),
-                Ok(false) => return None,
-                Err(code) => CallResult::Refused(code),
+                Ok(PageState::Complete) => CallResult::Page(self.page.take()?.finish(request)),
+                Ok(PageState::Incomplete) if is_late => {
+                    debug!(
+                        client = ?id,
+                        code = ErrorCode::Deadline.label(),
+                        "refusing a request for history"
+                    );
+                    CallResult::Refused(ErrorCode::Deadline)
+                }
+                Ok(PageState::Incomplete) => return None,
+                Err(code) => {
+                    debug!(client = ?id, code = code.label(), "refusing a request for history");
+                    CallResult::Refused(code)
+                }
             }
         };
+        // The client is kept for further calls, which use the same id for their subscriptions.
         if broker.has_subscription(id, SUBSCRIPTION) {
             broker.unsubscribe(id, SUBSCRIPTION);
         }
         Some(result)
     }
 
-    /// Does what the client's share of the turn allows. Returns whether the page is complete.
+    /// Subscribes if that is not done yet, and reads as much as the client's share of the turn allows.
     fn read(
         &mut self,
         broker: &mut Broker<'_>,
         id: ConnectionId,
         request: &HistoryRequest,
         now: Time,
-    ) -> Result<bool, ErrorCode> {
+    ) -> Result<PageState, ErrorCode> {
         self.receive_answers(broker, id, request, now)?;
         if !self.has_subscribed {
             let is_stalled = broker.client(id).stalled().is_some();
-            if is_stalled
-                || broker.check_share(id, true).and_then(|()| broker.check_request(id, now)).is_err()
-            {
-                return Ok(false);
+            if is_stalled || broker.require_share(id).and_then(|()| broker.check_request(id, now)).is_err() {
+                return Ok(PageState::Incomplete);
             }
             self.has_subscribed = true;
             subscribe(broker, id, request)?;
             self.receive_answers(broker, id, request, now)?;
         }
-        let Some(page) = &mut self.page else { return Ok(false) };
+        // The subscription has not started yet. Its answer touches the client.
+        let Some(page) = &mut self.page else { return Ok(PageState::Incomplete) };
         let work_max = broker.turn().end_of_share();
         let mut out = broker.outgoing(id, now);
         let mut stop = Stop::Full;
@@ -87,13 +108,15 @@ impl Reading {
         broker.acknowledge_all(id, now);
         broker.end_output(id, now);
         match stop {
+            // The share of the turn is used up, and nothing else would make the client run again.
             Stop::Full if !page.is_complete() => broker.touch(id),
             Stop::Full | Stop::Exhausted | Stop::Blocked => {}
             Stop::TooSlow => broker.close(id, CloseCode::TooSlow),
         }
-        Ok(page.is_complete())
+        Ok(if page.is_complete() { PageState::Complete } else { PageState::Incomplete })
     }
 
+    /// Takes the queued answers. The first one to the subscription begins the page, and a refusal ends the call.
     fn receive_answers(
         &mut self,
         broker: &mut Broker<'_>,
@@ -121,6 +144,7 @@ impl Reading {
     }
 }
 
+/// Opens the subscription that delivers the range of a request.
 fn subscribe(broker: &mut Broker<'_>, id: ConnectionId, request: &HistoryRequest) -> Result<(), ErrorCode> {
     let HistoryRequest { topic, range, limit } = request;
     let positions: Vec<(u32, Position)> = match range {
@@ -129,6 +153,7 @@ fn subscribe(broker: &mut Broker<'_>, id: ConnectionId, request: &HistoryRequest
         }
         HistoryRange::Before(cursor) | HistoryRange::After(cursor) => {
             match (cursor, TopicFilter::has_wildcard(topic)) {
+                // The broker ignores the number of the partition in the cursor of a topic.
                 (SavedCursor::Topic(position), false) => vec![(0, *position)],
                 (SavedCursor::Filter(positions), true) => {
                     positions.iter().map(|(partition, position)| (partition.0, *position)).collect()
@@ -139,6 +164,7 @@ fn subscribe(broker: &mut Broker<'_>, id: ConnectionId, request: &HistoryRequest
     };
     let cursor = |(partition, position): (u32, Position)| {
         if let HistoryRange::Before(_) = range {
+            // Reading backwards is a replay from the start of the generation, which ends at the caller's position.
             let replay_to = Some(position.offset).filter(|to| to.0 > 0);
             Cursor { partition, position: Position { offset: Offset(0), ..position }, replay_to }
         } else {

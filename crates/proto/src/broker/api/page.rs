@@ -14,7 +14,9 @@ use std::sync::Arc;
 
 /// Its times are in milliseconds since 1970, and each message is kept as JSON.
 #[derive(Debug)]
-pub(super) struct JsonPage(Page<u64, PageJson, GapReason>);
+pub(super) struct JsonPage {
+    page: Page<u64, PageJson, GapReason>,
+}
 
 const fn partition_of(cursor: &CursorView<'_>) -> wire::PartitionId {
     wire::PartitionId(cursor.log.partition.number())
@@ -37,6 +39,7 @@ impl JsonPage {
                 | HistoryRange::Oldest
                 | HistoryRange::Since(_)
                 | HistoryRange::After(_) => source,
+                // This request only wants the cursor, so its range is empty.
                 HistoryRange::End => Source::new(partition, started.from, started.from),
             });
         }
@@ -51,17 +54,17 @@ impl JsonPage {
             messages_max: request.limit as usize,
             bytes_max: HISTORY_BYTES_MAX,
         };
-        Ok(Self(Page::new(direction, limits, &sources)))
+        Ok(Self { page: Page::new(direction, limits, &sources) })
     }
 
     pub(super) fn is_complete(&self) -> bool {
-        self.0.reading().next().is_none()
+        self.page.reading().next().is_none()
     }
 
     /// The response to `request`, as JSON.
     pub(super) fn finish(self, request: &HistoryRequest) -> PageJson {
         let topic = request.topic.as_str();
-        let page = self.0.finish();
+        let page = self.page.finish();
         let cursor = if TopicFilter::has_wildcard(topic) {
             SavedCursor::of_filter(page.next).ok()
         } else {
@@ -95,7 +98,7 @@ impl JsonPage {
 
 impl Sink for JsonPage {
     fn gap(&mut self, _from: &mut Outgoing<'_>, source: &CursorView<'_>, gap: Gap) -> Result<(), Blocked> {
-        self.0.add_gap(partition_of(source), page::Gap { from: gap.from, to: gap.to, reason: gap.reason });
+        self.page.add_gap(partition_of(source), page::Gap { from: gap.from, to: gap.to, reason: gap.reason });
         Ok(())
     }
 
@@ -107,8 +110,9 @@ impl Sink for JsonPage {
     ) -> Result<(), Blocked> {
         let (_, delivery) = message.decode();
         let position = message.position();
+        // The page calls the closure only for a message that it keeps, so no other one is encoded or counted as work.
         let mut json_bytes = 0;
-        self.0.add_message(partition_of(source), position, delivery.metadata.time_ms, || {
+        self.page.add_message(partition_of(source), position, delivery.metadata.time_ms, || {
             let mut out = PageJson::default();
             let large = message.log().large_body(message.index());
             let message = Message {
@@ -118,6 +122,7 @@ impl Sink for JsonPage {
                 metadata: delivery.metadata,
                 body: delivery.body,
             };
+            // The page refers to a large body instead of encoding it, which would take this shard too long.
             if let Some(body) = large {
                 message.write_fields(&mut out.json);
                 out.push_body(Arc::clone(body));
@@ -135,6 +140,6 @@ impl Sink for JsonPage {
     }
 
     fn progress(&mut self, _from: &mut Outgoing<'_>, source: &CursorView<'_>, to: Position) {
-        self.0.add_progress(partition_of(source), to);
+        self.page.add_progress(partition_of(source), to);
     }
 }

@@ -11,6 +11,7 @@ use crate::time::Time;
 use multibeam_wire::limits::KEYS_MAX;
 use multibeam_wire::{ErrorCode, Headers, Keys, Outcome, Publish, flow};
 use std::ops::Range;
+use tracing::debug;
 
 /// The result of a message that was not passed on when the call ended.
 const UNSENT: PublishRefusal = PublishRefusal { code: ErrorCode::Deadline, outcome: Outcome::NotStored };
@@ -71,8 +72,12 @@ impl Publishing {
         let first_number = *last_number + 1;
         *last_number += messages.last().map_or(0, |last| numbers_before(messages.len(), last));
         let refused = broker.count_batch(id, topics, now).err();
-        let results =
-            vec![Err(refused.map_or(UNSENT, |code| PublishRefusal::of_attempt(code, false))); topics];
+        if let Some(code) = refused {
+            debug!(client = ?id, messages = topics, code = code.label(), "refusing a batch of publishes");
+        }
+        // Each message has this result until it is passed on.
+        let initial = refused.map_or(UNSENT, |code| PublishRefusal { code, outcome: Outcome::NotStored });
+        let results = vec![Err(initial); topics];
         Self { first_request, first_number, sent: Vec::new(), results, order, is_refused: refused.is_some() }
     }
 
@@ -93,21 +98,37 @@ impl Publishing {
         }
         let classes = &broker.turn().config.classes;
         let is_outdated = self.order.as_ref().is_some_and(|order| order.is_outdated(classes));
+        // After a change of the classes, a later message could overtake an earlier one in another partition. So the call ends as if it were late, and its caller retries.
         let is_late = is_late || (is_outdated && self.sent.len() < messages.len());
-        while let Some(message) = messages.get(self.sent.len())
-            && !is_late
-            && broker
-                .find_client(id)
-                .is_some_and(|client| client.accepts_input() && client.stalled().is_none())
-            && self.send(broker, id, message, now).is_ok()
-        {}
+        if !is_late {
+            self.send_remaining(broker, id, messages, now);
+        }
         let client = broker.client(id);
         let has_ended = if client.accepts_input() {
             is_late || (self.sent.len() == messages.len() && client.are_requests_done())
         } else {
+            // The client was closed, but some of its messages may be stored, and the caller has to learn that.
             !self.sent.is_empty()
         };
         has_ended.then(|| CallResult::Published(std::mem::take(&mut self.results)))
+    }
+
+    /// Passes messages on until the client stalls or closes.
+    fn send_remaining(
+        &mut self,
+        broker: &mut Broker<'_>,
+        id: ConnectionId,
+        messages: &[CallMessage],
+        now: Time,
+    ) {
+        while let Some(message) = messages.get(self.sent.len()) {
+            let may_send = broker
+                .find_client(id)
+                .is_some_and(|client| client.accepts_input() && client.stalled().is_none());
+            if !may_send || self.send(broker, id, message, now).is_err() {
+                return;
+            }
+        }
     }
 
     fn send(
@@ -117,7 +138,7 @@ impl Publishing {
         message: &CallMessage,
         now: Time,
     ) -> Result<(), Halted> {
-        broker.check_share(id, true)?;
+        broker.require_share(id)?;
         broker.check_request(id, now)?;
         broker.turn().work += work::FRAME;
         let start = self.sent.last().map_or(0, |range| range.end);
@@ -145,6 +166,7 @@ impl Publishing {
         Ok(())
     }
 
+    /// Takes the receipts and answers of the client, and stores them as the results of their messages.
     fn receive(&mut self, broker: &mut Broker<'_>, id: ConnectionId, now: Time) {
         let mut out = broker.outgoing(id, now);
         for Receipt { first, count, mut stored } in out.client().receipts().copied() {
@@ -174,6 +196,7 @@ impl Publishing {
         broker.end_output(id, now);
     }
 
+    /// The results of the message with this request, one for each of its topics. The requests of a call are consecutive.
     fn results_of(&mut self, request: RequestNumber) -> &mut [PublishResult] {
         let topics = self.sent[self.first_request.distance(request) as usize].clone();
         &mut self.results[topics]

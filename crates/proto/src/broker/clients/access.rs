@@ -4,7 +4,7 @@
 //! It does the same when the policy changes, since that gives rights too.
 
 use super::subscription_tokens::{INDEX_BYTES, PUBLISH_FILTERS_BYTES_MAX, TOKENS_PER_CLIENT_MAX};
-use super::{Clients, ClientsState, CloseDetail, Exceeded, Phase};
+use super::{Clients, ClientsState, CloseDetail, Phase};
 use crate::broker::base::columns::has_socket;
 use crate::broker::base::config::Access;
 use crate::broker::base::stats::Stat;
@@ -17,6 +17,7 @@ use multibeam_token::{Action, Authorization, Manage, Policy, Revocations, Token,
 use multibeam_wire::limits::{DETAIL_BYTES_MAX, TOPIC_BYTES_MAX};
 use multibeam_wire::{CloseCode, ErrorCode, PRESENCE_PREFIX, PRESENCE_SUMMARY_SUFFIX, SubscriptionId};
 use std::collections::VecDeque;
+use tracing::debug;
 
 /// Start of the topic of the console. The rest is a secret that the admin server tells.
 pub const CONSOLE_PREFIX: &str = "$.console-";
@@ -28,6 +29,24 @@ pub struct Denial {
     /// Number and name of a close code or an error code.
     pub code: (u16, &'static str),
     pub detail: String,
+}
+
+/// The outcome of [`Clients::renew`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Renewed {
+    /// The new token allows the same as the old one.
+    Unchanged,
+    /// The subscriptions of the client have to be checked against the new token.
+    NeedsCheck,
+}
+
+/// Why the token of a subscription was not accepted. Its previous token stays.
+#[derive(Debug)]
+pub(crate) enum SubscriptionTokenError {
+    /// The request has to be refused with this code.
+    Refused(ErrorCode),
+    /// This node can't check tokens at present, so the client has to be closed.
+    Fatal(TokenError),
 }
 
 /// A check lists up to this many clients, and otherwise visits all.
@@ -58,8 +77,17 @@ pub(super) struct AccessChecks {
     /// The epoch of the metadata when the present check began, and the same for the last one that is complete.
     began_in: u64,
     checked_in: u64,
-    /// At most two for each client: its first missing right, and its close.
+    /// For each client: its first missing right, its close, and each message that is too large.
     denials: VecDeque<Denial>,
+}
+
+/// A topic or filter in the form in which it may be logged: without the secret of the console, and no longer than a valid name.
+pub(crate) fn topic_for_log(text: &str) -> &str {
+    if text.contains(CONSOLE_PREFIX) {
+        CONSOLE_PREFIX
+    } else {
+        &text[..text.floor_char_boundary(TOPIC_BYTES_MAX)]
+    }
 }
 
 /// Whether a topic or filter needs no right. Every client can ask for the notices when it connects, so it may also subscribe to them.
@@ -135,17 +163,15 @@ impl ClientsState {
         slot: ClientSlot,
         subscription: SubscriptionId,
     ) -> bool {
-        let token = self.subscription_tokens.remove(slot, subscription);
-        token.map(|token| self.ledger.release(slot, token.bytes() + INDEX_BYTES)).is_some()
+        let Some(token) = self.subscription_tokens.remove(slot, subscription) else { return false };
+        self.ledger.release(slot, token.bytes() + INDEX_BYTES);
+        true
     }
 
     /// When the next token of a subscription expires.
     pub(crate) fn next_token_expiry(&self, turn: &Turn) -> Option<Time> {
-        let first = self
-            .subscription_tokens
-            .first_expiry()
-            .filter(|_| !mutations::on(Mutation::SubscriptionTokenKept));
-        first.map(|(expires_ms, ..)| turn.config.access.time_of(expires_ms))
+        let (expires_ms, ..) = self.subscription_tokens.first_expiry()?;
+        Some(turn.config.access.time_of(expires_ms))
     }
 
     /// A subscription whose token has expired. The caller removes that token.
@@ -157,6 +183,13 @@ impl ClientsState {
     /// Begins the check if one is due. A check in progress is completed first, so that frequent revocations reach all slots.
     pub(crate) fn begin_revocation_check(&mut self, epoch: u64) {
         if self.checks.unchecked.is_empty() && !self.checks.due.is_empty() {
+            debug!(
+                epoch,
+                listed = self.checks.due.listed.len(),
+                slots = self.checks.due.below,
+                "checking the rights of clients"
+            );
+            // The previous check is complete by now.
             self.checks.checked_in = std::mem::replace(&mut self.checks.began_in, epoch);
             self.checks.unchecked = std::mem::take(&mut self.checks.due);
         }
@@ -164,6 +197,7 @@ impl ClientsState {
 
     /// The next open client that the check has not looked at.
     pub(crate) fn poll_unchecked(&mut self) -> Option<ConnectionId> {
+        // A client that is not open has no subscriptions. One that connects later is checked by its handshake.
         while let Some(id) = self.checks.unchecked.listed.pop() {
             if self.get(id).is_some_and(|client| client.phase == Phase::Open) {
                 return Some(id);
@@ -184,6 +218,7 @@ impl Clients<'_> {
     pub(crate) fn handle_revocations(&mut self, after: &Revocations, now: Time) {
         let before = &self.turn.routes().revoked;
         let state = &mut *self.state;
+        // A client without a socket is checked before each of its calls instead.
         let slots = after.changed_subjects(before).flat_map(|id| state.ledger.connections_of_subject(id));
         let ids = slots.filter(|slot| has_socket(*slot)).map(|slot| state.id(slot));
         let affected: Vec<ConnectionId> = ids.take(AFFECTED_MAX).collect();
@@ -205,13 +240,14 @@ impl Clients<'_> {
         self.turn.config.access = access;
     }
 
-    /// `subscriber` is set for the token of a subscription.
+    /// Parses and verifies a token, and counts the work. `subscriber` is set for the token of a subscription, and `None` for that of a connection.
     pub(super) fn verify(
         &mut self,
         token: &str,
         subscriber: Option<ConnectionId>,
         now: Time,
     ) -> Result<Authorization, TokenError> {
+        // A node that is cut off from its cluster might accept a token that was revoked meanwhile.
         self.state.check_revocations_known(now)?;
         let access = &self.turn.config.access;
         self.turn.work += work::of_parsed(token.len());
@@ -230,13 +266,16 @@ impl Clients<'_> {
         verified
     }
 
-    /// Replaces the token of a client. Returns whether its subscriptions have to be checked again.
-    pub(crate) fn renew(&mut self, id: ConnectionId, token: &str, now: Time) -> Result<bool, TokenError> {
-        let mut renewed = self.verify(token, None, now)?;
+    /// Replaces the token of a client, and queues the answer. After an error, the old token stays.
+    pub(crate) fn renew(&mut self, id: ConnectionId, token: &str, now: Time) -> Result<Renewed, TokenError> {
+        let subscriber = None;
+        let mut renewed = self.verify(token, subscriber, now)?;
+        // The certificate belongs to the connection, so it carries over to the new token.
         if let Some(chain) = self.state[id.slot].authorization().and_then(Authorization::certificate) {
             self.turn.config.access.policy.add_certificate(&mut renewed, chain.clone())?;
         }
         let client = &mut self.state[id.slot];
+        // The account and the producer of the client depend on its subject, so that can't change.
         let Some(present) =
             client.authorization.as_deref_mut().filter(|present| present.subject == renewed.subject)
         else {
@@ -244,7 +283,7 @@ impl Clients<'_> {
                 "its sub differs from that of the current token; reconnect to change the user".to_owned(),
             ));
         };
-        // An older token may be covered by a removal from a topic.
+        // A token with the same rights needs a check too if it is older, because a removal from a topic may cover it.
         let has_changed = !present.has_same_rights(&renewed)
             || present.info != renewed.info
             || renewed.issued_s() < present.issued_s();
@@ -254,7 +293,8 @@ impl Clients<'_> {
         client.requests.answer_token();
         self.state.ledger.adjust(id.slot, released, charged);
         self.state.touch(id.slot);
-        Ok(has_changed)
+        debug!(client = ?id, has_changed, "token renewed");
+        Ok(if has_changed { Renewed::NeedsCheck } else { Renewed::Unchanged })
     }
 
     /// Checks that the token of a client is not revoked, or that clients still need none.
@@ -266,22 +306,25 @@ impl Clients<'_> {
         }
     }
 
-    /// Sets or replaces the token of a subscription, and returns for how many milliseconds it is valid. After an error the
-    /// previous token stays. The outer error closes the connection.
+    /// Sets or replaces the token of a subscription, and returns for how many milliseconds it is valid.
     pub(crate) fn set_subscription_token(
         &mut self,
         id: ConnectionId,
         subscription: SubscriptionId,
         token: &str,
         now: Time,
-    ) -> Result<Result<u64, ErrorCode>, TokenError> {
+    ) -> Result<u64, SubscriptionTokenError> {
         if self.turn.config.access.policy.keys.is_empty() {
-            return Ok(Ok(u64::MAX));
+            // A node without keys ignores tokens, also those of connections.
+            return Ok(u64::MAX);
         }
         let token = match self.verify(token, Some(id), now) {
             Ok(token) => token,
-            Err(TokenError::NotReady) => return Err(TokenError::NotReady),
-            Err(error) => return Ok(Err(self.report_once(id, error.error_code(), || error.to_string()))),
+            Err(TokenError::NotReady) => return Err(SubscriptionTokenError::Fatal(TokenError::NotReady)),
+            Err(error) => {
+                let code = self.report_once(id, error.error_code(), || error.to_string());
+                return Err(SubscriptionTokenError::Refused(code));
+            }
         };
         let tokens = &self.state.subscription_tokens;
         let mut others = 0;
@@ -291,22 +334,23 @@ impl Clients<'_> {
             filters_bytes += other.rights.publish.bytes();
         }
         self.turn.work += work::of_subscribers(others);
+        // A publish may be compared with the filters of all these tokens, so their number and size bound its work.
         if others >= TOKENS_PER_CLIENT_MAX || filters_bytes > PUBLISH_FILTERS_BYTES_MAX {
-            return Ok(Err(ErrorCode::SubscriptionsMax));
+            return Err(SubscriptionTokenError::Refused(ErrorCode::SubscriptionsMax));
         }
         // A renewal needs no free memory unless the new token is larger.
         let bytes = token.bytes() + INDEX_BYTES;
-        let replaced = tokens.get(id.slot, subscription).map_or(0, |known| known.bytes() + INDEX_BYTES);
+        let replaced = tokens.get(id.slot, subscription).map_or(0, |old| old.bytes() + INDEX_BYTES);
         if bytes > replaced
             && let Err(limit) = self.state.charge(id.slot, bytes - replaced, &self.turn.config)
         {
-            return Ok(Err(Exceeded::error_code(limit)));
+            return Err(SubscriptionTokenError::Refused(limit.error_code()));
         }
         self.state.ledger.release(id.slot, replaced.saturating_sub(bytes));
         let valid_ms = token.expires_ms - self.turn.config.access.wall_ms(now);
         self.state.subscription_tokens.remove(id.slot, subscription);
         self.state.subscription_tokens.insert(id.slot, subscription, token);
-        Ok(Ok(valid_ms))
+        Ok(valid_ms)
     }
 
     /// The subscriptions of a client whose tokens were revoked.
@@ -341,19 +385,21 @@ impl Clients<'_> {
             policy.has_right(own, Action::Subscribe, ">")
                 && !own.is_some_and(|own| policy.is_on_access_list(own))
         };
-        let is_trusted = || !policy.may_manage(None, Manage::Monitor) || reads_all();
-        let is_for_monitors = text.starts_with(CONSOLE_PREFIX) || (text.starts_with("$SYS.") && is_trusted());
+        let may_read_sys = || !policy.may_manage(None, Manage::Monitor) || reads_all();
+        let is_for_monitors =
+            text.starts_with(CONSOLE_PREFIX) || (text.starts_with("$SYS.") && may_read_sys());
         if id.is_internal() || needs_no_right(text) || (is_for_monitors && is_monitor()) {
             return Ok(());
         }
-        // The last segment stands for the users, and is no part of the right.
+        // In a topic of presence, the last segment stands for the users, and is no part of the right.
         let of_topic = text.strip_suffix(".*").or_else(|| text.strip_suffix(PRESENCE_SUMMARY_SUFFIX));
         let text = of_topic.filter(|_| text.starts_with(PRESENCE_PREFIX)).unwrap_or(text);
+        // If the token of the connection does not allow it, that of the subscription may.
         check(self.turn, own, Action::Subscribe, text).or_else(|code| {
             let token = self.state.subscription_tokens.get(id.slot, subscription).ok_or(code)?;
             // Many tokens may expire at once, and removing them takes several turns.
             let is_expired = token.check_expiry(self.turn.config.access.wall_ms(self.turn.now)).is_err();
-            if is_expired && !mutations::on(Mutation::SubscriptionTokenKept) {
+            if is_expired {
                 return Err(ErrorCode::TokenExpired);
             }
             check(self.turn, Some(token), Action::Subscribe, text)
@@ -371,7 +417,7 @@ impl Clients<'_> {
         }
     }
 
-    /// `code` is the result for the token of the connection.
+    /// Checks whether the token of any subscription allows a publish that the token of the connection has failed with `code`.
     fn check_publish_with_subscription_tokens(
         &mut self,
         id: ConnectionId,
@@ -410,7 +456,7 @@ impl Clients<'_> {
             || (!id.has_socket() && policy.may_manage(None, Manage::Backend))
     }
 
-    /// Counts and reports a missing right.
+    /// Counts and reports a missing right, and fails with `code`.
     #[cold]
     fn forbid(
         &mut self,
@@ -422,6 +468,13 @@ impl Clients<'_> {
         if mutations::on(Mutation::RightsIgnored) {
             return Ok(());
         }
+        debug!(
+            client = ?id,
+            action = action.label(),
+            topic = topic_for_log(topic),
+            code = code.label(),
+            "client lacks a right"
+        );
         self.turn.stats.add(Stat::Forbidden, 1);
         let subject = self.state[id.slot].info().subject;
         let right = action.label();
@@ -446,7 +499,8 @@ impl Clients<'_> {
         let limit = self.turn.config.message_bytes_max;
         let topic = &topic[..topic.floor_char_boundary(TOPIC_BYTES_MAX)];
         let detail = format!(
-            "a message of {bytes} bytes for the topic {topic:?} exceeds limits.message_bytes_max, which is {limit}"
+            "a message of {bytes} bytes for the topic {topic:?} exceeds limits.message_bytes_max, which is \
+             {limit}"
         );
         self.state.checks.denials.push_back(Denial {
             connection: id,
@@ -455,7 +509,7 @@ impl Clients<'_> {
         });
     }
 
-    /// Logs the first request of a client that is refused. Returns `code`.
+    /// Logs the first request of a client that is refused, and no later one, so that a client can't flood the log. Returns `code`.
     pub(crate) fn report_once(
         &mut self,
         id: ConnectionId,

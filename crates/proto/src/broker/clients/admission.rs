@@ -1,12 +1,14 @@
 //! Admission of new clients: surge control, and then the limits of their users.
 //!
 //! ```text
-//!  handshake ─► token bucket ──────────────────────────────────────► its token is checked ─► open
+//!  handshake ─► token bucket ───────────────────────────────────► its credentials are checked ─► open
 //!                    │ empty                                     ▲
 //!                    └─► queue of new or of returning clients ───┘
 //!                              │ full, or waited too long
 //!                              └─► refused, with another node that has capacity, or a retry-after time
 //! ```
+//!
+//! In this file, a *token* is one of the token bucket, and allows one admission. A *returning* client was refused before, and has waited for its retry-after time.
 //!
 //! Retry-after times are handed out at seven eighths of the rate, and the queue of returning clients gets at least that share of the
 //! tokens. So a client that returns on time is admitted, however many new ones arrive. Within a queue, addresses are served
@@ -34,6 +36,7 @@ use smol_str::SmolStr;
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::time::Duration;
+use tracing::debug;
 
 const SECOND_NS: u64 = 1_000_000_000;
 
@@ -69,6 +72,14 @@ pub(crate) struct Credentials<'a> {
     pub(crate) wants_nodes: bool,
 }
 
+/// The sequence of retry-after times from which a refused client gets its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum RetrySchedule {
+    Common,
+    /// That for an address which fills most of a queue, so that it does not postpone the return of others.
+    Crowd,
+}
+
 /// The result of a handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Admitted {
@@ -84,6 +95,7 @@ pub(super) struct Admission {
     bucket: Bucket,
     new: Queue,
     returning: Queue,
+    /// Number of clients that were admitted from the queues. It decides when a new client comes next.
     admitted: u64,
     /// Tokens of other shards, by the time from which each may be used. At most one for each returning client.
     borrowed: BinaryHeap<Reverse<Time>>,
@@ -93,22 +105,32 @@ pub(super) struct Admission {
     retry_ns: u64,
     /// The same for addresses that fill most of a queue, so that they do not postpone the return of others.
     crowd_retry_ns: u64,
-    /// The returning clients that were admitted since this time.
-    returns: (u64, Time),
-    /// Other nodes with spare capacity, each with the rate at which clients may be sent there.
-    other_nodes: Vec<(SmolStr, u32, Bucket)>,
+    /// Number of returning clients that were admitted since `counted_since`.
+    returned: u64,
+    counted_since: Time,
+    other_nodes: Vec<OtherNode>,
+}
+
+/// Another node with spare capacity.
+#[derive(Debug)]
+struct OtherNode {
+    address: SmolStr,
+    /// Clients per second that this node may send there.
+    rate: u32,
+    bucket: Bucket,
 }
 
 /// Until a client is admitted, its user is its address.
 type Queue = SheddingQueue<ConnectionId>;
 
-/// Token bucket that holds the tokens of one second, or one token.
+/// Token bucket that holds the tokens of one second, or one token. It stores only the time at which it is full again, so it needs no refill. `interval_ns` is the time between two tokens.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Bucket {
     full_at_ns: u64,
 }
 
 impl Bucket {
+    /// The time from which the bucket has a token. It may be in the past.
     pub(super) fn next_token(self, interval_ns: u64) -> Time {
         Time(self.full_at_ns.saturating_sub(SECOND_NS.saturating_sub(interval_ns)).div_ceil(1000))
     }
@@ -142,13 +164,14 @@ impl Admission {
     /// Gives the retry-after times out again if their clients do not return. Otherwise such clients could delay all
     /// others by ten minutes.
     fn release_unused_times(&mut self, interval_ns: u64, now: Time) {
-        let (returned, since) = self.returns;
-        let period = now.since(since);
+        let period = now.since(self.counted_since);
         if period >= RETURNS_PERIOD {
-            if returned < period.as_nanos() as u64 / interval_ns / RETURNS_PART {
+            let times_due = period.as_nanos() as u64 / interval_ns;
+            if self.returned < times_due / RETURNS_PART {
                 self.retry_ns = 0;
             }
-            self.returns = (0, now);
+            self.returned = 0;
+            self.counted_since = now;
         }
     }
 
@@ -164,7 +187,7 @@ impl Admission {
 
     /// The next waiting client, for a token that is due.
     fn pop(&mut self, interval_ns: u64, now: Time) -> Option<ConnectionId> {
-        // Returning clients come as fast as their share serves them, so chance alone would fill their queue.
+        // New clients lose their share while returning ones lag. Those come as fast as their own share serves them, so chance alone would otherwise fill their queue.
         let is_lagging = self.is_lagging(interval_ns) || self.has_borrowed(now);
         let is_for_new = self.admitted.is_multiple_of(NEW_EACH)
             && (!is_lagging || self.are_returning_from_few_addresses());
@@ -220,6 +243,7 @@ impl ClientsState {
 
     /// Another shard has lent a token that may be used from this time on, or has none to lend.
     pub(crate) fn handle_lent_admission(&mut self, at: Option<Time>) {
+        // The client for which it was borrowed may have been served meanwhile, and a spare token would add to the next burst.
         if self.admission.borrowed.len() < self.admission.returning.len() {
             self.admission.borrowed.extend(at.map(Reverse));
         }
@@ -228,9 +252,11 @@ impl ClientsState {
     /// Sets the nodes to which refused clients are sent.
     pub(crate) fn set_other_nodes(&mut self, nodes: &SpareCapacity) {
         let before = std::mem::take(&mut self.admission.other_nodes);
-        let bucket = |address: &SmolStr| before.iter().find(|known| known.0 == *address).map(|known| known.2);
-        let node =
-            |(address, rate): &(SmolStr, u32)| (address.clone(), *rate, bucket(address).unwrap_or_default());
+        let node = |(address, rate): &(SmolStr, u32)| {
+            // A node keeps its bucket, or each update would allow another burst.
+            let bucket = before.iter().find(|node| node.address == *address).map(|node| node.bucket);
+            OtherNode { address: address.clone(), rate: *rate, bucket: bucket.unwrap_or_default() }
+        };
         self.admission.other_nodes = nodes.iter().take(ADDRESSES_MAX).map(node).collect();
     }
 }
@@ -249,6 +275,7 @@ impl Clients<'_> {
         if matches!(self.state.redirects.all(), Redirect::Drain { .. }) && id.has_socket() {
             return self.refuse_while_draining(id);
         }
+        // The connection was accepted beyond the limit, but a slot may have become free since.
         if self.state[id.slot].gate == Gate::Full
             && self.state.has_free_slot(self.turn.stats.load(Stat::Connections) as usize)
         {
@@ -257,14 +284,15 @@ impl Clients<'_> {
         // A client beyond the limit may get the slot of a silent connection or of a larger user, but there is no slot in which it could wait.
         let is_surplus = self.state[id.slot].gate == Gate::Full;
         let silent = is_surplus.then(|| self.state.silent_with_slot()).flatten();
-        if is_surplus
-            && !((silent.is_some() || self.state.ledger.can_free_slot()) && self.take_token(id, now))
-        {
-            return self.refuse_at_limit(id, CloseCode::ConnectionsMax, now);
-        }
-        if !is_surplus && !self.take_token(id, now) {
+        if is_surplus {
+            let can_get_slot = silent.is_some() || self.state.ledger.can_free_slot();
+            if !can_get_slot || !self.take_token(id, now) {
+                return self.refuse_at_limit(id, CloseCode::ConnectionsMax, now);
+            }
+        } else if !self.take_token(id, now) {
             return self.queue(id, credentials.is_returning, now);
         }
+        // Credentials are checked only after the surge control, because that is the expensive part of a handshake.
         if self.begin_login(id, credentials.token, now) {
             return Admitted::Later(Stall::Login);
         }
@@ -276,31 +304,43 @@ impl Clients<'_> {
                 return Admitted::No;
             }
         };
+        // The producer is bound to the subject, so that no user can have the messages of another one dropped as duplicates.
         let subject = authorization.as_ref().map(|authorization| authorization.subject.as_str());
         self.state[id.slot].set_producer(bound_producer(subject, credentials.producer));
         let address = self.state[id.slot].address;
         let config = &self.turn.config;
-        if let Err(limit) = self.state.ledger.admit(
+        let needs_slot_of_other_user = is_surplus && silent.is_none();
+        let admitted = self.state.ledger.admit(
             id.slot,
             address,
             authorization.as_deref(),
-            is_surplus && silent.is_none(),
+            needs_slot_of_other_user,
             config,
-        ) {
+        );
+        if let Err(limit) = admitted {
             return self.refuse_at_limit(id, limit.close_code(), now);
         }
+        // The silent connection is the one beyond the limit now. It is touched because that shortens its time for the handshake.
         if let Some(slot) = silent {
             self.state[slot].gate = Gate::Full;
             self.state.touch(slot);
         }
+        debug!(
+            client = ?id,
+            %address,
+            subject = authorization.as_ref().map(|authorization| authorization.subject.as_str()),
+            is_returning = credentials.is_returning,
+            "client admitted"
+        );
         let client = &mut self.state.rows[id.slot];
         client.phase = Phase::Open;
         client.was_connected = true;
         client.authorization = authorization;
+        // Without this, the client would be told of the withdrawal of a redirect that it never got.
         if self.state.redirects.all() == Redirect::None {
             self.state.redirects.mark_seen(client);
         }
-        self.state.admission.returns.0 += u64::from(credentials.is_returning);
+        self.state.admission.returned += u64::from(credentials.is_returning);
         self.state.pending.remove(id.slot);
         client.requests.wants_receipts = credentials.wants_receipts;
         client.requests.answer(Answer::Connected { names_nodes: credentials.wants_nodes });
@@ -324,9 +364,10 @@ impl Clients<'_> {
         self.turn.stats.sub(Stat::Connections, 1);
     }
 
-    /// Whether the surge control lets a client pass now.
+    /// Whether the surge control lets a client pass now. If so, the client has used a token.
     fn take_token(&mut self, id: ConnectionId, now: Time) -> bool {
         let interval_ns = self.interval_ns();
+        // A client that was resumed from a queue has its token already. Any other must not overtake those that wait.
         let has_token = self.state[id.slot].gate == Gate::Admitted
             || (self.state.admission.waiting() == 0 && self.state.admission.bucket.take(interval_ns, now))
             || mutations::on(Mutation::BucketIgnored);
@@ -336,6 +377,12 @@ impl Clients<'_> {
 
     /// Lets a client wait for a token. If the queue is full, its last client is refused, which may be this one.
     fn queue(&mut self, id: ConnectionId, is_returning: bool, now: Time) -> Admitted {
+        debug!(
+            client = ?id,
+            is_returning,
+            waiting = self.state.admission.waiting(),
+            "client waits for admission"
+        );
         self.state[id.slot].gate = Gate::Queued;
         let interval_ns = self.interval_ns();
         let address = self.state.ledger.user_key(id.slot);
@@ -349,8 +396,9 @@ impl Clients<'_> {
         queue.push(address, id);
         if queue.len() as u64 > (seconds * SECOND_NS / interval_ns).max(1) + borrowed as u64 {
             let is_of_crowd = queue.most_of_one_user() > queue.len() / 2 + 1;
+            let schedule = if is_of_crowd { RetrySchedule::Crowd } else { RetrySchedule::Common };
             if let Some(last) = queue.shed() {
-                self.refuse_in_surge(last, is_of_crowd, now);
+                self.refuse_in_surge(last, schedule, now);
             }
         }
         if is_returning && self.state.admission.is_lagging(interval_ns) {
@@ -366,6 +414,7 @@ impl Clients<'_> {
     /// Asks another shard for a token. If that shard has none or its ring is full, the next returning client asks the next one.
     fn borrow_admission(&mut self) {
         let shards = u64::from(self.turn.setup.shards);
+        // A node with only one shard has no other one to ask.
         let Some(step) = self.state.admission.borrow_requests.checked_rem(shards - 1) else { return };
         self.state.admission.borrow_requests += 1;
         let to = ShardId(((u64::from(self.turn.setup.id.0) + 1 + step) % shards) as u16);
@@ -397,6 +446,7 @@ impl Clients<'_> {
             && let Some(id) = self.state.admission.pop(interval_ns, now)
         {
             self.turn.work += work::SUBSCRIPTION;
+            // A client that has left or was closed stays in its queue, and must not use up a token.
             if self.state.resume(id, Stall::Admission) {
                 self.state[id.slot].gate = Gate::Admitted;
                 self.state.admission.take_token(interval_ns, now);
@@ -409,7 +459,7 @@ impl Clients<'_> {
     }
 
     /// Refuses a client in a queue, unless it has left or was closed meanwhile.
-    pub(crate) fn refuse_in_surge(&mut self, id: ConnectionId, is_of_crowd: bool, now: Time) {
+    pub(crate) fn refuse_in_surge(&mut self, id: ConnectionId, schedule: RetrySchedule, now: Time) {
         if self.state.get(id).is_none_or(|client| client.phase != Phase::Connecting) {
             return;
         }
@@ -418,19 +468,26 @@ impl Clients<'_> {
         let now_ns = now.0.saturating_mul(1000);
         let admission = &mut self.state.admission;
         admission.release_unused_times(interval_ns, now);
+        // The client should not return before the clients that wait now are admitted.
         let drained_ns = now_ns + (admission.waiting() as u64 + 1) * interval_ns;
-        let next_ns = if is_of_crowd { &mut admission.crowd_retry_ns } else { &mut admission.retry_ns };
+        let next_ns = match schedule {
+            RetrySchedule::Common => &mut admission.retry_ns,
+            RetrySchedule::Crowd => &mut admission.crowd_retry_ns,
+        };
         let retry_ns = drained_ns.max(*next_ns);
         let mut retry_after = Duration::from_nanos(retry_ns - now_ns);
         if retry_after > RETRY_AFTER_MAX {
+            // The schedule is full. A random time at least keeps these clients from returning together.
             retry_after = Duration::from_secs(1 + self.turn.random.below(RETRY_AFTER_MAX.as_secs()));
         } else if addresses.is_empty() {
+            // A client that is sent to another node is not expected back, so only this case uses up a time.
             *next_ns = retry_ns + returning_interval_ns(self.turn);
         }
         self.refuse(id, CloseCode::Surge, retry_after, addresses);
     }
 
     fn refuse_at_limit(&mut self, id: ConnectionId, code: CloseCode, now: Time) -> Admitted {
+        // A limit in the token is no lack of capacity, so the client is not sent to another node.
         let addresses = if code != CloseCode::TokenLimit { self.other_nodes(now) } else { Vec::new() };
         let retry_after = LIMIT_PAUSE + LIMIT_PAUSE * self.turn.random.below(1024) as u32 / 1024;
         self.refuse(id, code, retry_after, addresses);
@@ -456,10 +513,8 @@ impl Clients<'_> {
     /// Addresses for a client that is refused. It tries the first one, so it counts against the capacity of that node.
     fn other_nodes(&mut self, now: Time) -> Vec<SmolStr> {
         let nodes = &mut self.state.admission.other_nodes;
-        let has_capacity = |(_, rate, bucket): &mut (SmolStr, u32, Bucket)| {
-            bucket.take(interval_ns(self.turn, *rate), now) || mutations::on(Mutation::RoomUnlimited)
-        };
-        let first = nodes.iter_mut().position(has_capacity).unwrap_or(nodes.len());
-        nodes[first..].iter().map(|(address, ..)| address.clone()).collect()
+        let takes_client = |node: &mut OtherNode| node.bucket.take(interval_ns(self.turn, node.rate), now);
+        let first = nodes.iter_mut().position(takes_client).unwrap_or(nodes.len());
+        nodes[first..].iter().map(|node| node.address.clone()).collect()
     }
 }

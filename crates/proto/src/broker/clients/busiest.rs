@@ -32,6 +32,7 @@ impl Default for Busiest {
 }
 
 impl Busiest {
+    /// The number of half-lives since the last sample. It is at most 63, so that it is a valid shift.
     fn halvings(&self, now: Time) -> u64 {
         (now.0 / HALF_LIFE_US).saturating_sub(self.period).min(63)
     }
@@ -42,10 +43,11 @@ impl Busiest {
         let halvings = self.halvings(now);
         self.period = now.0 / HALF_LIFE_US;
         self.users.iter_mut().for_each(|(_, work)| *work >>= halvings);
-        match self.users.iter().position(|(known, _)| known == user) {
+        match self.users.iter().position(|(listed, _)| listed == user) {
             Some(at) => self.users[at].1 += work,
             None if self.users.len() < USERS_MAX => self.users.push((user.clone(), work)),
-            None => self.users.iter_mut().for_each(|(_, known)| *known = known.saturating_sub(work)),
+            // The table is full, so all counters shrink instead. Those of small users reach 0 and free their entries.
+            None => self.users.iter_mut().for_each(|(_, counted)| *counted = counted.saturating_sub(work)),
         }
         self.users.retain(|(_, work)| *work > 0);
     }

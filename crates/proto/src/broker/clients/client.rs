@@ -1,8 +1,8 @@
 //! [`Client`]: what a shard knows about one connection, whatever protocol it speaks.
 //!
 //! ```text
-//!   Connecting ──admitted──► Open ──end of its input──► Ending ──all answered──► (closed by the event loop)
-//!        └────────────────────┴────────close code──────────┴──► Closing ──told──► (closed by the event loop)
+//!   Connecting ──admitted──► Open ──end of its input──► Ending ──all answered──► (socket closed)
+//!        └────────────────────┴────────close code──────────┴──► Closing ──told──► (socket closed)
 //! ```
 
 use super::cursors::Cursors;
@@ -68,7 +68,9 @@ pub(super) enum Gate {
     New,
     /// Its connection exceeds the limit of the shard.
     Full,
+    /// It waits for the surge control.
     Queued,
+    /// It has passed the surge control, and does not have to pass it again when its handshake is repeated.
     Admitted,
     /// It acts for the node itself, and has skipped the admission.
     Trusted,
@@ -254,7 +256,7 @@ impl Client {
         self.window.waits_since().map(|since| since + config.ack_timeout)
     }
 
-    /// Called while a request of the client holds up its input. Returns whether an awaited acknowledgement may be part of that input.
+    /// Called while a request of the client holds up its input. Returns whether an awaited acknowledgement may be part of that input. The first call after each acknowledgement begins to count the requests that come without a further one.
     pub(crate) fn may_have_unread_ack(&mut self) -> bool {
         self.window.waits_since().is_some()
             && self.requests.count_without_ack(self.window.acked()) <= REQUESTS_BEFORE_ACK_MAX
@@ -274,6 +276,7 @@ impl Client {
             .map_or(Ok(()), |authorization| authorization.check_expiry(config.access.wall_ms(now)))
     }
 
+    /// The token whose expiry has to be watched. That of a client which is not open no longer matters.
     fn expiring_authorization(&self) -> Option<&Authorization> {
         self.authorization().filter(|_| self.phase == Phase::Open && !mutations::on(Mutation::ExpiryIgnored))
     }

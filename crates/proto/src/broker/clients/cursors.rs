@@ -3,6 +3,8 @@
 //!
 //! A subscription to a filter has one [`Sub`] for each partition, all with the same id. A `Sub` keeps its index, because its topic
 //! log refers to it.
+//!
+//! A `Sub` in that queue is *pending*. The queue is a linked list through the entries themselves, so it needs no memory of its own.
 
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::{LogSlot, SubIndex};
@@ -43,7 +45,9 @@ pub(crate) enum SubState {
         channel: ChannelId,
         /// Index of the next message in the topic log. It is not used while the subscription reads pages.
         next_index: u64,
+        /// It has sent a message or a gap. A gap before that does not show that the client is slow.
         has_delivered: bool,
+        /// It catches up by pages instead of reading its topic log.
         reads_pages: bool,
         /// It has asked for a replay of values.
         wants_values: bool,
@@ -67,12 +71,15 @@ pub(crate) struct Waiting {
 /// Where a subscription is to start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StartKind {
+    /// With the next message that is stored.
     New,
+    /// With the last message of each topic.
     Last,
     /// With the oldest retained message, after a gap if earlier ones are known to be gone.
     First,
     /// With the oldest retained message, without such a gap.
     Oldest,
+    /// After the position that the client has named.
     After,
 }
 
@@ -188,6 +195,7 @@ impl Cursors {
     pub(crate) fn channel(&self, index: SubIndex) -> ChannelId {
         match self[index].state {
             SubState::Active { channel, .. } => channel,
+            // Channels of logs count up from 0, so these can't collide with them.
             SubState::Waiting(_) => ChannelId(u32::MAX - index),
         }
     }
@@ -232,10 +240,12 @@ impl Cursors {
         self.remove_pending(index);
         let sub = self[index];
         self[index].log = NONE;
+        // Other entries can't move, because topic logs refer to their indexes. Only free ones at the end are dropped.
         while self.entries.last().is_some_and(Sub::is_free) {
             self.entries.pop();
         }
         if self.entries.is_empty() {
+            // This frees the heap memory of a table that has outgrown the row.
             self.entries = SmallVec::new();
         }
         sub
@@ -287,6 +297,7 @@ impl Cursors {
         if self.first == index {
             self.first = next;
         } else {
+            // The list has only forward links. Usually the first entry is removed, so this search is rare.
             before = self.first;
             while self[before].next != index {
                 before = self[before].next;
@@ -314,8 +325,15 @@ mod tests {
             for (kind, index) in steps {
                 match kind {
                     0 if taken.len() < 8 => {
-                        let waiting = Waiting { start: StartKind::New, request: None, is_answered: false, is_hidden: false, replies_needed: 0 };
-                        let at = subs.add(0, Sub::new(SubscriptionId(1), index, 0, Position::default(), waiting));
+                        let waiting = Waiting {
+                            start: StartKind::New,
+                            request: None,
+                            is_answered: false,
+                            is_hidden: false,
+                            replies_needed: 0,
+                        };
+                        let sub = Sub::new(SubscriptionId(1), index, 0, Position::default(), waiting);
+                        let at = subs.add(0, sub);
                         prop_assert_eq!(Some(at), (0..).find(|at| !taken.contains(at)));
                         subs.start(at, subs.free_channels(&[at])[0], Position::default(), 0, false);
                         taken.insert(at);

@@ -10,6 +10,7 @@ use crate::broker::base::fair_queue::FairQueue;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_wire::CloseCode;
+use tracing::debug;
 
 /// See the module's documentation.
 #[derive(Debug, Default)]
@@ -33,6 +34,7 @@ impl Dismissals {
 impl ClientsState {
     /// Queues an open client. The caller ends its subscriptions.
     pub(crate) fn queue_dismissal(&mut self, id: ConnectionId, code: CloseCode) {
+        debug!(client = ?id, code = code.label(), "dismissing a client");
         self[id.slot].dismissal = Some(code);
         self.dismissals.queue.push(self.ledger.user_key(id.slot), id);
     }
@@ -47,6 +49,7 @@ impl ClientsState {
     pub(crate) fn poll_dismissed(&mut self, turn: &Turn) -> Option<(ConnectionId, CloseCode)> {
         while self.next_dismissal(turn)? <= turn.now {
             let (_, id) = self.dismissals.queue.pop_and_postpone()?;
+            // A client that has left or was closed meanwhile does not count against the rate.
             if let Some(code) =
                 self.get(id).filter(|client| client.phase == Phase::Open).and_then(Client::dismissal)
             {

@@ -57,8 +57,10 @@ struct Counter {
 }
 
 impl FailedLogins {
+    /// How long a login has to wait before it is checked. It also evicts the counters that are too old.
     pub(super) fn delay(&mut self, source: LoginSource, now: Time) -> Duration {
         self.evict(now);
+        // The failures beyond the free ones, or `None` while some are still free.
         let excess = |source, free| self.counters.get(&source)?.failures.checked_sub(free);
         match excess(source, FREE_FAILURES).max(excess(source.whole_address(), FREE_NAMES)) {
             Some(doublings) => DELAY_MIN.saturating_mul(2_u32.saturating_pow(doublings)).min(DELAY_MAX),

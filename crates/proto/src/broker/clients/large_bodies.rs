@@ -38,10 +38,12 @@ impl Upload {
     fn push(&mut self, piece: &[u8], bytes_max: usize) {
         self.length = self.length.saturating_add(piece.len());
         if self.length > bytes_max {
+            // The message will be refused, but only after its last piece. Until then its length is counted, and its bytes are dropped.
             self.bytes = Vec::new();
             return;
         }
         if self.length > self.bytes.capacity() {
+            // It doubles like any vector, but never beyond the limit, because its capacity is charged.
             self.bytes.reserve_exact((2 * self.length).min(bytes_max) - self.bytes.len());
         }
         self.bytes.extend_from_slice(piece);
@@ -85,6 +87,7 @@ impl LargeBodies {
         ledger: &mut Ledger,
     ) {
         let charge = self.published.entry(slot).or_default();
+        // The charge is only released when all requests are done. The bound keeps it from growing for a client that never pauses.
         let earlier = *charge;
         *charge = earlier.min(window_bytes) + upload.bytes.len();
         ledger.adjust(slot, earlier + upload.bytes.capacity(), *charge);
@@ -118,6 +121,7 @@ impl LargeBodies {
         holders.insert(slot);
         match payer {
             None => ledger.adjust_delivery(slot, 0, body.len()),
+            // The holder in the lowest slot pays, so that the payer need not be stored.
             Some(payer) if slot < payer => move_charge(payer, Some(slot), body, ledger),
             Some(_) => {}
         }

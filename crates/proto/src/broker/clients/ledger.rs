@@ -3,9 +3,9 @@
 //! All users share one revocable [`Budget`], and one user may take nearly all of it:
 //!
 //! ```text
-//!  0                                          15/16          31/32           users_bytes_max
-//!  ├──────────────── any user ──────────────────┼──────── smaller users ────────┤
-//!                                                              └─ the largest user loses connections
+//!  0                              15/16          31/32           users_bytes_max
+//!  ├────────── any user ────────────┼──────── smaller users ────────┤
+//!                                                  └─ the largest user loses connections
 //! ```
 //!
 //! A user with less than a 64th of the budget is spared, so that a shard full of small users does not close the few connections of a back end.
@@ -112,10 +112,21 @@ pub(crate) struct Link {
     account: AccountId,
     /// All that is charged for this connection.
     bytes: NonZeroU32,
-    /// Its neighbours in the list. A connection that is closing has left the list, and is its own older neighbour. It is also its own
-    /// newer one unless it lingers.
+    /// Its neighbours in the list. A connection that is closing has left the list, and the two fields then say how far it has come, which saves a flag for each connection. See [`Link::is_closing`] and [`Link::is_freed_at_once`].
     newer: ClientSlot,
     older: ClientSlot,
+}
+
+impl Link {
+    /// Whether the connection in `slot`, to which this link belongs, is closing. It is then its own older neighbour.
+    const fn is_closing(&self, slot: ClientSlot) -> bool {
+        self.older == slot
+    }
+
+    /// Whether that connection is closing and does not linger. It is then its own newer neighbour too.
+    const fn is_freed_at_once(&self, slot: ClientSlot) -> bool {
+        self.newer == slot
+    }
 }
 
 /// See the module's documentation.
@@ -255,11 +266,11 @@ impl Ledger {
 
     /// Gives a connection to a user, with all that is charged for it. A connection that is closing stays where it is.
     pub(super) fn assign(&mut self, slot: ClientSlot, user: User) {
-        let known = self.links.at(slot);
-        if known.is_some_and(|link| link.older == slot || self.account(link.account).user == user) {
+        let link = self.links.at(slot);
+        if link.is_some_and(|link| link.is_closing(slot) || self.account(link.account).user == user) {
             return;
         }
-        let bytes = known.map_or(PENDING_BYTES, |link| link.bytes.get() as usize);
+        let bytes = link.map_or(PENDING_BYTES, |link| link.bytes.get() as usize);
         self.remove(slot);
         let account = self.open_account(user);
         let older = std::mem::replace(&mut self.account_mut(account).newest, slot);
@@ -271,10 +282,11 @@ impl Ledger {
         self.book(account, 0, bytes);
     }
 
+    /// Finds or creates the account of a user. The caller has to charge something to a new one, because only a release removes it.
     fn open_account(&mut self, user: User) -> AccountId {
         let hash = user_hash(self.secret, &user);
-        let known = self.index.find(widen(hash), |slot| self.account(AccountId(*slot)).user == user);
-        AccountId(known.unwrap_or_else(|| {
+        let existing = self.index.find(widen(hash), |slot| self.account(AccountId(*slot)).user == user);
+        AccountId(existing.unwrap_or_else(|| {
             let (slot, _) = self.accounts.insert(Account {
                 user,
                 bytes: 0,
@@ -290,7 +302,7 @@ impl Ledger {
 
     /// A connection is closing. It no longer counts as one of its user, but its bytes do until it is removed.
     pub(super) fn begin_close(&mut self, slot: ClientSlot) {
-        let Some(link) = self.links.at_mut(slot).filter(|link| link.older != slot) else { return };
+        let Some(link) = self.links.at_mut(slot).filter(|link| !link.is_closing(slot)) else { return };
         let Link { account, bytes, newer, older } = *link;
         link.newer = slot;
         link.older = slot;
@@ -307,7 +319,7 @@ impl Ledger {
 
     /// A closing connection stays open until its client has read its output, so its bytes will not be free at once.
     pub(crate) fn begin_linger(&mut self, slot: ClientSlot) {
-        if let Some(link) = self.links.at_mut(slot).filter(|link| link.newer == slot) {
+        if let Some(link) = self.links.at_mut(slot).filter(|link| link.is_freed_at_once(slot)) {
             link.newer = NONE;
             self.closing_bytes -= link.bytes.get() as usize;
         }
@@ -316,12 +328,13 @@ impl Ledger {
     /// Removes a connection, and releases all that is still charged for it.
     pub(super) fn remove(&mut self, slot: ClientSlot) {
         self.begin_close(slot);
-        if let Some(Link { account, bytes, newer, .. }) = self.links.take(slot) {
-            if newer == slot {
-                self.closing_bytes -= bytes.get() as usize;
-            }
-            self.book(account, bytes.get() as usize, 0);
+        // A connection has no account before it has an address.
+        let Some(link) = self.links.take(slot) else { return };
+        let bytes = link.bytes.get() as usize;
+        if link.is_freed_at_once(slot) {
+            self.closing_bytes -= bytes;
         }
+        self.book(link.account, bytes, 0);
     }
 
     fn count_connection(&mut self, id: AccountId, change: i32) {
@@ -350,13 +363,19 @@ impl Ledger {
 
     /// Charges bytes that are in use already, or releases bytes. If that exceeds the budget, the largest user loses connections.
     pub(crate) fn adjust(&mut self, slot: ClientSlot, released: usize, charged: usize) {
+        // The internal client has no account, and is charged nothing.
         let Some(link) = self.links.at_mut(slot).filter(|_| released != charged) else { return };
         link.bytes = link_bytes(link.bytes.get() as usize + charged - released);
-        let Link { account, newer, .. } = *link;
-        if newer == slot {
+        let account = link.account;
+        if link.is_freed_at_once(slot) {
             self.closing_bytes = self.closing_bytes + charged - released;
         }
         self.book(account, released, charged);
+    }
+
+    /// Charges bytes that are in use already, so that no limit can refuse them.
+    pub(crate) fn force_charge(&mut self, slot: ClientSlot, bytes: usize) {
+        self.adjust(slot, 0, bytes);
     }
 
     pub(crate) fn release(&mut self, slot: ClientSlot, bytes: usize) {
@@ -392,7 +411,7 @@ impl Ledger {
         let charged = self.members.entry(slot).or_default();
         let more = bytes.saturating_sub(*charged);
         *charged += more;
-        self.adjust(slot, 0, more);
+        self.force_charge(slot, more);
     }
 
     /// A client has left its last group.
@@ -410,6 +429,7 @@ impl Ledger {
         config: &ShardConfig,
     ) -> Result<(), Exceeded> {
         let usage = self.usage(id).with(bytes);
+        // The limit in a token does not cover large messages that others have published.
         let caused = || usage.own - self.delivery_bytes.get(&id).copied().unwrap_or(0);
         if token.and_then(|token| token.limits.bytes).is_some_and(|max| caused() as u64 > max.get()) {
             return Err(Exceeded::Token);
@@ -476,7 +496,8 @@ impl Ledger {
         let bytes =
             config.connection_bytes.saturating_sub(PENDING_BYTES) + token.map_or(0, Authorization::bytes);
         self.check(id, bytes, token, config)?;
-        self.adjust(slot, 0, bytes);
+        self.force_charge(slot, bytes);
+        // The caller closes a connection of the largest user next, see `poll_displaced`.
         self.owed = is_surplus.then_some(Exceeded::Connections);
         Ok(())
     }
@@ -526,7 +547,7 @@ impl Ledger {
             self.bytes,
             self.links.iter().map(bytes_of).sum::<usize>() + self.group_bytes + self.kept_bytes
         );
-        let closing = self.links.iter().filter(|(slot, link)| link.newer == *slot);
+        let closing = self.links.iter().filter(|(slot, link)| link.is_freed_at_once(*slot));
         assert_eq!(self.closing_bytes, closing.map(bytes_of).sum::<usize>());
         for (id, account) in accounts() {
             assert_eq!(
@@ -558,7 +579,7 @@ impl ClientsState {
     ) -> Result<(), Exceeded> {
         let Some(id) = self.ledger.account_of(slot) else { return Ok(()) };
         self.ledger.check(id, bytes, self.rows[slot].authorization(), config)?;
-        self.ledger.adjust(slot, 0, bytes);
+        self.ledger.force_charge(slot, bytes);
         Ok(())
     }
 
@@ -572,11 +593,12 @@ impl ClientsState {
             let usage = ledger.usage(id);
             usage.own < RANKED_BYTES_MIN || !ledger.stays_short(config) || usage.is_smaller()
         };
-        match ledger.check(id, 0, token, config) {
-            Err(Exceeded::Token) => Err(Exceeded::Token),
-            Ok(()) | Err(_) if is_spared() => Ok(()),
-            Ok(()) | Err(_) => Err(Exceeded::Bytes),
+        // The buffers are charged already. Only the limit of the token is taken from this check, because `is_spared` decides about the budget.
+        let further_bytes = 0;
+        if ledger.check(id, further_bytes, token, config) == Err(Exceeded::Token) {
+            return Err(Exceeded::Token);
         }
+        if is_spared() { Ok(()) } else { Err(Exceeded::Bytes) }
     }
 
     /// Charges for a group that a client opens on this shard. The group may outlive the client, so the charge stays with the
@@ -590,9 +612,9 @@ impl ClientsState {
         let ledger = &mut self.ledger;
         let id = ledger.account_of(slot).expect("a member of a group has an account");
         ledger.check(id, bytes, self.rows[slot].authorization(), config)?;
-        let of = |id| ledger.account(id).group_bytes as usize;
-        let largest = ledger.by_group_bytes.largest().map_or(0, of);
-        let usage = Usage { own: of(id), total: ledger.group_bytes, largest }.with(bytes);
+        let group_bytes_of = |id| ledger.account(id).group_bytes as usize;
+        let largest = ledger.by_group_bytes.largest().map_or(0, group_bytes_of);
+        let usage = Usage { own: group_bytes_of(id), total: ledger.group_bytes, largest }.with(bytes);
         let budget = budget(config.groups_bytes_max);
         if !budget.admits(usage) {
             return Err(Exceeded::Groups);
@@ -612,11 +634,13 @@ impl ClientsState {
             Exceeded::Connections => &self.ledger.by_connections,
         };
         let largest = ranking.largest()?;
+        // Even the largest user is spared while it has only a small part of the budget.
         if limit == Exceeded::Bytes
             && !budget(config.users_bytes_max).is_large(self.ledger.account(largest).bytes)
         {
             return None;
         }
+        // The newest connection is chosen whose close frees what is short: a slot needs one with a socket, and a group needs one of its members.
         let slot = self
             .ledger
             .connections(largest)

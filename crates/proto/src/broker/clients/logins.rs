@@ -18,6 +18,7 @@ use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_token::{Proof, Proofs};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use tracing::debug;
 
 /// Unanswered logins of a shard.
 const LOGINS_MAX: usize = 32;
@@ -44,6 +45,16 @@ struct Window {
     extra: usize,
     /// A client that leaves stays in the queue.
     waiting: VecDeque<ConnectionId>,
+}
+
+/// How a login that was in progress has ended.
+#[derive(Clone, Copy, Debug)]
+enum LoginEnd {
+    Accepted,
+    /// It was denied, or could not be checked.
+    Failed,
+    /// Its client has left or was closed before the login was sent.
+    NotSent,
 }
 
 impl Logins {
@@ -79,9 +90,12 @@ impl ClientsState {
         match self.logins.unanswered.remove(&id).expect("the login was sent") {
             Some(source) if is_accepted => self.logins.failed.handle_success(source),
             Some(source) if result == LoginResult::Denied => self.logins.failed.handle_failure(source, now),
+            // A failure of the back end says nothing about the password, and a cookie is no guess.
             Some(_) | None => {}
         }
-        self.release_login(id, Some(is_accepted));
+        debug!(client = ?id, is_accepted, "login answered");
+        self.release_login(id, if is_accepted { LoginEnd::Accepted } else { LoginEnd::Failed });
+        // The result is kept for the handshake, which the client repeats. It may have left or timed out meanwhile.
         if self.resume(id, Stall::Login)
             && let Some(LoginStep::Sent { name }) = self.take_login_step(id.slot)
         {
@@ -97,15 +111,15 @@ impl ClientsState {
         self.fill_window(address);
     }
 
-    /// Ends a login in the window of its address. `is_accepted` is `None` if it was never sent.
-    fn release_login(&mut self, id: ConnectionId, is_accepted: Option<bool>) {
+    /// Ends a login in the window of its address, resizes the window, and queues the logins that fit now.
+    fn release_login(&mut self, id: ConnectionId, end: LoginEnd) {
         let address = self.logins.addresses.remove(&id).expect("the login is in progress");
         let window = self.logins.windows.get_mut(&address).expect("the address has a login in progress");
         window.in_progress -= 1;
-        window.extra = match is_accepted {
-            Some(true) => LOGINS_MAX.min(window.extra + 1),
-            Some(false) => window.extra / 2,
-            None => window.extra,
+        window.extra = match end {
+            LoginEnd::Accepted => LOGINS_MAX.min(window.extra + 1),
+            LoginEnd::Failed => window.extra / 2,
+            LoginEnd::NotSent => window.extra,
         };
         self.fill_window(address);
     }
@@ -149,11 +163,15 @@ impl Clients<'_> {
         if delay.is_zero() {
             self.state.queue_login(id);
         } else {
+            debug!(client = ?id, ?delay, "delaying a login after wrong passwords");
             self.state.logins.delayed.insert((now + delay, id));
             self.turn.stats.add(Stat::LoginsDelayed, 1);
         }
+        // The client has passed the surge control, and need not pass it again when it repeats its handshake. One beyond the limit of connections still has to find a slot then.
         let gate = &mut self.state[id.slot].gate;
-        *gate = if *gate == Gate::Full { Gate::Full } else { Gate::Admitted };
+        if *gate != Gate::Full {
+            *gate = Gate::Admitted;
+        }
         true
     }
 
@@ -181,6 +199,7 @@ impl Clients<'_> {
         }
     }
 
+    /// Takes the next unsent login whose client still waits for it, and ends those before it.
     fn next_login(&mut self) -> Option<(ConnectionId, Login)> {
         loop {
             let (_, id) = self.state.logins.unsent.pop_and_postpone()?;
@@ -189,7 +208,7 @@ impl Clients<'_> {
             {
                 return Some((id, *login));
             }
-            self.state.release_login(id, None);
+            self.state.release_login(id, LoginEnd::NotSent);
         }
     }
 }

@@ -14,6 +14,7 @@ use multibeam_wire::CloseCode;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use tracing::debug;
 
 /// Time for a handshake while the shard has no free slot.
 const GRACE: Duration = Duration::from_secs(1);
@@ -97,13 +98,12 @@ impl Pending {
     pub(super) fn invariants(&self, clients: &ClientsState) {
         for (slot, (address, _)) in &self.by_slot {
             let client = &clients[*slot];
-            assert!(!client.was_connected && client.address == *address, "slot {slot} is not pending");
+            assert!(!client.was_connected, "slot {slot} is not pending");
+            assert_eq!(client.address, *address, "slot {slot} is pending under another address");
         }
         assert_eq!(self.counts.values().sum::<u32>() as usize, self.by_slot.len());
-        assert!(
-            self.counts.keys().filter_map(|address| self.rank(*address)).collect::<BTreeSet<_>>()
-                == self.ranks
-        );
+        let ranks: BTreeSet<Rank> = self.counts.keys().filter_map(|address| self.rank(*address)).collect();
+        assert_eq!(ranks, self.ranks);
     }
 }
 
@@ -119,7 +119,8 @@ impl ClientsState {
     pub(super) fn silent_with_slot(&self) -> Option<ClientSlot> {
         let Pending { by_slot, by_address, ranks, .. } = &self.pending;
         let of_rank = |rank: &Rank| {
-            let (address, _) = by_slot[&rank.oldest.0.1];
+            let Reverse((_, oldest)) = rank.oldest;
+            let (address, _) = by_slot[&oldest];
             by_address.range((address, Time(0), 0)..).take(rank.count as usize).map(|(.., slot)| *slot)
         };
         let mut slots = ranks.iter().rev().flat_map(of_rank).take(SEARCHED_MAX);
@@ -135,13 +136,22 @@ impl ClientsState {
     ) -> Option<(ConnectionId, CloseCode)> {
         let Rank { count, oldest: Reverse((accepted_at, slot)) } = *self.pending.ranks.last()?;
         let has_slot = self[slot].gate != Gate::Full;
-        let is_due = self[slot].close_code().is_some()
-            || now >= accepted_at + if new_address.is_some() { GRACE } else { GRACE_WITHOUT_SOCKET }
-            || (count > FEW && new_address != Some(self[slot].address));
+        let is_refused = self[slot].close_code().is_some();
+        let grace = if new_address.is_some() { GRACE } else { GRACE_WITHOUT_SOCKET };
+        // An address with many pending connections loses its grace only to other addresses. Its own new connections would otherwise displace the older ones before any handshake is complete.
+        let is_crowding_others = count > FEW && new_address != Some(self[slot].address);
+        let is_due = is_refused || now >= accepted_at + grace || is_crowding_others;
         if !is_due {
             return None;
         }
         self.pending.remove(slot);
-        Some((self.id(slot), if has_slot { CloseCode::HandshakesMax } else { CloseCode::ConnectionsMax }))
+        let code = if has_slot { CloseCode::HandshakesMax } else { CloseCode::ConnectionsMax };
+        debug!(
+            client = ?self.id(slot),
+            code = code.label(),
+            pending_of_address = count,
+            "displacing a pending handshake"
+        );
+        Some((self.id(slot), code))
     }
 }

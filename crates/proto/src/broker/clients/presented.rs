@@ -2,6 +2,8 @@
 //!
 //! A client may have a certificate, and besides that either a token or a login. The token or login names the user. The
 //! certificate does so only if the client has neither.
+//!
+//! A *login* is a password or a cookie, which another thread has to check. A *proof* is a kind of credential that a listener can require.
 
 use super::admission::Credentials;
 use super::{Clients, ClientsState, Phase};
@@ -66,7 +68,7 @@ impl ClientsState {
     /// The client must have no login at present.
     pub(super) fn set_login_step(&mut self, slot: ClientSlot, step: LoginStep) {
         if let LoginStep::Offered(login) = &step {
-            self.ledger.adjust(slot, 0, login.bytes());
+            self.ledger.force_charge(slot, login.bytes());
         }
         self.presented.entry(slot).or_default().login = Some(step);
     }
@@ -109,6 +111,7 @@ impl Clients<'_> {
         }
         let Some(presented) = self.state.presented_mut(id) else { return };
         let is_wanted = presented.required.is_empty() || presented.required.has(Proof::Password);
+        // A handshake that is repeated after a stall offers its login again, which must not restart the check.
         if !is_wanted || matches!(presented.login, Some(LoginStep::Sent { .. } | LoginStep::Answered { .. }))
         {
             return;
@@ -138,6 +141,7 @@ impl Clients<'_> {
             Some(LoginStep::Answered { name, result }) => Some((name, result)),
             Some(LoginStep::Offered(_) | LoginStep::Sent { .. }) | None => None,
         };
+        // A node without keys can't verify a token, and ignores it.
         let has_token = !credentials.token.is_empty() && !policy.keys.is_empty();
         let proofs = Proofs::NONE
             .with_if(Proof::Certificate, certificate.is_some())
@@ -168,7 +172,11 @@ impl Clients<'_> {
                     .map(Some);
             }
             Some((_, LoginResult::Accepted { claims, issued_s })) => self.grant(&claims, issued_s, now)?,
-            None if has_token => self.verify(credentials.token, None, now)?,
+            None if has_token => {
+                let subscriber = None;
+                self.verify(credentials.token, subscriber, now)?
+            }
+            // Only the certificate is left to name the user.
             None => return self.log_in(user, now).map(Some),
         };
         if let Some(chain) = user.chain {

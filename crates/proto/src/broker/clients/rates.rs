@@ -41,6 +41,7 @@ impl Rates {
             *full_at_ns = now_ns.max(*full_at_ns) + cost_ns(rate, count);
             return *full_at_ns;
         }
+        // A full bucket is the same as none. Removing them only when the table has doubled keeps the cost per publish constant.
         if self.full_at_ns.len() >= self.tidy_at {
             self.full_at_ns.retain(|_, full_at_ns| *full_at_ns > now_ns);
             self.tidy_at = TIDY_MIN.max(2 * self.full_at_ns.len());
@@ -51,6 +52,7 @@ impl Rates {
     }
 }
 
+/// The time in which a bucket regains this many messages.
 fn cost_ns(rate: u32, count: usize) -> u64 {
     count as u64 * SECOND_NS / u64::from(rate.max(1))
 }

@@ -19,6 +19,7 @@ use smallvec::SmallVec;
 use smol_str::SmolStr;
 use std::sync::Arc;
 use std::time::Duration;
+use tracing::debug;
 
 /// Slots that are searched for clients to move: at least this many, and this many for each client.
 const SLOTS_MIN: u32 = 2048;
@@ -107,6 +108,7 @@ impl Redirects {
             }
             Redirect::None => (GoAwayReason::Withdrawn, Duration::ZERO, Duration::ZERO, SmallVec::new()),
         };
+        // A hash instead of a random draw gives a client the same time whenever the advice is staged again. The product scales it to the spread.
         let key = u64::from(id.slot) << 32 ^ u64::from(id.generation) ^ turn.setup.seed;
         let retry_after_ms =
             u32::try_from((u128::from(mix(key)) * spread.as_millis()) >> 64).unwrap_or(u32::MAX);
@@ -131,6 +133,7 @@ impl ClientsState {
             return;
         }
 
+        debug!(?redirect, "redirect for all clients has changed");
         // Clients begin with 0. The number is never 0 again, so that new clients are told too.
         redirects.number = if redirects.number + 1 < BALANCED { redirects.number + 1 } else { 1 };
         self.begin_announcement();
@@ -156,12 +159,14 @@ impl ClientsState {
     /// Asks this many clients to use one of the nodes at these addresses, or without addresses any node that their load balancer
     /// chooses. Clients are chosen round-robin.
     pub(crate) fn balance(&mut self, clients: u32, to: Arc<[SmolStr]>) {
+        // All clients are being asked to leave anyway.
         if self.redirects.all != Redirect::None {
             return;
         }
         self.redirects.balance_to = to;
         let mut left = clients;
         let slots = self.slots();
+        // The search is bounded, because most slots may be empty and this runs within one turn.
         for _ in 0..slots.min(clients.saturating_mul(SLOTS_EACH).max(SLOTS_MIN)) {
             if left == 0 {
                 break;
@@ -172,6 +177,11 @@ impl ClientsState {
                 && client.phase == Phase::Open
                 && !self.redirects.is_owed(client)
             {
+                debug!(
+                    client = ?ConnectionId { slot, generation: client.generation },
+                    "asking a client to move for balance"
+                );
+                // This differs from every number of a change, so the client is owed a redirect now.
                 client.redirect_seen = BALANCED;
                 left -= 1;
                 self.touch(slot);

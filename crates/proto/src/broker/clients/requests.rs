@@ -1,6 +1,8 @@
 //! The requests of a client: open requests, unsent answers and receipts, and the number up to which all requests are done.
 //!
 //! The tables are allocated on demand, and freed when they are empty. A client that publishes keeps them until it is idle.
+//!
+//! A request is *done* when it has succeeded without needing an answer, or when its answer was sent. A *receipt* tells a publisher where its message is stored.
 
 use crate::broker::base::config::ShardConfig;
 use crate::broker::base::numbers::{DeliveryNumber, RequestNumber};
@@ -86,11 +88,11 @@ pub(crate) struct Requests {
     pub(crate) wants_receipts: bool,
     /// Whether the client has published; then its tables are kept while it is active.
     publishes: bool,
-    busy: Option<Box<Busy>>,
+    tables: Option<Box<Tables>>,
 }
 
 #[derive(Debug, Default)]
-struct Busy {
+struct Tables {
     /// Requests `done + 1`, `done + 2`, …; the first is never done.
     open: VecDeque<Request>,
     /// Credit of the publishes in `open`.
@@ -103,14 +105,14 @@ struct Busy {
     counted_from: Option<(DeliveryNumber, RequestNumber)>,
 }
 
-impl Busy {
+impl Tables {
     fn is_idle(&self) -> bool {
         self.open.is_empty() && self.answers.is_empty() && self.receipts.is_empty()
     }
 }
 
 /// Size of the empty tables.
-pub(crate) const TABLES_BYTES: usize = size_of::<Busy>();
+pub(crate) const TABLES_BYTES: usize = size_of::<Tables>();
 
 /// Size of an open request.
 pub(crate) const REQUEST_BYTES: usize = size_of::<Request>();
@@ -141,8 +143,9 @@ enum State {
 }
 
 impl Requests {
-    fn busy(&mut self) -> &mut Busy {
-        self.busy.get_or_insert_default()
+    /// The tables, which are allocated if there are none.
+    fn tables_mut(&mut self) -> &mut Tables {
+        self.tables.get_or_insert_default()
     }
 
     /// The number of the last request.
@@ -158,15 +161,15 @@ impl Requests {
     /// The number of requests that were read since the first call with this acknowledgement.
     pub(super) fn count_without_ack(&mut self, acked: DeliveryNumber) -> u32 {
         let last = self.last();
-        let busy = self.busy();
-        busy.counted_from.take_if(|(earlier, _)| *earlier != acked);
-        let (_, first) = busy.counted_from.get_or_insert((acked, last));
+        let tables = self.tables_mut();
+        tables.counted_from.take_if(|(earlier, _)| *earlier != acked);
+        let (_, first) = tables.counted_from.get_or_insert((acked, last));
         last.0.wrapping_sub(first.0)
     }
 
     /// Number of requests after `done`.
     pub(crate) fn len(&self) -> usize {
-        self.busy.as_ref().map_or(0, |busy| busy.open.len())
+        self.tables.as_ref().map_or(0, |tables| tables.open.len())
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -175,18 +178,18 @@ impl Requests {
 
     /// Whether all requests are done, and all answers and receipts are sent.
     pub(crate) fn is_idle(&self) -> bool {
-        self.busy.as_ref().is_none_or(|busy| busy.is_idle())
+        self.tables.as_ref().is_none_or(|tables| tables.is_idle())
     }
 
     /// Whether the shard has to stop reading from the client until a request is answered.
     pub(crate) fn are_full(&self, config: &ShardConfig) -> bool {
-        let Some(busy) = &self.busy else { return false };
-        busy.open.len() >= config.requests_in_flight_max
-            || busy.credit >= config.publish_window_bytes.into()
-            || busy.keys >= DEDUP_WINDOW
+        let Some(tables) = &self.tables else { return false };
+        tables.open.len() >= config.requests_in_flight_max
+            || tables.credit >= config.publish_window_bytes.into()
+            || tables.keys >= DEDUP_WINDOW
             // Not every answer belongs to an open request.
-            || busy.answers.len() > 2 * REQUESTS_IN_FLIGHT_MAX
-            || busy.receipts.len() >= RECEIPT_RANGES_MAX
+            || tables.answers.len() > 2 * REQUESTS_IN_FLIGHT_MAX
+            || tables.receipts.len() >= RECEIPT_RANGES_MAX
     }
 
     /// Adds the next request and returns its number. `credit` is what it uses of the window for publishes.
@@ -194,10 +197,17 @@ impl Requests {
         // Only publishes have a deadline.
         self.publishes |= deadline.is_some();
         let request = Request { state: State::Waiting(deadline), credit, keys: None };
-        let busy = self.busy();
-        busy.open.push_back(request);
-        busy.credit += u64::from(credit);
+        let tables = self.tables_mut();
+        tables.open.push_back(request);
+        tables.credit += u64::from(credit);
         self.last()
+    }
+
+    /// Adds the next request, which is not a publish, and returns its number.
+    pub(crate) fn open_without_deadline(&mut self) -> RequestNumber {
+        let credit = 0;
+        let deadline = None;
+        self.open(credit, deadline)
     }
 
     /// Adds a publish with this number of keys. `parts` home shards will return results.
@@ -209,18 +219,20 @@ impl Requests {
         parts: usize,
     ) -> RequestNumber {
         let number = self.open(credit, Some(deadline));
-        let busy = self.busy();
-        busy.keys += keys;
-        if let Some(request) = busy.open.back_mut() {
+        let tables = self.tables_mut();
+        tables.keys += keys;
+        if let Some(request) = tables.open.back_mut() {
+            // A key whose result has not come by the deadline keeps this one.
             request.keys = Some(Box::new(KeyResults { parts, results: vec![Err(LATE); keys].into() }));
         }
         number
     }
 
+    /// `None` if the request is at or before `done`, and so has left the table.
     fn find(&mut self, number: RequestNumber) -> Option<&mut Request> {
         let at = self.done.plus(1).distance(number);
-        let busy = self.busy.as_mut()?;
-        usize::try_from(at).ok().and_then(|at| busy.open.get_mut(at))
+        let tables = self.tables.as_mut()?;
+        usize::try_from(at).ok().and_then(|at| tables.open.get_mut(at))
     }
 
     /// Whether request `number` is still in progress.
@@ -230,9 +242,9 @@ impl Requests {
 
     /// Whether a request has succeeded, or its answer was sent.
     pub(crate) fn is_done(&self, number: RequestNumber) -> bool {
-        let Some(busy) = &self.busy else { return true };
+        let Some(tables) = &self.tables else { return true };
         let Ok(index) = usize::try_from(self.done.plus(1).distance(number)) else { return true };
-        busy.open.get(index).is_none_or(|request| request.state == State::Done)
+        tables.open.get(index).is_none_or(|request| request.state == State::Done)
     }
 
     /// Answers a publish without keys.
@@ -273,7 +285,7 @@ impl Requests {
     /// The results of a publish with keys, in the order of the keys.
     pub(crate) fn results(&self, request: RequestNumber) -> &[PublishResult] {
         let at = self.done.plus(1).distance(request) as usize;
-        let request = self.busy.as_ref().and_then(|busy| busy.open[at].keys.as_ref());
+        let request = self.tables.as_ref().and_then(|tables| tables.open[at].keys.as_ref());
         &request.expect("the request is a publish with keys").results
     }
 
@@ -300,22 +312,23 @@ impl Requests {
     }
 
     fn pop_done(&mut self) {
-        let Some(busy) = &mut self.busy else { return };
-        while let Some(request) = busy.open.pop_front_if(|request| request.state == State::Done) {
-            busy.credit -= u64::from(request.credit);
-            busy.keys -= request.keys.map_or(0, |keys| keys.results.len());
+        let Some(tables) = &mut self.tables else { return };
+        while let Some(request) = tables.open.pop_front_if(|request| request.state == State::Done) {
+            tables.credit -= u64::from(request.credit);
+            tables.keys -= request.keys.map_or(0, |keys| keys.results.len());
             self.done = self.done.plus(1);
         }
     }
 
     /// Returns the number up to which all requests are done once `answered` is, given that all up to `done` are.
     pub(crate) fn done_with(&self, done: RequestNumber, answered: RequestNumber) -> RequestNumber {
+        // An earlier request is still open, so the acknowledgement can't move.
         if done.plus(1) != answered {
             return done;
         }
-        let Some(busy) = &self.busy else { return answered };
+        let Some(tables) = &self.tables else { return answered };
         let after = self.done.distance(answered).max(0) as usize;
-        let finished = busy.open.iter().skip(after).take_while(|request| request.state == State::Done);
+        let finished = tables.open.iter().skip(after).take_while(|request| request.state == State::Done);
         answered.plus(finished.count() as u32)
     }
 
@@ -323,7 +336,7 @@ impl Requests {
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         // Deadlines are in ascending order. Requests without a deadline are answered by this node without
         // delay.
-        self.busy.as_ref()?.open.iter().find_map(|request| match request.state {
+        self.tables.as_ref()?.open.iter().find_map(|request| match request.state {
             State::Waiting(deadline) => deadline,
             State::Answered | State::Done => None,
         })
@@ -335,27 +348,27 @@ impl Requests {
             State::Waiting(Some(deadline)) => deadline <= now,
             State::Waiting(None) | State::Answered | State::Done => false,
         };
-        let at = self.busy.as_ref()?.open.iter().position(is_overdue)?;
+        let at = self.tables.as_ref()?.open.iter().position(is_overdue)?;
         Some(self.done.plus(at as u32 + 1))
     }
 
     /// Queues an answer. A subscription may be refused after its request is done.
     pub(crate) fn answer(&mut self, answer: Answer) {
         if let Some(request) = answer.request() {
-            let known = self.find(request);
+            let open = self.find(request);
             let is_refusal = matches!(answer, Answer::Refused { .. });
-            debug_assert!(known.is_some() || is_refusal, "answer to {request:?}, which is already done");
-            if let Some(request) = known {
+            debug_assert!(open.is_some() || is_refusal, "answer to {request:?}, which is already done");
+            if let Some(request) = open {
                 request.state = State::Answered;
             }
         }
-        self.busy().answers.push_back(answer);
+        self.tables_mut().answers.push_back(answer);
     }
 
     /// Queues [`Answer::Authorized`] unless one is queued already. Its content is built when it is sent.
     pub(crate) fn answer_token(&mut self) {
-        if !self.busy().answers.contains(&Answer::Authorized) {
-            self.busy().answers.push_back(Answer::Authorized);
+        if !self.tables_mut().answers.contains(&Answer::Authorized) {
+            self.tables_mut().answers.push_back(Answer::Authorized);
         }
     }
 
@@ -364,20 +377,26 @@ impl Requests {
         let answer = Answer::Subscribed { request: None, subscription };
         let is_same = |queued: &Answer| queued.started() == Some(subscription);
         // One queued answer is enough, because its content is built when it is sent.
-        if !self.busy().answers.iter().any(is_same) {
-            self.busy().answers.push_back(answer);
+        if !self.tables_mut().answers.iter().any(is_same) {
+            self.tables_mut().answers.push_back(answer);
         }
     }
 
-    /// Removes the unsent [`Answer::Subscribed`] of a subscription that has ended, or of all if `ended` is `None`. Their
-    /// requests are done.
-    pub(crate) fn withdraw(&mut self, ended: Option<SubscriptionId>) {
-        let begun =
-            |answer: &Answer| answer.started().is_some_and(|it| ended.is_none_or(|ended| ended == it));
-        while let Some(busy) = &mut self.busy
-            && let Some(at) = busy.answers.iter().position(begun)
+    /// Removes the unsent [`Answer::Subscribed`] of a subscription that has ended. Its content is built from the cursors when it is sent, and those are gone. Its request is done.
+    pub(crate) fn withdraw_subscribed(&mut self, ended: SubscriptionId) {
+        self.withdraw_where(|answer| answer.started() == Some(ended));
+    }
+
+    /// As [`Requests::withdraw_subscribed`], for all subscriptions.
+    pub(crate) fn withdraw_all_subscribed(&mut self) {
+        self.withdraw_where(|answer| answer.started().is_some());
+    }
+
+    fn withdraw_where(&mut self, is_withdrawn: impl Fn(&Answer) -> bool) {
+        while let Some(tables) = &mut self.tables
+            && let Some(at) = tables.answers.iter().position(&is_withdrawn)
         {
-            if let Some(Answer::Subscribed { request: Some(request), .. }) = busy.answers.remove(at) {
+            if let Some(Answer::Subscribed { request: Some(request), .. }) = tables.answers.remove(at) {
                 self.finish(request);
             }
         }
@@ -385,24 +404,25 @@ impl Requests {
 
     /// Unsent answers in order.
     pub(crate) fn answers(&self) -> impl Iterator<Item = Answer> + '_ {
-        self.busy.iter().flat_map(|busy| busy.answers.iter().copied())
+        self.tables.iter().flat_map(|tables| tables.answers.iter().copied())
     }
 
     pub(crate) fn has_answers(&self) -> bool {
-        self.busy.as_ref().is_some_and(|busy| !busy.answers.is_empty() || !busy.receipts.is_empty())
+        self.tables.as_ref().is_some_and(|tables| !tables.answers.is_empty() || !tables.receipts.is_empty())
     }
 
     /// Removes the first answer, which was sent. Its request is done.
     pub(crate) fn answer_sent(&mut self) {
-        let sent = self.busy.as_mut().and_then(|busy| busy.answers.pop_front());
+        let sent = self.tables.as_mut().and_then(|tables| tables.answers.pop_front());
         if let Some(request) = sent.and_then(Answer::request) {
             self.finish(request);
         }
     }
 
+    /// Queues the receipt of a publish. It extends the last receipt if both the request and the offset follow that one directly.
     fn add_receipt(&mut self, request: RequestNumber, mut stored: Stored) {
         stored.position.offset.0 += u64::from(mutations::on(Mutation::ReceiptOffByOne));
-        let receipts = &mut self.busy().receipts;
+        let receipts = &mut self.tables_mut().receipts;
         let continues = |last: &&mut Receipt| {
             let offset = Offset(last.stored.position.offset.0 + u64::from(last.count));
             last.first.plus(last.count) == request
@@ -417,24 +437,31 @@ impl Requests {
 
     /// Unsent receipts in order.
     pub(crate) fn receipts(&self) -> impl Iterator<Item = &Receipt> {
-        self.busy.iter().flat_map(|busy| &busy.receipts)
+        self.tables.iter().flat_map(|tables| &tables.receipts)
     }
 
     /// Removes the first `count` receipts, which were sent.
     pub(crate) fn receipts_sent(&mut self, count: usize) {
-        if let Some(busy) = &mut self.busy {
-            busy.receipts.drain(..count);
+        if let Some(tables) = &mut self.tables {
+            tables.receipts.drain(..count);
         }
     }
 
-    /// Frees the tables if they are empty. A client that publishes keeps them unless `found_idle` is set.
-    ///
-    /// The tables also stay while they count the requests since the acknowledgement `acked`.
-    pub(crate) fn release_memory(&mut self, found_idle: bool, acked: DeliveryNumber) {
-        let is_unused =
-            |busy: &Busy| busy.is_idle() && busy.counted_from.is_none_or(|(earlier, _)| earlier != acked);
-        if (found_idle || !self.publishes) && self.busy.as_deref().is_some_and(is_unused) {
-            self.busy = None;
+    /// As [`Requests::release_memory`], but a client that publishes keeps its tables, so that its next publish does not allocate.
+    #[inline]
+    pub(crate) fn release_memory_unless_publishing(&mut self, acked: DeliveryNumber) {
+        if !self.publishes {
+            self.release_memory(acked);
+        }
+    }
+
+    /// Frees the tables if they are empty. They stay while they count the requests since the acknowledgement `acked`.
+    pub(crate) fn release_memory(&mut self, acked: DeliveryNumber) {
+        let is_unused = |tables: &Tables| {
+            tables.is_idle() && tables.counted_from.is_none_or(|(earlier, _)| earlier != acked)
+        };
+        if self.tables.as_deref().is_some_and(is_unused) {
+            self.tables = None;
         }
     }
 }
@@ -447,7 +474,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn acknowledgement_covers_the_longest_finished_prefix(count in 1usize..40, order in proptest::collection::vec(0usize..40, 1..80)) {
+        fn acknowledgement_covers_the_longest_finished_prefix(
+            count in 1usize..40,
+            order in proptest::collection::vec(0usize..40, 1..80),
+        ) {
             let mut requests = Requests::default();
             let seqs: Vec<RequestNumber> = (0..count).map(|n| requests.open(n as u32, None)).collect();
             let mut finished = vec![false; count];
@@ -459,7 +489,7 @@ mod tests {
                 prop_assert_eq!(requests.done(), RequestNumber(prefix as u32));
                 prop_assert_eq!(requests.last(), RequestNumber(count as u32));
                 let credit: usize = (prefix..count).sum();
-                prop_assert_eq!(requests.busy.as_ref().map_or(0, |busy| busy.credit), credit as u64);
+                prop_assert_eq!(requests.tables.as_ref().map_or(0, |tables| tables.credit), credit as u64);
             }
         }
     }
@@ -473,7 +503,8 @@ mod tests {
         assert_eq!(requests.overdue(Time(9)), None);
         assert_eq!(requests.overdue(Time(25)), Some(a));
         requests.answer(Answer::Refused { request: a, code: ErrorCode::Deadline, outcome: Outcome::Unknown });
-        assert!(!requests.waits(a) && requests.waits(b));
+        assert!(!requests.waits(a));
+        assert!(requests.waits(b));
         assert_eq!(requests.overdue(Time(25)), Some(b));
         requests.finish(b);
         assert_eq!(requests.done(), RequestNumber(0));
@@ -489,7 +520,7 @@ mod tests {
         let refusal = PublishRefusal { code: ErrorCode::TopicsMax, outcome: Outcome::NotStored };
         assert!(!requests.end_keys(number, [(1, Ok(stored))].into_iter()));
         assert!(requests.end_keys(number, [(0, Err(refusal)), (2, Ok(stored))].into_iter()));
-        assert!(requests.answers().eq([Answer::Results { request: number }]));
+        assert_eq!(requests.answers().collect::<Vec<_>>(), [Answer::Results { request: number }]);
         assert_eq!(requests.results(number), [Err(refusal), Ok(stored), Ok(stored)]);
         requests.answer_sent();
         assert_eq!(requests.done(), number);
@@ -502,7 +533,8 @@ mod tests {
         let stored = Stored { partition: PartitionId::default(), position: Position::new(1, 7), replicas: 1 };
         requests.end_keys(number, [(1, Ok(stored))].into_iter());
         assert_eq!(requests.expire(Time(10)), 1);
-        assert!(requests.answers().eq([Answer::Results { request: number }]) && !requests.waits(number));
+        assert_eq!(requests.answers().collect::<Vec<_>>(), [Answer::Results { request: number }]);
+        assert!(!requests.waits(number));
         assert_eq!(requests.results(number), [Err(LATE), Ok(stored)]);
     }
 

@@ -5,7 +5,6 @@
 
 use crate::broker::base::fair_queue::{FairQueue, UserKey};
 use crate::ids::ConnectionId;
-use crate::mutations::{self, Mutation};
 
 /// Turns for which slots are kept. A client that was resumed may never ask again.
 const KEPT_TURNS_MAX: u8 = 16;
@@ -38,9 +37,6 @@ impl RingQueue {
     }
 
     pub(super) fn release_memory(&mut self) {
-        if mutations::on(Mutation::RingQueueDropped) {
-            self.waiting = FairQueue::default();
-        }
         self.waiting.release_memory();
         self.expected.shrink_to_fit();
     }
@@ -53,8 +49,8 @@ impl RingQueue {
         Some((user, id))
     }
 
-    /// The client from [`RingQueue::pop`] was still waiting.
-    pub(super) fn expect(&mut self, user: UserKey) {
+    /// Notes that a client from [`RingQueue::pop`] was resumed, so that its user gets a share of the free slots.
+    pub(super) fn keep_slot_for(&mut self, user: UserKey) {
         self.resumed += 1;
         self.taking = None;
         if let Err(at) = self.expected.binary_search(&user) {
@@ -68,14 +64,17 @@ impl RingQueue {
         !self.expected.is_empty()
     }
 
-    /// Whether a user may take one of the `free` slots.
+    /// Whether a user may take one of the `free` slots. The first call of a user also fixes how many slots it has to leave to the others, and ends its own claim.
     pub(super) fn may_take(&mut self, user: UserKey, free: usize) -> bool {
+        // The share is not computed again for each slot, or the user could take a part of the rest each time.
         if let Some((_, kept)) = self.taking.filter(|(taking, _)| *taking == user) {
             return free > kept;
         }
         let was_expected = self.expected.binary_search(&user).map(|at| self.expected.remove(at)).is_ok();
         let others = self.expected.len();
-        let kept = (free * others / (others + 1)).max(if was_expected { 0 } else { others });
+        let shares_of_others = free * others / (others + 1);
+        // A user that has not waited must leave at least one slot to each that has.
+        let kept = if was_expected { shares_of_others } else { shares_of_others.max(others) };
         self.taking = Some((user, kept));
         free > kept
     }

@@ -40,7 +40,8 @@ impl SubscriptionTokens {
     /// The subscription must have no token.
     pub(super) fn insert(&mut self, slot: ClientSlot, subscription: SubscriptionId, token: Authorization) {
         self.by_expiry.insert((token.expires_ms, slot, subscription));
-        assert!(self.tokens.insert((slot, subscription), Box::new(token)).is_none());
+        let replaced = self.tokens.insert((slot, subscription), Box::new(token));
+        assert!(replaced.is_none(), "{subscription:?} has a token already");
     }
 
     pub(super) fn remove(

@@ -9,15 +9,15 @@
 //! The windows also shrink to what the partitions complete in about a second. So with a slow disk, publishes wait in their sockets, and
 //! not in queues in which they would pass their deadlines.
 //!
-//! The windows do not decide the order. The intake of the home shard decides whose turn it is, see `partition/intake.rs`.
+//! The windows do not decide the order. The intake of the home shard decides which user is served next, see `partition/intake.rs`.
 
 use crate::broker::base::budget::{Budget, Shares};
 use crate::broker::base::identity::UserId;
 use crate::ids::ConnectionId;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
+use tracing::debug;
 
 /// The window of one user is this part of the memory for publishes without a result.
 const WINDOW_PART: usize = 8;
@@ -69,10 +69,12 @@ impl UserWindows {
     pub(super) fn is_open(&self, user: UserId, budget: Budget) -> bool {
         let own = self.bytes.of(user);
         let paced_bytes = PACED_BYTES_MIN + self.completed.present.max(self.completed.before);
+        // When the partitions can't keep up, only the users with at least an average share have to wait.
         let is_ahead = self.bytes.total() >= paced_bytes && own * self.bytes.users() >= paced_bytes;
-        own == 0
-            || !(is_ahead || budget.sparing(WINDOW_PART).is_large(own) || budget.is_short(self.bytes.total()))
-            || mutations::on(Mutation::UserWindowUnlimited)
+        let is_full =
+            is_ahead || budget.sparing(WINDOW_PART).is_large(own) || budget.is_short(self.bytes.total());
+        // A user without a publish in flight would get no result that could resume it.
+        own == 0 || !is_full
     }
 
     pub(super) fn charge(&mut self, user: UserId, bytes: usize) {
@@ -101,13 +103,20 @@ impl UserWindows {
         }
         let overdue = self.waiting.extract_if(.., |_, waiting| waiting.until <= now);
         overdue
-            .inspect(|(user, _)| _ = self.stuck.insert(*user))
-            .flat_map(|(_, waiting)| waiting.clients)
+            .flat_map(|(user, waiting)| {
+                debug!(
+                    client = ?waiting.clients.front(),
+                    clients = waiting.clients.len(),
+                    "refusing the publishes of a user whose window gets no result"
+                );
+                self.stuck.insert(user);
+                waiting.clients
+            })
             .collect()
     }
 
-    /// Releases a charge, and passes waiting clients to `resume`, which returns whether the client was still waiting. They get their
-    /// turns round-robin, one for each result. After the last result all are resumed, because no other would wake them.
+    /// Releases a charge, and passes waiting clients to `resume`, which returns whether the client was still waiting. They are served
+    /// round-robin, one for each result. After the last result all are resumed, because no other would wake them.
     pub(super) fn release(
         &mut self,
         user: UserId,
@@ -146,7 +155,6 @@ impl UserWindows {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mutations::detects;
 
     const BYTES_MAX: usize = 8_000;
     const BUDGET: Budget = Budget::evictable(BYTES_MAX);
@@ -174,12 +182,11 @@ mod tests {
 
     #[test]
     fn full_window_of_one_user_leaves_that_of_another_open() {
-        detects(Mutation::UserWindowUnlimited, || {
-            let [large, small] = [1, 2].map(UserId::new);
-            let mut windows = UserWindows::default();
-            windows.charge(large, BYTES_MAX);
-            assert!(!windows.is_open(large, BUDGET) && windows.is_open(small, BUDGET));
-        });
+        let [large, small] = [1, 2].map(UserId::new);
+        let mut windows = UserWindows::default();
+        windows.charge(large, BYTES_MAX);
+        assert!(!windows.is_open(large, BUDGET));
+        assert!(windows.is_open(small, BUDGET));
     }
 
     #[test]
@@ -189,8 +196,10 @@ mod tests {
         windows.charge(user, BYTES_MAX);
         windows.wait(user, ConnectionId::default(), Time(0));
         let deadline = windows.next_deadline().unwrap();
-        assert!(windows.take_overdue(Time(0)).is_empty() && !windows.is_stuck(user));
-        assert!(windows.take_overdue(deadline).len() == 1 && windows.is_stuck(user));
+        assert_eq!(windows.take_overdue(Time(0)), []);
+        assert!(!windows.is_stuck(user));
+        assert_eq!(windows.take_overdue(deadline), [ConnectionId::default()]);
+        assert!(windows.is_stuck(user));
         windows.release(user, 1, BUDGET, deadline, |_| true);
         assert!(!windows.is_stuck(user));
     }

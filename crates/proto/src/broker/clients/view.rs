@@ -8,7 +8,6 @@ use crate::broker::base::identity::{ClientId, UserId};
 use crate::broker::base::numbers::{DeliveryNumber, RequestNumber};
 use crate::broker::mail::command::PublishResult;
 use crate::ids::ConnectionId;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_token::Authorization;
 use multibeam_wire::{ChannelId, CloseCode, ProducerId, SubscriptionId};
@@ -27,7 +26,7 @@ impl ClientsState {
     #[inline]
     pub(crate) fn view<'a>(&'a self, id: ConnectionId, config: &'a ShardConfig) -> Option<ClientView<'a>> {
         let row = self.rows.at(id.slot)?;
-        let is_current = row.generation == id.generation || mutations::on(Mutation::StaleToken);
+        let is_current = row.generation == id.generation;
         is_current.then_some(ClientView::new(row, &self.redirects, config))
     }
 }

@@ -6,7 +6,6 @@
 //! credit in flight is never underestimated.
 
 use crate::broker::base::numbers::DeliveryNumber;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use std::ops::{Index, IndexMut};
 
@@ -71,7 +70,8 @@ impl Runs {
         (at != NONE).then(|| &self[at])
     }
 
-    fn take(&mut self, run: Run) -> u32 {
+    /// Stores a run in a free entry, or else in a new one, and returns its index.
+    fn allocate(&mut self, run: Run) -> u32 {
         self.used += 1;
         let at = if self.free == NONE { self.extend(run) } else { self.free };
         self.free = self.at(self.free).map_or(NONE, |free| free.next);
@@ -93,9 +93,10 @@ impl Runs {
         self.end - 1
     }
 
-    fn give(&mut self, at: u32) {
+    fn free_run(&mut self, at: u32) {
         self.used -= 1;
         self[at].next = self.free;
+        // An empty pool drops its free list and starts again at index 0. `shrink` relies on that when it frees the chunks.
         if self.used == 0 {
             self.free = NONE;
             self.end = 0;
@@ -119,6 +120,7 @@ pub(crate) struct Window {
     sent: DeliveryNumber,
     deliveries: u32,
     bytes: u32,
+    /// The bytes in flight that the client allows.
     window: u32,
     /// When the first delivery in flight was sent, or the last acknowledgement received.
     since: Time,
@@ -162,6 +164,7 @@ impl Window {
     #[inline]
     pub(super) fn acknowledge(&mut self, runs: &mut Runs, count: u32, window: u32, now: Time) {
         self.release(runs, count);
+        // A frame that acknowledges nothing new must not put off the timeout.
         if count > 0 {
             self.since = now;
         }
@@ -179,15 +182,14 @@ impl Window {
                 left -= run.deliveries;
                 self.bytes -= run.bytes;
                 self.first = next;
-                runs.give(at);
+                runs.free_run(at);
                 if next == NONE {
                     self.last = NONE;
                 }
             } else {
+                // The credits within a mixed run are unknown, so they are only released with its last delivery.
                 if !run.is_mixed {
-                    let released =
-                        if mutations::on(Mutation::AckReleasesRun) { run.deliveries } else { left };
-                    let bytes = run.bytes / run.deliveries * released;
+                    let bytes = run.bytes / run.deliveries * left;
                     run.bytes -= bytes;
                     self.bytes -= bytes;
                 }
@@ -205,19 +207,20 @@ impl Window {
 
     /// Records that the socket has accepted this many deliveries of equal credit, the last one at least in part.
     #[inline]
-    pub(crate) fn add(&mut self, runs: &mut Runs, deliveries: u32, each: u32, now: Time) {
+    pub(crate) fn add(&mut self, runs: &mut Runs, deliveries: u32, credit_each: u32, now: Time) {
         if self.deliveries == 0 {
             self.since = now;
         }
-        let bytes = deliveries * each;
+        let bytes = deliveries * credit_each;
         self.sent = self.sent.plus(deliveries);
         self.deliveries += deliveries;
         self.bytes += bytes;
         let mut number = 0;
         if let Some(&run) = runs.at(self.last) {
             let is_same =
-                !run.is_mixed && u64::from(run.bytes) == u64::from(run.deliveries) * u64::from(each);
-            if is_same || self.records(runs) >= RUNS_MAX {
+                !run.is_mixed && u64::from(run.bytes) == u64::from(run.deliveries) * u64::from(credit_each);
+            // At the limit of runs, the last one takes deliveries of any credit, and becomes mixed.
+            if is_same || self.run_count(runs) >= RUNS_MAX {
                 let last = &mut runs[self.last];
                 last.deliveries = run.deliveries + deliveries;
                 last.bytes = run.bytes + bytes;
@@ -226,7 +229,7 @@ impl Window {
             }
             number = run.number.wrapping_add(1);
         }
-        let at = runs.take(Run { deliveries, bytes, next: NONE, number, is_mixed: false });
+        let at = runs.allocate(Run { deliveries, bytes, next: NONE, number, is_mixed: false });
         match self.last {
             NONE => self.first = at,
             last => runs[last].next = at,
@@ -245,7 +248,7 @@ impl Window {
     }
 
     /// Number of runs, in constant time: it is needed for each delivery whose size differs from that of the last one.
-    fn records(&self, runs: &Runs) -> u16 {
+    fn run_count(&self, runs: &Runs) -> u16 {
         let number = |at: u32| runs.at(at).map(|run| run.number);
         number(self.first).zip(number(self.last)).map_or(0, |(first, last)| last.wrapping_sub(first) + 1)
     }
@@ -283,7 +286,7 @@ mod tests {
         for delivery in 0..u32::from(u16::MAX) + 10 {
             window.add(&mut runs, 1, 20 + delivery % 2, Time(0));
             window.acknowledge(&mut runs, u32::from(delivery > 4), 1, Time(0));
-            assert_eq!(usize::from(window.records(&runs)), runs.used);
+            assert_eq!(usize::from(window.run_count(&runs)), runs.used);
         }
         assert_eq!(runs.used, 5);
     }
@@ -291,7 +294,9 @@ mod tests {
     proptest! {
         /// Compares the window with a plain list of deliveries. Only mixed runs may count more bytes.
         #[test]
-        fn bytes_in_flight_are_never_underestimated(steps in proptest::collection::vec((0u32..3, 1u32..40, any::<bool>()), 1..400)) {
+        fn bytes_in_flight_are_never_underestimated(
+            steps in proptest::collection::vec((0u32..3, 1u32..40, any::<bool>()), 1..400),
+        ) {
             let mut runs = Runs::default();
             let mut windows = [Window::new(Time(0)), Window::new(Time(0))];
             let mut lists = [VecDeque::new(), VecDeque::new()];
@@ -316,14 +321,15 @@ mod tests {
                 let bytes: u32 = list.iter().sum();
                 prop_assert_eq!(window.deliveries as usize, list.len());
                 prop_assert!(window.bytes() >= bytes);
-                sizes[usize::from(second)] = sizes[usize::from(second)].max(window.records(&runs));
+                sizes[usize::from(second)] = sizes[usize::from(second)].max(window.run_count(&runs));
                 if sizes[usize::from(second)] < RUNS_MAX {
                     prop_assert_eq!(window.bytes(), bytes);
                 }
                 if list.is_empty() {
-                    prop_assert_eq!((window.bytes(), window.records(&runs)), (0, 0));
+                    prop_assert_eq!((window.bytes(), window.run_count(&runs)), (0, 0));
                 }
-                prop_assert_eq!(runs.used, usize::from(windows[0].records(&runs) + windows[1].records(&runs)));
+                let run_count = windows[0].run_count(&runs) + windows[1].run_count(&runs);
+                prop_assert_eq!(runs.used, usize::from(run_count));
             }
             for window in &mut windows {
                 window.release_all(&mut runs);
@@ -338,9 +344,9 @@ mod tests {
         let count = 2 * CHUNK + 1;
         for _ in 0..2 {
             let run = |deliveries| Run { deliveries, bytes: 0, next: NONE, number: 0, is_mixed: false };
-            let taken: Vec<u32> = (0..count).map(|number| runs.take(run(number))).collect();
+            let taken: Vec<u32> = (0..count).map(|number| runs.allocate(run(number))).collect();
             assert!(taken.iter().map(|at| runs[*at].deliveries).eq(0..count));
-            taken.into_iter().for_each(|at| runs.give(at));
+            taken.into_iter().for_each(|at| runs.free_run(at));
             assert_eq!(
                 runs.chunks.iter().map(Vec::len).collect::<Vec<_>>(),
                 [CHUNK as usize, CHUNK as usize, 1]

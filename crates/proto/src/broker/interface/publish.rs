@@ -1,4 +1,6 @@
 //! Publishes of clients: checks them, and passes them to the home shards of their topics.
+//!
+//! The *home shard* of a topic is the shard of this node that handles its partition. A publish with *keys* has a template for its topic, and stands for one message for each key. Each user also has *windows*, which limit the bytes of its publishes that have no result yet.
 
 use super::{Broker, Halted, Ordered};
 use crate::broker::base::entry::{MOVED_HEADER, PropertiesRef, exceeds_frame};
@@ -6,7 +8,7 @@ use crate::broker::base::identity::UserId;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::work;
-use crate::broker::clients::{Client, Stall};
+use crate::broker::clients::{Client, Stall, UserWindow};
 use crate::broker::mail::command::{PublishRefusal, PublishRequest, ShardCommand};
 use crate::broker::partition::{LocalPublish, Origin, Partitions, Target};
 use crate::broker::services::Services;
@@ -14,16 +16,43 @@ use crate::broker::subscription::prefetch::GROUP;
 use crate::class::{NOTICE_PATTERN, PartitionId, Storage};
 use crate::ids::{ConnectionId, ShardId};
 use crate::time::Time;
-use multibeam_wire::{ErrorCode, ProducerId, Publish, TopicName, fill_template, limits};
+use multibeam_wire::{ErrorCode, Outcome, ProducerId, Publish, TopicName, fill_template, limits};
 use smol_str::SmolStr;
 
 const _: () = assert!(multibeam_token::SUBJECT_BYTES_MAX <= limits::SENDER_BYTES_MAX);
 
-/// The keys of a publish that have one home shard, each with its index in the publish and its partition.
-type KeysOfShard = (ShardId, Vec<(usize, String, PartitionId)>);
+/// The keys of a publish that have one home shard.
+struct KeysOfShard {
+    home: ShardId,
+    keys: Vec<Key>,
+}
 
-/// The request of a valid publish, unless its client was stalled.
-type Taken = Result<RequestNumber, Halted>;
+struct Key {
+    /// Its index in the publish.
+    index: usize,
+    text: String,
+    partition: PartitionId,
+}
+
+/// Why a publish was not passed on.
+enum NotTaken {
+    /// It has to be refused with this code.
+    Refused(ErrorCode),
+    /// Its client is stalled now, and passes it again later.
+    Stalled,
+}
+
+impl From<ErrorCode> for NotTaken {
+    fn from(code: ErrorCode) -> Self {
+        Self::Refused(code)
+    }
+}
+
+impl From<Halted> for NotTaken {
+    fn from(_: Halted) -> Self {
+        Self::Stalled
+    }
+}
 
 /// Who has published a message.
 #[derive(Clone, Copy)]
@@ -72,7 +101,7 @@ impl Broker<'_> {
         credit: u32,
         now: Time,
     ) -> Result<RequestNumber, Halted> {
-        let rate = self.0.clients().publish_rate(id);
+        let rate = self.services.clients().publish_rate(id);
         let terms = Terms { author: Author::CLIENT, credit, rate, order: None };
         match publish.idempotency_key {
             None => self.take_or_refuse(id, publish, are_headers_valid(publish), terms, now),
@@ -90,9 +119,11 @@ impl Broker<'_> {
         terms: Terms<'_>,
         now: Time,
     ) -> Result<RequestNumber, Halted> {
-        self.0.turn.work += work::FRAME + work::of_parsed(key.len());
-        let author =
-            Author { producer: Some(self.0.clients[id.slot].producer_of_key(key.as_bytes())), user: None };
+        self.services.turn.work += work::FRAME + work::of_parsed(key.len());
+        let author = Author {
+            producer: Some(self.services.clients[id.slot].producer_of_key(key.as_bytes())),
+            user: None,
+        };
         let publish = Publish { number: 1, ..*publish };
         self.take_or_refuse(id, &publish, are_headers_valid(&publish), Terms { author, ..terms }, now)
     }
@@ -108,34 +139,34 @@ impl Broker<'_> {
         credit: u32,
         now: Time,
     ) -> Result<RequestNumber, Halted> {
-        let rate = self.0.clients().publish_rate(id);
+        let rate = self.services.clients().publish_rate(id);
         let are_headers_valid = publish.headers.as_bytes().len() <= limits::HEADERS_BYTES_MAX;
         self.take_or_refuse(id, publish, are_headers_valid, Terms { author, credit, rate, order }, now)
     }
 
     /// Makes the next publishes of a client those of another producer of the same user.
     pub(crate) fn use_producer(&mut self, id: ConnectionId, producer: ProducerId) {
-        self.0.clients[id.slot].use_producer(producer);
+        self.services.clients[id.slot].use_producer(producer);
     }
 
     /// Makes the next publishes of a client those of its user's producer for an idempotency key.
     pub(crate) fn use_key(&mut self, id: ConnectionId, key: &[u8]) {
-        self.0.clients[id.slot].use_key(key);
+        self.services.clients[id.slot].use_key(key);
     }
 
     /// Whether the publish rate of its user allows a client one more message now.
     pub(crate) fn is_within_rate(&mut self, id: ConnectionId, now: Time) -> bool {
-        let clients = self.0.clients();
+        let clients = self.services.clients();
         clients.publish_rate(id).is_none_or(|rate| clients.allows_rate(id, rate, 1, now))
     }
 
     /// Counts a batch against the publish rate of its user, all messages or none. Each is then passed to [`Broker::publish_in_batch`].
     pub(crate) fn count_batch(&mut self, id: ConnectionId, count: usize, now: Time) -> Result<(), ErrorCode> {
-        let Some(rate) = self.0.clients().publish_rate(id) else { return Ok(()) };
-        let checked = self.0.clients().check_rate(id, rate, count, now);
+        let Some(rate) = self.services.clients().publish_rate(id) else { return Ok(()) };
+        let checked = self.services.clients().check_rate(id, rate, count, now);
         match checked {
-            Ok(()) => self.0.clients().count_published(id, rate, count, now),
-            Err(_) => self.0.turn.stats.add(Stat::Refused, 1),
+            Ok(()) => self.services.clients().count_published(id, rate, count, now),
+            Err(_) => self.services.turn.stats.add(Stat::Refused, 1),
         }
         checked
     }
@@ -149,11 +180,13 @@ impl Broker<'_> {
         credit: u32,
         now: Time,
     ) -> Result<RequestNumber, Halted> {
-        let are_headers_valid = are_headers_valid(publish) || self.0.clients[id.slot].is_trusted();
+        // The node's own messages may have headers with reserved names.
+        let are_headers_valid = are_headers_valid(publish) || self.services.clients[id.slot].is_trusted();
         let terms = Terms { author: Author::CLIENT, credit, rate: None, order };
         self.take_or_refuse(id, publish, are_headers_valid, terms, now)
     }
 
+    /// Takes the next request of a client, and either passes its publish on or queues a refusal. With [`Halted`], no request was taken.
     #[inline]
     fn take_or_refuse(
         &mut self,
@@ -164,19 +197,20 @@ impl Broker<'_> {
         now: Time,
     ) -> Result<RequestNumber, Halted> {
         let credit = terms.credit;
+        if self.is_too_large(id, publish) {
+            return Ok(self.refuse_too_large(id, publish.topic, publish.body.len(), now));
+        }
         let taken = match terms.rate {
-            _ if self.is_too_large(id, publish) => {
-                return Ok(self.refuse_too_large(id, publish.topic, publish.body.len(), now));
-            }
-            _ if !are_headers_valid => Err(ErrorCode::HeadersInvalid),
+            _ if !are_headers_valid => Err(NotTaken::Refused(ErrorCode::HeadersInvalid)),
             None => self.take_publish(id, publish, terms, now),
             Some(rate) => self.take_within_rate(id, publish, rate, terms, now),
         };
         let code = match taken {
-            Ok(taken) => return taken,
-            Err(code) => code,
+            Ok(request) => return Ok(request),
+            Err(NotTaken::Stalled) => return Err(Halted),
+            Err(NotTaken::Refused(code)) => code,
         };
-        // The first attempt may have had the right, or have been within the rate and the window.
+        // A retry must not be told "not stored" for a reason that can change over time. Its first attempt may have had the right, or have been within the rate and the window.
         let may_be_stored = matches!(
             code,
             ErrorCode::Forbidden
@@ -191,11 +225,11 @@ impl Broker<'_> {
     /// The node's own messages have to fit into a frame, except for a last value that it moves.
     #[inline]
     fn is_too_large(&self, id: ConnectionId, publish: &Publish<'_>) -> bool {
-        if self.0.clients[id.slot].is_trusted() {
+        if self.services.clients[id.slot].is_trusted() {
             exceeds_frame(publish.headers.as_bytes(), publish.body)
                 && publish.headers.iter().all(|(name, _)| name != MOVED_HEADER)
         } else {
-            publish.body.len() > self.0.turn.config.message_bytes_max
+            publish.body.len() > self.services.turn.config.message_bytes_max
         }
     }
 
@@ -209,17 +243,24 @@ impl Broker<'_> {
         now: Time,
     ) -> RequestNumber {
         self.report_too_large(id, topic, bytes);
-        self.refuse(id, 0, PublishRefusal::of_attempt(ErrorCode::BodyTooLong, false), now)
+        let credit = 0;
+        self.refuse(
+            id,
+            credit,
+            PublishRefusal { code: ErrorCode::BodyTooLong, outcome: Outcome::NotStored },
+            now,
+        )
     }
 
+    /// Takes the next request of a client, and answers it with a refusal. The request is needed because requests are numbered in order.
     fn refuse(&mut self, id: ConnectionId, credit: u32, refusal: PublishRefusal, now: Time) -> RequestNumber {
         let request = self.open_publish(id, credit, now);
-        self.0.turn.stats.add(Stat::Refused, 1);
-        self.0.clients().end_publish(id, request, Err(refusal));
+        self.services.turn.stats.add(Stat::Refused, 1);
+        self.services.clients().end_publish(id, request, Err(refusal));
         request
     }
 
-    /// Checks a publish and passes it on. Fails with the reason if it has to be refused.
+    /// Checks the topics of a publish and the window of its user, and passes it on.
     #[inline]
     fn take_publish(
         &mut self,
@@ -227,22 +268,27 @@ impl Broker<'_> {
         publish: &Publish<'_>,
         terms: Terms<'_>,
         now: Time,
-    ) -> Result<Taken, ErrorCode> {
+    ) -> Result<RequestNumber, NotTaken> {
         if publish.keys.is_empty() {
             let target = self.check_topic(id, publish.topic)?;
-            if let Some(window) = self.window_of_one(publish, &target)
-                && !self.0.clients().is_user_window_open(id, window)?
-            {
-                return Ok(Err(self.stall(id, Stall::UserWindow(window))));
+            if let Some(window) = self.window_of_one(publish, &target) {
+                self.check_user_window(id, window)?;
             }
-            Ok(self.publish_one(id, publish, target, terms, now))
+            Ok(self.publish_one(id, publish, target, terms, now)?)
         } else {
             let parts = self.check_keys(id, publish)?;
             let window = self.window_for(&parts);
-            if !self.0.clients().is_user_window_open(id, window)? {
-                return Ok(Err(self.stall(id, Stall::UserWindow(window))));
-            }
-            Ok(self.publish_keys(id, publish, parts, window, terms, now))
+            self.check_user_window(id, window)?;
+            Ok(self.publish_keys(id, publish, parts, window, terms, now)?)
+        }
+    }
+
+    /// Stalls a client while this window of its user is full.
+    fn check_user_window(&mut self, id: ConnectionId, window: Storage) -> Result<(), NotTaken> {
+        match self.services.clients().user_window(id, window) {
+            UserWindow::Open => Ok(()),
+            UserWindow::Full => Err(self.stall(id, Stall::UserWindow(window)).into()),
+            UserWindow::Stuck(code) => Err(NotTaken::Refused(code)),
         }
     }
 
@@ -254,23 +300,22 @@ impl Broker<'_> {
         rate: u32,
         terms: Terms<'_>,
         now: Time,
-    ) -> Result<Taken, ErrorCode> {
+    ) -> Result<RequestNumber, NotTaken> {
         let count = publish.keys.iter().count().max(1);
-        self.0.clients().check_rate(id, rate, count, now)?;
-        let taken = self.take_publish(id, publish, terms, now)?;
-        if taken.is_ok() {
-            self.0.clients().count_published(id, rate, count, now);
-        }
-        Ok(taken)
+        self.services.clients().check_rate(id, rate, count, now)?;
+        let request = self.take_publish(id, publish, terms, now)?;
+        // It is counted only now, because a publish that stalls is passed again, and would count twice.
+        self.services.clients().count_published(id, rate, count, now);
+        Ok(request)
     }
 
     /// Where the messages of a topic are stored, if the client may publish to it.
     pub(super) fn check_topic(&mut self, id: ConnectionId, topic: &str) -> Result<Target, ErrorCode> {
-        let target = match self.0.partitions().known_target(topic) {
+        let target = match self.services.partitions().known_target(topic) {
             // A known topic has a valid name.
             Some(target) => target,
             None if TopicName::check(topic).is_err() => return Err(ErrorCode::TopicInvalid),
-            None => self.0.partitions().new_target(topic),
+            None => self.services.partitions().new_target(topic),
         };
         self.check_right(id, topic, target.partition).map(|()| target)
     }
@@ -281,17 +326,19 @@ impl Broker<'_> {
         let mut parts = Vec::<KeysOfShard>::new();
         for (index, key) in publish.keys.iter().enumerate() {
             fill_template(publish.topic, key, &mut topic).map_err(|_| ErrorCode::KeysInvalid)?;
-            let partition = self.0.turn.config.classes.partition_of(&topic);
+            let partition = self.services.turn.config.classes.partition_of(&topic);
             self.check_right(id, &topic, partition)?;
-            let home = partition.home(self.0.turn.setup.shards);
-            match parts.iter_mut().find(|(shard, _)| *shard == home) {
-                Some((_, keys)) => keys.push((index, key.to_owned(), partition)),
-                None => parts.push((home, vec![(index, key.to_owned(), partition)])),
+            let home = partition.home(self.services.turn.setup.shards);
+            let key = Key { index, text: key.to_owned(), partition };
+            match parts.iter_mut().find(|part| part.home == home) {
+                Some(part) => part.keys.push(key),
+                None => parts.push(KeysOfShard { home, keys: vec![key] }),
             }
         }
         Ok(parts)
     }
 
+    /// Checks that a client may publish to a topic. Topics that begin with `$` are reserved for the nodes, except for notices, and a class may be reserved for back ends.
     #[inline]
     fn check_right(
         &mut self,
@@ -299,20 +346,23 @@ impl Broker<'_> {
         topic: &str,
         partition: PartitionId,
     ) -> Result<(), ErrorCode> {
-        let class = self.0.turn.config.classes.class(partition.class);
+        let class = self.services.turn.config.classes.class(partition.class);
         let is_for_nodes = topic.starts_with('$') && class.pattern.as_str() != NOTICE_PATTERN;
-        let is_reserved = is_for_nodes || (!class.clients_publish && !self.0.clients().is_backend(id));
-        if is_reserved && !self.0.clients[id.slot].is_trusted() {
+        let is_reserved = is_for_nodes || (!class.clients_publish && !self.services.clients().is_backend(id));
+        if is_reserved && !self.services.clients[id.slot].is_trusted() {
             Err(ErrorCode::TopicReserved)
         } else {
-            self.0.clients().check_publish(id, topic)
+            self.services.clients().check_publish(id, topic)
         }
     }
 
     fn open_publish(&mut self, id: ConnectionId, credit: u32, now: Time) -> RequestNumber {
-        self.0.clients[id.slot].requests.open(credit, Some(now + self.0.turn.config.publish_deadline))
+        self.services.clients[id.slot]
+            .requests
+            .open(credit, Some(now + self.services.turn.config.publish_deadline))
     }
 
+    /// Passes on a publish without keys. Stalls the client if the ring to the home shard is full.
     fn publish_one(
         &mut self,
         id: ConnectionId,
@@ -322,17 +372,19 @@ impl Broker<'_> {
         now: Time,
     ) -> Result<RequestNumber, Halted> {
         let home = target.home;
-        let is_local = target.home == self.0.turn.setup.id;
+        let is_local = target.home == self.services.turn.setup.id;
         let window = self.window_of_one(publish, &target);
-        if !is_local && !self.0.clients().take_ring_slot(id, home) {
+        // The slot is taken before anything else changes, so that a stalled publish can simply be passed again.
+        if !is_local && !self.services.clients().take_ring_slot(id, home) {
             return Err(self.stall(id, Stall::RingFull(home)));
         }
         let number = self.open_publish(id, credit, now);
-        let producer = author.producer(&self.0.clients[id.slot]);
+        let producer = author.producer(&self.services.clients[id.slot]);
         let predecessor =
             order.and_then(|mut order| order.push(target.partition, number, producer, publish.number));
+        // The common local case needs no `PublishRequest`, which saves a copy of the body. The charge to a window travels in that request, so a charged publish needs one.
         if is_local && window.is_none() {
-            let Services { partitions: state, turn, trace, logs, outbox, clients, .. } = &mut self.0;
+            let Services { partitions: state, turn, trace, logs, outbox, clients, .. } = &mut self.services;
             let origin = Origin::Client(id, number);
             Partitions { state, turn, trace, logs, outbox }.store(
                 target,
@@ -345,7 +397,7 @@ impl Broker<'_> {
                 origin,
                 now,
             );
-            self.0.subscriptions().prefetch_expected(GROUP);
+            self.services.subscriptions().prefetch_expected(GROUP);
         } else {
             let mut request = self.request_for_shard(id, number, author, publish, target.topic);
             request.predecessors.extend(predecessor.map(Some));
@@ -364,12 +416,12 @@ impl Broker<'_> {
         now: Time,
     ) {
         if let Some(window) = window {
-            self.0.clients().charge_user_window(&mut request, window);
+            self.services.clients().charge_user_window(&mut request, window);
         }
-        if home == self.0.turn.setup.id {
-            self.0.partitions().store_request(home, request, now);
+        if home == self.services.turn.setup.id {
+            self.services.partitions().store_request(home, request, now);
         } else {
-            self.0.outbox.send_to_shard(home, ShardCommand::Publish(request));
+            self.services.outbox.send_to_shard(home, ShardCommand::Publish(request));
         }
     }
 
@@ -384,25 +436,26 @@ impl Broker<'_> {
         now: Time,
     ) -> Result<RequestNumber, Halted> {
         // Slots are reserved in all rings or in none, because partial reservations could block each other.
-        let own = self.0.turn.setup.id;
-        let others = || parts.iter().map(|(home, _)| *home).filter(|home| *home != own);
-        if let Some(full) = others().find(|home| !self.0.clients().take_ring_slot(id, *home)) {
-            let quotas = self.0.outbox.quotas_mut();
+        let own = self.services.turn.setup.id;
+        let others = || parts.iter().map(|part| part.home).filter(|home| *home != own);
+        if let Some(full) = others().find(|home| !self.services.clients().take_ring_slot(id, *home)) {
+            let quotas = self.services.outbox.quotas_mut();
             others().take_while(|home| *home != full).for_each(|home| quotas.release_request(home));
             return Err(self.stall(id, Stall::RingFull(full)));
         }
         let count = publish.keys.iter().count();
-        let deadline = now + self.0.turn.config.publish_deadline;
-        self.0.turn.work += work::FRAME * count as u64;
-        let number = self.0.clients[id.slot].requests.open_keys(credit, deadline, count, parts.len());
-        for (home, keys) in parts {
+        let deadline = now + self.services.turn.config.publish_deadline;
+        self.services.turn.work += work::FRAME * count as u64;
+        let number = self.services.clients[id.slot].requests.open_keys(credit, deadline, count, parts.len());
+        for KeysOfShard { home, keys } in parts {
             let mut request = self.request_for_shard(id, number, author, publish, publish.topic.into());
-            for (index, key, partition) in keys {
+            for Key { index, text, partition } in keys {
+                // Each key has a sequence number of its own, counted from that of the publish.
                 let predecessor = order.as_mut().map(|order| {
                     order.push(partition, number, request.producer, publish.number + index as u64)
                 });
                 request.predecessors.extend(predecessor);
-                request.keys.push((index, key));
+                request.keys.push((index, text));
             }
             self.send_request(home, request, Some(window), now);
         }
@@ -412,7 +465,7 @@ impl Broker<'_> {
     /// The window that a publish without keys is charged to. A small message in memory is cheap enough to need none.
     #[inline]
     fn window_of_one(&self, publish: &Publish<'_>, target: &Target) -> Option<Storage> {
-        if self.0.turn.is_on_disk(target.partition.class) {
+        if self.services.turn.is_on_disk(target.partition.class) {
             Some(Storage::Disk)
         } else {
             exceeds_frame(publish.headers.as_bytes(), publish.body).then_some(Storage::Memory)
@@ -421,8 +474,8 @@ impl Broker<'_> {
 
     /// The window that a publish with keys is charged to. If any of its topics is on disk, its result depends on the disk.
     fn window_for(&self, parts: &[KeysOfShard]) -> Storage {
-        let mut keys = parts.iter().flat_map(|(_, keys)| keys);
-        let has_disk = keys.any(|(.., partition)| self.0.turn.is_on_disk(partition.class));
+        let mut keys = parts.iter().flat_map(|part| &part.keys);
+        let has_disk = keys.any(|key| self.services.turn.is_on_disk(key.partition.class));
         if has_disk { Storage::Disk } else { Storage::Memory }
     }
 
@@ -435,15 +488,15 @@ impl Broker<'_> {
         publish: &Publish<'_>,
         topic: SmolStr,
     ) -> Box<PublishRequest> {
-        let mut request = self.0.outbox.spare_request();
+        let mut request = self.services.outbox.spare_request();
         request.connection = id;
         request.request = number;
-        request.producer = author.producer(&self.0.clients[id.slot]);
+        request.producer = author.producer(&self.services.clients[id.slot]);
         request.number = publish.number;
         request.retry_of = publish.retry_of;
-        request.properties.set(author.properties(&self.0.clients[id.slot], publish));
+        request.properties.set(author.properties(&self.services.clients[id.slot], publish));
         request.topic = topic;
-        request.accepted_at = self.0.turn.now;
+        request.accepted_at = self.services.turn.now;
         request.keys.clear();
         request.predecessors.clear();
         request.results.clear();

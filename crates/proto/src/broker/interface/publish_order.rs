@@ -77,6 +77,7 @@ impl Ordered<'_> {
         let last_messages = &mut self.order.last_messages;
         let found = last_messages.binary_search_by_key(&partition, |last| last.partition);
         let predecessor = found.ok().map(|index| last_messages[index].message);
+        // A message that is never sent again can't be overtaken, so later ones need not depend on it.
         if self.retry == Retry::Never {
             return predecessor;
         }

@@ -3,9 +3,9 @@
 use super::Broker;
 use crate::broker::base::work;
 use crate::broker::clients::requests::Answer;
+use crate::broker::clients::{Renewed, SubscriptionTokenError};
 use crate::broker::mail::login::Login;
 use crate::ids::ConnectionId;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{CloseCode, ErrorCode, Outcome, SubscriptionId};
 use smol_str::SmolStr;
@@ -13,12 +13,12 @@ use smol_str::SmolStr;
 impl Broker<'_> {
     /// Whether a password is to be passed to [`Broker::connect`] as a token, instead of being offered as a login.
     pub(crate) fn is_token(&mut self, id: ConnectionId, password: &str) -> bool {
-        self.0.clients().is_token(id, password)
+        self.services.clients().is_token(id, password)
     }
 
     /// Has these credentials checked in [`Broker::connect`], if the client then presents no token.
     pub(crate) fn offer_login(&mut self, id: ConnectionId, login: Login) {
-        self.0.clients().offer_login(id, login);
+        self.services.clients().offer_login(id, login);
     }
 
     /// Checks that a client may publish to a topic.
@@ -33,29 +33,26 @@ impl Broker<'_> {
         subscription: SubscriptionId,
         topic: &str,
     ) -> bool {
-        self.0.clients().may_subscribe(id, subscription, topic).is_ok()
+        self.services.clients().may_subscribe(id, subscription, topic).is_ok()
     }
 
     /// Replaces the token of a client, and ends the subscriptions that the new one does not allow. The client is closed if the token is
     /// invalid, or does not allow the connections of its user.
     pub(crate) fn renew(&mut self, id: ConnectionId, token: &str, now: Time) {
+        // A dismissed client has lost its subscriptions without being told, so a new token must not keep it connected.
         if self.check_dismissal(id).is_err() {
             return;
         }
-        match self.0.clients().renew(id, token, now) {
-            Err(error) => self.deny(id, &error),
-            Ok(_)
-                if self
-                    .0
-                    .clients
-                    .ledger
-                    .exceeds_connections(id.slot, self.0.clients[id.slot].authorization()) =>
-            {
-                self.close(id, CloseCode::TokenLimit);
-                self.0.clients.report_close(id, CloseCode::TokenLimit);
-            }
-            Ok(true) => drop(self.check_subscriptions(id)),
-            Ok(false) => {}
+        let renewed = match self.services.clients().renew(id, token, now) {
+            Ok(renewed) => renewed,
+            Err(error) => return self.deny(id, &error),
+        };
+        let authorization = self.services.clients[id.slot].authorization();
+        if self.services.clients.ledger.exceeds_connections(id.slot, authorization) {
+            self.close(id, CloseCode::TokenLimit);
+            self.services.clients.report_close(id, CloseCode::TokenLimit);
+        } else if renewed == Renewed::NeedsCheck {
+            self.check_subscriptions(id);
         }
     }
 
@@ -68,47 +65,54 @@ impl Broker<'_> {
         token: &str,
         now: Time,
     ) {
-        let request = self.0.clients[id.slot].requests.open(0, None);
-        let answer = match self.0.clients().set_subscription_token(id, subscription, token, now) {
-            Err(error) => return self.deny(id, &error),
-            Ok(Err(code)) => Answer::Refused { request, code, outcome: Outcome::NotStored },
-            Ok(Ok(valid_ms)) => Answer::SubscriptionAuthorized {
+        let request = self.services.clients[id.slot].requests.open_without_deadline();
+        let answer = match self.services.clients().set_subscription_token(id, subscription, token, now) {
+            Err(SubscriptionTokenError::Fatal(error)) => return self.deny(id, &error),
+            Err(SubscriptionTokenError::Refused(code)) => {
+                Answer::Refused { request, code, outcome: Outcome::NotStored }
+            }
+            Ok(valid_ms) => Answer::SubscriptionAuthorized {
                 request,
                 subscription,
                 valid_ms: valid_ms.try_into().unwrap_or(u32::MAX),
             },
         };
-        self.0.clients.answer(id.slot, answer);
+        self.services.clients.answer(id.slot, answer);
+        // The new token may allow less than the one that it replaces.
         self.end_forbidden(id, Some(subscription));
         self.displace();
     }
 
     /// Checks all subscriptions of an open client against its present rights and the present settings. Returns whether any has ended.
     pub(super) fn check_subscriptions(&mut self, id: ConnectionId) -> bool {
-        let revoked = self.0.clients().revoked_subscription_tokens(id);
+        let revoked = self.services.clients().revoked_subscription_tokens(id);
         revoked.iter().for_each(|subscription| self.withdraw(id, *subscription, ErrorCode::TokenRevoked));
-        let has_ended = self.end_forbidden(id, None);
-        self.0.subscriptions().refresh_presence(id);
+        let all_subscriptions = None;
+        let has_ended = self.end_forbidden(id, all_subscriptions);
+        self.services.subscriptions().refresh_presence(id);
         has_ended || !revoked.is_empty()
     }
 
     /// Ends one subscription, or all of them, if the rights do not allow it. Returns whether any has ended.
     fn end_forbidden(&mut self, id: ConnectionId, only: Option<SubscriptionId>) -> bool {
         // The system subscription needs no right. It ends with a change of its class, like the subscriptions of topics that move.
-        let is_checked =
-            |it: SubscriptionId| it != SubscriptionId::SYSTEM && only.is_none_or(|only| only == it);
-        let cursors = &self.0.clients[id.slot].cursors;
-        let subs = cursors.iter().map(|(_, sub)| (sub.id, &self.0.logs[sub.log].text));
+        let is_checked = |subscription: SubscriptionId| {
+            subscription != SubscriptionId::SYSTEM && only.is_none_or(|only| only == subscription)
+        };
+        let cursors = &self.services.clients[id.slot].cursors;
+        let checked = cursors.iter().filter(|(_, sub)| is_checked(sub.id));
         let mut needed: Vec<(SubscriptionId, SmolStr)> =
-            subs.filter(|(it, _)| is_checked(*it)).map(|(it, text)| (it, text.clone())).collect();
-        needed.extend(self.0.state.rights_needed(id.slot).filter(|(it, _)| is_checked(*it)));
+            checked.map(|(_, sub)| (sub.id, self.services.logs[sub.log].text.clone())).collect();
+        // A member of a group needs its rights even while it has no cursor.
+        needed.extend(
+            self.services.state.rights_needed(id.slot).filter(|(subscription, _)| is_checked(*subscription)),
+        );
+        // A filter has a cursor in each of its partitions, and needs only one check.
         needed.dedup();
-        self.0.turn.work += work::of_subscribers(cursors.end() as usize);
+        self.services.turn.work += work::of_subscribers(cursors.end() as usize);
         let mut has_ended = false;
         for (subscription, text) in needed {
-            if let Err(code) = self.0.clients().may_subscribe(id, subscription, &text)
-                && !mutations::on(Mutation::ReducedRightsKept)
-            {
+            if let Err(code) = self.services.clients().may_subscribe(id, subscription, &text) {
                 self.withdraw(id, subscription, code);
                 has_ended = true;
             }
@@ -118,17 +122,18 @@ impl Broker<'_> {
 
     /// Ends a subscription and its token, and tells the client why.
     pub(super) fn withdraw(&mut self, id: ConnectionId, subscription: SubscriptionId, code: ErrorCode) {
-        self.0.clients.remove_subscription_token(id.slot, subscription);
-        self.0.turn.work +=
-            work::FRAME + work::of_subscribers(self.0.clients[id.slot].cursors.end() as usize);
+        self.services.clients.remove_subscription_token(id.slot, subscription);
+        self.services.turn.work +=
+            work::FRAME + work::of_subscribers(self.services.clients[id.slot].cursors.end() as usize);
+        // A token can exist without its subscription, and the subscription may have been withdrawn for another of its rights.
         if !self.has_subscription(id, subscription) {
             return;
         }
         // Event streams and HTTP requests have a fixed list of topics, so they end as a whole.
-        if !id.has_socket() || !self.0.clients[id.slot].acknowledges {
+        if !id.has_socket() || !self.services.clients[id.slot].acknowledges {
             return self.dismiss(id, CloseCode::RightsReduced);
         }
         self.end_subscription(id, subscription);
-        self.0.clients.answer(id.slot, Answer::Unsubscribed { subscription, code });
+        self.services.clients.answer(id.slot, Answer::Unsubscribed { subscription, code });
     }
 }

@@ -14,18 +14,18 @@ use multibeam_wire::{ErrorCode, SubscriptionId};
 impl Broker<'_> {
     /// The means to publish and watch through the internal client, and to own records.
     pub(crate) fn service_context(&mut self) -> ServiceContext<'_> {
-        self.0.context()
+        self.services.context()
     }
 
-    /// The next holder that has lost its reservation in a partition that this shard leads.
+    /// The next holder that has lost its reservation, such as that of an MQTT client id, in a partition that this shard leads.
     pub(crate) fn poll_displaced(&mut self) -> Option<Displaced> {
-        self.0.partitions.poll_displaced()
+        self.services.partitions.poll_displaced()
     }
 
     /// The user of a client, for its stored session. That outlasts any address, so all clients without a token count as one user.
     pub(crate) fn payer(&self, id: ConnectionId) -> Payer {
-        let payer = self.0.payer(id);
-        if self.0.clients[id.slot].subject().is_some() {
+        let payer = self.services.payer(id);
+        if self.services.clients[id.slot].subject().is_some() {
             payer
         } else {
             Payer { user: UserId::ANONYMOUS, ..payer }
@@ -34,21 +34,21 @@ impl Broker<'_> {
 
     /// Charges the user of a closing connection for state that outlives it. Returns `None` if the connection has no user.
     pub(crate) fn keep_charge(&mut self, id: ConnectionId, bytes: usize) -> Option<KeptCharge> {
-        self.0.clients.ledger.keep(id.slot, bytes)
+        self.services.clients.ledger.keep(id.slot, bytes)
     }
 
     pub(crate) fn release_charge(&mut self, charge: KeptCharge) {
-        self.0.clients.ledger.release_kept(charge);
+        self.services.clients.ledger.release_kept(charge);
     }
 
     /// Counts a new stored session, with its will, against the rate of the client's user.
     pub(crate) fn admit_session(&mut self, id: ConnectionId) -> Result<(), ErrorCode> {
-        self.0.clients().admit_session(id)
+        self.services.clients().admit_session(id)
     }
 
     /// Counts a save of a session against the rate of the client's user, and returns when it may begin.
     pub(crate) fn schedule_save(&mut self, id: ConnectionId, now: Time) -> Time {
-        self.0.clients().schedule_save(id, now)
+        self.services.clients().schedule_save(id, now)
     }
 
     /// Prepares to make the unordered group `name` begin at the cursors of an ordinary subscription to the same topic or filter.
@@ -60,6 +60,6 @@ impl Broker<'_> {
         text: &str,
         kind: MemberKind,
     ) -> Result<Restart, ErrorCode> {
-        self.0.restart_of_group(id, subscription, name, text, kind)
+        self.services.restart_of_group(id, subscription, name, text, kind)
     }
 }

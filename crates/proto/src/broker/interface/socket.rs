@@ -71,7 +71,7 @@ pub(crate) trait SocketProtocol {
     /// See [`crate::Shard::peer_ended`].
     fn handle_end_of_input(&mut self, id: ConnectionId, now: Time);
 
-    /// See [`crate::Shard::timeout`].
+    /// Handles the deadlines that have passed. `is_unread` means that the socket may have unread input. Returns true if the connection can be dropped, because its client has ended its input and the time for answers is over.
     fn handle_timeout(&mut self, id: ConnectionId, is_unread: bool, now: Time) -> bool;
 
     /// See [`crate::Shard::restart_timeouts`].

@@ -11,7 +11,6 @@ use crate::broker::interface::Halted;
 use crate::broker::interface::socket::Received;
 use crate::class::PartitionId;
 use crate::ids::ConnectionId;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{
     CloseCode, Cursor, Cursors, Features, Frame, Header, Hello, Incompatible, Payload, Publish, Rejection,
@@ -31,19 +30,23 @@ fn charged_bytes(cursors: &Vec<Cursor>) -> usize {
 }
 
 impl Native<'_> {
+    /// Handles the complete frames at the start of `bytes`, until the client stalls or closes.
     #[inline]
     pub(super) fn handle_frames(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received {
         let mut used = 0;
         loop {
             let (session, client) = self.session(id);
             if !client.accepts_input() {
+                // The input of a closing client is discarded.
                 return Received { used: bytes.len(), needed: 0 };
             }
             if client.stalled().is_some() {
                 session.hasten_heartbeat(client, now);
                 return Received { used, needed: 0 };
             }
-            if self.broker.check_share(id, used < bytes.len()).is_err() {
+            let has_more = used < bytes.len();
+            if self.broker.check_share(id, has_more).is_err() {
+                // The client is stalled now, which the next iteration reports.
                 continue;
             }
             // The frame is borrowed, because a copy would wait until the stores for the previous frame are done.
@@ -53,11 +56,11 @@ impl Native<'_> {
                     return Received { used, needed };
                 }
                 Ok(Step::Frame(ref frame, length)) => {
-                    let is_done = self.handle_frame(id, frame, now).is_ok();
-                    if is_done || mutations::on(Mutation::StalledFrameCounts) {
+                    // After `Halted`, the decoder must stay before the frame, because a stalled client passes it again.
+                    if self.handle_frame(id, frame, now).is_ok() {
                         self.state.sessions[id.slot].decoder.advance(&frame.header);
+                        used += length;
                     }
-                    used += if is_done { length } else { 0 };
                 }
                 Err(rejection) => {
                     self.reject(id, &rejection);
@@ -73,16 +76,19 @@ impl Native<'_> {
         Halted
     }
 
+    /// Handles one frame. With [`Halted`], the client is stalled and passes the frame again later, or it is closing.
     fn handle_frame(&mut self, id: ConnectionId, frame: &Frame<'_>, now: Time) -> Result<(), Halted> {
         self.broker.turn().work += work::FRAME;
-        if self.session(id).1.phase() == Phase::Connecting {
+        if self.broker.client(id).phase() == Phase::Connecting {
             return self.handle_first_frame(id, frame, now);
         }
+        // Only requests have sequence numbers, and only they count against the limit on open requests.
         if frame.header.frame_type.sequenced() {
             self.broker.check_request(id, now)?;
         }
-        let acked = check_header(self.session(id).1, &frame.header)
+        let acked = check_header(self.broker.client(id), &frame.header)
             .map_err(|rejection| self.reject(id, &rejection))?;
+        // If the request stalls below, the header is applied again later. That is harmless, because acknowledgements are cumulative.
         self.apply_header(id, &frame.header, acked, now);
         match &frame.payload {
             Payload::Publish(publish) => {
@@ -100,7 +106,7 @@ impl Native<'_> {
             }
             Payload::Subscribe(subscribe) => {
                 let cursors = self.state.cursors.remove(&id.slot).unwrap_or_default();
-                self.broker.charge_buffers(id, charged_bytes(&cursors), 0);
+                self.broker.release_buffers(id, charged_bytes(&cursors));
                 self.broker.subscribe(id, subscribe, &cursors);
             }
             Payload::Cursors(cursors) => self.handle_cursors(id, cursors),
@@ -109,6 +115,7 @@ impl Native<'_> {
             Payload::SubscriptionToken(token) => {
                 self.broker.authorize_subscription(id, token.subscription, token.token, now)
             }
+            // These frames have nothing but their header.
             Payload::Ack | Payload::WindowUpdate => {}
             Payload::Heartbeat => self.answer_heartbeat(id, now),
             Payload::Ping => {
@@ -155,6 +162,7 @@ impl Native<'_> {
         } else {
             let whole = Publish { body: &upload.bytes, ..*publish };
             if self.broker.publish(id, &whole, credit + upload.length as u32, now).is_err() {
+                // The DATA frame is handled again when the client is resumed, and needs its body then.
                 self.broker.put_upload_back(id, upload);
                 return Err(Halted);
             }
@@ -166,31 +174,26 @@ impl Native<'_> {
     /// Keeps cursors for the next SUBSCRIBE. Those of partitions that do not exist are dropped, so that the list can't be longer than
     /// the subscription that it is for.
     fn handle_cursors(&mut self, id: ConnectionId, cursors: &Cursors<'_>) {
-        let known = self.state.cursors.entry(id.slot).or_default();
+        let kept = self.state.cursors.entry(id.slot).or_default();
         let turn = self.broker.turn();
-        if cursors
-            .iter()
-            .next()
-            .zip(known.last())
-            .is_some_and(|(first, last)| first.partition <= last.partition)
-        {
-            return self.broker.close_with(
-                id,
-                CloseCode::BadPayload,
-                "CURSORS must be sorted by partition, each partition once".to_owned(),
-            );
+        // Ascending partitions across frames are what limits the list to one cursor for each partition.
+        let first_and_previous = cursors.iter().next().zip(kept.last());
+        if first_and_previous.is_some_and(|(first, previous)| first.partition <= previous.partition) {
+            let detail = "CURSORS must be sorted by partition, each partition once".to_owned();
+            return self.broker.close_with(id, CloseCode::BadPayload, detail);
         }
         turn.work += cursors.iter().count() as u64;
-        let before = charged_bytes(known);
-        known.extend(
+        let before = charged_bytes(kept);
+        kept.extend(
             cursors
                 .iter()
                 .filter(|cursor| turn.config.classes.contains(PartitionId::from_number(cursor.partition))),
         );
-        let after = charged_bytes(known);
+        let after = charged_bytes(kept);
         self.broker.charge_buffers(id, before, after);
     }
 
+    /// Applies the acknowledgement and the window of a frame. Any frame shows that the client is alive.
     #[inline]
     fn apply_header(&mut self, id: ConnectionId, header: &Header, acked: u32, now: Time) {
         let session = &mut self.state.sessions[id.slot];
@@ -201,14 +204,12 @@ impl Native<'_> {
     fn handle_first_frame(&mut self, id: ConnectionId, frame: &Frame<'_>, now: Time) -> Result<(), Halted> {
         if let Payload::Hello(hello) = &frame.payload {
             return self.handle_hello(id, &frame.header, hello, now);
-        } else if let Payload::Bye(_) = frame.payload {
+        }
+        if let Payload::Bye(_) = frame.payload {
             self.broker.close(id, CloseCode::Normal);
         } else {
-            self.broker.close_with(
-                id,
-                CloseCode::HelloExpected,
-                format!("{} came before HELLO", frame.header.frame_type.label()),
-            );
+            let detail = format!("{} came before HELLO", frame.header.frame_type.label());
+            self.broker.close_with(id, CloseCode::HelloExpected, detail);
         }
         Err(Halted)
     }
@@ -220,10 +221,10 @@ impl Native<'_> {
         hello: &Hello<'_>,
         now: Time,
     ) -> Result<(), Halted> {
-        let unit = WindowUnit::from_number(hello.window_unit_log2)
-            .ok_or(Incompatible::WindowUnit(hello.window_unit_log2).into());
-        let checked = unit.and_then(|unit| check_header(self.session(id).1, header).map(|_| unit));
-        let unit = checked.map_err(|rejection| self.reject(id, &rejection))?;
+        let Some(unit) = WindowUnit::from_number(hello.window_unit_log2) else {
+            return Err(self.reject(id, &Incompatible::WindowUnit(hello.window_unit_log2).into()));
+        };
+        check_header(self.broker.client(id), header).map_err(|rejection| self.reject(id, &rejection))?;
         let credentials = Credentials {
             client_id: "",
             token: hello.token,
@@ -232,9 +233,11 @@ impl Native<'_> {
             wants_receipts: hello.features.has(Features::RECEIPTS),
             wants_nodes: hello.features.has(Features::NODES),
         };
+        // The session is changed only after this, because a HELLO that has to wait for admission is decoded again.
         self.broker.connect(id, &credentials, hello.system, now)?;
         self.state.sessions[id.slot].unit = unit;
-        self.apply_header(id, header, 0, now);
+        let newly_acked = 0;
+        self.apply_header(id, header, newly_acked, now);
         let heartbeat_at = now + self.jittered_heartbeat();
         let session = &mut self.state.sessions[id.slot];
         session.heartbeat_at = heartbeat_at;

@@ -1,4 +1,4 @@
-//! Output: stages frames, and applies their effects once the socket has accepted them.
+//! Output: *stages* frames, which means to encode them without counting them as sent, and applies their effects once the socket has accepted them.
 //!
 //! ```text
 //!   encoded frames: answers, acknowledgement, gaps … │ range of frames in a topic log, not copied
@@ -26,7 +26,7 @@ use crate::broker::clients::Phase;
 use crate::broker::log::Logs;
 use crate::broker::log::frames::StoredFrame;
 use crate::broker::log::topic_log::TopicLog;
-use crate::broker::subscription::lookahead::{Lookahead, Next};
+use crate::broker::subscription::lookahead::{self, Lookahead, Next};
 use crate::broker::subscription::outgoing::Outgoing;
 use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
@@ -56,7 +56,7 @@ pub struct FrameRange {
 impl FrameRange {
     pub(crate) fn frames<'a>(&self, logs: &'a Logs) -> &'a [u8] {
         let log = &logs[self.log];
-        let at = logs[self.log].relative_index(self.first);
+        let at = log.relative_index(self.first);
         log.frames().expect("the log has not changed").slice(at..at + self.count as usize)
     }
 }
@@ -68,10 +68,16 @@ enum Stop {
     Empty,
     /// All its messages are staged.
     Exhausted,
+    /// Its next message does not fit into the client's window.
     OutOfCredit,
+    /// Nothing more fits into this send.
     Full,
+    /// Its messages were evicted, and their class says to disconnect the client.
     TooSlow,
 }
+
+/// The client is too slow for a topic whose class says to disconnect it.
+struct TooSlow;
 
 /// A session whose output is being staged or committed.
 struct Sender<'a> {
@@ -98,20 +104,22 @@ impl Native<'_> {
         &mut self,
         id: ConnectionId,
         bytes_max: usize,
-        direct: bool,
+        may_use_range: bool,
         out: &mut Vec<u8>,
         staged: &mut Vec<Staged>,
         now: Time,
     ) -> Output {
-        let before = (out.len(), staged.len());
+        let bytes_before = out.len();
+        let parts_before = staged.len();
+        // This runs at most twice, because a closing client gets no deliveries.
         loop {
-            if let Some(output) = self.sender(id, now).stage(bytes_max, direct, out, staged) {
-                self.broker.turn().work += work::of_output(staged.len() - before.1, output.bytes);
+            if let Ok(output) = self.sender(id, now).stage(bytes_max, may_use_range, out, staged) {
+                self.broker.turn().work += work::of_output(staged.len() - parts_before, output.bytes);
                 return output;
             }
-            // The staged output is discarded, and BYE is sent instead.
-            out.truncate(before.0);
-            staged.truncate(before.1);
+            // Staging has moved no cursor, so its output can be discarded. BYE is sent instead.
+            out.truncate(bytes_before);
+            staged.truncate(parts_before);
             self.broker.turn().stats.add(Stat::TooSlow, 1);
             self.broker.close(id, CloseCode::TooSlow);
         }
@@ -119,16 +127,16 @@ impl Native<'_> {
 }
 
 impl Sender<'_> {
-    /// Returns `None` if the client is too slow for a topic whose class says to disconnect it.
+    /// Stages the control frames first, and then deliveries up to `bytes_max`. With `may_use_range`, the last deliveries may be a range in a topic log instead of a copy.
     fn stage(
         &mut self,
         bytes_max: usize,
-        direct: bool,
+        may_use_range: bool,
         out: &mut Vec<u8>,
         staged: &mut Vec<Staged>,
-    ) -> Option<Output> {
+    ) -> Result<Output, TooSlow> {
         if self.session.sending == Sending::Nothing {
-            return Some(Output::default());
+            return Ok(Output::default());
         }
         self.session.is_blocked_after_send = false;
         let client = self.out.client();
@@ -145,45 +153,48 @@ impl Sender<'_> {
             out,
             staged,
         };
+        // No other frame may come between the pieces of a large message.
         if self.session.sending == Sending::LargeMessage {
             self.stage_rest(&mut output);
-            return Some(Output { bytes: output.bytes(), range: None });
+            return Ok(Output { bytes: output.bytes(), range: None });
         }
         if client.has_answers() {
             self.stage_answers(&mut output);
         }
         // After the answers, so that GOAWAY follows WELCOME.
-        if self.out.client().is_redirect_owed() && !output.full() {
+        if self.out.client().is_redirect_owed() && !output.is_full() {
             self.stage_redirect(&mut output);
         }
         match self.out.client().phase() {
-            Phase::Closing(code) if !output.full() => self.stage_close(code, &mut output),
-            Phase::Open => self.stage_deliveries(&mut output, direct)?,
+            Phase::Closing(code) if !output.is_full() => self.stage_close(code, &mut output),
+            Phase::Open => self.stage_deliveries(&mut output, may_use_range)?,
             Phase::Connecting | Phase::Ending | Phase::Closing(_) => {}
         }
+        // Every frame carries the acknowledgement and counts as a heartbeat, so these two are only sent alone.
         if output.is_empty() && self.session.is_ack_owed(self.out.client()) {
             output.frame(&Payload::Ack, Effect::Header);
         }
         if output.is_empty() && self.session.is_heartbeat_owed {
             output.frame(&Payload::Heartbeat, Effect::Header);
         }
-        if mutations::on(Mutation::HeaderOfUnsent) {
-            self.session.sent_ack = output.sent_ack;
-        }
-        Some(Output { bytes: output.out.len() - output.start, range: output.range })
+        Ok(Output { bytes: output.out.len() - output.start, range: output.range })
     }
 
-    fn stage_deliveries(&mut self, output: &mut OutputBuilder<'_>, direct: bool) -> Option<()> {
+    fn stage_deliveries(
+        &mut self,
+        output: &mut OutputBuilder<'_>,
+        may_use_range: bool,
+    ) -> Result<(), TooSlow> {
         let mut next = self.out.client().first_pending();
         // Messages of several topic logs are copied into one send, and those of a single one are not copied.
-        let direct = direct
+        let may_use_range = may_use_range
             && output.compact
             && next.is_some_and(|sub| self.out.client().pending_after(sub).is_none());
         while let Some(sub) = next {
             next = self.out.client().pending_after(sub);
-            match self.stage_subscription(sub, output, direct) {
+            match self.stage_subscription(sub, output, may_use_range) {
                 // The next message of its topic log queues it again.
-                Stop::Empty => self.out.requeue(sub, false),
+                Stop::Empty => self.out.mark_exhausted(sub),
                 // It leaves the queue when its last frame is sent.
                 Stop::Exhausted => {
                     if let Some(part) = output.staged.last_mut() {
@@ -193,34 +204,46 @@ impl Sender<'_> {
                 Stop::Full => break,
                 Stop::OutOfCredit => {
                     self.out.count(Stat::WindowFull, 1);
+                    // The client is not marked as blocked yet: if the socket takes only a part of this output, the rest still fits into the window, and has to be staged again.
                     self.session.is_blocked_after_send = true;
                     self.ask_for_ack(output);
                     break;
                 }
-                Stop::TooSlow => return None,
+                Stop::TooSlow => {
+                    self.out.log_too_slow(sub);
+                    return Err(TooSlow);
+                }
             }
         }
+        // Without output, no commit follows that would set this.
         if output.is_empty() {
             self.out.set_blocked(self.session.is_blocked_after_send);
         }
-        Some(())
+        Ok(())
     }
 
-    /// A client delays its acknowledgement while less than a quarter of its window is used, unless it gets a HEARTBEAT. The next message
-    /// is then so large that it has to wait for that acknowledgement.
+    /// Makes the client acknowledge at once. It delays its acknowledgement while less than a quarter of its window is used, unless it gets a HEARTBEAT. If a message does not fit although so little is used, that delay would hold it up.
     fn ask_for_ack(&self, output: &mut OutputBuilder<'_>) {
-        if (1..self.out.client().window_bytes() / 4).contains(&output.in_flight) && output.range.is_none() {
+        let is_ack_delayed = (1..self.out.client().window_bytes() / 4).contains(&output.in_flight);
+        // Nothing can follow a range in one send.
+        if is_ack_delayed && output.range.is_none() {
             output.frame(&Payload::Heartbeat, Effect::Header);
         }
     }
 
-    fn stage_subscription(&mut self, sub: SubIndex, output: &mut OutputBuilder<'_>, direct: bool) -> Stop {
+    /// Stages the gaps and messages of one cursor, until it has no more or a limit is reached.
+    fn stage_subscription(
+        &mut self,
+        sub: SubIndex,
+        output: &mut OutputBuilder<'_>,
+        may_use_range: bool,
+    ) -> Stop {
         let mut ahead = self.out.lookahead(sub).expect("only subscriptions that have started are pending");
         let mut stop = Stop::Empty;
         while let Some(next) = ahead.next() {
             stop = Stop::Exhausted;
             let (gaps, message, is_conflated) = match next {
-                _ if output.full() => return Stop::Full,
+                _ if output.is_full() => return Stop::Full,
                 Next::Pause => return Stop::Full,
                 Next::TooSlow => return Stop::TooSlow,
                 Next::Progress(to) => {
@@ -230,25 +253,29 @@ impl Sender<'_> {
                 }
                 Next::Deliver { gaps, message, is_conflated } => (gaps, message, is_conflated),
             };
+            // The window is checked before the gaps are staged, because a gap must not be sent without the message after it. See `Effect::Gap`.
             if let Some(first) = message {
                 let credit = self.credit_of(sub, ahead.log, first);
                 if !fits_window(self.out.client().window_bytes(), output.in_flight, credit) {
                     return Stop::OutOfCredit;
                 }
             }
-            for (at, gap) in gaps.iter().enumerate().filter_map(|(at, gap)| Some((at, (*gap)?))) {
-                let to = gap.to;
-                let reason = gap.reason;
-                let is_joined = message.is_some() || (at == 0 && gaps[1].is_some());
-                let gap = Gap { channel: self.out.client().channel(sub), from: gap.from, to, reason };
-                output.frame(&Payload::Gap(gap), Effect::Gap { sub, to, reason, is_joined });
+            let [missing, expired] = gaps;
+            if let Some(gap) = missing {
+                let is_joined = expired.is_some() || message.is_some();
+                self.stage_gap(sub, gap, is_joined, output);
+            }
+            if let Some(gap) = expired {
+                let is_joined = message.is_some();
+                self.stage_gap(sub, gap, is_joined, output);
             }
             if let Some(first) = message {
                 if let Some(body) = ahead.log.large_body(first) {
+                    // The remaining pieces are staged once the socket has accepted this one.
                     Self::stage_first_piece(sub, ahead.take(1, is_conflated), body, output);
                     return Stop::Full;
                 }
-                self.stage_messages(sub, &mut ahead, first, is_conflated, output, direct);
+                self.stage_messages(sub, &mut ahead, first, is_conflated, output, may_use_range);
             }
             if output.range.is_some() {
                 // Nothing can follow a range in one send.
@@ -256,6 +283,13 @@ impl Sender<'_> {
             }
         }
         stop
+    }
+
+    /// Stages a GAP. `is_joined` means that the next frame has to be sent with it.
+    fn stage_gap(&self, sub: SubIndex, gap: lookahead::Gap, is_joined: bool, output: &mut OutputBuilder<'_>) {
+        let lookahead::Gap { from, to, reason } = gap;
+        let gap = Gap { channel: self.out.client().channel(sub), from, to, reason };
+        output.frame(&Payload::Gap(gap), Effect::Gap { sub, to, reason, is_joined });
     }
 
     /// Stages the message at `first`, which fits into the window, and those after it until there is a gap or a limit is reached.
@@ -266,9 +300,9 @@ impl Sender<'_> {
         first: u64,
         is_conflated: bool,
         output: &mut OutputBuilder<'_>,
-        direct: bool,
+        may_use_range: bool,
     ) {
-        output.write_ack();
+        output.stage_ack_if_owed();
         let framing = self.framing(sub, ahead.log);
         let log = ahead.log;
         let now = self.out.now();
@@ -277,15 +311,16 @@ impl Sender<'_> {
         let space = if is_conflated { 0 } else { output.bytes_max.saturating_sub(output.bytes()) };
         let mut count = 0;
         let mut bytes = 0;
-        let mut each = None;
+        // The credit of each message, as long as all have the same one. That lets the commit charge them in one step.
+        let mut credit_each = None;
         let mut in_flight = output.in_flight;
-        // Returns whether there is space for another frame.
+        // Adds a frame if it fits into the window, and returns whether there is space for another one. The caller has checked the window for the first.
         let add = |stored_bytes| {
             let (credit, frame_bytes) = framing.sizes(stored_bytes);
             if count > 0 && !fits_window(window, in_flight, credit) {
                 return false;
             }
-            each = (count == 0 || each == Some(credit)).then_some(credit);
+            credit_each = (count == 0 || credit_each == Some(credit)).then_some(credit);
             count += 1;
             bytes += frame_bytes;
             in_flight += credit;
@@ -293,26 +328,30 @@ impl Sender<'_> {
         };
         let frames = log.frames().expect("the log has a message");
         let at = log.relative_index(first);
+        // The chain ends before a gap or an expired message, which the next look ahead then finds.
         frames.chain(at, now).all(add);
         output.in_flight = in_flight;
         if !framing.is_stored() || is_conflated {
             let channel = self.out.client().channel(sub);
             let skipped = is_conflated && !mutations::on(Mutation::SkippedNotSaid);
-            (at..at + count as usize)
-                .for_each(|at| output.copy(&StoredFrame::of(frames.slice(at..at + 1)), channel, skipped));
+            for index in at..at + count as usize {
+                output.copy(&StoredFrame::of(frames.slice(index..index + 1)), channel, skipped);
+            }
         } else {
             // A range can only refer to a topic log, and not to a page.
-            if direct && let Some(log) = self.out.log_slot(sub) {
+            if may_use_range && let Some(log) = self.out.log_slot(sub) {
                 output.range = Some(FrameRange { log, first, count, bytes });
             } else {
                 output.out.extend_from_slice(frames.slice(at..at + count as usize));
             }
+            // Stored frames carry no sequence number, but the client counts them.
             output.seq = output.seq.plus(count);
         }
-        let effect = Effect::Messages { sub, batch: ahead.take(count, is_conflated), each };
+        let effect = Effect::Messages { sub, batch: ahead.take(count, is_conflated), credit_each };
         output.staged.push(Staged { bytes, ack: output.sent_ack, effect, is_last: false });
     }
 
+    /// How the frames that `log` has stored have to be changed for this subscription.
     #[inline]
     fn framing(&self, sub: SubIndex, log: &TopicLog) -> Framing {
         let stored = log.channel;

@@ -61,6 +61,7 @@ impl Session {
         self.received_at
     }
 
+    /// Whether requests are done that the client has not been told of.
     pub(super) fn is_ack_owed(&self, client: ClientView<'_>) -> bool {
         client.done_up_to().0 != self.sent_ack.0
     }
@@ -85,6 +86,7 @@ impl Session {
         }
     }
 
+    /// When the client counts as dead, unless another frame arrives from it.
     fn silent_at(&self, config: &ShardConfig) -> Time {
         let missed_max = if mutations::on(Mutation::HalfOpenNeverClosed) {
             1000
@@ -98,6 +100,7 @@ impl Session {
 
     /// Gives a client whose socket may have unread input [another moment](UNREAD_GRACE).
     pub(super) fn postpone_silence(&mut self, config: &ShardConfig, now: Time) {
+        // This moves `silent_at` to the end of the grace, unless it is later already.
         self.received_at = self.received_at + (now + UNREAD_GRACE).since(self.silent_at(config));
     }
 }
@@ -107,6 +110,7 @@ impl SocketState for Session {
     fn wants_to_send(&self, client: ClientView<'_>) -> bool {
         let is_owed = client.has_answers() || self.is_ack_owed(client) || self.is_heartbeat_owed;
         match client.phase() {
+            // A large message is completed in any phase, because no other frame can come before its end.
             _ if self.sending == Sending::LargeMessage => true,
             Phase::Connecting | Phase::Ending => is_owed,
             Phase::Open => {
@@ -133,6 +137,7 @@ impl SocketState for Session {
             Phase::Connecting => Some(self.received_at + client.handshake_timeout().0),
             Phase::Open => {
                 let silent = self.silent_at(client.config());
+                // An owed heartbeat waits for the socket. Its time has passed, and would make the timer fire again and again.
                 let heartbeat = if self.is_heartbeat_owed { silent } else { silent.min(self.heartbeat_at) };
                 Time::earliest(
                     Time::earliest(client.ack_deadline(), client.request_deadline()),

@@ -46,14 +46,17 @@ pub(super) struct LongBody {
 }
 
 impl EncodedMessages {
-    /// The message at an index of a log.
+    /// The message at an index of a log. It is encoded unless its slot of the cache has it already, and then replaces what was there.
     pub(super) fn get(&mut self, log: &TopicLog, index: u64, turn: &mut Turn) -> &Encoded {
         let position = log.position(log.offset(index).expect("the message is in the log"));
         let is_long = log.frame_len(index) > PIECE_BYTES;
+        // Consecutive messages get consecutive slots. The partition shifts them, so that equal offsets of different partitions do not collide.
         let spread = position.offset.0.wrapping_add(u64::from(log.partition.number()) * 17);
         self.slots.resize_with(SHORT_MAX + 1, Encoded::default);
         let slot = &mut self.slots[if is_long { SHORT_MAX } else { (spread % SHORT_MAX as u64) as usize }];
-        if slot.key.replace((log.partition, position)) != Some((log.partition, position)) {
+        let key = (log.partition, position);
+        if slot.key != Some(key) {
+            slot.key = Some(key);
             let (_, delivery) = log.message(index).expect("the message is in the log");
             let topic = delivery.topic.unwrap_or(&log.text);
             let metadata = delivery.metadata;

@@ -22,6 +22,7 @@ const TOPIC_BYTES: usize = 1 + 13 + 41;
 const _: () =
     assert!(ShortCursor::ENTRY_BYTES_MAX <= 41 && TOKEN_TOPICS_MAX * TOPIC_BYTES < ID_BYTES_MAX / 2);
 
+/// A hash of 48 bits, which is written as 12 hexadecimal digits.
 fn tag(topic: &str) -> u64 {
     stable_hash(topic.as_bytes()) >> 16
 }
@@ -33,10 +34,11 @@ pub(super) struct Moved {
     pub(super) to: Position,
 }
 
-/// Writes the line with the id, unless no subscription has a position yet.
+/// Writes the line with the id, unless no subscription has a position yet. A cursor moves only after its event is written, so `moved` gives the position that it is going to have.
 pub(super) fn write(stream: &mut Stream, from: &mut Outgoing<'_>, moved: Option<Moved>, out: &mut Vec<u8>) {
     stream.is_id_owed = false;
     let mut start = out.len();
+    // The subscription whose cursors are being written.
     let mut current = None;
     let mut short = ShortCursor::default();
     // The cursors of a subscription are consecutive, because a stream never replaces one.
@@ -47,6 +49,7 @@ pub(super) fn write(stream: &mut Stream, from: &mut Outgoing<'_>, moved: Option<
         let is_full =
             out.len() - start + ShortCursor::ENTRY_BYTES_MAX + later_topics * TOPIC_BYTES > ID_BYTES_MAX;
         let log = cursor.log;
+        // The first cursor of each topic is always written, because space was kept for it.
         if current != Some(cursor.subscription) {
             if current.replace(cursor.subscription).is_none() {
                 out.extend_from_slice(b"id: ");
@@ -59,6 +62,7 @@ pub(super) fn write(stream: &mut Stream, from: &mut Outgoing<'_>, moved: Option<
             }
             short = ShortCursor::default();
         } else if is_full {
+            // The remaining partitions of this filter are left out.
             if later_topics == 0 {
                 break;
             }

@@ -52,6 +52,7 @@ impl Sse<'_> {
                 out,
                 events_at: &mut events_at,
             };
+            // After a problem the stream is closing, and the next iteration writes the end of its response.
             match writer.write(start + bytes_max, work_max) {
                 Ok(()) => break,
                 Err(problem) => self.end(id, problem),
@@ -70,6 +71,7 @@ impl Sse<'_> {
         let interval = turn.config.heartbeat_interval;
         let heartbeat_at = now + (interval - interval / 4 * turn.random.below(256) as u32 / 256);
         let stream = &mut self.state.streams[id.slot];
+        // Any output counts as a heartbeat.
         if bytes > 0 {
             stream.is_heartbeat_owed = false;
             stream.timer = heartbeat_at;
@@ -77,6 +79,7 @@ impl Sse<'_> {
         stream.free_unused();
         let long = stream.rare.as_ref().and_then(|rare| rare.long.as_ref());
         self.broker.set_unsent_body(id, long.map(|long| long.body.whole()));
+        // The client sends no acknowledgements, so all that was written counts as acknowledged.
         self.broker.acknowledge_all(id, now);
         self.broker.end_output(id, now);
         bytes
@@ -97,9 +100,10 @@ impl Writer<'_> {
         let is_quiet = self.out.len() == start && self.from.client().phase() == Phase::Open;
         if self.stream.is_heartbeat_owed && is_quiet && is_between_events {
             // Some libraries report each blank line as an event, so one follows only data.
+            // The cursor has moved without an event. A new id saves the client from reading that range again when it resumes.
             if self.stream.is_id_owed {
                 self.out.extend_from_slice(b"event: progress\ndata: {\"type\":\"progress\"}\n");
-                id::write(self.stream, &mut self.from, None, self.out);
+                self.write_id();
                 self.out.push(b'\n');
             } else {
                 self.out.extend_from_slice(b":\n");
@@ -108,8 +112,15 @@ impl Writer<'_> {
         Ok(())
     }
 
+    /// Writes the id of an event that moves no cursor.
+    fn write_id(&mut self) {
+        let moved = None;
+        id::write(self.stream, &mut self.from, moved, self.out);
+    }
+
     /// Takes one step. Returns false if there is nothing to do.
     fn write_next(&mut self) -> Result<bool, StreamError> {
+        // An event with a long body is completed before anything else, even before the end of the stream.
         if let Some(rare) = &mut self.stream.rare
             && let Some(long) = &mut rare.long
         {
@@ -141,8 +152,10 @@ impl Writer<'_> {
     fn handle_answer(&mut self, answer: Answer) -> Result<(), StreamError> {
         match (answer, self.stream.step) {
             (Answer::Refused { code, .. }, _) => return Err(StreamError::refused(code, code.sentence())),
+            // All subscriptions have started, so the status of the response is certain now.
             (Answer::Subscribed { request: Some(_), .. }, Step::Starting { unanswered: 1 }) => {
-                self.write_head(None);
+                let planned_retry_ms = None;
+                self.write_head(planned_retry_ms);
                 self.write_started(0..self.stream.topics.into());
             }
             (Answer::Subscribed { request: Some(_), .. }, Step::Starting { unanswered }) => {
@@ -165,6 +178,7 @@ impl Writer<'_> {
         Ok(())
     }
 
+    /// Writes the head of the response, and the time after which the client is to reconnect. Unless the node has planned that time, it is random, so that clients do not return together.
     fn write_head(&mut self, retry_ms: Option<u32>) {
         let origin = self.stream.rare.as_mut().and_then(|rare| rare.origin.take());
         write_stream_head(origin.as_deref(), self.stream.is_chunked, self.out);
@@ -192,7 +206,7 @@ impl Writer<'_> {
             for event in events.into_iter().flatten() {
                 write_event(event, self.out);
                 // A client that breaks off after any of them has to resume where the stream began.
-                id::write(self.stream, &mut self.from, None, self.out);
+                self.write_id();
                 self.out.push(b'\n');
             }
         }
@@ -255,6 +269,7 @@ impl Writer<'_> {
             }
             problem.write_event(self.out);
         } else if problem.is_temporary() {
+            // `EventSource` gives up after any status but 200, so a temporary problem gets a stream that ends at once.
             self.write_head(problem.retry_ms);
             problem.write_event(self.out);
         } else {

@@ -51,6 +51,7 @@ impl<'a> Head<'a> {
             named.map(|header| header.value)
         };
         let origin = values("origin").next().map(|origin| {
+            // The origin is repeated in a header of the response, so it must have no control characters.
             let is_valid = origin.len() <= ORIGIN_BYTES_MAX && origin.iter().all(u8::is_ascii_graphic);
             let origin = str::from_utf8(origin).ok().filter(|_| is_valid);
             origin.ok_or_else(|| StreamError::malformed("the Origin header is invalid"))
@@ -60,6 +61,7 @@ impl<'a> Head<'a> {
                 values("access-control-request-headers").find(|list| list.len() <= PREFLIGHT_BYTES_MAX);
             list.and_then(|list| str::from_utf8(list).ok()).unwrap_or_default()
         };
+        // A browser sends its cookies on behalf of any page, so they count only if the transport has allowed the origin.
         let cookie = || cookie_token(values("cookie")).filter(|_| takes_cookie);
         let token = values("authorization").next().map(bearer_token).or_else(cookie);
         Ok(Self {
@@ -146,7 +148,9 @@ mod tests {
     fn parameters_of_polyfills_are_accepted() {
         let after = |query: &str| {
             let request = format!("GET /v1/subscribe?topic=a&after=1:1&{query} HTTP/1.1\r\n\r\n");
-            Parameters::parse(&Head::parse(request.as_bytes(), true).unwrap()).ok().and_then(|it| it.after)
+            Parameters::parse(&Head::parse(request.as_bytes(), true).unwrap())
+                .ok()
+                .and_then(|parameters| parameters.after)
         };
         assert_eq!(after("lastEventId=1%3A2&r=123").unwrap(), "1:2");
         assert_eq!(after("lastEventId=&_=123&evs_preamble").unwrap(), "1:1");

@@ -105,6 +105,7 @@ pub(super) fn write_stream_head(origin: Option<&str>, is_chunked: bool, out: &mu
 pub(super) fn make_chunk(start: usize, out: &mut Vec<u8>) {
     let end = out.len();
     if end > start {
+        // The size has to come first, but is only known now. It is appended, and then rotated to the front.
         put(out, format_args!("{:x}\r\n", end - start));
         let size_bytes = out.len() - end;
         out[start..].rotate_right(size_bytes);

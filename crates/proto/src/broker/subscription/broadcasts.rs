@@ -12,7 +12,6 @@ use crate::broker::clients::Client;
 use crate::broker::log::Logs;
 use crate::broker::log::topic_log::{TopicLog, Waking};
 use crate::ids::TopicLogId;
-use crate::mutations::{self, Mutation};
 
 /// Subscribers that a pass wakes before the next pass is served.
 const STEP: usize = 32;
@@ -30,7 +29,14 @@ pub(super) struct Broadcasts {
 struct Pass {
     log: TopicLogId,
     /// The subscribers below this index are not woken yet.
-    left: usize,
+    unwoken_below: usize,
+}
+
+impl Pass {
+    /// A pass that has not begun, and so covers all subscribers that the log has by then.
+    const fn new(log: TopicLogId) -> Self {
+        Self { log, unwoken_below: usize::MAX }
+    }
 }
 
 impl Broadcasts {
@@ -41,10 +47,11 @@ impl Broadcasts {
     /// Whether the subscriber with this index will be woken for the present state of a log. For checks.
     pub(super) fn will_wake(&self, logs: &Logs, slot: LogSlot, index: usize) -> bool {
         let pass = self.passes.iter().find(|pass| pass.log == logs.id(slot));
-        pass.is_some_and(|pass| index < pass.left || logs[slot].waking == Waking::Outdated)
+        pass.is_some_and(|pass| index < pass.unwoken_below || logs[slot].waking == Waking::Outdated)
     }
 
     pub(super) fn invariants(&self, logs: &Logs) {
+        // The pass of a log that was removed stays in the queue until it is served.
         let passes = self.passes.iter().filter(|pass| logs.slot(pass.log).is_some()).count();
         assert_eq!(
             passes,
@@ -57,7 +64,7 @@ impl Broadcasts {
 /// Whether the messages of a topic log are broadcasts on this shard.
 #[inline]
 pub(super) fn is_large(log: &TopicLog, turn: &Turn) -> bool {
-    log.subscribers.len() > turn.config.small_fan_out_max && !mutations::on(Mutation::SingleOutputQueue)
+    log.subscribers.len() > turn.config.small_fan_out_max
 }
 
 impl SubscriptionsState {
@@ -69,7 +76,7 @@ impl SubscriptionsState {
         let pending = std::iter::successors(cursors.first_pending(), |index| cursors.pending_after(*index));
         pending.take(PENDING_EXAMINED_MAX).all(|index| {
             let sub = &cursors[index];
-            let log = &logs[cursors[index].log];
+            let log = &logs[sub.log];
             is_large(log, turn) || sub.cursor.generation < log.generation()
         })
     }
@@ -82,10 +89,11 @@ impl Subscriptions<'_> {
             Waking::Done => {
                 // The publisher may be connected elsewhere, and have no account here.
                 let user = UserKey::of(publisher, self.turn.setup.seed);
-                self.state.broadcasts.passes.push(user, Pass { log: self.logs.id(slot), left: usize::MAX });
+                self.state.broadcasts.passes.push(user, Pass::new(self.logs.id(slot)));
                 Waking::Queued
             }
             Waking::Queued => Waking::Queued,
+            // The subscribers that the pass has visited may have run out of messages again. Restarting it could starve the others, so a further pass follows it.
             Waking::Running | Waking::Outdated => Waking::Outdated,
         };
     }
@@ -95,26 +103,27 @@ impl Subscriptions<'_> {
         let passes = &mut self.state.broadcasts.passes;
         let mut capacity = self.turn.output_capacity;
         while capacity > 0
-            && let Some((user, Pass { log: id, left })) = passes.pop_and_postpone()
+            && let Some((user, pass)) = passes.pop_and_postpone()
         {
-            let Some(slot) = self.logs.slot(id) else { continue };
+            // The log may have been removed since the pass was queued.
+            let Some(slot) = self.logs.slot(pass.log) else { continue };
             let log = &mut self.logs[slot];
-            let end = left.min(log.subscribers.len());
+            let end = pass.unwoken_below.min(log.subscribers.len());
             let start = end.saturating_sub(STEP.min(capacity));
-            log.subscribers[start..end]
-                .iter()
-                .for_each(|subscriber| self.clients.wake_subscriber(*subscriber));
+            for subscriber in &log.subscribers[start..end] {
+                self.clients.wake_subscriber(*subscriber);
+            }
             capacity -= end - start;
             self.turn.work += work::of_subscribers(end - start);
-            let left;
-            (log.waking, left) = match (log.waking, start) {
-                (Waking::Outdated, 0) => (Waking::Queued, usize::MAX),
-                (Waking::Outdated, _) => (Waking::Outdated, start),
-                (Waking::Done | Waking::Queued | Waking::Running, 0) => (Waking::Done, 0),
-                (Waking::Done | Waking::Queued | Waking::Running, _) => (Waking::Running, start),
-            };
-            if left > 0 {
-                passes.push(user, Pass { log: id, left });
+            let is_outdated = log.waking == Waking::Outdated;
+            if start > 0 {
+                log.waking = if is_outdated { Waking::Outdated } else { Waking::Running };
+                passes.push(user, Pass { unwoken_below: start, ..pass });
+            } else if is_outdated {
+                log.waking = Waking::Queued;
+                passes.push(user, Pass::new(pass.log));
+            } else {
+                log.waking = Waking::Done;
             }
         }
     }

@@ -1,10 +1,10 @@
 //! The delivery loop: passes the gaps and messages of a client's subscriptions to a [`Sink`], and moves the cursors past what that takes.
 //!
 //! A protocol only encodes. The loop chooses the next subscription, reports conflated messages as a gap, counts the deliveries in flight,
-//! and lets the subscriptions take turns.
+//! and serves the subscriptions round-robin.
 
 use super::lookahead::{Gap, Lookahead, Next};
-use super::outgoing::{CursorView, Outgoing};
+use super::outgoing::{CursorView, NO_CREDIT, Outgoing};
 use crate::broker::base::{SubIndex, Turn};
 use crate::broker::log::frames::IndexEntry;
 use crate::broker::log::topic_log::TopicLog;
@@ -18,7 +18,7 @@ pub(crate) trait Sink {
     /// The following deliveries are for this cursor.
     fn begin(&mut self, _source: &CursorView<'_>) {}
 
-    /// Whether this cursor gets moved values. By default that depends on how the subscription began.
+    /// Whether this cursor gets *moved values*, which are last values that a change of the classes has copied to their new partition. With `None`, that depends on how the subscription began.
     fn wants_values(&self) -> Option<bool> {
         None
     }
@@ -35,8 +35,8 @@ pub(crate) trait Sink {
     /// The subscription has no further message up to this position.
     fn progress(&mut self, from: &mut Outgoing<'_>, source: &CursorView<'_>, to: Position);
 
-    /// Whether it takes a further step. By default, each call of [`Outgoing::deliver`] takes one step, so that the subscriptions take
-    /// turns after each message.
+    /// Whether it takes a further step. By default, each call of [`Outgoing::deliver`] takes one step, so that the subscriptions alternate
+    /// after each message.
     fn has_capacity(&self, _turn: &Turn) -> bool {
         false
     }
@@ -103,7 +103,7 @@ impl<'a> Offered<'a> {
 
     /// The message that will be offered after this one, unless something else comes first.
     pub(super) fn following(mut self) -> Option<Self> {
-        self.ahead.take(1, false);
+        self.ahead.take_one();
         Self::next_of(self.ahead)
     }
 
@@ -112,6 +112,7 @@ impl<'a> Offered<'a> {
         self.ahead.page.map(|page| page.log.position(page.to))
     }
 
+    /// The next message, unless a gap or anything else comes before it.
     fn next_of(mut ahead: Lookahead<'a>) -> Option<Self> {
         let Next::Deliver { gaps: [None, None], message, is_conflated: false } = ahead.next()? else {
             return None;
@@ -124,18 +125,31 @@ impl<'a> Outgoing<'a> {
     /// Serves each pending subscription at most once. See [`Stop`] for the result.
     pub(crate) fn deliver(&mut self, sink: &mut impl Sink) -> Stop {
         while let Some(sub) = self.client().first_pending() {
-            let Ok(Served::Stopped(stop)) = self.deliver_from(sub, None, sink) else { return Stop::Blocked };
-            self.requeue(sub, stop != Stop::Exhausted);
+            let no_limit = None;
+            let stop = match self.deliver_from(sub, no_limit, sink) {
+                Ok(Served::Stopped(stop)) => stop,
+                Ok(Served::Before(_)) => {
+                    unreachable!("a subscription stopped at a limit that it does not have")
+                }
+                // The subscription stays first in the queue, so that the same delivery is offered again.
+                Err(Blocked) => return Stop::Blocked,
+            };
             if stop != Stop::Exhausted {
+                self.requeue(sub);
                 return stop;
-            } else if !sink.has_capacity(self.turn()) {
+            }
+            self.mark_exhausted(sub);
+            if !sink.has_capacity(self.turn()) {
                 return Stop::Full;
             }
         }
         Stop::Exhausted
     }
 
-    /// Serves one subscription, but with no message after `limit`.
+    /// Serves one subscription, but with no message after `limit`. The cursor moves past each delivery as soon as the sink has taken it.
+    ///
+    /// # Errors
+    /// The sink has refused a delivery. The cursor is just before that one.
     pub(super) fn deliver_from<S: Sink>(
         &mut self,
         sub: SubIndex,
@@ -147,11 +161,15 @@ impl<'a> Outgoing<'a> {
         while let Some(next) = ahead.next() {
             match next {
                 Next::Pause => return Ok(Served::Stopped(Stop::Full)),
-                Next::TooSlow => return Ok(Served::Stopped(Stop::TooSlow)),
+                Next::TooSlow => {
+                    self.log_too_slow(sub);
+                    return Ok(Served::Stopped(Stop::TooSlow));
+                }
                 Next::Progress(to) => self.send_progress(&source, to, sink),
                 Next::Deliver { gaps, message, is_conflated } => {
+                    // Only the native protocol has a flag for a message that stands for earlier ones. Sinks get a gap instead.
                     let replaced =
-                        message.filter(|_| is_conflated).and_then(|index| self.gap_before(sub, index));
+                        message.filter(|_| is_conflated).and_then(|index| self.conflated_gap(sub, index));
                     for gap in gaps.into_iter().flatten().chain(replaced) {
                         sink.gap(self, &source, gap)?;
                         self.gap_sent(sub, gap.to, gap.reason);
@@ -161,13 +179,14 @@ impl<'a> Outgoing<'a> {
                             return Ok(self.stop_before(&source, message.position(), sink));
                         }
                         sink.message(self, &source, message)?;
-                        let batch = ahead.take(1, false);
-                        self.charge_one(sub, batch.to, 0);
+                        let batch = ahead.take_one();
+                        self.charge_one(sub, batch.to, NO_CREDIT);
                         self.messages_sent(sub, &batch);
                     }
                 }
             }
             self.turn_mut().work += S::STEP_WORK;
+            // A subscription that has just sent its last message is exhausted, so that it leaves the queue at once.
             if !sink.has_capacity(self.turn()) && !ahead.is_at_end() {
                 return Ok(Served::Stopped(Stop::Full));
             }
@@ -180,6 +199,7 @@ impl<'a> Outgoing<'a> {
         Offered::next_of(self.begin(&self.cursor(sub), sink))
     }
 
+    /// Tells the sink which cursor comes next, and looks ahead from that cursor.
     fn begin(&self, source: &CursorView<'_>, sink: &mut impl Sink) -> Lookahead<'a> {
         let mut ahead = self.lookahead(source.sub).expect("only subscriptions that have started are served");
         sink.begin(source);
@@ -203,7 +223,7 @@ impl<'a> Outgoing<'a> {
     }
 
     /// The gap for the messages that the one at `index` has replaced, unless the cursor is past them.
-    fn gap_before(&self, sub: SubIndex, index: u64) -> Option<Gap> {
+    fn conflated_gap(&self, sub: SubIndex, index: u64) -> Option<Gap> {
         let log = self.log(sub);
         let from = self.cursor(sub).position?;
         let to = log.position(log.prev(index)?);

@@ -9,7 +9,7 @@ use crate::broker::log::topic_log::TopicLog;
 use crate::ids::TopicLogId;
 use std::collections::BTreeSet;
 
-/// It is emptied with each change of the routes.
+/// The logs whose subscribers are woken by the next change of the routes, which also empties the set.
 pub(super) type EarlyLogs = BTreeSet<TopicLogId>;
 
 /// Whether the routes are older than the generation of a log.
@@ -28,6 +28,7 @@ impl Subscriptions<'_> {
     /// Wakes the subscribers that have waited for new routes.
     pub(crate) fn handle_routes(&mut self) {
         for id in std::mem::take(&mut self.state.early_logs) {
+            // The log may have been removed since. If it is still early, this lists it again.
             if let Some(slot) = self.logs.slot(id) {
                 self.notify_change(slot);
             }

@@ -2,6 +2,8 @@
 //!
 //! Waking a subscriber only marks its cursor as pending, and nothing is copied for it. Readers are served before the next message is
 //! added, which could evict this one.
+//!
+//! A *subscriber* is a cursor of a client on this shard. A *reader* is another shard or node that follows a log, and keeps a *copy* of it. A *lane* is the part of a partition that a group assigns to one member.
 
 use super::Subscriptions;
 use super::broadcasts::is_large;
@@ -9,6 +11,7 @@ use crate::broker::base::entry::Entry;
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::identity::UserId;
 use crate::broker::base::{LogSlot, work};
+use crate::broker::clients::topic_for_log;
 use crate::broker::log::frames::ENTRY_BYTES;
 use crate::broker::log::topic_log::Arrival;
 use crate::broker::mail::replica_message::TopicStart;
@@ -20,6 +23,7 @@ use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{Offset, Position};
 use std::sync::Arc;
+use tracing::debug;
 
 /// Bytes that are copied to the logs of filters for one message, so that many filters can't make a large message expensive (P11).
 const COPIED_BYTES_MAX: usize = 256 << 10;
@@ -43,6 +47,7 @@ impl Subscriptions<'_> {
         prev: Option<Offset>,
         entry: &Arc<Entry>,
     ) {
+        // A trim has an offset, so that it is replicated, but it is no message for subscribers.
         if entry.is_only_trim() {
             return;
         }
@@ -53,8 +58,15 @@ impl Subscriptions<'_> {
             self.announce_resets();
         }
         let Some(slot) = self.partitions().log_for(partition, offset, &entry.topic) else {
-            // Its topic has moved to another partition. Subscribers of filters get a gap instead.
-            return self.add_to_filters(partition, offset, entry, 0);
+            debug!(
+                %partition,
+                offset = offset.0,
+                topic = topic_for_log(&entry.topic),
+                "not delivering a message whose topic has moved"
+            );
+            // Its topic has moved to another partition. With no bytes to copy, the subscribers of filters get a gap instead.
+            let copied_bytes_max = 0;
+            return self.add_to_filters(partition, offset, entry, copied_bytes_max);
         };
         if self.partitions().append_to_log(slot, offset, prev, entry) {
             self.notify(slot, entry);
@@ -62,6 +74,7 @@ impl Subscriptions<'_> {
             if self.logs.has_filters() {
                 self.add_to_filters(partition, offset, entry, COPIED_BYTES_MAX);
             }
+            // Eviction comes last, because readers and filters have to get the message first.
             self.logs.evict_if_unneeded(slot, entry);
             self.logs.evict_idle();
             self.logs.keep_within_budget();
@@ -78,27 +91,36 @@ impl Subscriptions<'_> {
         entry: &Arc<Entry>,
         mut bytes_left: usize,
     ) {
+        // The buffer is put back at the end, so that no message allocates one.
         let mut matching = std::mem::take(&mut self.state.matching);
         self.turn.work += self.logs.find_filters(&entry.topic, partition, &mut matching);
         for filter in matching.drain(..) {
             let last = self.logs[filter].last();
             let lane = self.logs[filter].lane;
             self.turn.work += u64::from(!lane.is_whole());
-            if offset <= last.offset
-                || !lane.has_topic(&entry.topic)
-                || (mutations::on(Mutation::FilterMissesMessage) && offset.0.is_multiple_of(8))
-            {
+            // A filter's log that began after this message does not need it.
+            if offset <= last.offset || !lane.has_topic(&entry.topic) {
+                continue;
+            }
+            if mutations::on(Mutation::FilterMissesMessage) && offset.0.is_multiple_of(8) {
                 continue;
             }
             let is_in_lane = lane.has_offset(offset);
-            // The other lanes may have copies of the messages that a purge removes, so they begin anew.
+            // A message of another lane only moves the progress of this one. A purge is the exception: this lane may have copies of the messages that it removes, so the log begins anew below.
             if !is_in_lane && !entry.is_purge() {
-                self.pass_over(filter);
+                self.schedule_lane_progress(filter);
                 continue;
             }
             let reference_bytes = entry.large_body().map_or(0, |_| REFERENCE_BYTES);
             let bytes = ENTRY_BYTES + entry.topic.len() + entry.copied_bytes() + reference_bytes;
             let Some(rest) = bytes_left.checked_sub(bytes).filter(|_| is_in_lane) else {
+                debug!(
+                    %partition,
+                    offset = offset.0,
+                    filter = topic_for_log(&self.logs[filter].text),
+                    is_in_lane,
+                    "restarting the log of a filter instead of copying a message"
+                );
                 self.logs.lose(filter, offset);
                 self.notify_change(filter);
                 continue;
@@ -121,6 +143,7 @@ impl Subscriptions<'_> {
         }
         let mut starts = chunk.starts.iter().peekable();
         for Retained { offset, prev, entry } in &chunk.retained {
+            // Starts and messages are applied in the order of their offsets, because a start discards what its log has so far.
             while let Some(start) = starts.next_if(|start| start.listed_at <= *offset) {
                 self.adopt_start(partition, start);
             }
@@ -176,7 +199,7 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Adds the next message to a copy. `at` is its position and the offset before it in the log, and `stored_at` is when the log that it follows got the message.
+    /// Adds the next message to a copy, unless that was removed meanwhile. `prev` is the offset before the message in the log, and `stored_at` is when the log that the copy follows got it.
     pub(crate) fn add_to_copy(
         &mut self,
         id: TopicLogId,
@@ -197,14 +220,22 @@ impl Subscriptions<'_> {
     /// The log that a copy follows has lost its messages up to a position.
     pub(crate) fn handle_lost(&mut self, id: TopicLogId, to: Position) {
         if let Some(slot) = self.feeds().find_copy(id) {
+            let log = &self.logs[slot];
+            debug!(
+                topic = topic_for_log(&log.text),
+                partition = %log.partition,
+                last = %log.last(),
+                %to,
+                "copy of a topic log skips messages that its source has lost"
+            );
             self.feeds().lose(slot, to);
             self.notify_change(slot);
         }
     }
 
-    /// A message for a copy had to wait for the share of the user `current`. Switches to the share of the smallest user among the
-    /// subscribers, which is served most often.
+    /// The home shard sends the messages for a copy within one user's fair share of the ring. A message has had to wait for the share of the user `current`, so this switches to that of the smallest user among the subscribers, which is served most often.
     pub(crate) fn choose_share(&mut self, id: TopicLogId, current: UserKey) {
+        // The copy may have been removed while the message was on its way.
         let Some(slot) = self.logs.slot(id) else { return };
         let log = &self.logs[slot];
         let count = log.subscribers.len().min(SHARE_CANDIDATES_MAX);
@@ -215,8 +246,10 @@ impl Subscriptions<'_> {
         let user_at = |at: usize| ledger.user_key(log.subscribers[at % log.subscribers.len()].client);
         let subscribes =
             |client| self.clients[client].cursors.iter().take(count).any(|(_, sub)| sub.log == slot);
+        // The present user may have unsubscribed since it was chosen, and is no candidate then.
         let is_subscriber = ledger.connections_of(current).take(SHARE_CONNECTIONS_MAX).any(subscribes);
         let users = (first..first + count).map(user_at).chain(is_subscriber.then_some(current));
+        // Among users of equal size the present one wins, which saves a command.
         let smallest =
             users.min_by_key(|user| (ledger.bytes_of(*user).unwrap_or(usize::MAX), *user != current));
         if let Some(user) = smallest.filter(|user| *user != current) {
@@ -227,8 +260,8 @@ impl Subscriptions<'_> {
     /// Sends a new message to the readers of a topic log. Its subscribers are woken after the last of consecutive messages.
     fn notify(&mut self, slot: LogSlot, entry: &Arc<Entry>) {
         self.charge_fan_out(slot);
-        let before = self.state.unwoken.replace((slot, entry.properties.user));
-        if let Some((other, publisher)) = before.filter(|(other, _)| *other != slot) {
+        let unwoken = self.state.unwoken.replace((slot, entry.properties.user));
+        if let Some((other, publisher)) = unwoken.filter(|(other, _)| *other != slot) {
             self.wake(other, publisher);
         }
         self.feeds().send_appended(slot, entry);
@@ -283,6 +316,7 @@ impl Subscriptions<'_> {
         let sub = &client.cursors[subscriber.sub];
         let partition = log.partition;
         let position = log.last();
+        // A client has one sample at a time. A cursor that waits, or is past the message, would not complete it.
         if client.tracing == Tracing::None
             && self.trace.includes(&log.text)
             && !sub.is_waiting()

@@ -1,7 +1,7 @@
 //! [`Lookahead`]: decides what a subscription gets next, without changing anything. This is where a gap is decided.
 //!
 //! Whatever is not reported as sent is found again by the next look, so messages that a slow client has not taken can still be evicted
-//! or conflated.
+//! or conflated. In a class that conflates, a later message *stands for* the evicted ones before it, which then do not count as lost.
 
 use super::catch_up::HeldPage;
 use crate::broker::log::topic_log::{NextStep, TopicLog};
@@ -35,20 +35,25 @@ pub(crate) struct Lookahead<'a> {
     /// The topic log of the subscription, or the log that holds its page.
     pub(crate) log: &'a TopicLog,
     pub(super) reads: Reads,
+    /// The page that it reads. With [`Reads::Pages`], `None` means that the page has not arrived yet.
     pub(super) page: Option<&'a HeldPage>,
+    /// What the class says to do when messages are evicted before the client has got them.
     pub(super) overflow: Overflow,
+    /// Whether the subscription has delivered since it began. A gap before that does not show that the client is slow.
     pub(super) has_delivered: bool,
     /// It began with the last values, so it also gets those that a change of the classes had not moved yet. Any other subscription
     /// skips them, because they would repeat old messages.
     pub(super) wants_values: bool,
     /// It reads a lane, and is to be told how far the other lanes have come.
     pub(super) follows_lane: bool,
-    /// Where the subscription is.
+    /// Where the cursor of the subscription is.
     pub(super) sent: Position,
+    /// How far this copy has run ahead of it.
     pub(super) cursor: Position,
     /// If the cursor is from an earlier generation, the offset after which it goes on in that of the log (D21). It is `None` while the
     /// routes can't tell.
     pub(super) continues_after: Option<Offset>,
+    /// The index in `log` of the first message after `cursor`.
     pub(super) next_index: u64,
     pub(super) now: Time,
 }
@@ -94,9 +99,11 @@ impl Lookahead<'_> {
     #[inline]
     pub(crate) fn next(&mut self) -> Option<Next> {
         let Some(NextStep { gap, expired, message }) = self.step() else {
+            // There is neither a message nor a gap, but the cursor may still move past offsets of other topics or lanes.
             self.cursor = self.progress()?;
             return Some(Next::Progress(self.cursor));
         };
+        // Retained messages may lie between those of such a page, and a gap must not cover them.
         if expired.is_some() && self.page.is_some_and(|page| page.omits_messages) {
             return Some(self.next_expired_alone());
         }
@@ -105,7 +112,9 @@ impl Lookahead<'_> {
             if self.cursor > self.sent {
                 // The messages before the gap come first, so that the client resumes after them.
                 return Some(Next::Pause);
-            } else if self.has_delivered {
+            }
+            // A subscription that begins with a gap gets it. It would otherwise be disconnected again after each resume.
+            if self.has_delivered {
                 return Some(Next::TooSlow);
             }
         }
@@ -115,27 +124,20 @@ impl Lookahead<'_> {
         if is_skipped && gap.is_none() && expired.is_none() {
             return Some(self.skip_moved_values());
         }
+        // If gaps come before a skipped message, they are returned alone, and the next call skips it.
         let message = message.filter(|_| !is_skipped);
-        let is_hidden = |reason| {
-            is_conflated || (reason == GapReason::Generation && mutations::on(Mutation::GenerationWithoutGap))
-        };
-        let missing = gap.filter(|(_, reason)| !is_hidden(*reason)).map(|(to, reason)| Gap {
-            from: self.cursor,
-            to,
-            reason,
-        });
-        let from = missing.map_or(self.cursor, |missing| missing.to);
-        let too_old = expired.filter(|_| !mutations::on(Mutation::ExpiredWithoutGap)).map(|to| Gap {
-            from,
-            to,
-            reason: GapReason::Expired,
-        });
-        self.cursor = expired.or(gap.map(|(to, _)| to)).unwrap_or(self.cursor);
+        let missing = gap.filter(|_| !is_conflated).map(|(to, reason)| Gap { from: self.cursor, to, reason });
+        // The expired messages follow the missing ones, so their gap begins where the first one ends.
+        let expired_after = missing.map_or(self.cursor, |missing| missing.to);
+        let too_old = expired.map(|to| Gap { from: expired_after, to, reason: GapReason::Expired });
+        let end_of_gaps = expired.or(gap.map(|(to, _)| to));
+        self.cursor = end_of_gaps.unwrap_or(self.cursor);
         self.next_index = message.unwrap_or_else(|| self.log.index_after(self.cursor));
         let gaps = if mutations::on(Mutation::GapOmitted) { [None, None] } else { [missing, too_old] };
         Some(Next::Deliver { gaps, message, is_conflated })
     }
 
+    /// Whether the message at `index` is a moved value that this subscription does not want.
     #[inline]
     fn skips(&self, index: u64) -> bool {
         self.log.has_moved_value_at(index) && !self.wants_values
@@ -148,7 +150,7 @@ impl Lookahead<'_> {
             && self.skips(index)
         {
             self.next_index = index;
-            self.take(1, false);
+            self.take_one();
         }
         Next::Progress(self.cursor)
     }
@@ -160,6 +162,7 @@ impl Lookahead<'_> {
             self.log.offset(self.log.index_after(self.cursor)).expect("the log has an expired message");
         let from = self.log.position(Offset(offset.0 - 1));
         let to = self.log.position(offset);
+        // The progress brings the cursor to just before the message, and the next call returns the gap.
         if self.cursor < from {
             self.cursor = from;
             return Next::Progress(from);
@@ -177,6 +180,13 @@ impl Lookahead<'_> {
         self.page.is_some_and(|page| page.omits_messages)
     }
 
+    /// Moves past the message that [`Lookahead::next`] has returned, as one that stands for no others.
+    #[inline]
+    pub(crate) fn take_one(&mut self) -> Batch {
+        let is_conflated = false;
+        self.take(1, is_conflated)
+    }
+
     /// Moves past `count` messages without a gap between them, beginning with the one that [`Lookahead::next`] has returned.
     #[inline]
     pub(crate) fn take(&mut self, count: u32, is_conflated: bool) -> Batch {
@@ -188,16 +198,19 @@ impl Lookahead<'_> {
         Batch { partition: log.partition, first, from: offset(first), count, to: self.cursor, is_conflated }
     }
 
+    /// Whether [`Lookahead::next`] would return `None`.
     #[inline]
     pub(crate) fn is_at_end(&self) -> bool {
         self.step().is_none() && self.progress().is_none()
     }
 
+    /// The next gaps and message in the log, as far as this way of reading can vouch for them. `None` at the end of the log, and also while the subscription needs a page or newer routes.
     #[inline]
     pub(super) fn step(&self) -> Option<NextStep> {
         let step = self.log.next_step(self.cursor, self.next_index, self.now);
         match self.reads {
             Reads::Topic => match step?.gap {
+                // The new generation may begin with messages that the client already has from the earlier one. The gap then has to end after those, or they would be delivered twice (D21).
                 Some((to, GapReason::Generation))
                     if self.continues_after.is_none_or(|after| to.offset < after) =>
                 {
@@ -205,7 +218,6 @@ impl Lookahead<'_> {
                 }
                 Some(_) | None => step,
             },
-            Reads::Latest if mutations::on(Mutation::FilterNotPaged) => step,
             Reads::Latest => match step?.gap {
                 None => step,
                 Some((_, GapReason::Generation)) => self.gap_of_generation(),
@@ -225,11 +237,15 @@ impl Lookahead<'_> {
     /// The gap between the last message of a page and its end.
     fn gap_at_end(&self, page: &HeldPage) -> Option<NextStep> {
         let to = self.log.lane.last_offset(self.cursor.offset, page.losses.to.min(page.to));
-        let reason = match to <= page.losses.uncertain_to {
-            true => GapReason::Uncertain,
-            false if page.losses.overflow_to <= self.cursor.offset => GapReason::Expired,
-            false if self.is_replaced() => GapReason::Conflated,
-            false => GapReason::Overflow,
+        // The offsets of the losses tell the most specific reason that holds for the whole gap.
+        let reason = if to <= page.losses.uncertain_to {
+            GapReason::Uncertain
+        } else if page.losses.overflow_to <= self.cursor.offset {
+            GapReason::Expired
+        } else if self.is_replaced() {
+            GapReason::Conflated
+        } else {
+            GapReason::Overflow
         };
         (self.cursor.offset < to).then(|| gap_only(self.log.position(to), reason))
     }
@@ -246,6 +262,7 @@ impl Lookahead<'_> {
         let to = match self.reads {
             Reads::Topic => return None,
             Reads::Latest => {
+                // The progress lies after the last message of the log, so a cursor before that message would skip it.
                 Some(self.log.passed()).filter(|_| self.follows_lane && self.cursor >= self.log.last())
             }
             Reads::Pages => self.page.map(|page| self.log.position(page.to)),

@@ -3,11 +3,9 @@
 //! The cursors of one partition form a *stream*, and streams are served round-robin. Within a stream, this is a k-way merge by position.
 //! A message is only sent when no other cursor can have an earlier one. A cursor that has no message at hand sets a [`Bound`] instead:
 //!
-//! | the cursor | its next message is not before | it is woken by |
-//! | --- | --- | --- |
-//! | has not resumed yet | the beginning | its start |
-//! | needs a page | the position after the cursor | the page |
-//! | has read its whole log | the watermark of the partition, or the progress of the log | a message, or `order_waits` |
+//! * A cursor that has not resumed yet may have any message. Its start wakes the client.
+//! * A cursor that needs a page has no message before the position after it. The page wakes the client.
+//! * A cursor that has read its whole log has no message before the progress of that log, nor before the *watermark* of the partition, below which no log of this shard receives a further message. A message or `order_waits` wakes the client.
 
 use super::delivery::{Blocked, Offered, Served, Sink, Stop};
 use super::outgoing::{CursorView, Outgoing};
@@ -56,6 +54,7 @@ struct Input {
     rank: Option<u32>,
     /// Whether it has to be in that queue afterwards.
     is_pending: bool,
+    /// Whether its stream has sent anything in this call.
     has_stream_advanced: bool,
 }
 
@@ -67,6 +66,7 @@ pub(super) struct Bound {
     pub(super) sub: SubIndex,
 }
 
+/// What a cursor needs before its [`Bound`] can move. See the module's documentation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Awaited {
     Start,
@@ -88,18 +88,22 @@ impl Merge {
         let examined = self.collect(from, sink);
         let mut stop = Stop::Exhausted;
         let mut has_sink_refused = false;
+        // `collect` has given all inputs of a stream the same rank, and no two streams have the same one.
         for stream in self.inputs.chunk_by_mut(|a, b| a.rank == b.rank) {
             let sent_before = from.client().sent();
-            let mut merged = merge(stream, &mut self.heap, from, sink, |_, _| true);
+            let all_take_part = |_: &_, _| true;
+            let mut merged = merge(stream, &mut self.heap, from, sink, all_take_part);
             if matches!(merged, Merged::Stopped(Stop::Blocked)) {
                 has_sink_refused = true;
                 stop = Stop::Blocked;
                 preview(stream, from, sink);
+                // The refusal need not hold up the subscriptions that the sink allows to overtake.
                 merged = merge(stream, &mut self.heap, from, sink, |sink, id| sink.may_overtake(id));
             }
             let has_advanced = from.client().sent() != sent_before;
             stream.iter_mut().for_each(|input| input.has_stream_advanced = has_advanced);
             match merged {
+                // The order only applies within a stream, so the other streams can still be served.
                 Merged::Stopped(Stop::Exhausted | Stop::Blocked) => {}
                 Merged::Stopped(end @ (Stop::Full | Stop::TooSlow)) => {
                     stop = end;
@@ -108,6 +112,7 @@ impl Merge {
                 Merged::HeldBack(position, bound) => {
                     stop = Stop::Blocked;
                     match bound.awaits {
+                        // The start of that cursor wakes the client anyway.
                         Awaited::Start => {}
                         Awaited::Page => self.awaiting_pages.push(bound.sub),
                         Awaited::Watermark => from.await_watermark(bound.sub, position),
@@ -141,12 +146,14 @@ impl Merge {
         let client = from.client();
         let pending = std::iter::successors(client.first_pending(), |sub| client.pending_after(*sub));
         self.inputs.extend(pending.zip(0..).map(|(sub, rank)| input(sub, Some(rank))));
+        // A cursor that is not pending matters too if an earlier message for it may still be on its way.
         let is_beyond_watermark = self.inputs.iter().any(|input| from.is_beyond_watermark(input.sub));
         self.inputs.extend(from.unsettled_cursors(is_beyond_watermark).map(|sub| input(sub, None)));
         from.clear_pending();
 
         let examined = self.inputs.len();
         self.inputs.sort_unstable_by_key(|input| input.stream);
+        // Streams are served in the order of their first pending cursors. A stream without one has no rank, and nothing to send.
         for stream in self.inputs.chunk_by_mut(|a, b| a.stream == b.stream) {
             let rank = stream.iter().filter_map(|input| input.rank).min();
             stream.iter_mut().for_each(|input| input.rank = rank);
@@ -161,15 +168,18 @@ impl Merge {
         // An urgent page may displace another one, which would go on for ever while the client takes nothing.
         let is_taking = !has_sink_refused || self.inputs.iter().any(|input| input.has_stream_advanced);
         self.awaiting_pages.drain(..).filter(|_| is_taking).for_each(|sub| from.await_page(sub));
+        // Streams that have sent nothing are queued first, so that a busy one can't starve them.
         for has_advanced in [false, true] {
             let is_next = |input: &&Input| input.is_pending && input.has_stream_advanced == has_advanced;
-            self.inputs.iter().filter(is_next).for_each(|input| from.requeue(input.sub, true));
+            self.inputs.iter().filter(is_next).for_each(|input| from.requeue(input.sub));
         }
         self.inputs.clear();
     }
 }
 
 /// Sends the messages of one stream in order, for the subscriptions that `takes_part` accepts.
+///
+/// It repeatedly takes the cursor whose next message may be the earliest, and lets it send up to where another cursor may have one.
 fn merge<S: OrderedSink>(
     stream: &mut [Input],
     heap: &mut Heap,
@@ -185,9 +195,12 @@ fn merge<S: OrderedSink>(
         let Some(position) = cursor.position.filter(|_| takes_part(sink, cursor.subscription)) else {
             continue;
         };
-        if cursor.is_waiting || (!input.is_pending && from.log_slot(input.sub).is_none()) {
+        // A cursor that has not started, or has used up its page, has no message at hand.
+        let awaits_page = !input.is_pending && from.log_slot(input.sub).is_none();
+        if cursor.is_waiting || awaits_page {
             bound = lowest(bound, Some(from.bound(input.sub)));
         } else {
+            // The true position of its next message is only found out when it is served.
             heap.push(Reverse((position.next(), index)));
         }
     }
@@ -201,6 +214,7 @@ fn merge<S: OrderedSink>(
             .map(|Reverse((position, other))| if *other < index { position.previous() } else { *position });
         let limit = lowest(next_of_others, bound.map(|bound| bound.position));
         let sent_before = from.client().sent();
+        // The cursor stays pending, whatever stops it, unless it turns out to be exhausted.
         input.is_pending = true;
         match from.deliver_from(input.sub, limit, sink) {
             Err(Blocked) => return Merged::Stopped(Stop::Blocked),
@@ -210,7 +224,7 @@ fn merge<S: OrderedSink>(
             Ok(Served::Before(next)) => heap.push(Reverse((next, index))),
             Ok(Served::Stopped(Stop::Exhausted)) => {
                 input.is_pending = false;
-                from.requeue(input.sub, false);
+                from.mark_exhausted(input.sub);
                 bound = lowest(bound, Some(from.bound(input.sub)));
             }
             Ok(Served::Stopped(stop)) => return Merged::Stopped(stop),
@@ -244,6 +258,7 @@ fn preview(stream: &[Input], from: &mut Outgoing<'_>, sink: &mut impl OrderedSin
     }
     for _ in 0..wanted {
         let Some(((position, subscription, sub), message)) = upcoming.pop_first() else { return };
+        // A page that has not arrived may have an earlier message.
         if end.is_some_and(|end| end < position) {
             return;
         }
@@ -255,6 +270,7 @@ fn preview(stream: &[Input], from: &mut Outgoing<'_>, sink: &mut impl OrderedSin
     }
 }
 
+/// The minimum, where `None` means "no limit". `Option::min` would treat it as the smallest value.
 fn lowest<T: Ord>(a: Option<T>, b: Option<T>) -> Option<T> {
     match (a, b) {
         (Some(a), Some(b)) => Some(a.min(b)),

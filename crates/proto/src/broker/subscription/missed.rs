@@ -25,20 +25,23 @@ pub struct Loss {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Missed(VecDeque<Loss>);
+pub(super) struct Missed {
+    reports: VecDeque<Loss>,
+}
 
 impl Missed {
+    /// Adds a loss to the report for its client and topic. Beyond [`REPORTS_MAX`] reports, a new one is dropped.
     pub(super) fn push(&mut self, loss: Loss) {
         let is_same = |other: &&mut Loss| other.connection == loss.connection && other.topic == loss.topic;
-        if let Some(earlier) = self.0.iter_mut().find(is_same) {
+        if let Some(earlier) = self.reports.iter_mut().find(is_same) {
             earlier.messages += loss.messages;
-        } else if self.0.len() < REPORTS_MAX {
-            self.0.push_back(loss);
+        } else if self.reports.len() < REPORTS_MAX {
+            self.reports.push_back(loss);
         }
     }
 
     pub(super) fn poll(&mut self) -> Option<Loss> {
-        self.0.pop_front()
+        self.reports.pop_front()
     }
 }
 
@@ -53,12 +56,14 @@ pub(super) fn count(
 ) -> u64 {
     match reason {
         GapReason::Expired | GapReason::Conflated | GapReason::Uncertain => 0,
+        // No node knows how many messages the earlier generation had after the cursor.
         GapReason::Generation => 1,
         GapReason::Overflow => {
             // The offsets of the gap also belong to other topics. The lost messages were probably as dense as those that are left.
             let offsets = to.offset.0 - from.offset.0;
             let retained_offsets = log.last().offset.0 - log.first_prev().offset.0;
             let estimate = (u128::from(offsets) * log.len() as u128).checked_div(retained_offsets.into());
+            // An empty log says nothing about the density, so each offset counts then.
             estimate.map_or(offsets, |estimate| estimate as u64).max(1).min(log.lane.share_of(messages_max))
         }
     }

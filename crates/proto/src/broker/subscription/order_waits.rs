@@ -2,6 +2,8 @@
 //!
 //! A wait usually ends within a turn or two, when the watermark of the partition reaches the message. Otherwise the client requests the
 //! progress of its own topic logs, so that it does not depend on the lagging logs of other users (P11).
+//!
+//! No log of this shard receives a further message before the *watermark* of its partition. The *progress* of a log says the same for that log alone.
 
 use super::Subscriptions;
 use crate::broker::base::wake::Wake;
@@ -33,6 +35,7 @@ struct Wait {
     sub: SubIndex,
     /// The message that is held back.
     position: Position,
+    /// When the client next requests the progress of its logs, and the pause after that.
     check_at: Time,
     pause: Duration,
 }
@@ -48,8 +51,8 @@ impl OrderWaits {
     ) {
         let new = Wait { sub: quiet.sub, position, check_at: now + PAUSE_MIN, pause: PAUSE_MIN };
         // A wait for the same message keeps its timer, or a steady stream of later messages would postpone it for ever.
-        let known = self.remove(partition, quiet.client).filter(|known| known.position == position);
-        self.insert(partition, quiet.client, Wait { sub: quiet.sub, ..known.unwrap_or(new) });
+        let earlier = self.remove(partition, quiet.client).filter(|earlier| earlier.position == position);
+        self.insert(partition, quiet.client, Wait { sub: quiet.sub, ..earlier.unwrap_or(new) });
     }
 
     pub(super) fn wake(&self) -> Wake {
@@ -81,7 +84,7 @@ impl OrderWaits {
 impl Subscriptions<'_> {
     /// Ends the waits that are over, and checks those that are due, within one share of the turn each.
     pub(super) fn advance_order_waits(&mut self) {
-        self.state.order_waits.has_backlog = !self.end_waits_below_watermarks();
+        self.end_waits_below_watermarks();
         let work_max = self.turn.end_of_share();
         while self.turn.work < work_max
             && let Some((at, partition, client)) = self.state.order_waits.by_time.first().copied()
@@ -91,27 +94,30 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Returns false if it has stopped at the limit of work.
-    fn end_waits_below_watermarks(&mut self) -> bool {
+    /// Ends the waits for messages that the watermarks have reached. Those beyond one share of the turn are left as a backlog.
+    fn end_waits_below_watermarks(&mut self) {
+        self.state.order_waits.has_backlog = false;
         let work_max = self.turn.end_of_share();
         let mut from = Default::default();
         while let Some((partition, position, client)) =
             self.state.order_waits.by_position.range(from..).next().copied()
         {
             if self.feeds.watermark(partition, self.partitions) < position {
+                // The later waits of this partition are beyond its watermark too, so the search goes on with the next partition.
                 from = (partition, Position::new(u64::MAX, u64::MAX), ClientSlot::MAX);
             } else if self.turn.work < work_max {
                 self.end_order_wait(partition, client);
             } else {
-                return false;
+                self.state.order_waits.has_backlog = true;
+                return;
             }
         }
-        true
     }
 
     /// Requests the progress of the logs that a client still waits for, or ends its wait if there are none.
     fn check_order_wait(&mut self, partition: PartitionId, client: ClientSlot) {
         let wait = self.state.order_waits.all[&(partition, client)];
+        // Waits are not removed when their subscriptions end, so that may have happened since.
         if self.clients.sub(SubscriberRef { client, sub: wait.sub }).is_none() {
             return self.end_order_wait(partition, client);
         }
@@ -119,10 +125,12 @@ impl Subscriptions<'_> {
         self.turn.work += work::SUBSCRIPTION + u64::from(cursors.end());
         let lagging = cursors.iter().filter(|(_, sub)| {
             let log = &self.logs[sub.log];
+            let complete_to = sub.cursor.max(log.last()).max(log.passed());
+            // The lane of a group takes no part in the order, and a waiting cursor wakes its client when it starts.
             log.partition == partition
                 && log.lane.is_whole()
                 && !sub.is_waiting()
-                && sub.cursor.max(log.last()).max(log.passed()).next() < wait.position
+                && complete_to.next() < wait.position
         });
         let lagging: Vec<LogSlot> = lagging.map(|(_, sub)| sub.log).collect();
         if lagging.is_empty() {
@@ -132,6 +140,7 @@ impl Subscriptions<'_> {
         lagging.into_iter().for_each(|slot| self.want_progress(slot, user));
         let next =
             Wait { check_at: self.turn.now + wait.pause, pause: PAUSE_MAX.min(2 * wait.pause), ..wait };
+        // The wait is inserted anew, because its time is part of a key.
         self.state.order_waits.remove(partition, client);
         self.state.order_waits.insert(partition, client, next);
     }

@@ -4,7 +4,7 @@
 //! ahead and moves the cursors itself, because it does so only after its socket has accepted the frames.
 
 use super::Subscriptions;
-use super::catch_up::{CatchUps, is_before, reads_of};
+use super::catch_up::{CatchUps, HeldPage, is_before_log, reads_of};
 use super::early_logs::is_early;
 use super::lookahead::{Batch, Lookahead, Reads};
 use super::merge::{Awaited, Bound};
@@ -16,20 +16,23 @@ use crate::broker::base::{LogSlot, SubIndex, Turn};
 use crate::broker::clients::cursors::{Sub, SubState};
 use crate::broker::clients::requests::Answer;
 use crate::broker::clients::window::Runs;
-use crate::broker::clients::{Advice, Client, ClientOutput, ClientView, CloseDetail, Redirects};
+use crate::broker::clients::{
+    Advice, Client, ClientOutput, ClientView, CloseDetail, Redirects, topic_for_log,
+};
 use crate::broker::feed::FeedsState;
 use crate::broker::log::Logs;
+use crate::broker::log::pages::Replay;
 use crate::broker::log::topic_log::{SubscriberRef, TopicLog};
 use crate::broker::partition::PartitionsState;
 use crate::broker::trace::Trace;
 use crate::broker::trace::history::{Event, Send};
 use crate::broker::trace::latency::Tracing;
 use crate::ids::ConnectionId;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{GapReason, GoAwayReason, Offset, Position, SubscriptionId};
 use std::collections::VecDeque;
 use std::time::Duration;
+use tracing::debug;
 
 /// A delivery to a member of a group, whose acknowledgement will move the progress of its lane.
 #[derive(Clone, Copy, Debug)]
@@ -40,6 +43,9 @@ pub(crate) struct SentToMember {
     /// It is neither a message nor a gap, and only passes over the messages of other lanes.
     pub(crate) is_progress: bool,
 }
+
+/// The credit of a delivery that takes no bytes of the client's window. It still has a number, and has to be acknowledged.
+pub(super) const NO_CREDIT: u32 = 0;
 
 /// A member with this many unacknowledged deliveries is not told of the progress of its lanes. A PROGRESS uses no credit, so there would
 /// be no limit to them while the member works on one message.
@@ -192,6 +198,7 @@ impl<'a> Outgoing<'a> {
         }
         let Advice { reason, deadline, retry_after_ms, .. } = self.redirect_advice();
         self.redirect_sent();
+        // After the deadline the node no longer serves the client, so it can't stay any longer.
         let at = self.now + Duration::from_millis(retry_after_ms.into()).min(deadline);
         Some(Departure { reason, retry_after_ms, at })
     }
@@ -239,8 +246,7 @@ impl<'a> Outgoing<'a> {
     #[inline]
     pub(crate) fn log(&self, index: SubIndex) -> &'a TopicLog {
         let sub = &self.client.cursors[index];
-        let page = sub.reads_pages().then(|| self.catch_ups.get(self.subscriber(index)).page());
-        page.flatten().map_or_else(|| &self.logs[sub.log], |page| &page.log)
+        self.page(index).map_or_else(|| &self.logs[sub.log], |page| &page.log)
     }
 
     const fn subscriber(&self, sub: SubIndex) -> SubscriberRef {
@@ -261,7 +267,9 @@ impl<'a> Outgoing<'a> {
         if reads_pages {
             let catch_up = self.catch_ups.get(self.subscriber(index));
             page = catch_up.page();
+            // The stored index refers to the topic log, and not to the log of the page.
             next_index = log.index_after(cursor);
+            // Messages that were gone before the subscription began do not show that the client is too slow.
             has_delivered &= cursor.offset >= catch_up.began_at;
         }
         let class = self.turn.config.classes.class(log.partition.class);
@@ -292,11 +300,11 @@ impl<'a> Outgoing<'a> {
             return None;
         }
         let continued = self.turn.routes().continued(log.partition, cursor);
-        let is_continued =
-            continued.generation == log.generation() && !mutations::on(Mutation::CommonLogRepeated);
-        Some(if is_continued { continued.offset } else { Offset(0) })
+        // If the generation of the log has nothing in common with that of the cursor, all its messages are new to the client.
+        Some(if continued.generation == log.generation() { continued.offset } else { Offset(0) })
     }
 
+    /// Whether a cursor from an earlier generation has to wait for routes that say what the new generation has kept. A cursor at offset 0 has got no message that could be repeated, so it need not wait.
     fn awaits_routes(&self, log: &TopicLog, cursor: Position) -> bool {
         cursor.generation < log.generation() && cursor.offset > Offset(0) && is_early(log, self.turn)
     }
@@ -305,22 +313,22 @@ impl<'a> Outgoing<'a> {
         self.client.window.acked().distance(self.client.window.sent()).unsigned_abs().into()
     }
 
-    /// `None` while the subscription waits for its partition.
+    /// Where a cursor has started, for the answer to its request. `None` while it waits for its partition.
     pub(crate) fn started(&self, index: SubIndex) -> Option<Started> {
         let ahead = self.lookahead(index)?;
         let from = ahead.cursor;
         let has_gap = ahead.step().is_some_and(|step| step.gap.is_some());
         let log = &self.logs[self.client.cursors[index].log];
-        let is_known = !log.filter
+        // The messages can only be counted if this log has all that the subscription is going to read.
+        let is_countable = !log.filter
             && ahead.reads != Reads::Pages
             && (ahead.reads == Reads::Topic || from >= log.first_prev());
         let first = from.max(log.position(ahead.continues_after.unwrap_or_default()));
-        let count = if !is_known { 0 } else { log.next_index() - log.index_after(first) };
+        let count = if is_countable { log.next_index() - log.index_after(first) } else { 0 };
         // A client tells values from later messages by the head, so that must not include what was stored since the start.
         let head = match self.client.cursors[index].state {
-            SubState::Active { wants_values: true, reads_pages, .. } => {
-                let replay = reads_pages.then(|| self.catch_ups.get(self.subscriber(index)).replay);
-                replay.flatten().map_or(from, |replay| Position { offset: replay.to, ..from })
+            SubState::Active { wants_values: true, .. } => {
+                self.replay(index).map_or(from, |replay| Position { offset: replay.to, ..from })
             }
             SubState::Active { .. } | SubState::Waiting(_) => log.head(),
         };
@@ -330,8 +338,26 @@ impl<'a> Outgoing<'a> {
     /// The last offset of the replay that a subscription has not finished yet.
     pub(crate) fn replay_end(&self, index: SubIndex) -> Option<Offset> {
         let sub = &self.client.cursors[index];
-        let replay = sub.reads_pages().then(|| self.catch_ups.get(self.subscriber(index)).replay)??;
-        Some(replay.to).filter(|to| sub.cursor.offset < *to)
+        Some(self.replay(index)?.to).filter(|to| sub.cursor.offset < *to)
+    }
+
+    /// The replay that a subscription is reading.
+    fn replay(&self, index: SubIndex) -> Option<Replay> {
+        if self.client.cursors[index].reads_pages() {
+            self.catch_ups.get(self.subscriber(index)).replay
+        } else {
+            None
+        }
+    }
+
+    /// The page that a subscription is reading. `None` while it reads its topic log, or waits for a page.
+    #[inline]
+    fn page(&self, index: SubIndex) -> Option<&'a HeldPage> {
+        if self.client.cursors[index].reads_pages() {
+            self.catch_ups.get(self.subscriber(index)).page()
+        } else {
+            None
+        }
     }
 
     /// Counts an event, unless this is the internal client.
@@ -345,16 +371,19 @@ impl<'a> Outgoing<'a> {
     /// Counts messages as in flight that use the same credit each. Returns false and does nothing for a member of a group, whose
     /// messages have to be passed to [`Outgoing::charge_one`].
     #[inline]
-    pub(crate) fn charge_all(&mut self, count: u32, credit: u32) -> bool {
-        if !self.client.is_in_group {
-            self.client.window.add(self.runs, count, credit, self.now);
+    pub(crate) fn try_charge_all(&mut self, count: u32, credit: u32) -> bool {
+        // A group has to know the position of each delivery, to move its progress when that is acknowledged.
+        if self.client.is_in_group {
+            return false;
         }
-        !self.client.is_in_group
+        self.client.window.add(self.runs, count, credit, self.now);
+        true
     }
 
     /// Counts one delivery as in flight, which moves a subscription to the position `to`.
     pub(crate) fn charge_one(&mut self, sub: SubIndex, to: Position, credit: u32) {
-        self.charge(sub, to, credit, false);
+        let is_progress = false;
+        self.charge(sub, to, credit, is_progress);
     }
 
     fn charge(&mut self, sub: SubIndex, to: Position, credit: u32, is_progress: bool) {
@@ -374,18 +403,17 @@ impl<'a> Outgoing<'a> {
     pub(crate) fn messages_sent(&mut self, sub: SubIndex, batch: &Batch) {
         let Batch { partition, first, from, count, to, is_conflated } = *batch;
         if is_conflated {
+            // The client gets no gap for the replaced messages, but the delivery history has to explain where they went.
             let log = self.log(sub);
-            self.record_gap(
-                sub,
-                log.position(log.prev(first).expect("the message is in the log")),
-                GapReason::Conflated,
-            );
+            let replaced_to = log.position(log.prev(first).expect("the message is in the log"));
+            self.record_gap(sub, replaced_to, GapReason::Conflated);
         }
         self.count(Stat::Delivered, count.into());
         self.move_cursor(sub, to, first + u64::from(count));
         let number = self.client.window.sent();
         let span = u32::try_from(to.offset.0 - from.0).unwrap_or(u32::MAX);
         self.trace.record_send(self.id, self.now, Send { sub, number, to, partition, span });
+        // If these messages include the one whose latency is measured, the sample now waits for its acknowledgement.
         if self.client.tracing == Tracing::Send
             && self.trace.latencies().handle_sent(self.id, sub, to, number, self.now)
         {
@@ -395,11 +423,12 @@ impl<'a> Outgoing<'a> {
 
     /// Moves a cursor past a gap that was sent. A gap counts as a delivery without credit.
     pub(crate) fn gap_sent(&mut self, sub: SubIndex, to: Position, reason: GapReason) {
+        // The gap is recorded and counted first, because that needs the cursor at which it begins.
         self.record_gap(sub, to, reason);
         self.count(Stat::Gaps, 1);
         self.count(Stat::UncertainGaps, (reason == GapReason::Uncertain).into());
         self.record_loss(sub, reason.label(), self.messages_in_gap(sub, to, reason));
-        self.charge_one(sub, to, 0);
+        self.charge_one(sub, to, NO_CREDIT);
         self.move_cursor(sub, to, self.log(sub).index_after(to));
         let reads_cache = reads_of(self.log(sub), self.turn) == Reads::Latest;
         if reads_cache
@@ -413,7 +442,9 @@ impl<'a> Outgoing<'a> {
 
     /// Moves a cursor to the position of a [`Next::Progress`] that was sent. It counts as a delivery without credit.
     pub(crate) fn progress_sent(&mut self, sub: SubIndex, to: Position) {
-        self.charge(sub, to, 0, true);
+        let is_progress = true;
+        self.charge(sub, to, NO_CREDIT, is_progress);
+        // Unlike `move_cursor`, this leaves `has_delivered` as it is, because the client has got neither a message nor a gap.
         let next = self.log(sub).index_after(to);
         let sub = &mut self.client.cursors[sub];
         sub.cursor = to;
@@ -426,7 +457,7 @@ impl<'a> Outgoing<'a> {
     fn messages_in_gap(&self, index: SubIndex, to: Position, reason: GapReason) -> u64 {
         let sub = &self.client.cursors[index];
         let log = self.log(index);
-        let page = sub.reads_pages().then(|| self.catch_ups.get(self.subscriber(index)).page()).flatten();
+        let page = self.page(index);
         // A subscriber that was reading the log when its messages were evicted knows their number.
         if let SubState::Active { next_index, reads_pages: false, .. } = sub.state
             && reason == GapReason::Overflow
@@ -438,6 +469,7 @@ impl<'a> Outgoing<'a> {
         if sub.cursor == Position::default() && !self.client.is_in_group {
             return 0;
         }
+        // Otherwise the number can only be estimated.
         let messages_max = page.map_or(log.evicted().max(1), |page| page.losses.messages_max);
         missed::count(log, sub.cursor, to, reason, messages_max)
     }
@@ -452,17 +484,46 @@ impl<'a> Outgoing<'a> {
         }
     }
 
+    /// Writes a gap that begins at the cursor to the debug log and to the delivery history. The gaps of all protocols pass through here.
     fn record_gap(&mut self, sub: SubIndex, to: Position, reason: GapReason) {
+        let cursor = &self.client.cursors[sub];
+        let from = cursor.cursor;
+        let log = &self.logs[cursor.log];
+        debug!(
+            client = ?self.id,
+            subscription = cursor.id.0,
+            topic = topic_for_log(&log.text),
+            partition = %log.partition,
+            %from,
+            %to,
+            reason = reason.label(),
+            reads_pages = cursor.reads_pages(),
+            "gap sent"
+        );
+        // The gap may cover the message whose latency is measured, and the sample would then never be completed.
         if self.client.tracing == Tracing::Send && self.trace.latencies().cancel(self.id, Some(sub)) {
             self.client.tracing = Tracing::None;
         }
-        self.trace.record_event(
-            self.id,
-            self.now,
-            Event::Gap { sub, from: self.client.cursors[sub].cursor, to, reason },
+        self.trace.record_event(self.id, self.now, Event::Gap { sub, from, to, reason });
+    }
+
+    /// Says in the debug log which cursor is the reason for closing a client as too slow.
+    #[cold]
+    pub(crate) fn log_too_slow(&self, sub: SubIndex) {
+        let cursor = &self.client.cursors[sub];
+        let log = self.log(sub);
+        debug!(
+            client = ?self.id,
+            subscription = cursor.id.0,
+            topic = topic_for_log(&log.text),
+            partition = %log.partition,
+            position = %cursor.cursor,
+            evicted_to = %log.first_prev(),
+            "subscriber is too slow for a class that disconnects"
         );
     }
 
+    /// Moves a cursor forward past a message or a gap. `next` is the index of the first message after `to`.
     #[inline]
     fn move_cursor(&mut self, index: SubIndex, to: Position, next: u64) {
         let sub = &mut self.client.cursors[index];
@@ -475,13 +536,19 @@ impl<'a> Outgoing<'a> {
         *has_delivered = true;
     }
 
-    /// A subscription was served. If it has more, it goes to the end of the queue, so that busy topics do not starve others.
+    /// Moves a cursor that has more to send to the end of the queue, so that busy topics do not starve others.
     #[inline]
-    pub(crate) fn requeue(&mut self, sub: SubIndex, has_more: bool) {
+    pub(crate) fn requeue(&mut self, sub: SubIndex) {
         self.client.cursors.remove_pending(sub);
-        if has_more {
-            self.client.cursors.push_pending(sub);
-        } else if self.may_need_page(sub) {
+        self.client.cursors.push_pending(sub);
+    }
+
+    /// Takes a cursor that has sent all that it can read out of the queue. The next message of its log makes it pending again.
+    #[inline]
+    pub(crate) fn mark_exhausted(&mut self, sub: SubIndex) {
+        self.client.cursors.remove_pending(sub);
+        // If it needs a page instead, nothing would wake it, so the catch-up has to look at it after the commits of the turn.
+        if self.may_need_page(sub) {
             self.exhausted.push_back(self.subscriber(sub));
         }
     }
@@ -493,7 +560,8 @@ impl<'a> Outgoing<'a> {
             SubState::Waiting(_) => false,
             SubState::Active { reads_pages: false, next_index, .. } => {
                 let log = &self.logs[sub.log];
-                is_before(log, sub.cursor, next_index, self.now) && reads_of(log, self.turn) == Reads::Latest
+                is_before_log(log, sub.cursor, next_index, self.now)
+                    && reads_of(log, self.turn) == Reads::Latest
             }
             SubState::Active { reads_pages: true, .. } => true,
         }
@@ -515,6 +583,7 @@ impl Outgoing<'_> {
     /// The cursors that are not pending, but may still get a message before those of the pending ones. It usually does not have to look at
     /// the log of any cursor, which matters for a client with thousands of them.
     pub(super) fn unsettled_cursors(&self, is_beyond_watermark: bool) -> impl Iterator<Item = SubIndex> {
+        // In each of these cases, a cursor that looks idle may have an earlier message: one that is still on its way, one for which it was not woken yet, or one in a page that it has not asked for yet.
         let includes_all = is_beyond_watermark || self.has_unwoken || !self.exhausted.is_empty();
         let is_unsettled = move |sub: &Sub| includes_all || sub.is_waiting() || sub.reads_pages();
         let cursors = self.client.cursors.iter();

@@ -1,6 +1,6 @@
 //! [`PageReaders`]: limits the bytes that the unanswered requests of one user make a replica read.
 //!
-//! Users take turns with their requests for pages, but a page with a large message costs the disk and the links as much as many ordinary
+//! The requests of users for pages are served round-robin, but a page with a large message costs the disk and the links as much as many ordinary
 //! ones. The size of a page is not known in advance, so each request of a user is taken to be as large as its last large page.
 
 use crate::broker::base::fair_queue::UserKey;
@@ -22,33 +22,40 @@ const PERIOD: Duration = Duration::from_secs(5);
 pub(super) struct PageReaders {
     /// The user of each unanswered request, by its number. A shard has only a few.
     requests: BTreeMap<u64, UserKey>,
-    /// The size of each user's last large page, and when it arrived.
-    large_pages: BTreeMap<UserKey, (usize, Time)>,
+    /// The last large page of each user.
+    large_pages: BTreeMap<UserKey, LargePage>,
     /// When the outdated sizes are removed next.
     tidy_at: Time,
+}
+
+#[derive(Debug)]
+struct LargePage {
+    bytes: usize,
+    arrived_at: Time,
 }
 
 impl PageReaders {
     /// Whether a user may send a further request. It may always have one.
     pub(super) fn may_request(&self, user: UserKey) -> bool {
-        self.large_pages.get(&user).is_none_or(|(bytes, _)| {
-            self.requests.values().filter(|other| **other == user).count() * bytes < REQUESTED_BYTES_MAX
-        })
+        let Some(large) = self.large_pages.get(&user) else { return true };
+        let requests = self.requests.values().filter(|other| **other == user).count();
+        requests * large.bytes < REQUESTED_BYTES_MAX
     }
 
     pub(super) fn begin(&mut self, number: u64, user: UserKey) {
         self.requests.insert(number, user);
     }
 
+    /// Ends a request, and remembers the size of its page if that is large. `page` is `None` if the request has failed.
     pub(super) fn end(&mut self, number: u64, page: Option<&Page>, now: Time) {
         let user = self.requests.remove(&number).expect("each request is answered once");
         if self.tidy_at <= now {
-            self.large_pages.retain(|_, (_, arrived_at)| now < *arrived_at + PERIOD);
+            self.large_pages.retain(|_, large| now < large.arrived_at + PERIOD);
             self.tidy_at = now + PERIOD;
         }
         let bytes = page.iter().flat_map(|page| &page.messages).map(|(_, entry)| entry.bytes()).sum();
         if bytes >= LARGE_PAGE_BYTES {
-            self.large_pages.insert(user, (bytes, now));
+            self.large_pages.insert(user, LargePage { bytes, arrived_at: now });
         }
     }
 }
@@ -69,7 +76,8 @@ mod tests {
         (0..3).for_each(|number| readers.begin(number, large));
         (3..9).for_each(|number| readers.begin(number, small));
         readers.end(0, Some(&page), Time(0));
-        assert!(!readers.may_request(large) && readers.may_request(small));
+        assert!(!readers.may_request(large));
+        assert!(readers.may_request(small));
         readers.end(3, None, Time(0) + PERIOD);
         assert!(readers.may_request(large));
     }

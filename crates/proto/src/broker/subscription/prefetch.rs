@@ -54,6 +54,7 @@ impl Subscriptions<'_> {
     }
 }
 
+/// Prefetches what an append to each of these logs touches. A slot may be empty by now.
 fn prefetch_appends(logs: &Logs, clients: &ClientsState, slots: impl Iterator<Item = LogSlot> + Clone) {
     let logs = slots.filter_map(|slot| logs.at(slot));
     for log in logs.clone() {

@@ -1,6 +1,6 @@
 //! [`ProgressQueue`]: the topic logs whose progress has to be announced or requested.
 //!
-//! The *progress* of a log is a position up to which it has no further message. It has two uses:
+//! The *progress* of a log is a position up to which it has no further message. A *lane* is the part of a partition that a group assigns to one member. Progress has two uses:
 //!
 //! * It moves the cursors of a lane past the messages that went to the other lanes. A topic only knows the offset up to which it has lost
 //!   messages, and not which lanes they were in. A cursor that rested at the last message of its own lane would therefore get a gap when
@@ -46,6 +46,7 @@ impl ProgressQueue {
         wanted.min(Wake::at(self.lanes.front().map(|(at, _)| *at)))
     }
 
+    /// The next log to serve, with the user that waits for it. Lanes come first, because the pause does not apply to them.
     fn pop_due(&mut self, now: Time) -> Option<(UserKey, TopicLogId)> {
         match self.lanes.pop_front_if(|(at, _)| *at <= now) {
             Some((_, id)) => Some((UserKey::NONE, id)),
@@ -56,9 +57,9 @@ impl ProgressQueue {
 }
 
 impl Subscriptions<'_> {
-    /// A message of one of the topics of a lane belongs to another lane.
+    /// Schedules an announcement of the progress of a lane, because a message of one of its topics has gone to another lane.
     #[inline]
-    pub(super) fn pass_over(&mut self, slot: LogSlot) {
+    pub(super) fn schedule_lane_progress(&mut self, slot: LogSlot) {
         if !std::mem::replace(&mut self.logs[slot].is_progress_queued, true) {
             self.state.progress.lanes.push_back((self.turn.now + ANNOUNCE_AFTER, self.logs.id(slot)));
         }
@@ -68,6 +69,7 @@ impl Subscriptions<'_> {
     pub(super) fn want_progress(&mut self, slot: LogSlot, user: UserKey) {
         if !std::mem::replace(&mut self.logs[slot].is_progress_queued, true) {
             self.state.progress.wanted.push(user, self.logs.id(slot));
+            // Without this, the entries of removed logs could pile up in the queue.
             self.state.progress.wanted.tidy(|id| self.logs.slot(*id).is_some());
         }
     }
@@ -91,20 +93,23 @@ impl Subscriptions<'_> {
             let Some(slot) = self.logs.slot(id) else { continue };
             self.logs[slot].is_progress_queued = false;
             if self.logs[slot].source == Source::Replica {
-                self.pass_to_end(slot);
+                self.advance_progress_to_end(slot);
             } else if !self.feeds().request_progress(slot) {
+                // The ring is full. Without the pause, the loop would take the same log again at once.
                 self.want_progress(slot, user);
                 self.state.progress.paused_until = now + RING_FULL_PAUSE;
             }
         }
     }
 
-    fn pass_to_end(&mut self, slot: LogSlot) {
+    /// Moves the progress of a log in this node's replica to the end of its partition.
+    fn advance_progress_to_end(&mut self, slot: LogSlot) {
         let log = &self.logs[slot];
         // The node may have lost its replica since, and with it what it knows of the partition.
         let Some(end) = self.partitions.end_of_replica(log.partition) else { return };
+        // A log that has not been reset for a new generation yet can't vouch for the offsets of that generation.
         if end.generation == log.generation() && end > log.last() && !self.logs.is_outdated(slot) {
-            self.pass_to(slot, end);
+            self.advance_progress(slot, end);
         }
     }
 
@@ -113,11 +118,12 @@ impl Subscriptions<'_> {
         if let Some(slot) = self.feeds().find_copy(id)
             && self.logs[slot].generation() == to.generation
         {
-            self.pass_to(slot, to);
+            self.advance_progress(slot, to);
         }
     }
 
-    fn pass_to(&mut self, slot: LogSlot, to: Position) {
+    /// Records the progress of a log, and passes it on to its readers and, for a lane, to its subscribers.
+    fn advance_progress(&mut self, slot: LogSlot, to: Position) {
         self.logs[slot].pass_to(to.offset);
         if self.logs[slot].lane.is_whole() {
             // The log may have very many subscribers, and the few that wait for this have a timer.

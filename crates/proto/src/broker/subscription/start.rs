@@ -1,6 +1,8 @@
 //! Start of subscriptions. A subscription joins its topic logs at once, waits until the state of all of them is known, and then starts
 //! with one answer.
 //!
+//! The *state* of a topic log is its generation and the range of its messages. A log in this node's replica knows it at once. A *copy*, which follows a log on another shard or node, has to ask for it. A *lane* is the part of a partition that a group assigns to one member.
+//!
 //! Refusing a subscription can remove topic logs and other cursors. So the functions here that take a slot accept an empty one.
 
 use super::catch_up::reads_of;
@@ -11,6 +13,7 @@ use crate::broker::base::stats::Stat;
 use crate::broker::base::{LogSlot, SubIndex, Turn, work};
 use crate::broker::clients::cursors::{StartKind, Sub, SubState, Waiting};
 use crate::broker::clients::requests::Answer;
+use crate::broker::clients::topic_for_log;
 use crate::broker::feed::Opener;
 use crate::broker::feed::scans::{SCANS_SHARE, Visited};
 use crate::broker::log::pages::{Replay, ReplayKind};
@@ -26,6 +29,7 @@ use multibeam_wire::{
 };
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
+use tracing::debug;
 
 /// How far the clock that has stamped a message may be ahead of the one that has numbered a later generation.
 const CLOCK_MARGIN_MS: u64 = 1000;
@@ -61,16 +65,99 @@ impl Part {
         }
     }
 
+    /// A part that asks for a replay. A cursor says that the client has had a part of it, or all of it.
     fn replaying(name: TopicLogName, kind: multibeam_wire::Replay, cursor: Option<&Cursor>) -> Self {
         let part = Self::resuming(name, cursor.map(|cursor| cursor.position), StartKind::Oldest);
         match cursor.map(|cursor| cursor.replay_to) {
+            // A new replay ends at the head, wherever that is when the subscription starts.
             None => Self { replay: Some(RequestedReplay { kind, after: None }), ..part },
+            // The client was interrupted in a replay, and goes on with it up to the same end.
             Some(Some(to)) if to > part.cursor.offset => Self {
                 replay: Some(RequestedReplay { kind, after: Some(part.cursor.offset) }),
                 cursor: Position { offset: to, ..part.cursor },
                 ..part
             },
+            // The client has completed its replay, so this is an ordinary resume.
             Some(_) => part,
+        }
+    }
+}
+
+/// Decides where one cursor starts, once the state of its topic log is known.
+struct Placement<'a> {
+    log: &'a TopicLog,
+    start: StartKind,
+    /// The position after which the client resumes, or else the beginning of the log's generation.
+    after: Position,
+    /// The replay that the client has asked for.
+    requested: Option<multibeam_wire::Replay>,
+    /// The end of that replay, if the client has named one.
+    requested_end: Option<Offset>,
+    /// For a lane that its group has not read before: where the partition ended when the first such lane started.
+    group_start: Option<Position>,
+}
+
+impl Placement<'_> {
+    /// Whether the log itself knows where the subscription starts, which saves reading a page.
+    fn is_start_in_log(&self, turn: &Turn) -> bool {
+        let log = self.log;
+        let has_everything = !log.filter && log.first_prev().offset == Offset(0);
+        match self.start {
+            // Only a page can tell whether this start needs a gap for earlier messages.
+            StartKind::First => has_everything,
+            _ if reads_of(log, turn) == Reads::Topic => true,
+            // A filter starts with the last message of each of its topics, which its log does not know.
+            StartKind::Last => {
+                !log.filter && log.before_last() < log.head() && log.first_prev() <= log.before_last()
+            }
+            StartKind::Oldest | StartKind::New | StartKind::After => has_everything,
+        }
+    }
+
+    /// The replay with which the subscription begins, if it has to read stored messages by pages.
+    fn replay(&self, turn: &Turn) -> Option<Replay> {
+        let head = self.log.head();
+        let replay = match (self.requested, self.start) {
+            // The end that the client has named applies even beyond the head. A replica that lags must not end the replay early, or it would take the messages up to that end for new ones.
+            (Some(replay), _) => Replay::requested(replay, self.requested_end.unwrap_or(head.offset)),
+            (None, _) if self.is_start_in_log(turn) => return None,
+            (None, StartKind::Last) => Replay::new(ReplayKind::Last, head.offset),
+            (None, StartKind::First) => Replay::from_beginning(head.offset),
+            (None, StartKind::Oldest) => {
+                let to = self.group_start.unwrap_or(head);
+                if to.generation != head.generation {
+                    return None;
+                }
+                Replay::new(ReplayKind::All(None), to.offset)
+            }
+            (None, StartKind::New | StartKind::After) => return None,
+        };
+        // There is nothing to replay if the cursor is from another generation, or is at the end already.
+        (self.after.generation == head.generation && self.after.offset < replay.to).then_some(replay)
+    }
+
+    /// Whether the subscription should have begun in an earlier generation, so that it first has to get a gap for that.
+    fn has_lost_generation(&self, turn: &Turn) -> bool {
+        match self.requested {
+            Some(multibeam_wire::Replay::Since(time_ms)) if self.start == StartKind::Oldest => {
+                may_be_in_lost_generation(time_ms, self.log, turn)
+            }
+            Some(_) | None => self.group_start.is_some_and(|start| start.generation < self.log.generation()),
+        }
+    }
+
+    /// The position after which the subscription starts, unless it has lost a generation.
+    fn cursor(&self, replay: Option<Replay>) -> Position {
+        match self.start {
+            // The pages or a gap lead from there to the first message.
+            _ if replay.is_some() || self.group_start.is_some() => self.after,
+            StartKind::New => self.log.head(),
+            StartKind::Last => self.log.before_last(),
+            StartKind::First | StartKind::Oldest => self.log.first_prev(),
+            StartKind::After if mutations::on(Mutation::DuplicateOnResume) => {
+                Position { offset: Offset(self.after.offset.0.saturating_sub(1)), ..self.after }
+            }
+            StartKind::After => self.after,
         }
     }
 }
@@ -97,8 +184,9 @@ fn is_undecided(log: &TopicLog, sub: &Sub) -> bool {
 fn may_be_in_lost_generation(time_ms: u64, log: &TopicLog, turn: &Turn) -> bool {
     let routes = turn.routes();
     let has_predecessor = turn.has_predecessor(log.partition);
+    // A single node has only one clock, so it needs no margin.
     let margin_ms = if routes.members.len() > 1 { CLOCK_MARGIN_MS } else { 0 };
-    has_predecessor && time_ms < log.generation().0 + margin_ms && !mutations::on(Mutation::OpeningGapOmitted)
+    has_predecessor && time_ms < log.generation().0 + margin_ms
 }
 
 /// Whether a cursor in a partition that this node does not know comes from a node that has later classes.
@@ -132,29 +220,32 @@ impl Subscriptions<'_> {
         };
         let cursors = earlier.iter().copied().chain(last_cursors.iter().flat_map(Cursors::iter));
         let cursors: BTreeMap<u32, Cursor> = cursors.map(|cursor| (cursor.partition, cursor)).collect();
-        let filter = TopicFilter::has_wildcard(subscribe.topic);
+        let is_filter = TopicFilter::has_wildcard(subscribe.topic);
         let is_unknown = |cursor: &Cursor| !partitions.contains(&PartitionId::from_number(cursor.partition));
-        if filter && cursors.values().any(|it| is_from_later_classes(it, self.turn) && is_unknown(it)) {
+        if is_filter
+            && cursors.values().any(|cursor| is_from_later_classes(cursor, self.turn) && is_unknown(cursor))
+        {
             return Err(ErrorCode::Offline);
         }
-        // A long name is shared with the log of its topic.
-        let known = self.logs.find_topic(subscribe.topic);
-        let text = known.map_or_else(|| SmolStr::new(subscribe.topic), |slot| self.logs[slot].text.clone());
+        // A long name is shared with the log of its topic, which saves an allocation.
+        let topic_log = self.logs.find_topic(subscribe.topic);
+        let text =
+            topic_log.map_or_else(|| SmolStr::new(subscribe.topic), |slot| self.logs[slot].text.clone());
         let part = |partition: PartitionId| {
-            let name = TopicLogName { text: text.clone(), partition, filter, lane: Lane::WHOLE };
-            let known = if filter { cursors.get(&partition.number()) } else { cursors.values().next() };
+            let name = TopicLogName { text: text.clone(), partition, filter: is_filter, lane: Lane::WHOLE };
+            // A topic has only one partition, so the number in its cursor does not matter.
+            let saved = if is_filter { cursors.get(&partition.number()) } else { cursors.values().next() };
             let (start, cursor) = match subscribe.start {
-                Start::Replay(replay, _) if filter || cursors.len() <= 1 => {
-                    return Ok(Part::replaying(name, replay, known));
+                Start::Replay(replay, _) if is_filter || cursors.len() <= 1 => {
+                    return Ok(Part::replaying(name, replay, saved));
                 }
                 Start::New => (StartKind::New, Position::default()),
                 Start::Last => (StartKind::Last, Position::default()),
                 Start::First => (StartKind::First, Position::default()),
-                Start::After(position) if !filter => (StartKind::After, position),
-                Start::AfterEach(_) if filter => {
-                    let mut cursor = known.map(|cursor| cursor.position).unwrap_or_default();
-                    cursor.offset.0 += u64::from(mutations::on(Mutation::FilterCursorAhead));
-                    (StartKind::After, cursor)
+                Start::After(position) if !is_filter => (StartKind::After, position),
+                Start::AfterEach(_) if is_filter => {
+                    // A partition without a cursor begins before its first generation, so that no message is skipped.
+                    (StartKind::After, saved.map(|cursor| cursor.position).unwrap_or_default())
                 }
                 Start::After(_)
                 | Start::AfterEach(_)
@@ -177,9 +268,17 @@ impl Subscriptions<'_> {
         request: Option<RequestNumber>,
         parts: Vec<Part>,
     ) -> Result<(), ErrorCode> {
-        let mut from = 0;
+        // Each search for a free entry begins where the last one has ended, or a wide filter would take quadratic time.
+        let mut search_from = 0;
         for part in parts {
-            from = self.join(id, from, subscription, &part, request, false)?;
+            let waiting = Waiting {
+                start: part.start,
+                request,
+                is_answered: false,
+                is_hidden: false,
+                replies_needed: 0,
+            };
+            search_from = self.join(id, search_from, subscription, &part, waiting)?;
         }
         self.start(id, subscription)
     }
@@ -196,15 +295,9 @@ impl Subscriptions<'_> {
         let name = TopicLogName::of_filter(text, PartitionId { class, index: 0 });
         // If the cursor is invalid here, it starts with new messages, and its answer has the position.
         for cursor in [cursor, None] {
-            if self
-                .add(
-                    id,
-                    SubscriptionId::SYSTEM,
-                    None,
-                    vec![Part::resuming(name.clone(), cursor, StartKind::New)],
-                )
-                .is_ok()
-            {
+            let part = Part::resuming(name.clone(), cursor, StartKind::New);
+            let no_request = None;
+            if self.add(id, SubscriptionId::SYSTEM, no_request, vec![part]).is_ok() {
                 break;
             }
         }
@@ -223,30 +316,36 @@ impl Subscriptions<'_> {
         // Starting it looks at all cursors of the client.
         self.turn.work += u64::from(self.clients[id.slot].cursors.end());
         let part = Part::resuming(name, cursor, StartKind::Oldest);
-        if let Err(code) = self
-            .join(id, 0, subscription, &part, Some(request), true)
-            .and_then(|_| self.start(id, subscription))
-        {
+        // The member does not learn of the lane before it has started.
+        let waiting = Waiting {
+            start: part.start,
+            request: Some(request),
+            is_answered: true,
+            is_hidden: true,
+            replies_needed: 0,
+        };
+        let search_from = 0;
+        let joined = self.join(id, search_from, subscription, &part, waiting);
+        if let Err(code) = joined.and_then(|_| self.start(id, subscription)) {
             self.report_refusal(id, Some(request), code);
         }
     }
 
-    /// Adds a waiting cursor to a topic log, and returns its index, which is at least `from`. If its user has reached a limit, ends the
+    /// Adds a waiting cursor to a topic log, and returns its index, which is at least `search_from`. If its user has reached a limit, ends the
     /// whole subscription.
     fn join(
         &mut self,
         id: ConnectionId,
-        from: SubIndex,
+        search_from: SubIndex,
         subscription: SubscriptionId,
         part: &Part,
-        request: Option<RequestNumber>,
-        is_answered: bool,
+        waiting: Waiting,
     ) -> Result<SubIndex, ErrorCode> {
         self.turn.work += work::SUBSCRIPTION;
         let shared = shared_bytes(&part.name.text, part.name.filter, part.name.partition, self.turn);
         if subscription == SubscriptionId::SYSTEM {
             // It comes with the connection, and there is no request that could be refused.
-            self.clients.ledger.adjust(id.slot, 0, SUBSCRIBER_BYTES + shared);
+            self.clients.ledger.force_charge(id.slot, SUBSCRIBER_BYTES + shared);
         } else if let Err(limit) = self.clients.charge(id.slot, SUBSCRIBER_BYTES + shared, &self.turn.config)
         {
             self.end(id, subscription);
@@ -258,25 +357,33 @@ impl Subscriptions<'_> {
         let client = &mut self.clients[id.slot];
         let log = &mut self.logs[slot];
         self.turn.work += if log.subscribers.is_empty() { work::LOG } else { 0 };
-        let unneeded = client.cursors.memory() + if log.subscribers.is_empty() { 0 } else { shared };
-        let waiting =
-            Waiting { start: part.start, request, is_answered, is_hidden: is_answered, replies_needed: 0 };
+        // The charge for the log was taken above, before it was known whether the log has a subscriber who pays for it already.
+        let refund = if log.subscribers.is_empty() { 0 } else { shared };
+        let cursors_bytes_before = client.cursors.memory();
         let sub = Sub::new(subscription, slot, log.subscribers.len() as u32, part.cursor, waiting);
-        let subscriber = SubscriberRef { client: id.slot, sub: client.cursors.add(from, sub) };
+        let subscriber = SubscriberRef { client: id.slot, sub: client.cursors.add(search_from, sub) };
         log.subscribers.push(subscriber);
         self.state.waiting.insert((slot, subscriber), part.replay);
         self.turn.stats.add(Stat::Subscriptions, u64::from(!id.is_internal()));
+        let is_subscribed = true;
         let (released, charged) =
-            self.observer.handle_presence(self.turn, log, id, client, subscription, true);
-        let memory = client.cursors.memory();
-        self.clients.ledger.adjust(id.slot, unneeded + released, memory + charged);
+            self.observer.handle_presence(self.turn, log, id, client, subscription, is_subscribed);
+        let cursors_bytes = client.cursors.memory();
+        self.clients.ledger.adjust(
+            id.slot,
+            cursors_bytes_before + refund + released,
+            cursors_bytes + charged,
+        );
         let replies_needed = self.feeds().follow(slot, sub.resumes_at());
         self.clients[id.slot].cursors[subscriber.sub].state =
             SubState::Waiting(Waiting { replies_needed, ..waiting });
         Ok(subscriber.sub)
     }
 
-    /// Starts a subscription if the state of all its topic logs is known. Partitions that can't be reached start later.
+    /// Starts a subscription and answers it, if the state of all its topic logs is known. Otherwise it is called again when a log gets its state. Partitions that can't be reached do not hold up the answer, and start later.
+    ///
+    /// # Errors
+    /// [`ErrorCode::CursorAhead`] if it resumes past the end of a partition. The subscription has ended then.
     fn start(&mut self, id: ConnectionId, subscription: SubscriptionId) -> Result<(), ErrorCode> {
         let waiting =
             || self.clients[id.slot].cursors.with_id(subscription).filter(|(_, sub)| sub.is_waiting());
@@ -284,29 +391,31 @@ impl Subscriptions<'_> {
         let is_unanswered = |sub: &Sub| {
             sub.waiting().is_some_and(|waiting| waiting.request.is_some() && !waiting.is_answered)
         };
-        // This runs for each reply, and the last partition tends to get the last one.
-        if waiting().rev().any(|(_, sub)| is_unanswered(sub) && !self.is_ready(sub) && !is_out_of_reach(sub))
-        {
+        // The first answer waits for all partitions that can be reached. The search goes backwards, because this runs for each reply, and the last partition tends to get the last one.
+        let holds_up_answer = |sub: &Sub| is_unanswered(sub) && !self.is_ready(sub) && !is_out_of_reach(sub);
+        if waiting().rev().any(|(_, sub)| holds_up_answer(sub)) {
             return Ok(());
         }
-        let (ready, rest): (Vec<_>, Vec<_>) =
+        let (ready, unready): (Vec<_>, Vec<_>) =
             waiting().map(|(index, sub)| (index, *sub)).partition(|(_, sub)| self.is_ready(sub));
         let request = waiting().find(|(_, sub)| is_unanswered(sub)).and_then(|(_, sub)| sub.request());
-        let is_news = |sub: &Sub| {
+        // The client is told only once that a partition is out of reach.
+        let is_newly_unreachable = |sub: &Sub| {
             sub.waiting()
                 .is_some_and(|waiting| (waiting.is_hidden || request.is_some()) && is_out_of_reach(sub))
         };
         let unreachable: Vec<SubIndex> =
-            rest.iter().filter(|(_, sub)| is_news(sub)).map(|(index, _)| *index).collect();
+            unready.iter().filter(|(_, sub)| is_newly_unreachable(sub)).map(|(index, _)| *index).collect();
         if ready.is_empty() && unreachable.is_empty() {
             return Ok(());
         }
         if let Some((_, ahead)) = ready.iter().find(|(_, sub)| self.is_ahead(sub)) {
+            // The end of the partition may still move in this turn, so the refusal waits until after its commits.
             if !self.state.is_end_final {
-                self.state.ahead.push((id, subscription));
+                self.state.seemingly_ahead.push((id, subscription));
                 return Ok(());
             }
-            self.count_cursor_ahead(ahead.log);
+            self.record_cursor_ahead(id, ahead);
             self.end(id, subscription);
             return Err(ErrorCode::CursorAhead);
         }
@@ -316,18 +425,26 @@ impl Subscriptions<'_> {
         }
         let client = &mut self.clients[id.slot];
         for index in unreachable {
+            debug!(
+                client = ?id,
+                subscription = subscription.0,
+                partition = %self.logs[client.cursors[index].log].partition,
+                "subscription waits for a partition that is out of reach"
+            );
             let waiting = client.cursors[index].waiting_mut().expect("the partition has not started");
             waiting.is_answered = true;
             waiting.is_hidden = false;
         }
         match request {
             Some(_) => client.requests.answer(Answer::Subscribed { request, subscription }),
+            // The request was answered before, or there is none. A further answer lists the partitions as they are now.
             None => client.requests.answer_again(subscription),
         }
         self.clients.touch(id.slot);
         Ok(())
     }
 
+    /// Whether a waiting cursor can be placed. It must not start from a state that is known to be too old: that of a log before its reset for a new generation, of a replica that may lack acknowledged messages, or of a copy that has not reached the cursor.
     fn is_ready(&self, sub: &Sub) -> bool {
         let log = &self.logs[sub.log];
         log.has_state()
@@ -346,72 +463,56 @@ impl Subscriptions<'_> {
                 .is_some_and(|newest| sub.resumes_at() > Some(newest))
     }
 
+    /// Turns a waiting cursor into an active one at its start position, and makes it pending.
     fn place_cursor(&mut self, id: ConnectionId, index: SubIndex, channel: ChannelId) {
+        let subscriber = SubscriberRef { client: id.slot, sub: index };
         let cursors = &mut self.clients[id.slot].cursors;
         let mut sub = cursors[index];
-        let log = &self.logs[cursors[index].log];
-        let start = sub.waiting().expect("the subscription has not started").start;
-        let subscriber = SubscriberRef { client: id.slot, sub: index };
+        let log = &self.logs[sub.log];
         let requested = self.state.waiting.remove(&(sub.log, subscriber)).flatten();
-        let to = requested.and_then(|replay| Some(std::mem::replace(&mut sub.cursor.offset, replay.after?)));
-        let requested = requested.map(|replay| replay.kind);
-        let start = if start == StartKind::First && id.is_internal() { StartKind::Oldest } else { start };
-        let head = log.head();
-        let after = sub.resumes_at().unwrap_or(log.position(Offset(0)));
+        // A replay with an end of its own has waited with its cursor at that end, and now goes back to where it begins.
+        let mut requested_end = None;
+        if let Some(after) = requested.and_then(|replay| replay.after) {
+            requested_end = Some(sub.cursor.offset);
+            sub.cursor.offset = after;
+        }
+        let mut start = sub.waiting().expect("the subscription has not started").start;
+        // A service would take a gap at the start for a loss, although it only wants what is retained.
+        if start == StartKind::First && id.is_internal() {
+            start = StartKind::Oldest;
+        }
         // The lanes of a new group start one after the other. What is evicted in between has to be a gap in the later ones.
-        let beginning = (start == StartKind::Oldest && !log.lane.is_whole())
-            .then(|| self.observer.handle_new_lane(id.slot, sub.id, log.partition, head));
-        let reads = reads_of(log, self.turn);
-        // The log of a topic may know where the subscription starts, which saves a read.
-        let has_everything = !log.filter && log.first_prev().offset == Offset(0);
-        let has_start = match start {
-            StartKind::First => has_everything,
-            _ if reads == Reads::Topic => true,
-            StartKind::Last => {
-                !log.filter && log.before_last() < head && log.first_prev() <= log.before_last()
-            }
-            StartKind::Oldest | StartKind::New | StartKind::After => has_everything,
+        let is_new_lane = start == StartKind::Oldest && !log.lane.is_whole();
+        let group_start =
+            is_new_lane.then(|| self.observer.handle_new_lane(id.slot, sub.id, log.partition, log.head()));
+        let placement = Placement {
+            log,
+            start,
+            after: sub.resumes_at().unwrap_or(log.position(Offset(0))),
+            requested: requested.map(|replay| replay.kind),
+            requested_end,
+            group_start,
         };
-        let replay = match (requested, start) {
-            // A replica that lags must not end the replay early, or it would take the messages up to its end for new ones.
-            (Some(replay), _) => Some(Replay::requested(replay, to.unwrap_or(head.offset))),
-            _ if has_start || mutations::on(Mutation::FilterNotPaged) => None,
-            // The log does not know what its topics retain.
-            (None, StartKind::Last) => Some(Replay::new(ReplayKind::Last, head.offset)),
-            (None, StartKind::First) => Some(Replay::from_beginning(head.offset)),
-            (None, StartKind::Oldest) => {
-                let to = beginning.unwrap_or(head);
-                (to.generation == head.generation).then(|| Replay::new(ReplayKind::All(None), to.offset))
-            }
-            (None, StartKind::New | StartKind::After) => None,
-        };
-        let replay = replay.filter(|replay| after.generation == head.generation && after.offset < replay.to);
-        let has_lost_generation = match requested {
-            Some(multibeam_wire::Replay::Since(time_ms)) if start == StartKind::Oldest => {
-                may_be_in_lost_generation(time_ms, log, self.turn)
-            }
-            Some(_) | None => beginning.is_some_and(|beginning| beginning.generation < head.generation),
-        };
-        let cursor = match start {
-            _ if has_lost_generation => Position::default(),
-            _ if replay.is_some() || beginning.is_some() => after,
-            StartKind::New => log.head(),
-            StartKind::Last => log.before_last(),
-            StartKind::First | StartKind::Oldest => log.first_prev(),
-            StartKind::After if mutations::on(Mutation::DuplicateOnResume) => {
-                Position { offset: Offset(sub.cursor.offset.0.saturating_sub(1)), ..sub.cursor }
-            }
-            StartKind::After if mutations::on(Mutation::CursorRewound) => sub.cursor.min(log.head()),
-            StartKind::After => sub.cursor,
-        };
-        self.turn.stats.add(Stat::Resumed, sub.resumes_at().is_some().into());
-        cursors.start(
-            index,
-            channel,
-            cursor,
-            log.index_after(cursor),
-            matches!(requested, Some(multibeam_wire::Replay::Values)),
+        let replay = placement.replay(self.turn);
+        let has_lost_generation = placement.has_lost_generation(self.turn);
+        // The default position is before every generation, so the first delivery from there is the gap for a generation.
+        let cursor = if has_lost_generation { Position::default() } else { placement.cursor(replay) };
+        debug!(
+            client = ?id,
+            subscription = sub.id.0,
+            topic = topic_for_log(&log.text),
+            partition = %log.partition,
+            ?start,
+            resumes_at = sub.resumes_at().map(tracing::field::display),
+            position = %cursor,
+            head = %log.head(),
+            source = ?log.source,
+            "subscription started"
         );
+
+        self.turn.stats.add(Stat::Resumed, sub.resumes_at().is_some().into());
+        let wants_values = matches!(placement.requested, Some(multibeam_wire::Replay::Values));
+        cursors.start(index, channel, cursor, log.index_after(cursor), wants_values);
         cursors.push_pending(index);
         // The delivery history must not count the messages that a replay omits as sent.
         let from =
@@ -445,18 +546,18 @@ impl Subscriptions<'_> {
                 self.clients.answer(id.slot, Answer::Refused { request, code, outcome: Outcome::NotStored })
             }
             None if code == ErrorCode::CursorAhead => self.add_system(id, SystemStart::New),
-            None => {}
+            None => debug!(client = ?id, code = code.label(), "giving up the system subscription"),
         }
     }
 
     /// The subscriptions that wait for the state of a topic log.
     fn iter_waiting(&self, slot: LogSlot) -> impl Iterator<Item = SubscriberRef> {
         let waiting = self.state.waiting.range((slot, SubscriberRef::default())..);
-        waiting.map_while(move |((of, subscriber), _)| (*of == slot).then_some(*subscriber))
+        waiting.map_while(move |((log, subscriber), _)| (*log == slot).then_some(*subscriber))
     }
 
-    /// As [`Self::iter_waiting`], for a caller that changes them.
-    fn waiting(&mut self, slot: LogSlot) -> Vec<SubscriberRef> {
+    /// As [`Self::iter_waiting`], for a caller that changes them. It counts the work.
+    fn collect_waiting(&mut self, slot: LogSlot) -> Vec<SubscriberRef> {
         let subscribers: Vec<_> = self.iter_waiting(slot).collect();
         self.turn.work += work::of_subscribers(subscribers.len());
         subscribers
@@ -464,11 +565,12 @@ impl Subscriptions<'_> {
 
     /// Starts the waiting subscriptions of a topic log whose state is known now, or refuses them. Many are started over several turns.
     pub(super) fn start_waiting(&mut self, slot: LogSlot, result: Result<(), ErrorCode>) {
+        // Starting a crowd at once would make one turn very long.
         if result.is_ok() && self.iter_waiting(slot).nth(self.turn.config.small_fan_out_max).is_some() {
             self.state.starting.insert(slot, SubscriberRef::default());
             return;
         }
-        self.waiting(slot).into_iter().for_each(|subscriber| self.try_start(subscriber, result));
+        self.collect_waiting(slot).into_iter().for_each(|subscriber| self.try_start(subscriber, result));
     }
 
     /// Continues with the topic logs for which many subscriptions wait, as far as the output and one share of the turn allow.
@@ -476,14 +578,14 @@ impl Subscriptions<'_> {
         let work_max = self.turn.end_of_share();
         for _ in 0..self.turn.output_capacity {
             let Some((slot, from)) = self.state.starting.pop_first() else { return };
-            let mut waiting = self
-                .state
-                .waiting
-                .range((slot, from)..)
-                .map_while(|(key, _)| (key.0 == slot).then_some(key.1));
+            let entries = self.state.waiting.range((slot, from)..);
+            let mut waiting =
+                entries.map_while(|((log, subscriber), _)| (*log == slot).then_some(*subscriber));
             let first = waiting.next();
-            let next = waiting.next();
-            self.state.starting.extend(next.map(|next| (slot, next)));
+            // A subscription may go on waiting for another log, so the place to continue is noted instead of taking the first one each time.
+            if let Some(next) = waiting.next() {
+                self.state.starting.insert(slot, next);
+            }
             if let Some(subscriber) = first {
                 self.try_start(subscriber, Ok(()));
             }
@@ -496,6 +598,7 @@ impl Subscriptions<'_> {
 
     /// Starts a subscription if it still waits and all its logs are ready, or refuses it.
     fn try_start(&mut self, subscriber: SubscriberRef, result: Result<(), ErrorCode>) {
+        // The caller works through a list, and an earlier entry may have started or ended this subscription.
         let Some(sub) = self.clients.sub(subscriber).filter(|sub| sub.is_waiting()).copied() else { return };
         let id = self.clients.id(subscriber.client);
         if result.is_err() {
@@ -508,44 +611,67 @@ impl Subscriptions<'_> {
 
     /// Handles the reply of a home shard or upstream node to a request for the state of a topic log.
     pub(crate) fn handle_followed(&mut self, id: TopicLogId, result: Result<TopicLogState, ErrorCode>) {
+        // The last subscriber may have left while the request was on its way.
         let Some(slot) = self.feeds().find_copy(id) else { return };
+        if let Err(code) = result {
+            let log = &self.logs[slot];
+            debug!(
+                topic = topic_for_log(&log.text),
+                partition = %log.partition,
+                code = code.label(),
+                "request for the state of a topic log was refused"
+            );
+        }
+        // A refusal counts as a reply too. Another node may answer more often than it was asked, so the counters saturate.
         self.logs[slot].pending_replies = self.logs[slot].pending_replies.saturating_sub(1);
-        for subscriber in self.waiting(slot) {
+        for subscriber in self.collect_waiting(slot) {
             let waiting = self.clients[subscriber.client].cursors[subscriber.sub].waiting_mut();
             if let Some(waiting) = waiting {
                 waiting.replies_needed = waiting.replies_needed.saturating_sub(1);
             }
         }
-        let result = match (result, self.logs[slot].is_proxied()) {
-            (Ok(state), _) => {
+        // A proxied log follows another node, and the copies on the other shards of this node follow it in turn.
+        let is_proxied = self.logs[slot].is_proxied();
+        let result = match result {
+            Ok(state) => {
                 self.apply_state(slot, state);
                 Ok(())
             }
-            (Err(ErrorCode::Offline), false) => {
-                self.feeds().note_unreachable(slot);
-                Ok(())
-            }
-            (Err(code), false) => Err(code),
-            (Err(code), true) => {
+            Err(code) if is_proxied => {
                 self.feeds().refuse_readers(slot, code);
                 Err(code)
             }
+            // The home shard can't reach the partition now. Subscriptions are answered without it, and it starts later.
+            Err(ErrorCode::Offline) => {
+                self.feeds().note_unreachable(slot);
+                Ok(())
+            }
+            Err(code) => Err(code),
         };
         self.start_waiting(slot, result);
         self.request_state_again(slot);
     }
 
+    /// Applies the state of the log that a copy follows, and refuses the subscriptions that it shows to be past the end.
     fn apply_state(&mut self, slot: LogSlot, state: TopicLogState) {
         let was_unknown = !self.logs[slot].has_state();
         if !was_unknown && self.logs[slot].generation() < state.generation {
+            debug!(
+                topic = topic_for_log(&self.logs[slot].text),
+                partition = %self.logs[slot].partition,
+                generation = state.generation.0,
+                "copy of a topic log begins a new generation"
+            );
             self.logs.restart(slot, state.generation);
             self.notify_change(slot);
         }
         self.logs[slot].followed(state);
         let log = &self.logs[slot];
+        // The new copy has still to receive these messages, so the watermark must not promise that they have all arrived.
         if was_unknown && log.last() < log.head() {
             self.feeds.lower_watermark(log.partition, log.last().next());
         }
+        // If this node has given up its replica, the subscribers of its log have waited for the proxied one to be ready.
         if was_unknown && self.logs[slot].is_proxied() {
             self.move_subscribers(&self.logs[slot].name());
         }
@@ -556,38 +682,50 @@ impl Subscriptions<'_> {
 
     /// Refuses the waiting subscriptions that resume past the end of the partition.
     fn refuse_ahead(&mut self, slot: LogSlot, newest: Position) {
-        for subscriber in self.waiting(slot) {
+        for subscriber in self.collect_waiting(slot) {
+            // A reply that was requested before the subscription came may be older than its cursor, and proves nothing.
             let is_ahead = |sub: &&Sub| {
                 sub.resumes_at() > Some(newest)
                     && sub.waiting().is_some_and(|waiting| waiting.replies_needed == 0)
             };
             if let Some(sub) = self.clients.sub(subscriber).filter(is_ahead).copied() {
                 let id = self.clients.id(subscriber.client);
-                self.count_cursor_ahead(slot);
+                self.record_cursor_ahead(id, &sub);
                 self.end(id, sub.id);
                 self.report_refusal(id, sub.request(), ErrorCode::CursorAhead);
             }
         }
     }
 
-    /// On disk, such a cursor may mean that the volumes were restored from snapshots, and that positions are used again.
-    fn count_cursor_ahead(&mut self, slot: LogSlot) {
-        let is_on_disk = self.turn.is_on_disk(self.logs[slot].partition.class);
+    /// Logs and counts a subscription that is refused because it resumes past the end of its partition.
+    fn record_cursor_ahead(&mut self, id: ConnectionId, sub: &Sub) {
+        let log = &self.logs[sub.log];
+        debug!(
+            client = ?id,
+            subscription = sub.id.0,
+            partition = %log.partition,
+            position = %sub.cursor,
+            head = %log.head(),
+            "cursor is past the end of the partition"
+        );
+        // On disk, such a cursor may mean that the volumes were restored from snapshots, and that positions are used again.
+        let is_on_disk = self.turn.is_on_disk(log.partition.class);
         self.turn.stats.add(Stat::CursorsAhead, is_on_disk.into());
     }
 
     /// Requests the state again if a subscription still waits that has come after the last request.
     fn request_state_again(&mut self, slot: LogSlot) {
-        let waiting = self.waiting(slot);
-        // A log that can't be followed is requested again when its partition can be reached.
-        if let Some(log) = self
-            .logs
-            .at(slot)
-            .filter(|log| log.pending_replies == 0 && log.source != Source::Replica && log.has_state())
-            && waiting
-                .iter()
-                .any(|subscriber| is_undecided(log, &self.clients[subscriber.client].cursors[subscriber.sub]))
-        {
+        let waiting = self.collect_waiting(slot);
+        // Refusing its last subscription has removed the log.
+        let Some(log) = self.logs.at(slot) else { return };
+        // A log without state can't be followed, and is requested again when its partition can be reached.
+        if log.pending_replies > 0 || log.source == Source::Replica || !log.has_state() {
+            return;
+        }
+        let needs_reply = |subscriber: &SubscriberRef| {
+            is_undecided(log, &self.clients[subscriber.client].cursors[subscriber.sub])
+        };
+        if waiting.iter().any(needs_reply) {
             self.feeds().request_state(slot);
         }
     }
@@ -596,8 +734,10 @@ impl Subscriptions<'_> {
     /// broadcasts, and pages.
     pub(crate) fn after_commits(&mut self) {
         self.state.is_end_final = true;
-        for (id, subscription) in std::mem::take(&mut self.state.ahead) {
+        for (id, subscription) in std::mem::take(&mut self.state.seemingly_ahead) {
+            // The client may have left during the turn.
             let Some(client) = self.clients.get(id) else { continue };
+            // The request is read first, because a refusal removes the cursors that have it.
             let request = client.cursors.with_id(subscription).find_map(|(_, sub)| sub.request());
             if let Err(code) = self.start(id, subscription) {
                 self.report_refusal(id, request, code);
@@ -611,6 +751,7 @@ impl Subscriptions<'_> {
         self.state.is_end_final = false;
         self.feeds().send_reachable();
         self.feeds().release_shared();
+        // Scans over all logs of a partition get a part of each turn, so that they finish on a busy shard too.
         let work_min = self.turn.work + self.turn.config.turn_work_max.div_ceil(SCANS_SHARE);
         while let Some(visited) = self.feeds().poll_scan(work_min) {
             match visited {
@@ -621,6 +762,7 @@ impl Subscriptions<'_> {
         }
         self.announce_resets();
         self.advance_catch_ups();
+        // The watermarks follow the messages that were sent above, because they promise that no earlier one is still to come.
         self.feeds().send_watermarks();
         self.advance_order_waits();
     }
@@ -628,6 +770,7 @@ impl Subscriptions<'_> {
     /// Moves subscribers and readers between the log of a replica and the proxied one, once the state of the new log is known.
     /// Subscribers that do not fit into one share of the turn are moved later.
     fn move_subscribers(&mut self, name: &TopicLogName) {
+        // There is nothing to move unless both logs exist, and the new one is ready.
         let Some((from, to)) = self.feeds().move_readers(name) else { return };
         let shared = shared_bytes(&name.text, name.filter, name.partition, self.turn);
         let work_max = self.turn.end_of_share();
@@ -638,17 +781,26 @@ impl Subscriptions<'_> {
             // The first subscriber of each log pays for it.
             let paid_for = |slot: LogSlot| if self.logs[slot].subscribers.is_empty() { shared } else { 0 };
             self.clients.ledger.adjust(subscriber.client, paid_for(from), paid_for(to));
+            let id = self.clients.id(subscriber.client);
             let log = &mut self.logs[to];
             let sub = &mut self.clients[subscriber.client].cursors[subscriber.sub];
             sub.log = to;
             sub.subscriber = log.subscribers.len() as u32;
             log.subscribers.push(subscriber);
-            if mutations::on(Mutation::ReadersMovedToStart) {
-                sub.cursor = log.first_prev();
-            }
+            debug!(
+                client = ?id,
+                subscription = sub.id.0,
+                topic = topic_for_log(&log.text),
+                partition = %log.partition,
+                position = %sub.cursor,
+                source = ?log.source,
+                "subscription moves to another log of its topic"
+            );
             match &mut sub.state {
+                // The position stays valid in the new log, but the index belongs to the old one.
                 SubState::Active { next_index, .. } => *next_index = log.index_after(sub.cursor),
                 SubState::Waiting(waiting) => {
+                    // A reply that is already on its way may be older than the cursor, so one more is needed after it.
                     waiting.replies_needed = 1 + u8::from(log.pending_replies > 0);
                     let replay = self.state.waiting.remove(&(from, subscriber)).flatten();
                     self.state.waiting.insert((to, subscriber), replay);

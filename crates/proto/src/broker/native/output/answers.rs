@@ -16,16 +16,18 @@ use multibeam_wire::{
 use smallvec::SmallVec;
 use smol_str::SmolStr;
 
+/// Converts to the 32 bits of the wire format, and saturates.
 fn millis(millis: impl TryInto<u32>) -> u32 {
     millis.try_into().unwrap_or(u32::MAX)
 }
 
 impl Sender<'_> {
+    /// Stages the receipts and the queued answers, in order. They stay queued until the commit.
     pub(super) fn stage_answers(&mut self, output: &mut OutputBuilder<'_>) {
         self.stage_receipts(output);
         let client = self.out.client();
         for answer in client.answers() {
-            if output.full() {
+            if output.is_full() {
                 break;
             }
             match answer {
@@ -33,11 +35,8 @@ impl Sender<'_> {
                 Answer::Authorized => {
                     let authorization =
                         client.authorization().expect("only clients with a token get this answer");
-                    let valid_ms = millis(
-                        authorization
-                            .expires_ms
-                            .saturating_sub(self.out.turn().config.access.wall_ms(self.out.now())),
-                    );
+                    let wall_ms = self.out.turn().config.access.wall_ms(self.out.now());
+                    let valid_ms = millis(authorization.expires_ms.saturating_sub(wall_ms));
                     let topics: Vec<&str> = authorization.topics.iter().collect();
                     output.frame(
                         &Payload::Authorized(Authorized { valid_ms, topics: Topics::new(&topics) }),
@@ -47,10 +46,12 @@ impl Sender<'_> {
                 Answer::Subscribed { request, subscription } => {
                     list_parts(&self.out, subscription, &mut self.buffers.parts);
                     let parts = &self.buffers.parts;
+                    // The parts that do not fit into SUBSCRIBED go before it, in PARTS frames.
                     let (earlier, last) = parts.split_at(parts.len().saturating_sub(PARTS_MAX));
                     for parts in earlier.chunks(PARTS_MAX) {
                         output.frame(&Payload::Parts(Parts::new(parts)), Effect::Parts);
                     }
+                    // The request is done once this frame is sent, so the frame can acknowledge it, which saves an ACK.
                     if let Some(request) = request {
                         output.ack = Seq(client.done_with(RequestNumber(output.ack.0), request).0);
                     }
@@ -81,8 +82,8 @@ impl Sender<'_> {
 
     /// Receipts are sent no later than the acknowledgement of their publishes.
     fn stage_receipts(&mut self, output: &mut OutputBuilder<'_>) {
-        let sent = output.sent_ack;
-        let done = output.ack;
+        let ack_before = output.sent_ack;
+        let ack = output.ack;
         let receipts = &mut self.buffers.receipts;
         receipts.clear();
         receipts.extend(self.out.client().receipts().map(|receipt| {
@@ -97,7 +98,9 @@ impl Sender<'_> {
             }
         }));
         for (at, ranges) in receipts.chunks(RECEIPT_RANGES_MAX).enumerate() {
-            output.ack = if (at + 1) * RECEIPT_RANGES_MAX >= receipts.len() { done } else { sent };
+            // Only the last frame carries the new acknowledgement, or it would cover publishes whose receipts are still to come.
+            let is_last_frame = (at + 1) * RECEIPT_RANGES_MAX >= receipts.len();
+            output.ack = if is_last_frame { ack } else { ack_before };
             output.frame(&Payload::Receipts(Receipts::new(ranges)), Effect::Receipts(ranges.len()));
         }
     }
@@ -136,6 +139,7 @@ impl Sender<'_> {
         output.frame(&Payload::GoAway(go_away), Effect::Redirect);
     }
 
+    /// Stages the last frame: REJECT for a client that was not admitted and should try again, and otherwise BYE.
     pub(super) fn stage_close(&self, code: CloseCode, output: &mut OutputBuilder<'_>) {
         let detail = code.sentence();
         let code = code as u16;
@@ -162,6 +166,7 @@ fn list_parts(out: &Outgoing<'_>, subscription: SubscriptionId, parts: &mut Vec<
             Some(Started { from, head, count, has_gap }) => {
                 Part { channel, partition, from, head, count, gap: has_gap, waits: false }
             }
+            // The partition is out of reach. A further SUBSCRIBED follows when it has started.
             None => Part {
                 channel,
                 partition,

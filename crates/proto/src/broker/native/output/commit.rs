@@ -1,4 +1,6 @@
-//! Commit: applies the effects of the frames that the socket has accepted.
+//! Commit: applies the effects of the staged frames that the socket has accepted.
+//!
+//! A frame counts as sent once the socket has accepted its first byte, because the event loop keeps the rest of it and sends that next. The frames after it are discarded, and are staged again later.
 
 use super::Sender;
 use super::staged::{Effect, Staged};
@@ -16,30 +18,33 @@ impl Native<'_> {
     /// See [`crate::Shard::commit`].
     #[inline]
     pub(crate) fn commit(&mut self, id: ConnectionId, taken: usize, staged: &[Staged], now: Time) -> usize {
-        let jittered = self.jittered_heartbeat();
+        let jittered_interval = self.jittered_heartbeat();
         let was_large = self.state[id.slot].sending == Sending::LargeMessage;
-        let end = self.sender(id, now).commit(taken, staged, jittered);
+        let end = self.sender(id, now).commit(taken, staged, jittered_interval);
         self.broker.end_output(id, now);
         if was_large || self.state[id.slot].sending == Sending::LargeMessage {
             self.broker.note_piece_sent(id, now);
-            self.broker
-                .set_unsent_body(id, self.state.unsent.get(&id.slot).map(|message| message.body.whole()));
+            // The body is charged for as long as a session holds it.
+            let body = self.state.unsent.get(&id.slot).map(|message| message.body.whole());
+            self.broker.set_unsent_body(id, body);
         }
         end
     }
 }
 
 impl Sender<'_> {
-    fn commit(&mut self, taken: usize, staged: &[Staged], jittered: Duration) -> usize {
+    /// Applies the effects of the parts that begin within the first `taken` bytes. Returns where the last of these frames ends, which may be beyond `taken`.
+    fn commit(&mut self, taken: usize, staged: &[Staged], jittered_interval: Duration) -> usize {
         if taken > 0 && !staged.is_empty() {
-            self.restart_heartbeat(jittered);
+            self.restart_heartbeat(jittered_interval);
         }
         let mut end = 0;
+        // The previous part must not be sent without this one.
         let mut is_joined = false;
-        let mut is_all = true;
+        let mut is_all_sent = true;
         for part in staged {
-            is_all = end < taken || is_joined;
-            if !is_all {
+            if end >= taken && !is_joined {
+                is_all_sent = false;
                 break;
             }
             self.session.sent_ack = part.ack;
@@ -56,37 +61,41 @@ impl Sender<'_> {
                 Effect::EndOfLarge => self.commit_end_of_large(),
                 Effect::Gap { sub, to, reason, .. } => self.out.gap_sent(sub, to, reason),
                 Effect::Progress { sub, to } => self.out.progress_sent(sub, to),
-                Effect::Messages { sub, mut batch, each } => {
+                Effect::Messages { sub, mut batch, credit_each } => {
                     let accepted = taken.saturating_sub(end);
-                    if !each.is_some_and(|each| accepted >= bytes && self.out.charge_all(batch.count, each)) {
+                    // Usually the socket has taken all messages and they have the same credit, so that they are charged without reading the log.
+                    let is_charged = accepted >= bytes
+                        && credit_each.is_some_and(|credit| self.out.try_charge_all(batch.count, credit));
+                    if !is_charged {
                         bytes = self.charge_accepted(sub, &mut batch, accepted);
                     }
                     self.out.messages_sent(sub, &batch);
                 }
             }
             end += bytes;
-            is_all = bytes == part.bytes;
-            if !is_all {
+            if bytes != part.bytes {
+                is_all_sent = false;
                 break;
             }
         }
         self.requeue(staged, end);
-        // If only the rest of an earlier frame was sent, the window was not checked.
-        if is_all && !staged.is_empty() {
+        // The client is only blocked once it has got all that fitted into its window. Without staged parts, only the rest of an earlier frame was sent, and the window was not checked.
+        if is_all_sent && !staged.is_empty() {
             self.out.set_blocked(self.session.is_blocked_after_send);
         }
         self.out.count(Stat::PartialWrites, u64::from(end > taken));
         end
     }
 
-    /// Every frame counts as a heartbeat.
-    fn restart_heartbeat(&mut self, jittered: Duration) {
+    /// Sets the time of the next heartbeat. Every frame counts as one.
+    fn restart_heartbeat(&mut self, jittered_interval: Duration) {
         // After a heartbeat of its own, the node waits for the full interval. The client's next heartbeat comes earlier, because of its
         // jitter, and is answered at once.
         let was_owed = std::mem::take(&mut self.session.is_heartbeat_owed);
+        // In `Phase::Ending`, the same timer is the deadline for answers, and must not move.
         if self.out.client().phase() == Phase::Open {
-            self.session.heartbeat_at =
-                self.out.now() + if was_owed { self.out.turn().config.heartbeat_interval } else { jittered };
+            self.session.heartbeat_at = self.out.now()
+                + if was_owed { self.out.turn().config.heartbeat_interval } else { jittered_interval };
             self.session.hasten_heartbeat(self.out.client(), self.out.now());
         }
     }
@@ -114,13 +123,18 @@ impl Sender<'_> {
     /// staged.
     fn requeue(&mut self, staged: &[Staged], end: usize) {
         let mut at = 0;
+        // The parts of one subscription are consecutive.
         for parts in staged.chunk_by(|a, b| a.effect.sub() == b.effect.sub()) {
             if at >= end {
                 break;
             }
             at += parts.iter().map(|part| part.bytes).sum::<usize>();
-            if let Some(sub) = parts[0].effect.sub() {
-                self.out.requeue(sub, at > end || !parts[parts.len() - 1].is_last);
+            let Some(sub) = parts[0].effect.sub() else { continue };
+            let has_more = at > end || !parts[parts.len() - 1].is_last;
+            if has_more {
+                self.out.requeue(sub);
+            } else {
+                self.out.mark_exhausted(sub);
             }
         }
     }

@@ -44,7 +44,7 @@ impl Sender<'_> {
         output.frame(&Payload::Body(&body[..PIECE_BYTES]), Effect::FirstPiece { sub, batch });
     }
 
-    /// The socket has accepted that piece, at least in part.
+    /// The socket has accepted that piece, at least in part. Moves the cursor past the message, and keeps its rest in the session, because the log may evict it before the last piece is sent.
     pub(super) fn commit_first_piece(&mut self, sub: SubIndex, batch: &Batch) {
         let log = self.out.log(sub);
         let frames = log.frames().expect("the log has not changed");
@@ -66,10 +66,12 @@ impl Sender<'_> {
     /// Stages further pieces, and the DATA frame after the last one.
     pub(super) fn stage_rest(&self, output: &mut OutputBuilder<'_>) {
         let message = &self.unsent[&self.out.id().slot];
+        // The message was counted as sent with its first piece, but it is the DATA frame that takes its sequence number.
         output.seq = Seq(output.seq.0.wrapping_sub(1));
+        // A new acknowledgement would overtake the receipts and answers that wait for the end of this message.
         output.ack = output.sent_ack;
         for piece in message.body.rest().chunks(PIECE_BYTES) {
-            if output.full() {
+            if output.is_full() {
                 return;
             }
             output.frame(&Payload::Body(piece), Effect::Piece);

@@ -1,4 +1,6 @@
 //! Staged output: encoded, unsent frames and their effects.
+//!
+//! An *effect* is the change of state that follows once the socket has accepted a frame. A *compact* header leaves out the fields that have not changed since the previous frame.
 
 use super::FrameRange;
 use crate::broker::base::SubIndex;
@@ -31,34 +33,20 @@ pub(super) enum Effect {
     Redirect,
     /// Moves the cursor past a gap. If `is_joined`, the next frame has to be sent with it: on a slow connection
     /// its message would otherwise be evicted first, and a gap would follow the gap.
-    Gap {
-        sub: SubIndex,
-        to: Position,
-        reason: GapReason,
-        is_joined: bool,
-    },
+    Gap { sub: SubIndex, to: Position, reason: GapReason, is_joined: bool },
     /// Moves the cursor past offsets without a matching message.
-    Progress {
-        sub: SubIndex,
-        to: Position,
-    },
+    Progress { sub: SubIndex, to: Position },
     /// No effect. The next frame has to be sent with it, because it completes the answer.
     Parts,
-    /// Moves the cursor past messages. `each` is the credit of each of them, or `None` if their credits differ.
-    Messages {
-        sub: SubIndex,
-        batch: Batch,
-        each: Option<u32>,
-    },
+    /// Moves the cursor past messages. `credit_each` is the credit of each of them, or `None` if their credits differ.
+    Messages { sub: SubIndex, batch: Batch, credit_each: Option<u32> },
     /// Moves the cursor past a large message, whose remaining frames have to follow.
-    FirstPiece {
-        sub: SubIndex,
-        batch: Batch,
-    },
+    FirstPiece { sub: SubIndex, batch: Batch },
     /// A further piece of its body.
     Piece,
     /// Its DATA frame.
     EndOfLarge,
+    /// Ends the output of the session.
     Bye,
 }
 
@@ -103,6 +91,7 @@ impl Framing {
         if self.is_stored() {
             return (flow::credit(payload as u32), stored_bytes);
         }
+        // The channel is a varint, so another channel can change the length.
         let payload = self
             .channels
             .map_or(payload, |(stored, own)| payload - varint_bytes(stored.0) + varint_bytes(own.0));
@@ -115,12 +104,17 @@ impl Framing {
 pub(super) struct OutputBuilder<'a> {
     pub(super) out: &'a mut Vec<u8>,
     pub(super) staged: &'a mut Vec<Staged>,
+    /// Where this output begins in `out`.
     pub(super) start: usize,
     pub(super) bytes_max: usize,
     pub(super) compact: bool,
+    /// The sequence number of the last delivery, including staged ones.
     pub(super) seq: Seq,
+    /// The acknowledgement that the client has once it gets the frames that are staged so far.
     pub(super) sent_ack: Seq,
+    /// The acknowledgement that the next frame carries.
     pub(super) ack: Seq,
+    /// The window for the client's publishes, in the unit of the session.
     pub(super) window: u16,
     /// Credit of all deliveries in flight, including staged ones.
     pub(super) in_flight: u32,
@@ -132,7 +126,7 @@ impl OutputBuilder<'_> {
         self.out.len() - self.start + self.range.map_or(0, |range| range.bytes)
     }
 
-    pub(super) fn full(&self) -> bool {
+    pub(super) fn is_full(&self) -> bool {
         self.bytes() >= self.bytes_max
     }
 
@@ -140,6 +134,7 @@ impl OutputBuilder<'_> {
         self.bytes() == 0
     }
 
+    /// Encodes a frame, and records its effect.
     pub(super) fn frame(&mut self, payload: &Payload<'_>, effect: Effect) {
         let mut encoder =
             if self.compact { Encoder::resume(self.seq, self.sent_ack, self.window) } else { Encoder::new() };
@@ -153,13 +148,13 @@ impl OutputBuilder<'_> {
     }
 
     /// Stages an ACK if the latest acknowledgement was not sent yet, because stored frames imply it.
-    pub(super) fn write_ack(&mut self) {
+    pub(super) fn stage_ack_if_owed(&mut self) {
         if self.compact && self.sent_ack != self.ack {
             self.frame(&Payload::Ack, Effect::Header);
         }
     }
 
-    /// Copies a stored message with the header and channel of this session.
+    /// Copies a stored message with the header and channel of this session. `skipped` sets the flag that says that the message stands for earlier ones. The caller records the effect.
     pub(super) fn copy(&mut self, stored: &StoredFrame<'_>, channel: ChannelId, skipped: bool) {
         let len = varint_bytes(channel.0) + stored.rest.len();
         self.seq = self.seq.next();
@@ -178,10 +173,11 @@ impl OutputBuilder<'_> {
             self.sent_ack = self.ack;
         }
         put_varint(self.out, channel.0);
-        let flags = self.out.len();
+        // The flags are the first byte after the channel.
+        let flags_at = self.out.len();
         self.out.extend_from_slice(stored.rest);
         if skipped {
-            self.out[flags] |= SKIPPED;
+            self.out[flags_at] |= SKIPPED;
         }
     }
 }
@@ -189,6 +185,7 @@ impl OutputBuilder<'_> {
 /// Bit in the flags of a delivery.
 const SKIPPED: u8 = 1;
 
+/// The length of a varint, which has seven bits in each byte.
 fn varint_bytes(value: u32) -> usize {
     (31 - (value | 1).leading_zeros()) as usize / 7 + 1
 }
