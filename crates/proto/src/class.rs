@@ -64,6 +64,13 @@ impl PartitionId {
     }
 }
 
+/// The form that clients and operators see: the number of the class and the index, as in `3/7`.
+impl std::fmt::Display for PartitionId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}/{}", self.class.0, self.index)
+    }
+}
+
 /// How a class handles subscribers that are slower than a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub enum Overflow {
