@@ -103,6 +103,7 @@ impl ShardSetup {
     /// The thread that takes [`crate::StoreCommand::ToStore`].
     #[must_use]
     pub const fn store_thread(&self) -> ShardId {
+        // The admin thread has the number before this one.
         ShardId(self.shards + 3)
     }
 }
@@ -128,6 +129,7 @@ pub(crate) struct Turn {
 
 impl Turn {
     pub(crate) fn new(config: ShardConfig, setup: ShardSetup) -> Self {
+        // All shards have the same seed, and would otherwise draw the same numbers.
         let random = Random::new(setup.seed ^ (u64::from(setup.id.0) << 48));
         Self {
             config,
@@ -153,7 +155,7 @@ impl Turn {
     }
 
     /// Whether the invariants are checked in this turn. A shard with more `items` is checked less often, so that the checks take a
-    /// constant share of its time.
+    /// constant share of its time. It counts the turn, so it has to be called exactly once in each.
     pub(crate) const fn is_check_due(&mut self, items: usize) -> bool {
         self.unchecked = if self.unchecked < CHECK_TURNS_MIN + items { self.unchecked + 1 } else { 0 };
         self.unchecked == 0
@@ -167,9 +169,11 @@ impl Turn {
     /// would spoil those of all later messages.
     pub(crate) fn wall_ms(&self, now: Time) -> u64 {
         let own_ms = self.config.access.wall_ms(now);
-        self.agreed_ms(now)
-            .filter(|agreed_ms| agreed_ms.abs_diff(own_ms) > CLOCK_ERROR_MAX_MS)
-            .unwrap_or(own_ms)
+        match self.agreed_ms(now) {
+            Some(agreed_ms) if agreed_ms.abs_diff(own_ms) > CLOCK_ERROR_MAX_MS => agreed_ms,
+            // The own clock is preferred, because the agreed time is only accurate to about a second.
+            Some(_) | None => own_ms,
+        }
     }
 
     /// The median of the voters' wall clocks in milliseconds since 1970, once it is known.
@@ -184,11 +188,12 @@ impl Turn {
             || self.config.classes.is_added_later(partition.class)
     }
 
-    /// Whether a partition has had no other generation since a client has learnt the epoch `known`. A client that has connected while its
+    /// Whether a partition has had no other generation since a client has learnt `learnt_epoch`. A client that has connected while its
     /// cluster was being formed knows an epoch from before the first generation, or none.
-    pub(crate) fn is_first_generation_since(&self, partition: PartitionId, known: Generation) -> bool {
+    pub(crate) fn is_first_generation_since(&self, partition: PartitionId, learnt_epoch: Generation) -> bool {
         let origin = self.routes().origin;
-        let is_of_this_cluster = known == Generation(0) || (origin > 0 && known.0 >= origin);
+        // An epoch from before the origin belongs to an earlier cluster, whose messages this one does not have.
+        let is_of_this_cluster = learnt_epoch == Generation(0) || (origin > 0 && learnt_epoch.0 >= origin);
         is_of_this_cluster && !self.has_predecessor(partition)
     }
 

@@ -1,4 +1,7 @@
 //! [`Ancestors`]: what the log of a partition has in common with its earlier generations (D21).
+//!
+//! A partition begins a new *generation* when it may have lost messages. If that continues with the log of a replica, a cursor from
+//! an earlier generation stays valid as far as the two logs agree.
 
 use multibeam_wire::{Generation, Offset, Position};
 
@@ -8,34 +11,41 @@ const ANCESTORS_MAX: usize = 8;
 /// The generations whose log a partition has continued, the latest first. Each comes with the offset up to which it had the same committed
 /// messages as the present generation. After that offset, the two have used the same offsets for different messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
-pub struct Ancestors(Vec<Position>);
+#[serde(transparent)]
+pub struct Ancestors {
+    common: Vec<Position>,
+}
 
 impl Ancestors {
     /// The ancestors of a generation that begins with a copy which is committed up to `kept`. `self` holds the ancestors of the generation
     /// `ended`, which it replaces. The copy may be from an earlier generation than that.
     #[must_use]
     pub fn continued(&self, ended: Generation, kept: Position) -> Self {
+        // The generation that has ended agrees with itself at all offsets.
         let ended = Position { generation: ended, offset: Offset(u64::MAX) };
-        let known = || std::iter::once(ended).chain(self.0.iter().copied());
+        let earlier = || std::iter::once(ended).chain(self.common.iter().copied());
         // The copy agrees with another generation as far as both agree with the one that has ended.
-        let of_copy = known().find(|known| known.generation == kept.generation);
+        let of_copy = earlier().find(|common| common.generation == kept.generation);
         let offset_max = of_copy.map_or(Offset(0), |common| common.offset.min(kept.offset));
-        let others = known()
+        let others = earlier()
             .map(|common| Position { offset: common.offset.min(offset_max), ..common })
             .filter(|common| common.generation != kept.generation && common.offset > Offset(0));
-        Self(std::iter::once(kept).chain(others).take(ANCESTORS_MAX).collect())
+        Self { common: std::iter::once(kept).chain(others).take(ANCESTORS_MAX).collect() }
     }
 
     /// The generation and the commit offset of the copy with which the present generation began. `None` if it began empty.
     #[must_use]
     pub fn parent(&self) -> Option<Position> {
-        self.0.first().copied()
+        self.common.first().copied()
     }
 
     /// The offset up to which a generation had the same messages as the present one, which may be 0.
     #[must_use]
     pub fn common_offset(&self, generation: Generation) -> Offset {
-        self.0.iter().find(|common| common.generation == generation).map_or(Offset(0), |common| common.offset)
+        self.common
+            .iter()
+            .find(|common| common.generation == generation)
+            .map_or(Offset(0), |common| common.offset)
     }
 }
 

@@ -14,7 +14,9 @@ pub(crate) type SharedBody = Arc<Vec<u8>>;
 
 /// See the module's documentation. Bodies are compared, hashed and serialised as their bytes.
 #[derive(Clone, Debug)]
-pub struct Body(Storage);
+pub struct Body {
+    storage: Storage,
+}
 
 #[derive(Clone, Debug)]
 enum Storage {
@@ -33,7 +35,7 @@ impl Body {
     /// Replaces the bytes, and reuses the buffer if they are few.
     #[inline]
     pub(crate) fn set(&mut self, bytes: &[u8]) {
-        match &mut self.0 {
+        match &mut self.storage {
             Storage::Own(own) if bytes.len() <= OWN_BYTES_MAX => bytes.clone_into(own),
             Storage::Own(_) | Storage::Shared(_) => *self = bytes.to_vec().into(),
         }
@@ -41,7 +43,7 @@ impl Body {
 
     /// As [`Body::set`], but a large body is not copied.
     pub(crate) fn set_from(&mut self, other: &Self) {
-        match &other.0 {
+        match &other.storage {
             Storage::Own(bytes) => self.set(bytes),
             Storage::Shared(_) => *self = other.clone(),
         }
@@ -54,7 +56,7 @@ impl Body {
     }
 
     pub(crate) const fn shared(&self) -> Option<&SharedBody> {
-        match &self.0 {
+        match &self.storage {
             Storage::Own(_) => None,
             Storage::Shared(shared) => Some(shared),
         }
@@ -62,7 +64,7 @@ impl Body {
 
     #[inline]
     fn bytes(&self) -> &Vec<u8> {
-        match &self.0 {
+        match &self.storage {
             Storage::Own(own) => own,
             Storage::Shared(shared) => shared,
         }
@@ -71,23 +73,21 @@ impl Body {
 
 impl Default for Body {
     fn default() -> Self {
-        Self(Storage::Own(Vec::new()))
+        Self { storage: Storage::Own(Vec::new()) }
     }
 }
 
 impl From<Vec<u8>> for Body {
     fn from(bytes: Vec<u8>) -> Self {
-        Self(if bytes.len() <= OWN_BYTES_MAX {
-            Storage::Own(bytes)
-        } else {
-            Storage::Shared(Arc::new(bytes))
-        })
+        let storage =
+            if bytes.len() <= OWN_BYTES_MAX { Storage::Own(bytes) } else { Storage::Shared(Arc::new(bytes)) };
+        Self { storage }
     }
 }
 
 impl From<SharedBody> for Body {
     fn from(shared: SharedBody) -> Self {
-        Self(Storage::Shared(shared))
+        Self { storage: Storage::Shared(shared) }
     }
 }
 

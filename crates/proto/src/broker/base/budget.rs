@@ -3,11 +3,10 @@
 //! The owner of the amount counts what each user has, usually in [`Shares`], and asks its budget what to do. The answer depends on whether
 //! the owner can take something back from a user:
 //!
-//! | kind | a user is refused | the largest user has to give something up |
-//! | --- | --- | --- |
-//! | [`Budget::lasting`] | if it would have more than seven times as much as is free | never |
-//! | [`Budget::revocable`] | if only the reserve is left, unless it is a smaller user | if half of the reserve is used |
-//! | [`Budget::evictable`] | never | if the limit is exceeded |
+//! * [`Budget::lasting`] refuses a user that would have more than seven times as much as is free. It takes nothing back.
+//! * [`Budget::revocable`] refuses all but smaller users if only the reserve is left. The largest user has to give something up if
+//!   half of the reserve is used.
+//! * [`Budget::evictable`] refuses no user. The largest one has to give something up if the limit is exceeded.
 //!
 //! A user is *smaller* if the largest one has more than twice as much, so two users never displace each other in turn.
 //! `docs/internals/memory.md` lists all budgets.
@@ -96,14 +95,13 @@ impl Budget {
         match self.kind {
             Kind::Evictable => true,
             _ if usage.total > self.max => false,
-            Kind::Lasting
-                if self.spared > 0
-                    && self.is_large(usage.own)
-                    && self.max - usage.total < self.max / SPARED_PART =>
-            {
-                false
+            Kind::Lasting => {
+                let free = self.max - usage.total;
+                // The last part is kept for small users, because a few large ones together could otherwise leave nothing.
+                let takes_from_reserve =
+                    self.spared > 0 && self.is_large(usage.own) && free < self.max / SPARED_PART;
+                !takes_from_reserve && usage.own <= free.saturating_mul(KEPT_PER_FREE)
             }
-            Kind::Lasting => usage.own <= (self.max - usage.total).saturating_mul(KEPT_PER_FREE),
             Kind::Revocable { reserve } => usage.total <= self.max - reserve || self.favours(usage),
         }
     }
@@ -119,6 +117,7 @@ impl Budget {
     pub const fn is_short(self, total: usize) -> bool {
         match self.kind {
             Kind::Lasting => false,
+            // The other half lets smaller users in while the owner is still taking something back.
             Kind::Revocable { reserve } => total > self.max - reserve / 2,
             Kind::Evictable => total > self.max,
         }
@@ -166,6 +165,15 @@ impl<K: Copy + Ord + Debug> Shares<K> {
         Self { amounts: BTreeMap::new(), ranking: Ranking::new(amount_min), total: 0 }
     }
 
+    pub(crate) fn charge(&mut self, user: K, amount: usize) {
+        self.adjust(user, 0, amount);
+    }
+
+    pub(crate) fn release(&mut self, user: K, amount: usize) {
+        self.adjust(user, amount, 0);
+    }
+
+    /// Releases one amount of a user and charges another one. A user that has nothing left takes no memory here.
     pub(crate) fn adjust(&mut self, user: K, released: usize, charged: usize) {
         if released == charged {
             return;
@@ -194,6 +202,7 @@ impl<K: Copy + Ord + Debug> Shares<K> {
         self.total
     }
 
+    /// The user with the most, or one with at least seven eighths as much.
     pub(crate) fn largest(&self) -> Option<K> {
         self.ranking.largest()
     }
@@ -219,10 +228,13 @@ impl<K: Copy + Ord + Debug> Shares<K> {
 
     /// `items` are all that is charged, with their users.
     pub(crate) fn invariants(&self, items: impl Iterator<Item = (K, usize)>) {
-        let total =
-            items.inspect(|(user, amount)| assert!(self.of(*user) >= *amount, "{user:?} has too little"));
-        let totals = [total.map(|(_, amount)| amount).sum(), self.amounts.values().sum::<usize>()];
-        assert_eq!(totals, [self.total; 2], "the shares of users are miscounted");
+        let mut charged = 0;
+        for (user, amount) in items {
+            assert!(self.of(user) >= amount, "{user:?} has too little");
+            charged += amount;
+        }
+        assert_eq!(charged, self.total, "the shares of users are miscounted");
+        assert_eq!(self.amounts.values().sum::<usize>(), self.total, "the shares of users are miscounted");
         self.ranking.invariants(self.amounts.iter().map(|(user, amount)| (*user, *amount)));
     }
 }
@@ -241,10 +253,12 @@ impl<K: Copy + Ord> Ranking<K> {
         Self { amount_min, listed: BTreeSet::new() }
     }
 
-    /// The exponent of an amount and its next three bits.
+    /// The exponent of an amount and its next three bits, like a tiny floating-point number. `None` if the amount is not listed.
     fn rank(&self, amount: usize) -> Option<u16> {
         let exponent = amount.checked_ilog2().filter(|_| amount >= self.amount_min)?;
-        Some((exponent as u16) << 3 | (amount << amount.leading_zeros() >> (usize::BITS - 4)) as u16 & 7)
+        let highest_four_bits = amount << amount.leading_zeros() >> (usize::BITS - 4);
+        // The highest bit is always set, so it is left out.
+        Some((exponent as u16) << 3 | (highest_four_bits as u16 & 7))
     }
 
     /// Records that the amount of a key has changed.
@@ -293,7 +307,8 @@ mod tests {
             let first = taken_beside(0, budget);
             assert_eq!(first, budget.single_user_max());
             let second = taken_beside(first, budget);
-            assert!(second >= 64 && first + second <= 1024, "{budget:?} gives {first} and {second}");
+            assert!(second >= 64, "{budget:?} gives {first} and {second}");
+            assert!(first + second <= 1024, "{budget:?} gives {first} and {second}");
         }
     }
 

@@ -65,6 +65,7 @@ pub struct Column<T> {
 struct Chunk<T> {
     /// It has the capacity for all slots, but ends at the highest one that was used. The pages after that take no memory.
     values: Vec<Option<T>>,
+    /// The number of slots in use.
     taken: usize,
 }
 
@@ -86,6 +87,7 @@ impl<T> Column<T> {
     pub fn at(&self, slot: u32) -> Option<&T> {
         let (chunk, index) = split(slot);
         let Some(chunk) = self.chunks.get(chunk) else {
+            // Slots without a socket are far beyond all chunks, so the lookup of a socket needs no check for them.
             return self.extra.get(!slot as usize)?.as_ref();
         };
         chunk.values.get(index)?.as_ref()
@@ -124,7 +126,9 @@ impl<T> Column<T> {
         if !has_socket(slot) {
             let at = !slot as usize;
             self.extra.resize_with(self.extra.len().max(at + 1), || None);
-            return assert!(self.extra[at].replace(value).is_none(), "slot {slot} is taken");
+            assert!(self.extra[at].is_none(), "slot {slot} is taken");
+            self.extra[at] = Some(value);
+            return;
         }
         let (chunk, index) = split(slot);
         if self.chunks.len() <= chunk {
@@ -132,6 +136,7 @@ impl<T> Column<T> {
         }
         let chunk = &mut self.chunks[chunk];
         if chunk.values.len() <= index {
+            // The whole chunk is reserved at once, so that its values are never moved.
             chunk.values.reserve_exact(CHUNK - chunk.values.len());
             chunk.values.resize_with(index + 1, || None);
         }
@@ -144,6 +149,7 @@ impl<T> Column<T> {
     pub fn take(&mut self, slot: u32) -> Option<T> {
         if !has_socket(slot) {
             let value = self.extra.get_mut(!slot as usize)?.take();
+            // The list ends with the last value, and returns its memory after a peak.
             while self.extra.pop_if(|last| last.is_none()).is_some() {}
             if self.extra.len() <= self.extra.capacity() / 4 {
                 self.extra.shrink_to(2 * self.extra.len());
@@ -169,6 +175,7 @@ impl<T> Column<T> {
 
     /// All values with their slots, ordered by slot.
     pub fn iter(&self) -> impl Iterator<Item = (u32, &T)> + Clone {
+        // The first extra value is that of the internal client. The others are stored by descending slot.
         let socketless = self.extra.iter().enumerate().skip(1).rev();
         self.chunks
             .iter()
@@ -201,6 +208,7 @@ impl<T> IndexMut<u32> for Column<T> {
     }
 }
 
+/// The chunk of a slot, and its index there.
 const fn split(slot: u32) -> (usize, usize) {
     (slot as usize / CHUNK, slot as usize % CHUNK)
 }
@@ -210,10 +218,12 @@ const fn split(slot: u32) -> (usize, usize) {
 pub struct Table<T> {
     /// `NonZeroU32` saves eight bytes per empty slot.
     column: Column<(NonZeroU32, T)>,
+    /// The unused slots below `fresh`, with the lowest on top.
     free: BinaryHeap<Reverse<u32>>,
     /// This slot and all higher ones have not been used since the table was last empty.
     fresh: u32,
     taken: usize,
+    /// The use number for the next value.
     uses: NonZeroU32,
 }
 
@@ -292,6 +302,7 @@ impl<T> Table<T> {
         let (_, value) = self.column.take(slot)?;
         self.taken -= 1;
         if self.taken == 0 {
+            // Starting anew frees the list of unused slots, which is as long as the table was at its peak.
             self.free = BinaryHeap::new();
             self.fresh = 0;
         } else {

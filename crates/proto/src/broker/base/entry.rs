@@ -36,6 +36,7 @@ pub(crate) fn is_moved_value(metadata: &Metadata<'_>) -> bool {
 /// Whether a message with these headers was published with MQTT at QoS 0.
 #[inline]
 pub(crate) fn is_at_most_once(headers: &[u8]) -> bool {
+    // Only the first header is read, because MQTT puts the QoS there, and this runs for each message.
     !headers.is_empty() && Headers::from_encoded(headers).iter().next() == Some((QOS_HEADER, "0"))
 }
 
@@ -63,8 +64,8 @@ pub(crate) const ABSENCE_HEADER: &str = "$unless";
 
 /// Adds the header of a message that is only stored if no topic of its partition that begins with `prefix` has a value.
 pub(crate) fn add_absence_condition(prefix: &str, headers: &mut Vec<u8>) {
-    let known = std::mem::take(headers);
-    Headers::encode(Headers::from_encoded(&known).iter().chain([(ABSENCE_HEADER, prefix)]), headers);
+    let existing = std::mem::take(headers);
+    Headers::encode(Headers::from_encoded(&existing).iter().chain([(ABSENCE_HEADER, prefix)]), headers);
 }
 
 /// The headers of the marker that purges a topic.
@@ -77,7 +78,9 @@ pub(crate) fn purge_headers() -> Vec<u8> {
 /// A message on its way: from its publisher to the topic log, to other replicas, and to readers on other shards and nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Entry {
+    /// The publisher as deduplication knows it.
     pub producer: ProducerId,
+    /// The sequence number that the producer has given to the message.
     pub number: u64,
     pub topic: SmolStr,
     pub ingress: Ingress,
@@ -108,27 +111,32 @@ pub struct Properties {
 /// When the node of its publisher received a message, in microseconds of this node's monotonic clock. It is negative if the message is
 /// older than that clock. Ages and times to live count from here, so that no wall clock can shorten them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
-pub struct Ingress(i64);
+#[serde(transparent)]
+pub struct Ingress {
+    at_us: i64,
+}
 
 impl From<Time> for Ingress {
     fn from(now: Time) -> Self {
-        Self(now.0.cast_signed())
+        Self { at_us: now.0.cast_signed() }
     }
 }
 
 impl Ingress {
     /// When the message has this age.
     pub(crate) fn at_age(self, age: Duration) -> Time {
-        Time((Time(0) + age).0.saturating_add_signed(self.0))
+        Time((Time(0) + age).0.saturating_add_signed(self.at_us))
     }
 
     pub(crate) const fn age_ms(self, now: Time) -> u64 {
-        now.0.saturating_sub_signed(self.0) / 1000
+        now.0.saturating_sub_signed(self.at_us) / 1000
     }
 
     /// Converts from the clock of another node, which shows `theirs` while that of this node shows `now`.
     pub(crate) const fn converted(self, theirs: Time, now: Time) -> Self {
-        Self(now.0.cast_signed().saturating_sub_unsigned(theirs.0.saturating_sub_signed(self.0)))
+        // The message keeps its age. All steps saturate, because the values come from another node.
+        let age_us = theirs.0.saturating_sub_signed(self.at_us);
+        Self { at_us: now.0.cast_signed().saturating_sub_unsigned(age_us) }
     }
 }
 
@@ -148,7 +156,7 @@ impl Clock {
         let age_us = self.wall_ms.saturating_sub(time_ms).saturating_mul(1000);
         let lead_ms = time_ms.saturating_sub(self.wall_ms);
         let lead_us = if lead_ms <= LEAD_MS_MAX { lead_ms * 1000 } else { 0 };
-        Ingress((self.now.0 + lead_us).cast_signed().saturating_sub_unsigned(age_us))
+        Ingress { at_us: (self.now.0 + lead_us).cast_signed().saturating_sub_unsigned(age_us) }
     }
 }
 
@@ -272,6 +280,7 @@ impl Entry {
     pub(crate) fn expected_tag(&self) -> Option<u64> {
         Headers::from_encoded(&self.properties.headers).iter().find_map(|header| match header {
             (CONDITION_HEADER, tag) => u64::from_str_radix(tag, 16).ok(),
+            // A moved value must not replace one that was published in the new partition meanwhile.
             (MOVED_HEADER, _) => Some(0),
             _ => None,
         })
@@ -354,20 +363,20 @@ const POOLED_BYTES_MAX: usize = 256 << 10;
 pub(crate) const POOLED_BODY_MAX: usize = 4096;
 
 impl EntryPool {
-    /// An entry that `fill` completes. Its body is empty.
+    /// An entry that `fill` completes. Its body is empty and it has no trim, but its other fields may be those of an earlier message.
     pub(crate) fn fill(&mut self, fill: impl FnOnce(&mut Entry)) -> Arc<Entry> {
         let mut entry = self.free.pop().unwrap_or_default();
         self.bytes -= entry.body.capacity();
-        if let [.., second, first] = &self.free[..] {
-            prefetch_bytes(first.body.as_ptr(), first.body.len());
-            prefetch(&**second);
+        // The address of a body is in its entry, so an entry is prefetched one call before its body.
+        if let [.., after_next, next] = &self.free[..] {
+            prefetch_bytes(next.body.as_ptr(), next.body.len());
+            prefetch(&**after_next);
         }
-        debug_assert_eq!(Arc::strong_count(&entry), 1);
-        if let Some(free) = Arc::get_mut(&mut entry) {
-            free.body.set(&[]);
-            free.trim = None;
-            fill(free);
-        }
+        // `release` only keeps entries to which nothing else refers.
+        let unshared = Arc::get_mut(&mut entry).expect("an entry of the pool has no other owner");
+        unshared.body.set(&[]);
+        unshared.trim = None;
+        fill(unshared);
         entry
     }
 

@@ -7,6 +7,7 @@ use hashbrown::HashTable;
 use multibeam_random::mix;
 use std::collections::VecDeque;
 
+/// The index that stands for no node.
 const NONE: u32 = u32::MAX;
 
 /// [`FairQueue::tidy`] leaves queues with fewer items alone.
@@ -26,7 +27,8 @@ impl UserKey {
     }
 
     fn hash(self) -> u64 {
-        mix(self.0.into())
+        let Self(key) = self;
+        mix(key.into())
     }
 }
 
@@ -206,6 +208,7 @@ impl<T> FairQueue<T> {
             return self.nodes.len() as u32 - 1;
         }
         let at = self.free;
+        // An unused node links to the next unused one by `newer`.
         self.free = std::mem::replace(&mut self.nodes[at as usize], node).newer;
         at
     }
@@ -233,7 +236,8 @@ mod tests {
             assert_eq!(queue.pop(), Some(10));
             let rest = std::iter::from_fn(|| queue.pop_and_postpone()).map(|(_, item)| item);
             assert_eq!(rest.collect::<Vec<_>>(), [11, 20, 30, 12, 21]);
-            assert!(queue.is_empty() && queue.nodes.len() == 6);
+            assert!(queue.is_empty());
+            assert_eq!(queue.nodes.len(), 6);
         }
     }
 

@@ -17,14 +17,17 @@ const SLASHES_MAX: usize = 8;
 
 /// An IPv4 address, or the /64 network of an IPv6 address, because a host can choose any address in that network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct ClientAddress(NonZeroU64);
+#[serde(transparent)]
+pub struct ClientAddress {
+    bits: NonZeroU64,
+}
 
 impl ClientAddress {
     /// For connections that broke before the node asked for their address.
-    pub const UNKNOWN: Self = Self(NonZeroU64::MAX);
+    pub const UNKNOWN: Self = Self { bits: NonZeroU64::MAX };
 
     pub(crate) const fn bits(self) -> u64 {
-        self.0.get()
+        self.bits.get()
     }
 }
 
@@ -34,14 +37,14 @@ impl From<IpAddr> for ClientAddress {
             IpAddr::V4(address) => V4 | u64::from(u32::from(address)),
             IpAddr::V6(address) => (u128::from(address) >> 64) as u64,
         };
-        // Only the network of the IPv6 loopback address is 0.
-        Self(NonZeroU64::new(bits).unwrap_or(NonZeroU64::MIN))
+        // Only the network of the IPv6 loopback address is 0. It is stored as 1.
+        Self { bits: NonZeroU64::new(bits).unwrap_or(NonZeroU64::MIN) }
     }
 }
 
 impl fmt::Display for ClientAddress {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0.get() {
+        match self.bits() {
             u64::MAX => f.write_str("unknown"),
             1 => Ipv6Addr::LOCALHOST.fmt(f),
             bits if bits >> 32 == V4 >> 32 => Ipv4Addr::from(bits as u32).fmt(f),
@@ -68,7 +71,10 @@ impl fmt::Display for User {
 
 /// Stands for the user that has published a message, on all nodes. Subscribers never see it. The default is an unknown user.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct UserId([u8; 8]);
+#[serde(transparent)]
+pub struct UserId {
+    bytes: [u8; 8],
+}
 
 impl UserId {
     /// All clients without a token, where an address would be too cheap an identity. No address has these bits.
@@ -76,11 +82,11 @@ impl UserId {
 
     /// `bits` is an address, or a hash that a client can't choose.
     pub(crate) const fn new(bits: u64) -> Self {
-        Self(bits.to_le_bytes())
+        Self { bytes: bits.to_le_bytes() }
     }
 
     pub(crate) const fn bits(self) -> u64 {
-        u64::from_le_bytes(self.0)
+        u64::from_le_bytes(self.bytes)
     }
 }
 
@@ -93,7 +99,7 @@ impl UserId {
 pub fn bound_producer(subject: Option<&str>, presented: ProducerId) -> ProducerId {
     // No subject is empty.
     let subject = subject.unwrap_or("").as_bytes();
-    ordinary_producer(owned(digest(&[subject]), digest(&[subject, &presented.0.to_be_bytes()])))
+    ordinary_producer(with_owner(digest(&[subject]), digest(&[subject, &presented.0.to_be_bytes()])))
 }
 
 /// What an MQTT client presents in place of a producer, so that its public id follows from its client id. Its messages have other producers.
@@ -104,10 +110,10 @@ pub(crate) fn producer_of_mqtt_client(client_id: &str) -> ProducerId {
 /// The producer for an idempotency key. A key belongs to a subject, or without a token to an address. The digest has
 /// one more part than that of [`bound_producer`], so no id that a client presents leads to this producer.
 pub(crate) fn producer_of_key(subject: Option<&str>, address: ClientAddress, key: &[u8]) -> ProducerId {
-    let address = address.0.get().to_be_bytes();
+    let address = address.bits().to_be_bytes();
     let bits = match subject.map(str::as_bytes) {
-        Some(subject) => owned(digest(&[subject]), digest(&[subject, &[], key])),
-        None => owned(digest(&[&[], &address]), digest(&[&[], &address, key])),
+        Some(subject) => with_owner(digest(&[subject]), digest(&[subject, &[], key])),
+        None => with_owner(digest(&[&[], &address]), digest(&[&[], &address, key])),
     };
     ProducerId(bits & !KIND_MASK | KEY_KIND)
 }
@@ -142,7 +148,8 @@ const KIND_MASK: u128 = SPECIAL_BIT | SPECIAL_BIT >> 1;
 const KEY_KIND: u128 = SPECIAL_BIT;
 const UNORDERED_KIND: u128 = KIND_MASK;
 
-const fn owned(owner: u128, producer: u128) -> u128 {
+/// The bits of a producer id, from a digest of its user and a digest of the producer.
+const fn with_owner(owner: u128, producer: u128) -> u128 {
     owner << (u128::BITS - OWNER_BITS) | producer >> OWNER_BITS
 }
 
@@ -165,7 +172,8 @@ impl From<ProducerId> for ClientId {
 
 impl fmt::Display for ClientId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:016x}", self.0)
+        let Self(bits) = self;
+        write!(f, "{bits:016x}")
     }
 }
 

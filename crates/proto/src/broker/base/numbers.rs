@@ -8,12 +8,14 @@ macro_rules! serial_number {
 
         impl $name {
             pub(crate) const fn plus(self, count: u32) -> Self {
-                Self(self.0.wrapping_add(count))
+                let Self(number) = self;
+                Self(number.wrapping_add(count))
             }
 
             /// `later - self`, which is negative if `self` is the later one.
             pub(crate) const fn distance(self, later: Self) -> i32 {
-                later.0.wrapping_sub(self.0).cast_signed()
+                let Self(earlier) = self;
+                later.0.wrapping_sub(earlier).cast_signed()
             }
         }
     };

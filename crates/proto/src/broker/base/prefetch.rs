@@ -17,6 +17,8 @@ pub(crate) fn prefetch<T>(value: &T) {
 /// Loads a range of memory, which does not have to be initialised.
 #[inline]
 pub(crate) fn prefetch_bytes<T>(start: *const T, bytes: usize) {
+    // This crate has no `unsafe` code, and the safe function only takes a slice and an index. So the address is expressed as its
+    // distance from an empty slice.
     let origin: &[u8] = &[];
     let first = start.addr().wrapping_sub(origin.as_ptr().addr());
     // The index may be outside of the slice.
@@ -24,5 +26,6 @@ pub(crate) fn prefetch_bytes<T>(start: *const T, bytes: usize) {
     // The number of loads does not depend on the address, so that the loop is unrolled for a constant length.
     let Some(last) = bytes.min(BYTES_MAX).checked_sub(1) else { return };
     (0..last.div_ceil(CACHE_LINE_BYTES)).for_each(|line| load(line * CACHE_LINE_BYTES));
+    // A range that is not aligned may reach into one more line.
     load(last);
 }

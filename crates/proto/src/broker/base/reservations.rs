@@ -13,6 +13,7 @@ use multibeam_wire::Headers;
 use multibeam_wire::link::NodeId;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
+use tracing::debug;
 
 /// Memory of a reservation at the leader. The nodes of a B-tree are at least half full.
 pub(crate) const RESERVATION_BYTES: usize = 2 * size_of::<(Key, Holder)>();
@@ -60,6 +61,7 @@ pub(crate) struct Displaced {
 /// The result of [`Reservations::reserve`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reserved {
+    /// The topic was free, the holder had it already, or its former holder's node has left.
     Granted,
     /// The topic was taken from this holder.
     TakenFrom(Holder),
@@ -126,6 +128,7 @@ impl Reservations {
 
     /// Ends the reservation of a topic that gets a value, and returns its holder.
     pub(crate) fn displace(&mut self, topic: &str) -> Option<Holder> {
+        // Most partitions have no reservations, and this saves a cryptographic hash for each of their values.
         if self.holders.is_empty() {
             return None;
         }
@@ -137,12 +140,14 @@ impl Reservations {
         self.holders.len()
     }
 
+    /// Examines the next few reservations, and removes those of nodes that have left the cluster.
     fn remove_ended(&mut self, routes: &Routes) {
         for _ in 0..EXAMINED_EACH {
             let next = self.holders.range((Excluded(self.examined_to), Unbounded)).next();
             let Some((&key, holder)) = next.or_else(|| self.holders.first_key_value()) else { return };
             self.examined_to = key;
             if routes.has_ended(holder.membership) {
+                debug!(?holder, "removing the reservation of a node that has left");
                 self.holders.remove(&key);
             }
         }
@@ -187,7 +192,8 @@ mod tests {
     #[test]
     fn late_requests_of_an_earlier_holder_change_nothing() {
         let routes = routes_with(&[1, 2]);
-        let (earlier, later) = (holder(10, 2), holder(11, 1));
+        let earlier = holder(10, 2);
+        let later = holder(11, 1);
         let mut reservations = Reservations::default();
         assert_eq!(reservations.reserve("a", earlier, &routes), Reserved::Granted);
         assert_eq!(reservations.reserve("a", later, &routes), Reserved::TakenFrom(earlier));

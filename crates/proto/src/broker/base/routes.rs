@@ -128,6 +128,7 @@ impl Routes {
     /// Adds the client addresses of other nodes, in the order in which clients should try them.
     #[must_use]
     pub fn with_others(self, addresses: impl Iterator<Item = SmolStr>) -> Self {
+        // They are sent to clients in one frame, which has these limits.
         let others = addresses.filter(|address| address.len() <= ADDRESS_BYTES_MAX).take(ADDRESSES_MAX);
         Self { others: others.collect(), ..self }
     }
@@ -171,6 +172,7 @@ impl Routes {
         self.own_membership() != before.own_membership() || self.iter().any(is_renewed)
     }
 
+    /// The node that leads a partition, if any does.
     pub(crate) fn leader(&self, id: PartitionId) -> Option<NodeId> {
         if self.alone.is_some() { Some(self.own.node) } else { self.partitions.get(&id)?.leader }
     }
@@ -192,6 +194,7 @@ impl Routes {
     pub(crate) fn continued(&self, id: PartitionId, position: Position) -> Position {
         let Some(record) = self.record(id) else { return position };
         let offset = record.ancestors.common_offset(position.generation).min(position.offset);
+        // Without a common part the position keeps its generation, so that its subscriber is told of the change by a gap.
         if offset.0 > 0 { Position { generation: record.generation, offset } } else { position }
     }
 

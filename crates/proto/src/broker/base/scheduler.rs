@@ -31,7 +31,15 @@ enum Step {
     /// This many connections have arrived before the round, and were not served yet.
     ByArrival { left: usize, end: u64 },
     /// This many users have not begun their share yet.
-    ByUser { left: usize, serving: Option<(UserKey, u64)> },
+    ByUser { left: usize, serving: Option<Serving> },
+}
+
+/// The user whose share has begun.
+#[derive(Clone, Copy, Debug)]
+struct Serving {
+    user: UserKey,
+    /// The total cost at which its share is used up.
+    end: u64,
 }
 
 impl Scheduler {
@@ -61,15 +69,17 @@ impl Scheduler {
     /// Begins a round over the connections that are queued now, also if the last round is not over. `spent` is a total cost in the unit
     /// of `share`, which does not decrease during a round.
     pub fn begin_round(&mut self, spent: u64, share: u64) {
-        if let Step::ByUser { serving: Some((user, _)), .. } = self.step {
+        // The user whose share was cut short goes to the end, or it would be first in every round that ends early.
+        if let Step::ByUser { serving: Some(Serving { user, .. }), .. } = self.step {
             self.by_user.postpone(user);
         }
+        // While connections wait by user, new ones must not overtake them, so nothing is served by arrival.
         let end = if self.by_user.is_empty() { spent + share.max(1) } else { spent };
         self.step = Step::ByArrival { left: self.arrived.len(), end };
         self.share = share;
     }
 
-    /// The next connection of this round, or `None` if the round is over.
+    /// Takes the next connection of this round, or `None` if the round is over.
     #[inline]
     pub fn next(&mut self, spent: u64, user_of: impl Fn(ClientSlot) -> UserKey) -> Option<ClientSlot> {
         if let Step::ByArrival { left, end } = &mut self.step {
@@ -95,7 +105,8 @@ impl Scheduler {
 
     fn next_by_user(&mut self, spent: u64) -> Option<ClientSlot> {
         let Step::ByUser { left, serving } = &mut self.step else { return None };
-        if let Some((user, end)) = *serving {
+        if let Some(Serving { user, end }) = *serving {
+            // The user is no longer first if all its connections have been served.
             if spent < end && self.by_user.first_user() == Some(user) {
                 return self.by_user.pop();
             }
@@ -106,7 +117,7 @@ impl Scheduler {
             return None;
         };
         *left -= 1;
-        *serving = Some((user, spent + self.share));
+        *serving = Some(Serving { user, end: spent + self.share });
         self.by_user.pop()
     }
 }

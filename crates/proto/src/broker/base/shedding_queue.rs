@@ -19,13 +19,13 @@ impl<T> Default for SheddingQueue<T> {
 impl<T> SheddingQueue<T> {
     pub fn push(&mut self, user: UserKey, item: T) {
         self.queue.push(user, item);
-        self.counts.adjust(user, 0, 1);
+        self.counts.charge(user, 1);
     }
 
     /// Removes the next item. Users are served round-robin.
     pub fn pop(&mut self) -> Option<T> {
         let (user, item) = self.queue.pop_and_postpone()?;
-        self.counts.adjust(user, 1, 0);
+        self.counts.release(user, 1);
         if self.queue.is_empty() {
             self.queue.release_memory();
         }
@@ -36,7 +36,7 @@ impl<T> SheddingQueue<T> {
     pub fn shed(&mut self) -> Option<T> {
         let user =
             if self.most_of_one_user() > 1 { self.counts.largest()? } else { self.queue.last_user()? };
-        self.counts.adjust(user, 1, 0);
+        self.counts.release(user, 1);
         self.queue.pop_newest_of(user)
     }
 
@@ -87,6 +87,7 @@ mod tests {
         }
         assert_eq!([(); 3].map(|()| queue.shed()), [Some(12), Some(11), Some(20)]);
         assert_eq!([(); 3].map(|()| queue.pop()), [Some(30), Some(10), None]);
-        assert!(queue.is_empty() && queue.shed().is_none());
+        assert!(queue.is_empty());
+        assert_eq!(queue.shed(), None);
     }
 }

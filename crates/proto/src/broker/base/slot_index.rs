@@ -43,19 +43,25 @@ impl SlotIndex {
     /// Adds a slot that is not in the index. `hash_of` returns the hash of other slots.
     pub(crate) fn insert(&mut self, hash: u64, slot: u32, hash_of: impl Fn(&u32) -> u64) {
         if self.len == SINGLE_MAX && self.parts.len() == 1 {
-            for known in
-                std::mem::replace(&mut self.parts, vec![HashTable::new(); PARTS]).into_iter().flatten()
-            {
-                let part = self.part(hash_of(&known));
-                self.parts[part].insert_unique(hash_of(&known), known, &hash_of);
-            }
+            self.split(&hash_of);
         }
         let part = self.part(hash);
         self.parts[part].insert_unique(hash, slot, hash_of);
         self.len += 1;
     }
 
-    /// Removes a slot, and frees memory if most of its table is unused.
+    /// Spreads the entries of the single table over [`PARTS`] tables.
+    #[cold]
+    fn split(&mut self, hash_of: impl Fn(&u32) -> u64) {
+        let single = std::mem::replace(&mut self.parts, vec![HashTable::new(); PARTS]);
+        for slot in single.into_iter().flatten() {
+            let hash = hash_of(&slot);
+            let part = self.part(hash);
+            self.parts[part].insert_unique(hash, slot, &hash_of);
+        }
+    }
+
+    /// Removes a slot if it is in the index, and frees memory if most of its table is unused.
     pub(crate) fn remove(&mut self, hash: u64, slot: u32, hash_of: impl Fn(&u32) -> u64) {
         let part = self.part(hash);
         let part = &mut self.parts[part];
@@ -97,7 +103,9 @@ mod tests {
                 }
                 prop_assert_eq!(index.len(), set.len());
             }
-            prop_assert!(set.iter().all(|slot| index.find(hash_of(slot), |other| other == slot).is_some()));
+            for slot in set {
+                prop_assert_eq!(index.find(hash_of(&slot), |other| *other == slot), Some(slot));
+            }
         }
     }
 }

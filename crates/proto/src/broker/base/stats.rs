@@ -264,11 +264,13 @@ stats! {
 
 /// Values of all statistics of one shard.
 #[derive(Clone, Debug)]
-pub struct Stats([u64; Stat::ALL.len()]);
+pub struct Stats {
+    values: [u64; Stat::ALL.len()],
+}
 
 impl Default for Stats {
     fn default() -> Self {
-        Self([0; Stat::ALL.len()])
+        Self { values: [0; Stat::ALL.len()] }
     }
 }
 
@@ -285,30 +287,30 @@ impl Stats {
 
     /// Increases a statistic by `n`.
     pub fn add(&mut self, stat: Stat, n: u64) {
-        self.0[stat as usize] += n;
+        self.values[stat as usize] += n;
     }
 
     /// Decreases a gauge by `n`.
     pub fn sub(&mut self, stat: Stat, n: u64) {
         debug_assert!(stat.kind() == StatKind::Gauge, "{stat:?} only grows");
-        debug_assert!(self.0[stat as usize] >= n, "{stat:?} below zero");
-        self.0[stat as usize] = self.0[stat as usize].saturating_sub(n);
+        debug_assert!(self.values[stat as usize] >= n, "{stat:?} below zero");
+        self.values[stat as usize] = self.values[stat as usize].saturating_sub(n);
     }
 
     pub fn set(&mut self, stat: Stat, value: u64) {
         debug_assert!(stat.kind() == StatKind::Gauge, "{stat:?} only grows");
-        self.0[stat as usize] = value;
+        self.values[stat as usize] = value;
     }
 
     #[must_use]
     pub fn load(&self, stat: Stat) -> u64 {
-        self.0[stat as usize]
+        self.values[stat as usize]
     }
 
     /// All values, in the order of [`Stat::ALL`].
     #[must_use]
     pub fn all(&self) -> &[u64] {
-        &self.0
+        &self.values
     }
 }
 

@@ -65,6 +65,7 @@ pub(crate) struct TrimRun {
 impl TrimRun {
     /// Records that the entry at an offset has only a trim.
     pub(crate) const fn push(&mut self, offset: Offset) {
+        // A message has come in between, so a new run begins.
         if offset.0 != self.to.0 + 1 {
             self.after = Offset(offset.0 - 1);
         }
@@ -95,6 +96,7 @@ impl Trims {
     /// Applies the trim of the entry at an offset. It takes effect before the message of that entry.
     pub fn apply(&mut self, offset: Offset, trim: &Trim) {
         let Trim { limits, burst_to, .. } = self.present;
+        // The default limits retain everything, so they have displaced nothing that would have to stay gone.
         if limits != trim.limits && limits != Limits::default() {
             self.former.push(FormerLimits { limits, burst_to, replaced_at: offset });
             self.former.drain(..self.former.len().saturating_sub(FORMER_MAX));
@@ -112,6 +114,7 @@ impl Trims {
         if trim.time_ms > 0 {
             self.present.time_ms = trim.time_ms;
         }
+        // Former limits only concern the messages before the entry that has replaced them. They are dropped once all those are too old.
         self.former.retain(|former| former.replaced_at.0 > aged_to.0 + 1);
     }
 

@@ -48,7 +48,8 @@ mod tests {
         assert_eq!(Wake::earliest([Wake::Idle, Wake::At(Time(7)), Wake::At(Time(5))]), Wake::At(Time(5)));
         assert_eq!(Wake::earliest([Wake::At(Time(0)), Wake::Now]), Wake::Now);
         assert_eq!(Wake::earliest([]), Wake::Idle);
-        let due = [Wake::Now, Wake::At(Time(5)), Wake::At(Time(6)), Wake::Idle].map(|it| it.is_due(Time(5)));
+        let due =
+            [Wake::Now, Wake::At(Time(5)), Wake::At(Time(6)), Wake::Idle].map(|wake| wake.is_due(Time(5)));
         assert_eq!(due, [true, true, false, false]);
     }
 }
