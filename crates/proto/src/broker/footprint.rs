@@ -71,6 +71,7 @@ pub const fn footprint() -> Footprint {
     Footprint {
         session: size_of::<Option<Client>>() + size_of::<Option<Session>>(),
         link: size_of::<Option<Link>>(),
+        // An entry of a hash table takes its slot and one byte of metadata.
         account: size_of::<Option<(NonZeroU32, Account)>>() + size_of::<u32>() + 1,
         idle_topic: LOG_BYTES,
         subscription: size_of::<Sub>(),

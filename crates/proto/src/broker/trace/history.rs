@@ -81,16 +81,10 @@ pub(crate) enum MessageEvent {
 
 #[derive(Debug)]
 pub(crate) enum Event {
-    Began {
-        sub: SubIndex,
-        from: Position,
-    },
-    Gap {
-        sub: SubIndex,
-        from: Position,
-        to: Position,
-        reason: GapReason,
-    },
+    /// The subscription at index `sub` has started after the position `from`.
+    Began { sub: SubIndex, from: Position },
+    /// The subscription was told that the messages after `from` and up to `to` are missing.
+    Gap { sub: SubIndex, from: Position, to: Position, reason: GapReason },
     /// `last_sent` is the last delivery to the client. `is_by_close` means that the subscription ended with its connection.
     Left {
         sub: SubIndex,
@@ -100,10 +94,9 @@ pub(crate) enum Event {
         last_sent: DeliveryNumber,
         is_by_close: bool,
     },
-    Refused {
-        text: SmolStr,
-        code: ErrorCode,
-    },
+    /// A subscription to a topic or filter was refused.
+    Refused { text: SmolStr, code: ErrorCode },
+    /// The connection has ended. `acknowledges` says whether its protocol has acknowledgements.
     Closed {
         client: ClientInfo,
         ending: Ending,
@@ -141,12 +134,14 @@ impl<T> Ring<T> {
 
     #[inline]
     pub(crate) fn push(&mut self, connection: ConnectionId, at: Time, what: T) {
+        // The history is for the clients that an operator can ask about.
         if connection.is_internal() {
             return;
         }
         if self.entries.len() < self.entries_max {
             return self.entries.push(Recorded { connection, at, what });
         }
+        // A ring without capacity, which is a disabled history, loses each entry at once.
         let Some(oldest) = self.entries.get_mut(self.oldest) else {
             self.displaced_at = Some(at);
             return;
@@ -187,7 +182,8 @@ mod tests {
             for pushed in 1..10_u64 {
                 ring.push(ConnectionId::default(), Time(pushed), pushed);
                 let displaced = pushed.saturating_sub(entries_max as u64);
-                assert!(ring.iter().map(|entry| entry.what).eq(displaced + 1..=pushed), "{ring:?}");
+                let kept: Vec<u64> = ring.iter().map(|entry| entry.what).collect();
+                assert_eq!(kept, Vec::from_iter(displaced + 1..=pushed));
                 assert_eq!(ring.displaced_at, (displaced > 0).then_some(Time(displaced)));
             }
         }

@@ -29,6 +29,7 @@ pub const SLOWEST_SECONDS: usize = 60;
 /// Maximum number of traces in progress. A connection uses the one at its slot modulo this number.
 const TRACES: usize = 1024;
 
+/// A part of the way of a message. See the drawing in the module's documentation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Stage {
     Stored,
@@ -58,6 +59,7 @@ pub struct Histogram {
 impl Histogram {
     #[inline]
     pub fn record(&mut self, us: u64) {
+        // One is subtracted because the bound of a bucket belongs to it.
         let doublings = u64::BITS - (us.saturating_sub(1) / FIRST_BOUND_US).leading_zeros();
         self.counts[(doublings as usize).min(BUCKETS - 1)] += 1;
         self.sum_us = self.sum_us.wrapping_add(us);
@@ -91,6 +93,7 @@ impl Histogram {
         let mut rank = self.count() as f64 * quantile;
         let mut low = 0;
         for (bound, count) in self.buckets() {
+            // The last bucket has no upper bound, so its values count as its lower one.
             let high = bound.unwrap_or(low);
             if count > 0 && rank <= count as f64 {
                 return Some(low + ((high - low) as f64 * rank / count as f64) as u64);
@@ -148,9 +151,10 @@ impl LatencyReport {
                 .or_default()
                 .iter_mut()
                 .zip(&stages)
-                .for_each(|(own, it)| own.merge(it));
+                .for_each(|(own, other)| own.merge(other));
         }
         self.slowest.extend(other.slowest);
+        // The slowest message of each second and stage is sorted first, and is the one that `dedup_by_key` keeps.
         self.slowest.sort_by_key(|timed| (second(timed.ended), timed.stage, std::cmp::Reverse(timed.us)));
         self.slowest.dedup_by_key(|timed| (second(timed.ended), timed.stage));
     }
@@ -159,8 +163,11 @@ impl LatencyReport {
 /// What the trace of a session waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Tracing {
+    /// The session has no trace.
     None,
+    /// The socket has to accept the message.
     Send,
+    /// The client has to acknowledge it.
     Ack,
 }
 
@@ -203,20 +210,27 @@ impl Latencies {
         now: Time,
         message: impl FnOnce() -> Timed,
     ) {
-        let at = self.classes.iter().position(|(known, _)| *known == class).unwrap_or_else(|| {
-            // Class ids are never reused, so the lowest ones mostly belong to removed classes.
-            if self.classes.len() == 2 * CLASSES_MAX {
-                self.classes.sort_by_key(|(class, _)| std::cmp::Reverse(*class));
-                self.classes.pop();
-            }
-            self.classes.push((class, Default::default()));
-            self.classes.len() - 1
-        });
-        self.classes[at].1[stage as usize].record(us);
+        let at =
+            self.classes.iter().position(|(id, _)| *id == class).unwrap_or_else(|| self.add_class(class));
+        let (_, histograms) = &mut self.classes[at];
+        histograms[stage as usize].record(us);
         let slowest = &mut self.slowest[second(now) as usize % SLOWEST_SECONDS][stage as usize];
-        if slowest.as_ref().is_none_or(|known| known.us < us || second(known.ended) != second(now)) {
+        // The entry may still be from the same second of an earlier minute.
+        if slowest.as_ref().is_none_or(|so_far| so_far.us < us || second(so_far.ended) != second(now)) {
             *slowest = Some(message());
         }
+    }
+
+    /// Adds histograms for a class, and returns their index.
+    #[cold]
+    fn add_class(&mut self, class: ClassId) -> usize {
+        // Class ids are never reused, so the lowest ones mostly belong to removed classes.
+        if self.classes.len() == 2 * CLASSES_MAX {
+            self.classes.sort_by_key(|(class, _)| std::cmp::Reverse(*class));
+            self.classes.pop();
+        }
+        self.classes.push((class, Default::default()));
+        self.classes.len() - 1
     }
 
     /// The slot for a trace of this connection, if it is free.
@@ -224,9 +238,10 @@ impl Latencies {
         Some(&mut self.traces[slot as usize % TRACES]).filter(|trace| trace.is_none())
     }
 
+    /// Takes the trace of a connection if `is_over` holds for it. Its slot may have the trace of another connection instead.
     fn take_if(&mut self, connection: ConnectionId, is_over: impl FnOnce(&Sample) -> bool) -> Option<Sample> {
         self.traces[connection.slot as usize % TRACES]
-            .take_if(|it| it.connection == connection && is_over(it))
+            .take_if(|trace| trace.connection == connection && is_over(trace))
     }
 
     /// Records the stage of a trace that ends now.
@@ -256,10 +271,12 @@ impl Latencies {
         true
     }
 
-    /// Returns whether the trace of the connection has ended.
+    /// Handles an acknowledgement of all deliveries up to `acked`. Returns whether that has ended the trace of the connection.
     pub(crate) fn handle_ack(&mut self, id: ConnectionId, acked: DeliveryNumber, now: Time) -> bool {
-        let trace = self.take_if(id, |trace| trace.frame.is_some_and(|frame| frame.distance(acked) >= 0));
-        trace.map(|mut trace| self.end_stage(&mut trace, Stage::Acknowledged, now)).is_some()
+        let is_acked = |trace: &Sample| trace.frame.is_some_and(|frame| frame.distance(acked) >= 0);
+        let Some(mut trace) = self.take_if(id, is_acked) else { return false };
+        self.end_stage(&mut trace, Stage::Acknowledged, now);
+        true
     }
 
     /// Cancels the trace of the subscription at index `sub`, whose message may never be sent. If `sub` is `None`, cancels any
@@ -299,7 +316,10 @@ mod tests {
         let earlier = histogram;
         assert_eq!(histogram.since(&earlier).quantile_us(0.5), None);
         (0..100).for_each(|at| histogram.record(if at < 50 { 100 } else { 1000 }));
-        assert_eq!([0.25, 0.75].map(|it| histogram.since(&earlier).quantile_us(it)), [Some(96), Some(768)]);
+        assert_eq!(
+            [0.25, 0.75].map(|quantile| histogram.since(&earlier).quantile_us(quantile)),
+            [Some(96), Some(768)]
+        );
     }
 
     #[test]
@@ -315,8 +335,10 @@ mod tests {
             let timed = Timed { stage, us, ended, partition, position, topic, client };
             latencies.record(partition.class, stage, us, ended, || timed);
         }
-        let slowest =
-            |ms: u64| latencies.report(Time(ms * 1000)).slowest.iter().map(|it| it.us).collect::<Vec<_>>();
-        assert_eq!((slowest(60_500), slowest(61_000)), (vec![7, 1, 2], vec![1, 2]));
+        let slowest = |ms: u64| {
+            latencies.report(Time(ms * 1000)).slowest.iter().map(|timed| timed.us).collect::<Vec<_>>()
+        };
+        assert_eq!(slowest(60_500), [7, 1, 2]);
+        assert_eq!(slowest(61_000), [1, 2]);
     }
 }

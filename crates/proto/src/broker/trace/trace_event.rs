@@ -65,12 +65,15 @@ pub struct TimelineEntry {
 }
 
 impl NodeTrace {
+    /// Adds an event. Of the sends of all shards, only the first and the last one are kept.
     pub(crate) fn add(&mut self, event: TraceEvent, at: Time) {
         let has_capacity = self.events.len() < EVENTS_MAX;
-        match (event, self.events.iter_mut().find(|(known, _)| *known == event)) {
-            (TraceEvent::FirstSent, Some((_, known))) => *known = at.min(*known),
-            (TraceEvent::LastSent, Some((_, known))) => *known = at.max(*known),
-            _ => self.events.extend(has_capacity.then_some((event, at))),
+        let earlier = self.events.iter_mut().find(|(other, _)| *other == event);
+        match (event, earlier) {
+            (TraceEvent::FirstSent, Some((_, first_at))) => *first_at = at.min(*first_at),
+            (TraceEvent::LastSent, Some((_, last_at))) => *last_at = at.max(*last_at),
+            _ if has_capacity => self.events.push((event, at)),
+            _ => {}
         }
     }
 }
@@ -87,14 +90,17 @@ impl MessageReport {
         }
     }
 
-    /// The time that each node's clock showed when the first node answered.
-    fn nows(&self) -> impl Iterator<Item = (NodeId, &NodeTrace, i64)> {
-        let first = self.nodes.values().next().map_or(0, |first| first.now.0.cast_signed());
-        self.nodes.iter().map(move |(node, known)| {
-            let now = known.now.0.cast_signed();
-            let later =
-                now.wrapping_sub(first).wrapping_add(MINUTE_US / 2).rem_euclid(MINUTE_US) - MINUTE_US / 2;
-            (*node, known, now.wrapping_sub(if later.abs() <= ANSWERS_WITHIN_US { later } else { 0 }))
+    /// Each node with its trace, and the time in microseconds that its clock showed when the first node answered.
+    fn aligned_traces(&self) -> impl Iterator<Item = (NodeId, &NodeTrace, i64)> {
+        let first_now_us = self.nodes.values().next().map_or(0, |first| first.now.0.cast_signed());
+        self.nodes.iter().map(move |(node, trace)| {
+            let now_us = trace.now.0.cast_signed();
+            // Clocks that agree differ by whole minutes, so the rest of the difference is how much later this node has answered.
+            let difference_us = now_us.wrapping_sub(first_now_us);
+            let later_us = difference_us.wrapping_add(MINUTE_US / 2).rem_euclid(MINUTE_US) - MINUTE_US / 2;
+            // If the clocks do not agree, it is closer to the truth that both nodes have answered at the same time.
+            let correction_us = if later_us.abs() <= ANSWERS_WITHIN_US { later_us } else { 0 };
+            (*node, trace, now_us.wrapping_sub(correction_us))
         })
     }
 
@@ -102,19 +108,17 @@ impl MessageReport {
     #[must_use]
     pub fn timeline(&self) -> Vec<TimelineEntry> {
         let mut timeline = Vec::new();
-        for (node, known, now) in self.nows() {
-            let entry = |&(event, at): &(TraceEvent, Time)| TimelineEntry {
-                ago_us: now.wrapping_sub(at.0.cast_signed()),
-                event,
-                node,
-            };
-            timeline.extend(
-                known
-                    .events
-                    .iter()
-                    .map(entry)
-                    .filter(|it| it.event != TraceEvent::LastSent || known.sent > 1),
-            );
+        for (node, trace, now_us) in self.aligned_traces() {
+            for &(event, at) in &trace.events {
+                // With a single subscription, the last send is the same as the first.
+                if event != TraceEvent::LastSent || trace.sent > 1 {
+                    timeline.push(TimelineEntry {
+                        ago_us: now_us.wrapping_sub(at.0.cast_signed()),
+                        event,
+                        node,
+                    });
+                }
+            }
         }
         timeline.sort_by_key(|entry| (std::cmp::Reverse(entry.ago_us), entry.event));
         timeline
@@ -122,12 +126,12 @@ impl MessageReport {
 
     /// Nodes whose delivery history does not go back `ago_us`.
     pub fn incomplete(&self, ago_us: i64) -> impl Iterator<Item = NodeId> {
-        let is_short = move |(node, known, now): (NodeId, &NodeTrace, i64)| {
-            (known.complete_since > Time(0)
-                && now.wrapping_sub(known.complete_since.0.cast_signed()) <= ago_us)
-                .then_some(node)
-        };
-        self.nows().filter_map(is_short)
+        self.aligned_traces().filter_map(move |(node, trace, now_us)| {
+            // The time is 0 if the history has never overwritten anything.
+            let has_overwritten = trace.complete_since > Time(0);
+            let reach_us = now_us.wrapping_sub(trace.complete_since.0.cast_signed());
+            (has_overwritten && reach_us <= ago_us).then_some(node)
+        })
     }
 }
 

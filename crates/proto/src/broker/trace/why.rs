@@ -127,13 +127,14 @@ impl Report {
     /// Adds the report of another shard or node, and keeps the `last` messages.
     pub fn merge(&mut self, other: Self, last: usize) {
         for (position, age_ms) in other.messages {
-            let known = self.messages.entry(position).or_default();
-            *known = age_ms.max(*known);
+            let oldest_ms = self.messages.entry(position).or_default();
+            *oldest_ms = age_ms.max(*oldest_ms);
         }
         while self.messages.len() > last {
             self.messages.pop_first();
         }
         self.sessions.extend(other.sessions);
+        // `None` sorts first, so the limit cuts off the sessions that have ended longest ago.
         self.sessions.sort_by_key(|session| session.ended.map(|(_, ago_ms)| ago_ms));
         self.is_cut |= other.is_cut || self.sessions.len() > SESSIONS_MAX;
         self.sessions.truncate(SESSIONS_MAX);
@@ -144,15 +145,17 @@ impl Report {
     pub fn verdicts(&self) -> Vec<Line> {
         let is_connected = self.sessions.iter().any(|session| session.ended.is_none());
         let line = |(position, age_ms): (&Position, &u64)| {
-            let of = |(at, session)| Some((self.judge(session, *position, *age_ms, is_connected)?, Some(at)));
-            let best = self.sessions.iter().enumerate().filter_map(of).min();
+            let verdict_of =
+                |(at, session)| Some((self.judge(session, *position, *age_ms, is_connected)?, Some(at)));
+            // The first variant of `Verdict` is the most informative one.
+            let best = self.sessions.iter().enumerate().filter_map(verdict_of).min();
             let (verdict, session) = best.unwrap_or((Verdict::NotConnected, None));
             Line { after: None, position: *position, age_ms: Some(*age_ms), verdict, session }
         };
         let mut lines: Vec<Line> = self.messages.iter().map(line).collect();
         for (at, session) in self.sessions.iter().enumerate() {
             for &(from, position, reason) in session.spans.iter().flat_map(|span| &span.gaps) {
-                let verdict = of_gap(reason);
+                let verdict = verdict_of_gap(reason);
                 lines.push(Line { after: Some(from), position, age_ms: None, verdict, session: Some(at) });
             }
         }
@@ -160,7 +163,7 @@ impl Report {
         lines
     }
 
-    /// Returns `None` if the session has no information about the message.
+    /// What a session says about a message, or `None` if it has no information. `is_connected` says whether the client has any open session.
     fn judge(
         &self,
         session: &SessionReport,
@@ -170,22 +173,31 @@ impl Report {
     ) -> Option<Verdict> {
         let of_spans =
             session.spans.iter().filter_map(|span| self.judge_span(session, span, position, age_ms));
-        of_spans.min().or_else(|| match session.ended {
+        if let Some(verdict) = of_spans.min() {
+            return Some(verdict);
+        }
+        // No subscription of this session has covered the message, so the session itself has to explain why.
+        let (events_reach_ms, _) = session.reach_ms;
+        match session.ended {
+            // The message was published after the session had ended.
             Some((_, ago_ms)) if age_ms <= ago_ms => {
                 // A later session that was open by then has the better explanation.
                 let is_last =
                     |other: &SessionReport| other.ended.is_none_or(|(_, ms)| ms >= ago_ms || ms < age_ms);
                 let was_subscribed = !session.spans.is_empty();
-                (!is_connected || (was_subscribed && self.sessions.iter().all(is_last)))
-                    .then_some(Verdict::NotConnected)
+                let explains = !is_connected || (was_subscribed && self.sessions.iter().all(is_last));
+                explains.then_some(Verdict::NotConnected)
             }
+            // The open session is left to explain the message.
             Some(_) if is_connected => None,
             _ if session.lacks_right => Some(Verdict::NoRight),
-            _ if age_ms >= session.reach_ms.0 => Some(Verdict::Unknown),
+            // The session may have had a subscription whose events are overwritten.
+            _ if age_ms >= events_reach_ms => Some(Verdict::Unknown),
             _ => Some(Verdict::NotSubscribed),
-        })
+        }
     }
 
+    /// What one subscription says about a message. `None` if it began after the message, or was ended before it got there.
     fn judge_span(
         &self,
         session: &SessionReport,
@@ -193,9 +205,11 @@ impl Report {
         position: Position,
         age_ms: u64,
     ) -> Option<Verdict> {
+        let (events_reach_ms, sends_reach_ms) = session.reach_ms;
         if span.from >= Some(position) {
             return None;
         }
+        // The subscription has not come as far as the message.
         if span.to < Some(position) {
             let has_ended_first = session.ended.is_some() && span.is_open;
             return match (span.is_open, session.is_blocked) {
@@ -207,12 +221,14 @@ impl Report {
         }
         if let Some((.., reason)) = span.gaps.iter().find(|(from, to, _)| *from < position && position <= *to)
         {
-            return Some(of_gap(*reason));
+            return Some(verdict_of_gap(*reason));
         }
         // The history must be complete since the subscription began, or since the message was published.
-        if span.from.is_none() && age_ms >= session.reach_ms.0 {
+        if span.from.is_none() && age_ms >= events_reach_ms {
             return Some(Verdict::Unknown);
         }
+        // A send may be acknowledged in part. Its unacknowledged frames are the last ones, so the message is acknowledged if at least
+        // as many later messages are in the send.
         let is_covered = |(to, frames): &(Position, u32)| {
             self.messages.keys().filter(|later| position < **later && *later <= to).count()
                 >= *frames as usize
@@ -222,7 +238,7 @@ impl Report {
             Verdict::Sent
         } else if session.is_all_acked || span.acked_to >= Some(position) || send.is_some_and(is_covered) {
             Verdict::Acknowledged
-        } else if span.acked_to.is_none() && age_ms >= session.reach_ms.1 {
+        } else if span.acked_to.is_none() && age_ms >= sends_reach_ms {
             Verdict::Unknown
         } else if session.ended.is_some() {
             Verdict::Unacknowledged
@@ -232,7 +248,7 @@ impl Report {
     }
 }
 
-fn of_gap(reason: u64) -> Verdict {
+fn verdict_of_gap(reason: u64) -> Verdict {
     if reason == multibeam_wire::GapReason::Conflated.number() {
         Verdict::Conflated
     } else {
