@@ -52,17 +52,18 @@ use scans::{Scans, Task};
 use shared_entries::SharedEntries;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use tracing::debug;
 use upstream::Upstream;
 use watermarks::Watermarks;
 
-/// Smaller users are all alike to the node with the original log.
+/// A user with this much in the ledger is *large*. Smaller users are all alike to the node with the original log.
 const LARGE_USER_BYTES: u32 = 16 << 10;
 
 /// The user whose subscription opens a topic log.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Opener {
     pub(crate) user: UserKey,
-    /// What it has in the ledger.
+    /// The memory that the ledger of its shard charges to that user.
     pub(crate) bytes: u32,
 }
 
@@ -76,8 +77,8 @@ impl Opener {
 pub(crate) struct FeedsState {
     /// For each thread, the requests that wait for a free slot in its ring.
     requests: Vec<VecDeque<Request>>,
-    /// For each thread, the unanswered requests to follow.
-    follows: Vec<usize>,
+    /// For each thread, the number of this shard's requests to follow that it has not answered.
+    unanswered_follows: Vec<usize>,
     /// Copies that can't follow their logs until the home shard reaches a node with the partition.
     unreachable: BTreeSet<(PartitionId, TopicLogId)>,
     /// Requests of readers. They are answered with the commits of the turn, because only then is it known whether this node has
@@ -92,6 +93,7 @@ pub(crate) struct FeedsState {
     nodes: NodeReaders,
     /// For the copies that large users have opened, those users. They have their own share of a ring, and the node with the original log refuses them first.
     large_openers: BTreeMap<LogSlot, Opener>,
+    /// For each partition of which this home shard is or was a proxy, the node that it follows.
     upstreams: BTreeMap<PartitionId, Upstream>,
     scans: Scans,
     watermarks: Watermarks,
@@ -111,7 +113,7 @@ impl FeedsState {
         let requests = (0..threads).map(|_| VecDeque::new()).collect();
         Self {
             requests,
-            follows: vec![0; threads],
+            unanswered_follows: vec![0; threads],
             lagging: (0..threads).map(|_| LaggingQueue::default()).collect(),
             ..Self::default()
         }
@@ -138,21 +140,20 @@ impl FeedsState {
 
     /// Whether a copy waits for another node.
     pub(crate) fn awaits_peers(&self, logs: &Logs) -> bool {
-        let waits = |(id, upstream): (&PartitionId, &Upstream)| {
-            upstream.is_waiting() && logs.of_partition(*id, true, 0).next().is_some()
-        };
+        let waits =
+            |(id, upstream): (&PartitionId, &Upstream)| upstream.is_waiting() && logs.has_proxied(*id);
         !self.unreachable.is_empty() || self.pages.awaits_peers() || self.upstreams.iter().any(waits)
     }
 
     pub(crate) fn invariants(&self, logs: &Logs, turn: &Turn) {
-        assert!(
-            self.unreachable.iter().all(|(_, id)| logs.slot(*id).is_some()),
-            "a removed copy waits for its partition"
-        );
+        for (_, id) in &self.unreachable {
+            assert!(logs.slot(*id).is_some(), "the removed copy {id:?} waits for its partition");
+        }
         for log in logs.iter() {
             let is_home = log.home == turn.setup.id;
             assert_eq!(is_home, log.source != Source::HomeShard, "{} has the wrong source", log.text);
             assert!(is_home || log.readers().is_empty(), "a copy of {} has readers", log.text);
+            // Such a log is in no order of eviction, so it would stay for ever unless a reader is still on its way to it.
             if log.is_idle() && log.is_kept_for_nodes() && !self.has_backlog() {
                 let name = log.name();
                 assert!(
@@ -172,7 +173,7 @@ impl FeedsState {
                     log.text
                 );
                 assert!(
-                    self.nodes.knows(cursor.reader),
+                    self.nodes.is_in_use(cursor.reader),
                     "{:?} follows {} without a link",
                     cursor.reader,
                     log.text
@@ -200,11 +201,16 @@ impl Feeds<'_> {
         if name.partition.home(self.turn.setup.shards) == self.turn.setup.id {
             return self.open_on_home_shard(name, opener);
         }
-        self.logs.find_name(name).unwrap_or_else(|| self.open_copy(name, false, opener))
+        self.logs.find_name(name).unwrap_or_else(|| self.open_copy(name, Source::HomeShard, opener))
     }
 
-    fn open_copy(&mut self, name: &TopicLogName, is_proxied: bool, opener: Opener) -> LogSlot {
-        let slot = self.logs.open_copy(name, name.partition.home(self.turn.setup.shards), is_proxied);
+    /// Opens a copy that does not exist yet. The caller has to request its state.
+    fn open_copy(&mut self, name: &TopicLogName, source: Source, opener: Opener) -> LogSlot {
+        let slot = self.logs.open_copy(name, name.partition.home(self.turn.setup.shards), source);
+        debug!(
+            partition = %name.partition, topic = %name.text, ?source, copy = ?self.logs.id(slot),
+            "opened a copy of a topic log"
+        );
         if opener.bytes >= LARGE_USER_BYTES {
             self.state.large_openers.insert(slot, opener);
         }
@@ -217,6 +223,7 @@ impl Feeds<'_> {
         if !log.is_idle() || self.predecessor(slot).is_some() {
             return;
         }
+        // The successor is found by the name of this log, so that has to happen before this log is removed.
         let successor = if self.is_superseded(log) { self.other_log(log) } else { None };
         match log.source {
             Source::Replica => self.logs.release(slot),
@@ -238,6 +245,11 @@ impl Feeds<'_> {
             "{} has moved, and still has subscribers",
             self.logs[slot].text
         );
+        let log = &self.logs[slot];
+        debug!(
+            partition = %log.partition, topic = %log.text, head = %log.head(),
+            "removing a topic log whose topic has moved to another partition"
+        );
         self.end_node_readers(slot);
         self.state.large_openers.remove(&slot);
         self.state.unreachable.remove(&(self.logs[slot].partition, self.logs.id(slot)));
@@ -246,7 +258,7 @@ impl Feeds<'_> {
         } else if self.logs[slot].filter {
             self.logs.remove(slot);
         } else {
-            // Subscribers of filters stay in the partition, and miss the messages.
+            // Subscribers of filters stay in the partition and miss the messages, so the partition has to remember the loss.
             self.logs.evict_topic(slot);
         }
     }
@@ -256,7 +268,7 @@ impl Feeds<'_> {
         let classes = Arc::clone(&self.turn.config.classes);
         self.state.upstreams.retain(|id, _| classes.contains(*id));
         self.state.watermarks.remove_unknown(&classes);
-        // The other node ignores requests for such a partition.
+        // The other node ignores requests for such a partition, so their senders would wait for ever.
         self.fail_forwarded(|_, partition| !classes.contains(partition));
     }
 
@@ -279,7 +291,9 @@ impl Feeds<'_> {
         for peer in self.outbox.peers_mut() {
             let node = peer.replica().node;
             let is_upstream = || self.state.upstream_node(partition) == Some(node);
-            if self.partitions.concerns(partition, node).is_some_and(|concerns| concerns || is_upstream()) {
+            // A partition that is not open on this shard has nothing to send, not even to an upstream node.
+            let Some(is_concerned) = self.partitions.concerns(partition, node) else { continue };
+            if is_concerned || is_upstream() {
                 peer.set_pending(partition, true);
             }
         }

@@ -1,6 +1,14 @@
 //! [`Logs`]: the topic logs of a shard, with the indexes for filters, last values, retention, and the memory budget.
 //!
 //! A log is found by its name or its slot. This module knows nothing about replication, so callers pass in a partition's end.
+//!
+//! The files of `log/` use these terms:
+//!
+//! * A *subscriber* is a client of this shard. A *reader* is another shard or node that keeps a copy of a log.
+//! * A log is *idle* if it has neither. An idle topic stays only for its messages, and may be evicted as a whole.
+//! * The *head* of a log is the position of its newest message, even if that message has been evicted.
+//! * A *proxied* log follows a log of another node, because this node has no replica of the partition.
+//! * An *outdated* log still has the state of an earlier generation of its partition, see [`outdated`].
 
 mod ages;
 pub(crate) mod blocks;
@@ -13,7 +21,7 @@ pub(crate) mod frames;
 pub(crate) mod idle;
 mod limits;
 pub(crate) mod losses;
-mod marks;
+pub(crate) mod marks;
 pub(crate) mod matching;
 mod memory;
 mod outdated;
@@ -35,7 +43,6 @@ use crate::broker::base::slot_index::SlotIndex;
 use crate::broker::base::wake::Wake;
 use crate::class::{ClassId, ClassSet, LaneId, PartitionId};
 use crate::ids::{ShardId, TopicLogId};
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use ages::Ages;
 use budgets::StoredBytes;
@@ -53,13 +60,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Index, IndexMut};
 use std::sync::Arc;
 use topic_log::{Source, TopicLog};
+use tracing::debug;
 use values::Values;
 
 /// See the module's documentation. Indexing panics if the slot has no log.
 #[derive(Debug)]
 pub(crate) struct Logs {
+    /// The slots of all logs, by the hash of their [`NameKey`].
     names: SlotIndex,
     /// The topic log that was found last, cached because each publish looks up its topic several times.
+    /// It is only a hint: the slot may be empty, or have another log by now.
     recent: Cell<LogSlot>,
     /// Key of the hash, secret because clients choose the names.
     secret: u64,
@@ -72,11 +82,12 @@ pub(crate) struct Logs {
     filters: FilterIndex,
     /// The losses of the filters that have needed it for their pages, by the slots of their logs.
     trackers: BTreeMap<LogSlot, LossTracker>,
+    /// Counts the requests for a tracker, so that each tracker gets another id.
     trackers_opened: u64,
     /// Buffer for the filters that match a topic.
     matching: Vec<LogSlot>,
     pub(crate) values: Values,
-    /// The memory of messages.
+    /// The memory of messages, and the order in which they are evicted.
     pools: Pools,
     /// The present limits, including what the shard has borrowed.
     pub(crate) budgets: StoredBytes,
@@ -94,6 +105,7 @@ pub(crate) struct Logs {
     idle: Pools,
     /// What was added to that since the start, other than for caches.
     idle_bytes_added: usize,
+    /// When a replica of this shard last caught up by a snapshot.
     last_copy_finished_at: Time,
     ages: Ages,
     /// The memory of the logs that other nodes follow, without their messages.
@@ -196,23 +208,34 @@ impl Logs {
         self.table.end()
     }
 
-    fn find(&self, text: &str, filter: Option<LaneId>, is_proxied: bool) -> Option<LogSlot> {
-        let same = |slot: &LogSlot| {
-            self.table.at(*slot).is_some_and(|topic_log| {
-                topic_log.text.as_str() == text
-                    && topic_log.filter == filter.is_some()
-                    && topic_log.is_proxied() == is_proxied
-                    && filter.map_or_else(|| !self.has_moved(topic_log), |at| at == topic_log.lane_id())
-            })
-        };
-        if same(&self.recent.get()) {
+    /// Finds a log by its key, even if it is outdated. The result becomes the hint for the next lookup.
+    fn find(&self, key: NameKey<'_>) -> Option<LogSlot> {
+        let has_key = |slot: &LogSlot| self.table.at(*slot).is_some_and(|log| self.has_key(log, key));
+        if has_key(&self.recent.get()) {
             return Some(self.recent.get());
         }
-        let found = self.names.find(name_hash(self.secret, text, filter, is_proxied), same);
+        let found = self.names.find(key.hash(self.secret), has_key);
         self.recent.set(found.unwrap_or_default());
         found
     }
 
+    #[inline]
+    fn has_key(&self, log: &TopicLog, key: NameKey<'_>) -> bool {
+        if log.text.as_str() != key.text
+            || log.filter != key.filter_lane.is_some()
+            || log.is_proxied() != key.is_proxied
+        {
+            return false;
+        }
+        match key.filter_lane {
+            Some(lane) => lane == log.lane_id(),
+            // The key of a topic has no partition. While the classes change, the log in the former partition must not
+            // be taken for the one in the new partition.
+            None => !self.has_moved(log),
+        }
+    }
+
+    /// Whether a change of the classes has moved the topic of this log to another partition.
     #[inline]
     fn has_moved(&self, topic: &TopicLog) -> bool {
         self.has_moved_topics && self.classes.partition_of(&topic.text) != topic.partition
@@ -230,12 +253,12 @@ impl Logs {
 
     /// The log of a topic, unless it is outdated.
     pub(crate) fn find_topic(&self, topic: &str) -> Option<LogSlot> {
-        self.find(topic, None, false).filter(|slot| !self.is_outdated(*slot))
+        self.find(NameKey::of_topic(topic)).filter(|slot| !self.is_outdated(*slot))
     }
 
     /// As [`Logs::find_topic`], but faster if the same log was found last.
     #[inline]
-    pub(crate) fn find_known(&self, topic: &SmolStr) -> Option<LogSlot> {
+    pub(crate) fn find_topic_fast(&self, topic: &SmolStr) -> Option<LogSlot> {
         let is_wanted =
             |log: &TopicLog| log.text == *topic && !log.filter && !log.is_proxied() && !self.has_moved(log);
         let recent = self.recent.get();
@@ -248,14 +271,15 @@ impl Logs {
 
     /// The log with this name, even if it is outdated.
     pub(crate) fn find_name(&self, name: &TopicLogName) -> Option<LogSlot> {
-        self.find(&name.text, name.key(), false)
+        self.find(NameKey::of_name(name))
     }
 
     /// As [`Logs::find_name`], for a log of this home shard that follows one of another node.
     pub(crate) fn find_proxied(&self, name: &TopicLogName) -> Option<LogSlot> {
-        self.find(&name.text, name.key(), true)
+        self.find(NameKey { is_proxied: true, ..NameKey::of_name(name) })
     }
 
+    /// The id of the log in a slot. For an empty slot, it is an id that no log ever has.
     pub(crate) fn id(&self, slot: LogSlot) -> TopicLogId {
         TopicLogId { slot, generation: self.table.used(slot).unwrap_or_default() }
     }
@@ -274,15 +298,16 @@ impl Logs {
 
     /// Prefetches the log that most likely belongs to `topic`.
     pub(crate) fn prefetch_topic(&self, topic: &str) {
-        if let Some(slot) = self.names.find(name_hash(self.secret, topic, None, false), |_| true) {
+        // Comparing the names would wait for the very cache miss that the prefetch is meant to hide.
+        if let Some(slot) = self.names.find(NameKey::of_topic(topic).hash(self.secret), |_| true) {
             self.prefetch(slot);
         }
     }
 
     /// The slot of a topic log; `None` if it was removed.
     pub(crate) fn slot(&self, id: TopicLogId) -> Option<LogSlot> {
-        let used = self.table.used(id.slot)?;
-        if used == id.generation || mutations::on(Mutation::StaleToken) { Some(id.slot) } else { None }
+        // Slots are reused, so another log may have this one by now.
+        (self.table.used(id.slot)? == id.generation).then_some(id.slot)
     }
 
     /// The logs with this name: the log of this node's replica (or a copy of it), and the proxied log. Both exist while readers
@@ -291,17 +316,24 @@ impl Logs {
         [self.find_name(name), self.find_proxied(name)].into_iter().flatten()
     }
 
-    /// The logs of a partition of this home shard, starting at slot `from`: either the proxied ones or those of this node's
-    /// replica. Outdated logs are left out.
-    pub(crate) fn of_partition(
-        &self,
-        id: PartitionId,
-        is_proxied: bool,
-        from: LogSlot,
-    ) -> impl Iterator<Item = LogSlot> {
-        let slots =
-            self.partitions.get(&id).map(|logs| if is_proxied { &logs.proxied } else { &logs.stored });
-        slots.into_iter().flat_map(move |slots| slots.range(from..).copied())
+    /// The logs of a partition in this node's replica, ordered by slot. Outdated logs are left out.
+    pub(crate) fn stored_logs(&self, id: PartitionId) -> impl Iterator<Item = LogSlot> {
+        self.partitions.get(&id).into_iter().flat_map(|logs| logs.stored.iter().copied())
+    }
+
+    /// The first of [`Logs::stored_logs`] from the slot `from` on.
+    pub(crate) fn next_stored(&self, id: PartitionId, from: LogSlot) -> Option<LogSlot> {
+        self.partitions.get(&id)?.stored.range(from..).next().copied()
+    }
+
+    /// The first proxied log of a partition from the slot `from` on.
+    pub(crate) fn next_proxied(&self, id: PartitionId, from: LogSlot) -> Option<LogSlot> {
+        self.partitions.get(&id)?.proxied.range(from..).next().copied()
+    }
+
+    /// Whether a partition has any proxied log.
+    pub(crate) fn has_proxied(&self, id: PartitionId) -> bool {
+        self.partitions.get(&id).is_some_and(|logs| !logs.proxied.is_empty())
     }
 
     /// The number of logs of a partition in this node's replica.
@@ -326,11 +358,14 @@ impl Logs {
         *evicted_to = head.max(*evicted_to);
     }
 
-    /// Returns the last values that have moved, each with the partition that it was in. The caller has to remove the logs that have
-    /// moved, and then call [`Logs::end_class_change`].
+    /// Begins a change of the classes. It removes the last values whose topics have moved, and returns each with the partition
+    /// that it was in. The caller has to remove the logs that have moved, and then call [`Logs::end_class_change`].
     pub(crate) fn set_classes(&mut self, classes: Arc<ClassSet>) -> Vec<(PartitionId, Arc<Entry>)> {
         let losing: Vec<ClassId> = self.classes.losing_topics_to(&classes).map(|(id, _)| id).collect();
         let moved = self.values.remove_moved(&losing, |topic| classes.partition_of(topic));
+        debug!(
+            losing_classes = ?losing, moved_values = moved.len(), "changing the classes of the topic logs"
+        );
         self.classes = classes;
         self.has_moved_topics = true;
         moved
@@ -346,6 +381,7 @@ impl Logs {
     /// Opens a topic log on its home shard. `end` is the last message of the partition that was applied to the logs. The log is not
     /// evicted until it is released or gets a message.
     pub(crate) fn open_home(&mut self, name: &TopicLogName, home: ShardId, end: Position) -> LogSlot {
+        // The caller must not see the state of an earlier generation. The reset may remove the log.
         self.reset_outdated_by_name(name);
         let Some(slot) = self.find_name(name) else { return self.insert_home(name, home, end) };
         self.leave_idle(slot);
@@ -355,7 +391,8 @@ impl Logs {
     fn insert_home(&mut self, name: &TopicLogName, home: ShardId, end: Position) -> LogSlot {
         let Position { generation, offset: last } = end;
         let evicted_to = self.evicted_to(name.partition, generation);
-        // The log of a filter begins here. Earlier messages are read by pages.
+        // The log of a filter begins at the end of the partition, and earlier messages are read by pages. A topic may have had
+        // a log that was evicted, so its history is only known after the highest head of all evicted topics.
         let start = if name.filter { last } else { evicted_to };
         let state = TopicLogState {
             generation,
@@ -375,13 +412,17 @@ impl Logs {
         slot
     }
 
-    /// Opens a new copy of a topic log on another shard, or on another node if `is_proxied` is set.
-    pub(crate) fn open_copy(&mut self, name: &TopicLogName, home: ShardId, is_proxied: bool) -> LogSlot {
-        let known = if is_proxied { self.find_proxied(name) } else { self.find_name(name) };
-        assert!(known.is_none(), "{} is already followed", name.text);
-        let state = TopicLogState::default();
-        let source = if is_proxied { Source::Upstream } else { Source::HomeShard };
-        let slot = self.insert(name, home, source, state);
+    /// Opens a new copy of a topic log. `source` says whether it follows another shard or another node. The copy has no state
+    /// until the log that it follows has sent one.
+    ///
+    /// # Panics
+    /// If the copy exists already.
+    pub(crate) fn open_copy(&mut self, name: &TopicLogName, home: ShardId, source: Source) -> LogSlot {
+        debug_assert_ne!(source, Source::Replica, "the log of a replica is not a copy");
+        let is_proxied = source == Source::Upstream;
+        let existing = if is_proxied { self.find_proxied(name) } else { self.find_name(name) };
+        assert_eq!(existing, None, "{} is already followed", name.text);
+        let slot = self.insert(name, home, source, TopicLogState::default());
         if is_proxied {
             self.partitions.entry(name.partition).or_default().proxied.insert(slot);
         }
@@ -395,26 +436,28 @@ impl Logs {
         source: Source,
         state: TopicLogState,
     ) -> LogSlot {
-        let channel = ChannelId(self.table.vacancy().0);
-        let topic_log = TopicLog::new(name, channel, home, source, state);
+        // The slot serves as the channel in the stored frames, because no other log of this shard has the same one.
+        let (vacant_slot, _) = self.table.vacancy();
+        let topic_log = TopicLog::new(name, ChannelId(vacant_slot), home, source, state);
+        let name_hash = NameKey::of_log(&topic_log).hash(self.secret);
         let (slot, _) = self.table.insert(topic_log);
-        let own = name_hash(self.secret, &name.text, name.key(), source == Source::Upstream);
-        self.names.insert(own, slot, rehash(self.secret, &self.table));
+        self.names.insert(name_hash, slot, rehash(self.secret, &self.table));
         slot
     }
 
-    /// Removes a topic log.
+    /// Removes a topic log from all indexes and budgets. Unlike [`Logs::evict_topic`], it leaves no record of the messages.
     pub(crate) fn remove(&mut self, slot: LogSlot) {
         self.discharge(slot);
         let topic_log = &self[slot];
         let messages = Self::messages_of(topic_log);
-        let own = name_hash(self.secret, &topic_log.text, key(topic_log), topic_log.is_proxied());
-        self.names.remove(own, slot, rehash(self.secret, &self.table));
+        let name_hash = NameKey::of_log(topic_log).hash(self.secret);
+        self.names.remove(name_hash, slot, rehash(self.secret, &self.table));
         let topic_log = self.table.remove(slot).expect("the slot has a topic log");
         self.pools.update(slot, messages, Item { bytes: 0, ..messages });
-        self.expiry.remove(&(topic_log.expires, slot));
+        self.expiry.remove(&(topic_log.expiry_tick, slot));
         self.messages -= topic_log.len();
         self.outdated.remove(topic_log.partition, slot);
+        // The copy of a log on another shard is in none of these lists, so its partition may have no entry.
         if let Some(partition) = self.partitions.get_mut(&topic_log.partition) {
             partition.stored.remove(&slot);
             partition.filters.remove(&slot);
@@ -451,23 +494,31 @@ impl Logs {
 
     /// Begins a new generation of a topic log, without messages.
     pub(crate) fn restart(&mut self, slot: LogSlot, generation: Generation) {
+        let log = &self[slot];
+        debug!(
+            partition = %log.partition, topic = %log.text, last = %log.last(), generation = generation.0,
+            "restarting a topic log in a new generation"
+        );
         self.clear(slot, |topic_log| topic_log.restart(generation));
     }
 
     /// Discards the messages of a topic log, because later ones, up to `lost`, may be missing.
     pub(crate) fn lose(&mut self, slot: LogSlot, lost: Offset) {
-        if self[slot].is_original_topic() {
+        let log = &self[slot];
+        debug!(
+            partition = %log.partition, topic = %log.text, source = ?log.source, last = %log.last(),
+            lost_to = lost.0, discarded = log.len(), "topic log has lost a range of messages"
+        );
+        if log.is_original_topic() {
+            // Pages of filters find the losses of topics through the index of names, also of topics without a message.
             self.index_name(slot);
         }
         self.clear(slot, |topic_log| topic_log.lose(lost));
     }
 
-    fn clear(&mut self, slot: LogSlot, clear: impl FnOnce(&mut TopicLog)) {
-        self.change(slot, 0, |topic_log, _| {
-            let messages = topic_log.len();
-            clear(topic_log);
-            messages
-        });
+    /// Calls a function that discards all messages of a log, and updates the budgets and indexes.
+    fn clear(&mut self, slot: LogSlot, discard: impl FnOnce(&mut TopicLog)) {
+        self.change(slot, |topic_log, _| discard(topic_log));
     }
 
     /// Whether any filter has a log on this shard.
@@ -485,7 +536,9 @@ impl Logs {
     pub(crate) fn release(&mut self, slot: LogSlot) {
         let topic_log = &self[slot];
         let evicted_to = self.evicted_to(topic_log.partition, topic_log.generation());
-        if topic_log.filter || (topic_log.len() == 0 && topic_log.head().offset <= evicted_to) {
+        // A log that is opened later begins at `evicted_to`, so it would report the same gaps as this one.
+        let has_nothing_to_keep = topic_log.len() == 0 && topic_log.head().offset <= evicted_to;
+        if topic_log.filter || has_nothing_to_keep {
             self.remove(slot);
         } else {
             self.charge_if_idle(slot);
@@ -494,12 +547,15 @@ impl Logs {
 
     /// Evicts a topic log with its messages. Its partition remembers the head, so that later subscriptions can report a gap.
     pub(crate) fn evict_topic(&mut self, slot: LogSlot) {
+        // The head of an outdated log is in an earlier generation, and says nothing about the present one.
         if self.is_outdated(slot) {
             return self.remove(slot);
         }
-        self.note_evicted(self[slot].partition, self[slot].head());
+        let head = self[slot].head();
+        self.note_evicted(self[slot].partition, head);
         if self[slot].is_indexed && !self.trackers.is_empty() {
-            self.lose(slot, self[slot].head().offset);
+            // Loss trackers only learn of messages that leave an existing log, so the log is emptied before it is removed.
+            self.clear(slot, |topic_log| topic_log.lose(head.offset));
         }
         self.remove(slot);
     }
@@ -521,30 +577,56 @@ impl Logs {
             let indexed = partition.stored.iter().filter(|slot| self[**slot].is_indexed);
             assert_eq!(indexed.count(), partition.topics.names.len(), "the names of {id:?} are miscounted");
             for (slots, is_proxied) in [(&partition.stored, false), (&partition.proxied, true)] {
-                assert!(
-                    slots
-                        .iter()
-                        .all(|slot| (self[*slot].partition, self[*slot].is_proxied()) == (*id, is_proxied))
-                );
+                for log in slots.iter().map(|slot| &self[*slot]) {
+                    assert_eq!(log.partition, *id, "{} is listed for another partition", log.text);
+                    assert_eq!(log.is_proxied(), is_proxied, "{} is in the wrong list", log.text);
+                }
             }
         }
         assert_eq!(self.messages, logs().map(|(_, topic_log)| topic_log.len()).sum::<usize>());
-        for (slot, topic_log) in logs().filter(|(_, topic_log)| topic_log.expires > 0) {
-            assert!(self.expiry.contains(&(topic_log.expires, slot)), "{} never expires", topic_log.text);
+        for (slot, topic_log) in logs().filter(|(_, topic_log)| topic_log.expiry_tick > 0) {
+            assert!(self.expiry.contains(&(topic_log.expiry_tick, slot)), "{} never expires", topic_log.text);
         }
     }
 }
 
-fn key(topic_log: &TopicLog) -> Option<LaneId> {
-    topic_log.filter.then_some(topic_log.lane_id())
+/// What tells a log from all others of its shard.
+#[derive(Clone, Copy, Debug)]
+struct NameKey<'a> {
+    /// Topic name or filter.
+    text: &'a str,
+    /// A filter has one log for each partition and lane. A topic is in only one partition, and has `None` here.
+    filter_lane: Option<LaneId>,
+    /// A name has two logs while its subscribers move between a replica and a proxied log.
+    is_proxied: bool,
+}
+
+impl<'a> NameKey<'a> {
+    const fn of_topic(topic: &'a str) -> Self {
+        Self { text: topic, filter_lane: None, is_proxied: false }
+    }
+
+    fn of_name(name: &'a TopicLogName) -> Self {
+        Self { text: &name.text, filter_lane: name.key(), is_proxied: false }
+    }
+
+    fn of_log(log: &'a TopicLog) -> Self {
+        Self {
+            text: &log.text,
+            filter_lane: log.filter.then_some(log.lane_id()),
+            is_proxied: log.is_proxied(),
+        }
+    }
+
+    #[inline]
+    fn hash(self, secret: u64) -> u64 {
+        let lane_number = self.filter_lane.map_or(0, |lane| 1 + u64::from(lane.number()));
+        hash(secret, self.text, lane_number << 1 | u64::from(self.is_proxied))
+    }
 }
 
 /// Order of the field in which names are hashed, a Mersenne prime.
 const FIELD: u64 = (1 << 61) - 1;
-
-fn name_hash(secret: u64, text: &str, filter: Option<LaneId>, is_proxied: bool) -> u64 {
-    hash(secret, text, filter.map_or(0, |lane| 1 + u64::from(lane.number())) << 1 | u64::from(is_proxied))
-}
 
 /// Hash of a text and a number of up to 40 bits: the value of a polynomial at a secret point, with their words as coefficients.
 ///
@@ -555,6 +637,7 @@ pub(crate) fn hash(secret: u64, text: &str, kind: u64) -> u64 {
     // The length distinguishes names that differ only in the zero padding of their last word.
     let mut sum = kind << 16 | text.len() as u64;
     let mut rest = text.as_bytes();
+    // A word has seven bytes, because a coefficient has to be smaller than the order of the field.
     while let Some((word, after)) = rest.split_first_chunk() {
         let [a, b, c, d, e, f, g] = *word;
         sum = times(sum, point) + u64::from_le_bytes([a, b, c, d, e, f, g, 0]);
@@ -567,16 +650,14 @@ pub(crate) fn hash(secret: u64, text: &str, kind: u64) -> u64 {
 /// Multiplies modulo [`FIELD`]. The result may be too high by a small multiple of it. `a` has up to 62 bits, `b` up to 61.
 const fn times(a: u64, b: u64) -> u64 {
     let product = a as u128 * b as u128;
+    // 2^61 is 1 modulo `FIELD`, so adding the high bits to the low ones replaces a division.
     let sum = (product as u64 & FIELD) + (product >> 61) as u64;
     (sum & FIELD) + (sum >> 61)
 }
 
 /// Returns a function that hashes the name of the log in a slot.
 fn rehash(secret: u64, table: &Table<TopicLog>) -> impl Fn(&LogSlot) -> u64 + '_ {
-    move |slot| {
-        let hash = |log: &TopicLog| name_hash(secret, &log.text, key(log), log.is_proxied());
-        table.at(*slot).map_or(0, hash)
-    }
+    move |slot| table.at(*slot).map_or(0, |log| NameKey::of_log(log).hash(secret))
 }
 
 #[cfg(test)]
@@ -593,8 +674,9 @@ mod tests {
         let kinds: Vec<_> = kinds.flat_map(|filter| [(filter, false), (filter, true)]).collect();
         let mut seen = HashSet::new();
         for topic in topics {
-            for (filter, is_proxied) in &kinds {
-                assert!(seen.insert(name_hash(1, &topic, *filter, *is_proxied)), "{topic} {filter:?}");
+            for &(filter_lane, is_proxied) in &kinds {
+                let key = NameKey { text: &topic, filter_lane, is_proxied };
+                assert!(seen.insert(key.hash(1)), "{key:?}");
             }
         }
     }

@@ -390,8 +390,7 @@ impl PartitionsState {
     /// Whether requests wait for the record of a partition, or for its leader.
     pub(crate) fn awaits_peers(&self, logs: &Logs) -> bool {
         let waits = |(id, partition): (PartitionId, &Partition)| {
-            let has_no_record =
-                partition.generation().0 == 0 && logs.of_partition(id, false, 0).next().is_some();
+            let has_no_record = partition.generation().0 == 0 && logs.stored_logs(id).next().is_some();
             let awaits_tail = partition.restored_tail.is_some() && partition.timer.is_some();
             has_no_record || awaits_tail || partition.has_publishes()
         };

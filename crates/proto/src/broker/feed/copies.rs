@@ -10,20 +10,32 @@ use crate::broker::base::entry::Entry;
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{LogSlot, Turn, work};
-use crate::broker::log::topic_log::{Arrival, Source};
+use crate::broker::log::topic_log::{Arrival, Source, TopicLog};
 use crate::broker::log::{Logs, PageRequest, TopicLogName};
 use crate::broker::mail::command::ShardCommand;
 use crate::class::PartitionId;
 use crate::ids::{ShardId, TopicLogId};
-use crate::mutations::{self, Mutation};
 use multibeam_wire::{Offset, Position};
+use tracing::debug;
 
 /// A request to a home shard.
 #[derive(Debug)]
 pub(super) enum Request {
+    /// Asks for the state of a log and for its messages, for the copy with this id.
     Follow(TopicLogId, TopicLogName),
+    /// Says that the copy with this id was removed.
     Unfollow(TopicLogId, TopicLogName),
+    /// Asks for a page. The answer has the same number.
     ReadPage(u64, Box<PageRequest>),
+}
+
+/// What has become of the first request of a queue.
+enum Attempt {
+    Sent,
+    /// The copy was removed while its request waited, so nothing is sent.
+    Obsolete,
+    /// The ring has no slot for the request. It stays first in the queue.
+    Blocked,
 }
 
 impl FeedsState {
@@ -47,18 +59,27 @@ impl Feeds<'_> {
     /// that have to arrive before the subscription can rely on the state.
     pub(crate) fn follow(&mut self, slot: LogSlot, cursor: Option<Position>) -> u8 {
         let log = &self.logs[slot];
-        let is_outdated = if log.has_state() {
+        // The log of a replica is the original, and follows nothing.
+        if log.source == Source::Replica {
+            return 0;
+        }
+        let is_requested = log.pending_replies > 0;
+        let needs_state = if log.has_state() {
             cursor > Some(log.head())
         } else {
-            log.pending_replies == 0 || cursor.is_some()
+            // Any state will do for a subscription without a cursor, also the one that is on its way.
+            !is_requested || cursor.is_some()
         };
-        let is_needed = log.source != Source::Replica && is_outdated;
-        // A reply that is on its way may be too old. One more request is sent after it, for all subscriptions that wait.
-        let is_requested = log.pending_replies > 0;
-        if is_needed && !is_requested {
-            self.request_state(slot);
+        if !needs_state {
+            return 0;
         }
-        if is_needed { 1 + u8::from(is_requested) } else { 0 }
+        if is_requested {
+            // The reply that is on its way may be older than the cursor. When it arrives, `subscription/start.rs` sends one more
+            // request for all subscriptions that wait.
+            return 2;
+        }
+        self.request_state(slot);
+        1
     }
 
     /// Asks the home shard for the state of a topic log. On the home shard, asks the upstream node.
@@ -90,6 +111,10 @@ impl Feeds<'_> {
         let id = self.logs.id(slot);
         let home = self.logs[slot].home;
         let name = self.logs[slot].name();
+        debug!(
+            partition = %name.partition, topic = %name.text, copy = ?id,
+            "removing an unused copy of a topic log"
+        );
         self.state.unreachable.remove(&(name.partition, id));
         self.state.large_openers.remove(&slot);
         self.logs.remove(slot);
@@ -107,8 +132,9 @@ impl Feeds<'_> {
     /// Sends queued requests while the ring has free slots.
     pub(crate) fn send_requests(&mut self, to: ShardId) {
         while let Some(request) = self.state.requests[usize::from(to.0)].pop_front() {
-            if !self.send_request(to, &request) {
-                return self.state.requests[usize::from(to.0)].push_front(request);
+            match self.send_request(to, &request) {
+                Attempt::Sent | Attempt::Obsolete => {}
+                Attempt::Blocked => return self.state.requests[usize::from(to.0)].push_front(request),
             }
         }
     }
@@ -116,31 +142,34 @@ impl Feeds<'_> {
     /// Whether requests wait for a free slot in the ring to `to`.
     pub(crate) fn has_requests(&self, to: ShardId) -> bool {
         let first = self.state.requests[usize::from(to.0)].front();
-        // Otherwise an answer resumes them.
+        // A request to follow that waits for earlier ones needs no free slot yet. Their answers resume the queue.
         first.is_some_and(|request| !matches!(request, Request::Follow(..)) || self.may_follow(to))
     }
 
+    /// Whether one more request to follow may be open. An answer can take long, for example while a partition has no record, so
+    /// these requests leave a quarter of the reply slots to publishes.
     fn may_follow(&self, to: ShardId) -> bool {
         let replies = self.turn.config.ring_replies;
-        self.state.follows[usize::from(to.0)] < replies - replies / 4
+        self.state.unanswered_follows[usize::from(to.0)] < replies - replies / 4
     }
 
     /// A home shard has answered a request to follow.
     pub(crate) fn count_answer(&mut self, from: ShardId) {
-        self.state.follows[usize::from(from.0)] -= 1;
+        self.state.unanswered_follows[usize::from(from.0)] -= 1;
     }
 
-    /// Returns false if the ring has no free slot.
-    fn send_request(&mut self, to: ShardId, request: &Request) -> bool {
+    /// Takes the slots that a request needs in the ring, and sends it.
+    fn send_request(&mut self, to: ShardId, request: &Request) -> Attempt {
         let command = match request {
             // Its last subscriber has left meanwhile.
-            Request::Follow(id, _) if self.logs.slot(*id).is_none() => return true,
+            Request::Follow(id, _) if self.logs.slot(*id).is_none() => return Attempt::Obsolete,
+            // Many new subscriptions must not take the whole ring from the publishes that wait for it.
             _ if self.outbox.quotas().is_kept_for_clients(to) => {
                 self.outbox.quotas_mut().postpone(to);
-                return false;
+                return Attempt::Blocked;
             }
             Request::Follow(id, name) if self.may_follow(to) && self.outbox.quotas_mut().take_request(to) => {
-                self.state.follows[usize::from(to.0)] += 1;
+                self.state.unanswered_follows[usize::from(to.0)] += 1;
                 let opener = self.state.opener(id.slot);
                 ShardCommand::Follow {
                     topic_log: *id,
@@ -155,21 +184,26 @@ impl Feeds<'_> {
             Request::ReadPage(number, request) if self.outbox.quotas_mut().take_request(to) => {
                 ShardCommand::ReadPage(*number, request.clone())
             }
-            Request::Follow(..) | Request::Unfollow(..) | Request::ReadPage(..) => return false,
+            Request::Follow(..) | Request::Unfollow(..) | Request::ReadPage(..) => return Attempt::Blocked,
         };
         self.outbox.send_to_shard(to, command);
-        true
+        Attempt::Sent
     }
 
-    /// The slot of the copy that a command or a message of another node is for. It may have been removed since.
+    /// The slot of the copy that a command or a message of another node is for. If the copy was removed since, the command is counted as stale.
     pub(crate) fn find_copy(&mut self, id: TopicLogId) -> Option<LogSlot> {
         let slot = self.logs.slot(id);
-        self.turn.stats.add(Stat::StaleCommands, u64::from(slot.is_none()));
+        if slot.is_none() {
+            self.turn.stats.add(Stat::StaleCommands, 1);
+            debug!(copy = ?id, "ignoring a message for a removed copy");
+        }
         slot
     }
 
     /// The home shard can't reach any node with the partition of a copy, and will say when it can.
     pub(crate) fn note_unreachable(&mut self, slot: LogSlot) {
+        let log = &self.logs[slot];
+        debug!(partition = %log.partition, topic = %log.text, "copy waits for an unreachable partition");
         self.state.unreachable.insert((self.logs[slot].partition, self.logs.id(slot)));
     }
 
@@ -178,22 +212,27 @@ impl Feeds<'_> {
         self.state.scans.begin(partition, Task::Reachable);
     }
 
-    /// Appends the next message to a copy, with its position and the offset before it in the log. Returns false if the copy has that message already.
+    /// Appends the next message to a copy, with its position and the offset before it in the log that the copy follows. Returns false
+    /// if the copy has passed that position already, and so ignores the message.
     pub(crate) fn append(&mut self, slot: LogSlot, position: Position, prev: Offset, entry: &Entry) -> bool {
         let log = &self.logs[slot];
         let mut last = log.last();
-        let is_proxied = log.is_proxied();
-        if position <= last && !mutations::on(Mutation::OldMessagePassedOn) {
+        if position <= last {
             // The new upstream node has committed it later than the former one, and sends it again.
+            log_repeated(log, position);
             return false;
         }
-        if is_proxied && position.generation > last.generation {
+        if log.is_proxied() && position.generation > last.generation {
             // Another node should have announced the generation, but its messages must never make this node panic.
             last = Position { generation: position.generation, offset: Offset(0) };
             self.logs.restart(slot, last.generation);
         }
-        let is_ignored = is_proxied && mutations::on(Mutation::ProxyChainIgnored);
-        let prev = if is_ignored { last.offset } else { prev.max(last.offset) };
+        if prev > last.offset {
+            log_missed(&self.logs[slot], prev);
+        }
+        // A `prev` beyond the last message is kept, because it gives the subscribers their gap. An earlier one is corrected: the
+        // copy may have got further by a loss, or from another replica.
+        let prev = prev.max(last.offset);
         self.logs.append(slot, &Arrival { position, prev, entry });
         self.turn.work += work::of_bytes(entry.copied_bytes());
         true
@@ -204,6 +243,7 @@ impl Feeds<'_> {
         if self.logs[slot].generation() < to.generation {
             self.logs.restart(slot, to.generation);
         }
+        // The offset 0 only announces a generation. A loss that the copy has passed must not discard its later messages.
         if to.offset > Offset(0) && to > self.logs[slot].last() {
             self.logs.lose(slot, to.offset);
         }
@@ -213,9 +253,27 @@ impl Feeds<'_> {
     pub(crate) fn use_share_of(&mut self, slot: LogSlot, share: UserKey) {
         let topic_log = self.logs.id(slot);
         let log = &self.logs[slot];
+        // If the ring is full the request is dropped, because the next message that has to wait causes another one.
         if self.outbox.quotas_mut().take_first(log.home) {
             self.outbox
                 .send_to_shard(log.home, ShardCommand::UseShareOf { topic_log, name: log.name(), share });
         }
     }
+}
+
+/// The debug lines are in functions of their own, so that they add no code to the path of a message.
+#[cold]
+fn log_repeated(copy: &TopicLog, position: Position) {
+    debug!(
+        partition = %copy.partition, topic = %copy.text, %position, last = %copy.last(),
+        "ignoring a message that a copy has passed"
+    );
+}
+
+#[cold]
+fn log_missed(copy: &TopicLog, missed_to: Offset) {
+    debug!(
+        partition = %copy.partition, topic = %copy.text, last = %copy.last(), missed_to = missed_to.0,
+        "copy has missed messages of the log that it follows"
+    );
 }

@@ -22,6 +22,7 @@ pub(crate) const HEAD_MAX: usize = 256;
 pub(super) struct Lagging {
     log: TopicLogId,
     reader: Reader,
+    /// The reader's copy. If the reader follows the log anew with another one, this entry no longer counts.
     copy: TopicLogId,
     /// The user whose share it waits for, unless it went straight to the head.
     pub(super) waits_for: Option<UserKey>,
@@ -45,10 +46,12 @@ impl LaggingQueue {
     pub(super) fn push(&mut self, logs: &Logs, slot: LogSlot, cursor: &ReaderCursor) {
         let lagging =
             Lagging { log: logs.id(slot), reader: cursor.reader, copy: cursor.topic_log, waits_for: None };
+        // The head takes nothing while others wait in the rest, or new logs could overtake them without end.
         if self.head.len() < HEAD_MAX && self.rest.is_empty() {
             self.head.push_back(lagging);
         } else {
             self.rest.push(cursor.share, Lagging { waits_for: Some(cursor.share), ..lagging });
+            // Readers can come and go faster than a full ring takes commands, and would leave their entries behind.
             self.rest.tidy(|lagging| lagging.find(logs).is_some());
         }
     }

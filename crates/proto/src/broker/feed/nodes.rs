@@ -14,18 +14,46 @@ use crate::broker::log::{Logs, TopicLogName};
 use crate::broker::mail::peer_message::{FollowChange, PeerMessage};
 use crate::class::PartitionId;
 use crate::ids::TopicLogId;
-use crate::mutations::{self, Mutation};
 use multibeam_wire::link::NodeId;
 use multibeam_wire::{Offset, TopicFilter};
 use std::collections::BTreeSet;
 use std::ops::Bound;
+use tracing::debug;
+
+/// A loss or a progress is queued with this offset, which no message has, so that it is sent before any message.
+const BEFORE_MESSAGES: Offset = Offset(0);
 
 /// The nodes that have followed topic logs on their present links, and those whose links have ended.
 #[derive(Debug, Default)]
 pub(super) struct NodeReaders {
     linked: Vec<NodeReader>,
-    /// Numbers of readers that still have to be removed from the logs, each with the next slot to look at.
-    ended: Vec<(u16, LogSlot)>,
+    /// Readers that still have to be removed from the logs.
+    ended: Vec<EndedReader>,
+}
+
+/// A reader whose link has ended. A shard may have a million logs, so it is removed from them over several turns.
+#[derive(Clone, Copy, Debug)]
+struct EndedReader {
+    /// Its number in [`Reader::Node`].
+    number: u16,
+    /// The logs from this slot on may still have it.
+    next_slot: LogSlot,
+}
+
+/// A log with something to send. The order of the fields is the order of sending.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct WaitingLog {
+    partition: PartitionId,
+    /// The offset of its next message when it was queued, or [`BEFORE_MESSAGES`].
+    offset: Offset,
+    log: TopicLogId,
+}
+
+/// What a log sends next to a node.
+struct Outgoing {
+    /// The node's copy of the log.
+    copy: TopicLogId,
+    next: NextSent,
 }
 
 #[derive(Debug)]
@@ -33,70 +61,77 @@ struct NodeReader {
     node: NodeId,
     /// Its number in [`Reader::Node`].
     number: u16,
-    /// Logs with something to send, each with the offset of its next message, or 0 if a loss or a progress comes first.
-    waiting: BTreeSet<(PartitionId, Offset, TopicLogId)>,
+    waiting: BTreeSet<WaitingLog>,
     /// Partitions are served round-robin.
     last_served: PartitionId,
 }
 
 impl NodeReader {
-    /// The log with the next message of the next partition.
-    fn pop(&mut self) -> Option<(PartitionId, Offset, TopicLogId)> {
-        let end = (self.last_served, Offset(u64::MAX), TopicLogId { slot: u32::MAX, generation: u32::MAX });
-        let after = self.waiting.range((Bound::Excluded(end), Bound::Unbounded)).next();
+    /// Takes the log with the next message of the next partition.
+    fn pop(&mut self) -> Option<WaitingLog> {
+        let end_of_last_served = WaitingLog {
+            partition: self.last_served,
+            offset: Offset(u64::MAX),
+            log: TopicLogId { slot: u32::MAX, generation: u32::MAX },
+        };
+        let after = self.waiting.range((Bound::Excluded(end_of_last_served), Bound::Unbounded)).next();
         let next = *after.or_else(|| self.waiting.first())?;
-        self.last_served = next.0;
+        self.last_served = next.partition;
         self.waiting.take(&next)
+    }
+
+    /// The first log of a partition that is queued with this offset or a later one.
+    fn first_from(&self, partition: PartitionId, offset: Offset) -> Option<WaitingLog> {
+        let next = self.waiting.range(WaitingLog { partition, offset, log: TopicLogId::default() }..).next();
+        next.filter(|next| next.partition == partition).copied()
     }
 
     /// Whether a log of this partition has something to send.
     fn has_waiting(&self, partition: PartitionId) -> bool {
-        let next = self.waiting.range((partition, Offset(0), TopicLogId::default())..).next();
-        next.is_some_and(|next| next.0 == partition)
+        self.first_from(partition, BEFORE_MESSAGES).is_some()
     }
 
-    /// Another log whose next message is the same.
-    fn pop_same(&mut self, partition: PartitionId, offset: Offset) -> Option<TopicLogId> {
-        let next = self.waiting.range((partition, offset, TopicLogId::default())..).next();
-        let next = *next.filter(|next| (next.0, next.1) == (partition, offset))?;
-        self.waiting.take(&next).map(|(.., id)| id)
+    /// Takes another log whose next message is the one at this offset.
+    fn pop_same(&mut self, partition: PartitionId, offset: Offset) -> Option<WaitingLog> {
+        let next = self.first_from(partition, offset).filter(|next| next.offset == offset)?;
+        self.waiting.take(&next)
     }
 
     fn queue(&mut self, logs: &Logs, slot: LogSlot, cursor: &ReaderCursor) {
         let log = &logs[slot];
         let offset = match log.next_sent(cursor) {
             Some(NextSent::Message(index)) => log.offset(index).expect("the index is in the log"),
-            Some(NextSent::Lost(_) | NextSent::Progress(_)) | None => Offset(0),
+            Some(NextSent::Lost(_) | NextSent::Progress(_)) | None => BEFORE_MESSAGES,
         };
-        self.waiting.insert((log.partition, offset, logs.id(slot)));
+        self.waiting.insert(WaitingLog { partition: log.partition, offset, log: logs.id(slot) });
     }
 
-    /// Takes what a log has next for this node, and queues the log again if there is more. Returns the node's copy with it, or
-    /// `None` if the log does not continue at `offset` any more.
-    fn take_next(
-        &mut self,
-        logs: &mut Logs,
-        id: TopicLogId,
-        offset: Offset,
-    ) -> Option<(TopicLogId, NextSent)> {
-        let slot = logs.slot(id)?;
+    /// Records what a log has next for this node as sent, and queues the log again if there is more. Returns `None` if nothing is to
+    /// be sent for this entry of the queue.
+    fn take_next(&mut self, logs: &mut Logs, waiting: WaitingLog) -> Option<Outgoing> {
+        // Entries stay in the queue when their log is removed, or when the node stops following it.
+        let slot = logs.slot(waiting.log)?;
         let at = logs[slot].find_reader(Reader::Node(self.number))?;
-        let Some(next) = logs[slot].next_sent(&logs[slot].readers()[at]) else {
-            logs[slot].caught_up(at);
+        let cursor = logs[slot].readers()[at];
+        let Some(next) = logs[slot].next_sent(&cursor) else {
+            logs[slot].record_caught_up(at);
             return None;
         };
-        let is_expected = match next {
-            NextSent::Lost(_) | NextSent::Progress(_) => offset == Offset(0),
-            NextSent::Message(index) => {
-                logs[slot].offset(index) == Some(offset) || mutations::on(Mutation::OtherMessageShared)
-            }
+        let is_as_queued = match next {
+            NextSent::Lost(_) | NextSent::Progress(_) => waiting.offset == BEFORE_MESSAGES,
+            NextSent::Message(index) => logs[slot].offset(index) == Some(waiting.offset),
         };
-        let has_more = !is_expected || logs[slot].sent(at, next);
-        let cursor = &logs[slot].readers()[at];
-        if has_more && !mutations::on(Mutation::CaughtUpTooEarly) {
-            self.queue(logs, slot, cursor);
+        if !is_as_queued {
+            // The log has changed since it was queued, for example by an eviction. Sending its present next message here would break
+            // the order of the partition, or pass it off as the one that other logs have at this offset.
+            self.queue(logs, slot, &cursor);
+            return None;
         }
-        is_expected.then_some((cursor.topic_log, next))
+        let has_more = logs[slot].record_sent(at, next);
+        if has_more {
+            self.queue(logs, slot, &logs[slot].readers()[at]);
+        }
+        Some(Outgoing { copy: cursor.topic_log, next })
     }
 }
 
@@ -105,12 +140,17 @@ impl NodeReaders {
         self.linked.iter().position(|reader| reader.node == node)
     }
 
-    /// The reader that a node is on its present link.
+    /// The reader that a node is on its present link. It is added if the node has followed nothing on that link yet.
     fn open(&mut self, node: NodeId) -> Reader {
         let at = self.find(node).unwrap_or_else(|| {
+            // The number of an ended link is not reused while logs may still have it, or the new reader would inherit their cursors.
             let number = (0..=u16::MAX)
-                .find(|number| !self.knows(Reader::Node(*number)))
+                .find(|number| !self.is_in_use(Reader::Node(*number)))
                 .expect("there are fewer links than numbers");
+            debug!(
+                peer = ?node, reader = ?Reader::Node(number),
+                "node begins to follow topic logs on a new link"
+            );
             self.linked.push(NodeReader {
                 node,
                 number,
@@ -123,10 +163,10 @@ impl NodeReaders {
     }
 
     /// Whether topic logs may have this reader.
-    pub(super) fn knows(&self, reader: Reader) -> bool {
+    pub(super) fn is_in_use(&self, reader: Reader) -> bool {
         let Reader::Node(number) = reader else { return true };
-        self.linked.iter().any(|known| known.number == number)
-            || self.ended.iter().any(|(ended, _)| *ended == number)
+        self.linked.iter().any(|linked| linked.number == number)
+            || self.ended.iter().any(|ended| ended.number == number)
     }
 
     /// Queues a topic log that has something to send to a node, unless the link to that node has ended.
@@ -153,39 +193,51 @@ impl FeedsState {
             let number = self.nodes.linked.swap_remove(at).number;
             self.unanswered.retain(|follow| follow.reader != Reader::Node(number));
             self.scans.cancel(Task::Unfollow(number));
-            self.nodes.ended.push((number, 0));
+            self.nodes.ended.push(EndedReader { number, next_slot: 0 });
+            debug!(
+                peer = ?node, reader = ?Reader::Node(number),
+                "removing the reader of an ended link from all topic logs"
+            );
         }
     }
 }
 
 impl Feeds<'_> {
-    /// The next message for the copies that a node has.
+    /// Takes the next message, loss or progress for the copies that a node has. It counts as sent from then on.
     pub(crate) fn poll_delivery(&mut self, node: NodeId) -> Option<(PartitionId, PeerMessage)> {
         let at = self.state.nodes.find(node)?;
         let reader = &mut self.state.nodes.linked[at];
         loop {
-            let (partition, offset, id) = reader.pop()?;
-            let (copy, index) = match reader.take_next(self.logs, id, offset) {
-                None => continue,
-                Some((topic_log, NextSent::Lost(to))) => {
-                    return Some((partition, PeerMessage::Lost { topic_log, to }));
+            let waiting = reader.pop()?;
+            let partition = waiting.partition;
+            let Some(Outgoing { copy, next }) = reader.take_next(self.logs, waiting) else { continue };
+            let log = &self.logs[waiting.log.slot];
+            let index = match next {
+                NextSent::Lost(to) => {
+                    debug!(
+                        %partition, topic = %log.text, peer = ?node, %to, "telling a node of lost messages"
+                    );
+                    return Some((partition, PeerMessage::Lost { topic_log: copy, to }));
                 }
-                Some((topic_log, NextSent::Progress(to))) => {
-                    return Some((partition, PeerMessage::Progress { topic_log, to }));
+                NextSent::Progress(to) => {
+                    return Some((partition, PeerMessage::Progress { topic_log: copy, to }));
                 }
-                Some((copy, NextSent::Message(index))) => (copy, index),
+                NextSent::Message(index) => index,
             };
-            let log = &self.logs[id.slot];
             let (stored, delivery) = log.message(index).expect("the index is in the log");
             let position = delivery.position;
             let mut to = vec![(copy, delivery.prev)];
             let entry = copy_entry(log, stored, &delivery, self.outbox.entries());
             self.turn.work += work::READER;
-            while let Some(other) = reader.pop_same(partition, offset) {
-                if let Some((copy, NextSent::Message(index))) = reader.take_next(self.logs, other, offset) {
-                    to.push((copy, self.logs[other.slot].prev(index).expect("the index is in the log")));
+            // The message crosses the link once, with a list of all copies that get it. Each log has its own `prev` for it.
+            while let Some(other) = reader.pop_same(partition, waiting.offset) {
+                if let Some(Outgoing { copy, next: NextSent::Message(index) }) =
+                    reader.take_next(self.logs, other)
+                {
+                    to.push((copy, self.logs[other.log.slot].prev(index).expect("the index is in the log")));
                 }
             }
+            // The node has all messages up to the end of the partition only if no log has any left for it.
             let watermark =
                 self.partitions.end_of_replica(partition).filter(|_| !reader.has_waiting(partition));
             return Some((partition, PeerMessage::Delivered { position, to, entry, watermark }));
@@ -199,16 +251,20 @@ impl Feeds<'_> {
         partition: PartitionId,
         changes: Vec<FollowChange>,
     ) {
+        // Only the end of a link removes a reader, so one that is added without a link would stay behind.
         if !self.outbox.is_linked(node) {
+            debug!(%partition, peer = ?node, "ignoring requests to follow from a node without a link");
             return;
         }
         let reader = self.state.nodes.open(node);
         for FollowChange { topic_log: copy, text, filter, lane, after, user_bytes } in changes {
             // Nothing that another node sends may make this one panic.
             if TopicFilter::check(&text).is_err() {
+                debug!(%partition, peer = ?node, ?copy, "ignoring a request to follow an invalid filter");
                 continue;
             }
             let name = TopicLogName { text: text.into(), partition, filter, lane };
+            // A change with a position is a request to follow, and one without ends it.
             match after {
                 Some(after) => self.state.unanswered.push(Follow {
                     reader,
@@ -226,6 +282,7 @@ impl Feeds<'_> {
     /// Removes a node from all topic logs of a partition over the next turns, and then confirms that.
     pub(crate) fn handle_unfollow_all(&mut self, node: NodeId, partition: PartitionId) {
         let Some(at) = self.state.nodes.find(node) else {
+            // The node follows nothing on this link, but it waits for the confirmation all the same.
             return self.outbox.answer(node, partition, PeerMessage::Unfollowed);
         };
         let number = self.state.nodes.linked[at].number;
@@ -240,6 +297,12 @@ impl Feeds<'_> {
         let mut at = 0;
         while let Some(cursor) = self.logs[slot].readers().get(at).copied() {
             if let Reader::Node(number) = cursor.reader {
+                let log = &self.logs[slot];
+                debug!(
+                    partition = %log.partition, topic = %log.text, reader = ?cursor.reader,
+                    "telling a node to follow a topic log again"
+                );
+                // The last reader takes this index, so `at` does not advance.
                 self.logs[slot].remove_reader(at);
                 self.answer_node(
                     number,
@@ -265,26 +328,29 @@ impl Feeds<'_> {
 
     /// Continues to remove the nodes whose links have ended, as far as the turn allows.
     pub(crate) fn remove_ended_nodes(&mut self) {
-        while let Some((number, next)) = self.state.nodes.ended.first().copied()
+        while let Some(EndedReader { number, next_slot }) = self.state.nodes.ended.first().copied()
             && !self.turn.is_work_done()
         {
             // The table may have shrunk since.
-            let end = self.logs.end().max(next);
-            let until = end.min(next.saturating_add(self.turn.config.scan_step));
-            (next..until).for_each(|slot| self.remove_reader(slot, Reader::Node(number)));
-            self.turn.work += u64::from(until - next);
+            let end = self.logs.end().max(next_slot);
+            let until = end.min(next_slot.saturating_add(self.turn.config.scan_step));
+            (next_slot..until).for_each(|slot| self.remove_reader(slot, Reader::Node(number)));
+            self.turn.work += u64::from(until - next_slot);
             if until == end {
                 self.state.nodes.ended.remove(0);
             } else {
-                self.state.nodes.ended[0].1 = until;
+                self.state.nodes.ended[0].next_slot = until;
             }
         }
     }
 
     /// Queues an answer for a reader, unless its link has ended.
     pub(super) fn answer_node(&mut self, number: u16, partition: PartitionId, answer: PeerMessage) {
-        if let Some(reader) = self.state.nodes.linked.iter().find(|reader| reader.number == number) {
-            self.outbox.answer(reader.node, partition, answer);
+        match self.state.nodes.linked.iter().find(|reader| reader.number == number) {
+            Some(reader) => self.outbox.answer(reader.node, partition, answer),
+            None => {
+                debug!(%partition, reader = ?Reader::Node(number), "dropping an answer for an ended link")
+            }
         }
     }
 }

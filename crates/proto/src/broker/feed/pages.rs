@@ -7,7 +7,7 @@ use super::shared_entries::copy_entry;
 use super::{Feeds, FeedsState};
 use crate::broker::base::stats::Stat;
 use crate::broker::base::work;
-use crate::broker::log::pages::{Replay, ReplayKind};
+use crate::broker::log::pages::{PageRead, Replay, ReplayKind};
 use crate::broker::log::seek::Seek;
 use crate::broker::log::{Page, PageRequest};
 use crate::broker::mail::command::ShardCommand;
@@ -20,6 +20,7 @@ use multibeam_wire::link::NodeId;
 use multibeam_wire::{Offset, Position};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
+use tracing::debug;
 
 /// While writes are stalled, a read that takes this long is given up. Other reads go on, because a slow sync does not delay them.
 const STALLED_READ_MAX: Duration = Duration::from_millis(500);
@@ -40,22 +41,49 @@ struct ReturnAddress {
     partition: PartitionId,
 }
 
+/// Why a request gets no page. Its sender is not told, and repeats the request after a pause.
+#[derive(Clone, Copy, Debug)]
+enum Refusal {
+    /// The sender has newer or older classes, in which the topic or filter is in this partition.
+    OtherClasses,
+    /// This node has no replica. It does not forward the request of another node, so that none can go round in a circle.
+    NoReplica,
+    /// This node has no replica, and no link to a node that has one.
+    NoUpstream,
+    /// The replica is in another generation than the request.
+    OtherGeneration,
+    /// The replica has not got the messages yet that the request needs.
+    ReplicaBehind,
+    /// The filter has no log here to track its losses.
+    NoFilterLog,
+    /// The disk hangs, and a read has taken longer than [`STALLED_READ_MAX`].
+    DiskStalled,
+    /// The request was forwarded, but the link has ended or the class was removed.
+    NeverAnswered,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct PageRequests {
     /// Requests that this home shard has not handled yet.
-    queued: VecDeque<(Requester, u64, Box<PageRequest>)>,
+    queued: VecDeque<(ReturnAddress, Box<PageRequest>)>,
     /// Requests that were passed on to a node, by the number that they have got for that.
     forwarded: BTreeMap<u64, (NodeId, ReturnAddress)>,
     /// Requests that the store works on, each with the time at which it began. They share the numbers with the forwarded ones.
     reading: BTreeMap<u64, (Time, ReturnAddress)>,
     /// Reads that were given up because the disk hangs, until the store answers them.
     overdue: BTreeSet<u64>,
-    last_forwarded: u64,
+    /// The last number that a forwarded request or a read from the store has got.
+    last_number: u64,
     /// Answers to the requests of this shard.
     answers: VecDeque<(u64, Option<Box<Page>>)>,
 }
 
 impl PageRequests {
+    const fn take_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+
     pub(super) fn has_backlog(&self) -> bool {
         !self.queued.is_empty() || !self.answers.is_empty()
     }
@@ -68,16 +96,18 @@ impl PageRequests {
 impl FeedsState {
     /// Takes a request for a page of a partition of this home shard. It is handled by [`Feeds::answer_page_requests`].
     pub(crate) fn queue_page_request(&mut self, from: Requester, number: u64, request: Box<PageRequest>) {
-        self.pages.queued.push_back((from, number, request));
+        let address = ReturnAddress { to: from, number, partition: request.name.partition };
+        self.pages.queued.push_back((address, request));
     }
 
     /// When the oldest read from a stalled disk has to be given up.
     pub(super) fn stalled_read_deadline(&self, partitions: &PartitionsState) -> Option<Time> {
+        // Numbers only grow, so the first read is the oldest.
         let (began_at, _) = self.pages.reading.values().next().filter(|_| partitions.is_disk_stalled())?;
         Some(*began_at + STALLED_READ_MAX)
     }
 
-    /// The next answer to a request of this shard for a page of one of its own partitions.
+    /// Takes the next answer to a request of this shard for a page of one of its own partitions.
     pub(crate) fn poll_page(&mut self) -> Option<(u64, Option<Box<Page>>)> {
         self.pages.answers.pop_front()
     }
@@ -89,68 +119,84 @@ impl Feeds<'_> {
         self.fail_overdue_reads();
         let work_max = self.turn.end_of_share();
         while self.turn.work < work_max
-            && let Some((from, number, request)) = self.state.pages.queued.pop_front()
+            && let Some((address, request)) = self.state.pages.queued.pop_front()
         {
-            let partition = request.name.partition;
-            let address = ReturnAddress { to: from, number, partition };
             self.turn.work += work::FRAME;
             if !request.name.is_placed(&self.turn.config.classes) {
-                self.return_page(address, None);
-            } else if !self.partitions.open_is_proxy(partition, self.turn) {
-                self.serve_page(address, *request);
-            } else if let (Requester::Shard(_), Some(node)) = (from, self.state.upstream_node(partition))
-                && self.outbox.is_linked(node)
-            {
-                let pages = &mut self.state.pages;
-                pages.last_forwarded += 1;
-                pages.forwarded.insert(pages.last_forwarded, (node, address));
-                self.outbox.answer(node, partition, PeerMessage::ReadPage(pages.last_forwarded, request));
+                self.refuse_page(address, Refusal::OtherClasses);
+            } else if self.partitions.open_is_proxy(address.partition, self.turn) {
+                self.forward_page_request(address, request);
             } else {
-                self.return_page(address, None);
+                self.serve_page(address, *request);
             }
         }
     }
 
-    /// Answers a request from this node's replica, with `None` if that has nothing after the requested position yet or is in another
-    /// generation.
+    /// Passes a request on to the upstream node, because this node has no replica.
+    fn forward_page_request(&mut self, address: ReturnAddress, request: Box<PageRequest>) {
+        if matches!(address.to, Requester::Node(_)) {
+            return self.refuse_page(address, Refusal::NoReplica);
+        }
+        let upstream = self.state.upstream_node(address.partition);
+        let Some(node) = upstream.filter(|node| self.outbox.is_linked(*node)) else {
+            return self.refuse_page(address, Refusal::NoUpstream);
+        };
+        // The numbers of different requesters may be equal, so the request gets one of this shard.
+        let number = self.state.pages.take_number();
+        self.state.pages.forwarded.insert(number, (node, address));
+        self.outbox.answer(node, address.partition, PeerMessage::ReadPage(number, request));
+    }
+
+    /// Answers a request from this node's replica, or hands it to the store.
     fn serve_page(&mut self, address: ReturnAddress, mut request: PageRequest) {
-        let end = self.partitions.end_of_logs(request.name.partition, self.turn);
+        let partition = request.name.partition;
+        let end = self.partitions.end_of_logs(partition, self.turn);
+        if end.generation != request.after.generation {
+            return self.refuse_page(address, Refusal::OtherGeneration);
+        }
         // A search needs all messages of the replay. So do values, because a later page would not tell of one that is deleted meanwhile.
         let is_too_early = request.replay.is_some_and(|replay| {
             matches!(replay.kind, ReplayKind::Seek(_) | ReplayKind::Values) && replay.to > end.offset
         });
+        // A replay of all values only ends with a page that reaches the end of the partition, so it needs one even if that is empty.
         let may_be_empty = request.replay.is_some_and(|replay| replay.kind == ReplayKind::AllValues);
-        if end.generation != request.after.generation
-            || (end <= request.after && !may_be_empty)
-            || is_too_early
-        {
-            return self.return_page(address, None);
+        if is_too_early || (end <= request.after && !may_be_empty) {
+            return self.refuse_page(address, Refusal::ReplicaBehind);
         }
         if let Some(Replay { to, kind: ReplayKind::Seek(Seek::Since(time_ms)), .. }) = request.replay {
-            let older_to = self.partitions.offset_before(request.name.partition, time_ms).min(to);
+            // The partition knows an offset up to which all messages are older, so the search need not go back beyond that.
+            let older_to = self.partitions.offset_before(partition, time_ms).min(to);
             request.after.offset = request.after.offset.max(older_to);
         }
+        // Last values are in memory in any class.
         let wants_values = request.replay.is_some_and(Replay::is_of_values);
-        let needs_disk = self.turn.is_on_disk(request.name.partition.class) && !wants_values;
-        if needs_disk && !self.state.pages.overdue.is_empty() && self.partitions.is_disk_stalled() {
-            self.return_page(address, None);
-        } else if needs_disk {
-            let pages = &mut self.state.pages;
-            pages.last_forwarded += 1;
-            pages.reading.insert(pages.last_forwarded, (self.turn.now, address));
-            self.partitions.read_page(pages.last_forwarded, request, end.offset);
-        } else {
-            let page = self.read_page(&request, end.offset);
-            self.return_page(address, page);
+        if self.turn.is_on_disk(partition.class) && !wants_values {
+            return self.begin_disk_read(address, request, end.offset);
         }
+        match self.read_page(&request, end.offset) {
+            Some(page) => self.return_page(address, Some(page)),
+            None => self.refuse_page(address, Refusal::NoFilterLog),
+        }
+    }
+
+    /// Hands a request to the store, whose answer arrives in [`Feeds::handle_stored_page`].
+    fn begin_disk_read(&mut self, address: ReturnAddress, request: PageRequest, end: Offset) {
+        // Requests that were given up are repeated, and would pile up in the store while the disk hangs.
+        if !self.state.pages.overdue.is_empty() && self.partitions.is_disk_stalled() {
+            return self.refuse_page(address, Refusal::DiskStalled);
+        }
+        let number = self.state.pages.take_number();
+        self.state.pages.reading.insert(number, (self.turn.now, address));
+        self.partitions.read_page(number, request, end);
     }
 
     /// Passes on a page that the store has read, unless the node that has asked for it is gone.
     pub(crate) fn handle_stored_page(&mut self, number: u64, page: Option<Box<Page>>) {
         self.turn.stats.add(Stat::DiskPages, 1);
         self.state.pages.overdue.remove(&number);
-        if let Some((_, address)) = self.state.pages.reading.remove(&number) {
-            self.return_page(address, page);
+        match self.state.pages.reading.remove(&number) {
+            Some((_, address)) => self.return_page(address, page),
+            None => debug!(number, "dropping a page from the store whose request was given up"),
         }
     }
 
@@ -161,18 +207,18 @@ impl Feeds<'_> {
             && let Some((number, (_, address))) = self.state.pages.reading.pop_first()
         {
             self.state.pages.overdue.insert(number);
-            self.return_page(address, None);
+            self.refuse_page(address, Refusal::DiskStalled);
         }
     }
 
-    /// Reads a page from memory.
+    /// Reads a page from memory. Returns `None` if the losses of its filter cannot be tracked here.
     fn read_page(&mut self, request: &PageRequest, end: Offset) -> Option<Box<Page>> {
         let step = self.turn.config.scan_step;
-        if let Some((page, examined)) = self.logs.read_values(request, end, step, self.turn.now) {
+        if let Some(PageRead { page, examined }) = self.logs.read_values(request, end, step, self.turn.now) {
             self.turn.work += examined as u64 * work::MATCH;
             return Some(Box::new(page));
         }
-        let (page, examined) = self.logs.read_page(request, end, step, self.turn.now)?;
+        let PageRead { page, examined } = self.logs.read_page(request, end, step, self.turn.now)?;
         self.turn.work += examined as u64 * work::MATCH;
         Some(Box::new(page.with_entries(|(slot, index)| {
             let (stored, delivery) = self.logs[slot].message(index).expect("the index is in the log");
@@ -181,6 +227,13 @@ impl Feeds<'_> {
         })))
     }
 
+    fn refuse_page(&mut self, address: ReturnAddress, reason: Refusal) {
+        let ReturnAddress { to: requester, number, partition } = address;
+        debug!(%partition, ?requester, number, ?reason, "refusing a request for a page");
+        self.return_page(address, None);
+    }
+
+    /// Sends the answer to a request. Without a page, the requester repeats the request later.
     fn return_page(&mut self, address: ReturnAddress, page: Option<Box<Page>>) {
         let ReturnAddress { to, number, partition } = address;
         match to {
@@ -188,7 +241,8 @@ impl Feeds<'_> {
                 self.state.pages.answers.push_back((number, page))
             }
             Requester::Shard(shard) => {
-                // A page overtakes the messages that wait for the ring. A proxy may have no watermark that covers it, so any will do.
+                // A page overtakes the messages that wait for the ring, so its subscriber may have to wait for a watermark. A proxy may
+                // have none that covers the page, so any will do.
                 if page.as_ref().is_some_and(|page| !page.messages.is_empty()) {
                     self.state.watermarks.owe(shard, partition, Position::default());
                 }
@@ -200,16 +254,18 @@ impl Feeds<'_> {
 
     /// Passes the answer of another node on to the shard that waits for it.
     pub(crate) fn handle_forwarded_page(&mut self, from: NodeId, number: u64, page: Option<Box<Page>>) {
-        let mut forwarded =
-            self.state.pages.forwarded.extract_if(number..=number, |_, (node, _)| *node == from);
-        if let Some((_, (_, address))) = forwarded.next() {
-            self.return_page(address, page);
+        // Only the node that was asked may answer.
+        let was_asked = |_: &u64, (node, _): &mut (NodeId, ReturnAddress)| *node == from;
+        let request = self.state.pages.forwarded.extract_if(number..=number, was_asked).next();
+        match request {
+            Some((_, (_, address))) => self.return_page(address, page),
+            None => debug!(peer = ?from, number, "ignoring a page that no request waits for"),
         }
     }
 
     /// The link to a node has ended. Its requests are dropped, and it will not answer those that it has got.
     pub(super) fn end_page_requests_of(&mut self, node: NodeId) {
-        self.state.pages.queued.retain(|(from, ..)| *from != Requester::Node(node));
+        self.state.pages.queued.retain(|(address, _)| address.to != Requester::Node(node));
         self.state.pages.reading.retain(|_, (_, address)| address.to != Requester::Node(node));
         self.fail_forwarded(|to, _| to == node);
     }
@@ -222,7 +278,7 @@ impl Feeds<'_> {
             .forwarded
             .extract_if(.., |_, (node, address)| has_failed(*node, address.partition));
         for (_, (_, address)) in failed.collect::<Vec<_>>() {
-            self.return_page(address, None);
+            self.refuse_page(address, Refusal::NeverAnswered);
         }
     }
 }

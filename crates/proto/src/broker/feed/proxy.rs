@@ -3,6 +3,9 @@
 //! Its *proxied* topic logs follow those of an upstream node, and its subscribers and readers use them like the logs of a replica.
 //! Positions are the same on all nodes, so they can switch between the two logs at any time: when this node gets a replica, and
 //! when it loses it.
+//!
+//! During such a switch, the log that is left is *superseded*. It is the *predecessor* of the other one until its subscribers and
+//! readers have moved.
 
 use super::scans::Task;
 use super::upstream::Interest;
@@ -17,9 +20,32 @@ use crate::ids::TopicLogId;
 use crate::mutations::{self, Mutation};
 use multibeam_wire::link::NodeId;
 use multibeam_wire::{ErrorCode, Offset, Position};
+use tracing::debug;
 
 /// Topic logs in one message to another node.
 const CHANGES_MAX: usize = 64;
+
+/// Why a message of another node is ignored.
+#[derive(Clone, Copy, Debug)]
+enum Ignored {
+    /// The sender is not the upstream node of the partition. That is normal for a while after the upstream node has changed.
+    NotUpstream,
+    /// The message names a log that is not a proxied log of its partition.
+    NotProxiedLog,
+    /// The message names another partition than the one for which it was sent.
+    OtherPartition,
+    /// The offsets in the message contradict each other.
+    ImpossibleOffsets,
+}
+
+/// Whether this home shard can tell the state of a topic log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reach {
+    /// This node has a replica, knows the state already, or has a node to ask.
+    Reachable,
+    /// The state is unknown, and no node that has it can be reached.
+    Unreachable,
+}
 
 impl FeedsState {
     /// The node whose logs of a partition this shard follows.
@@ -29,7 +55,7 @@ impl FeedsState {
 
     /// The upstream node has answered a request to follow.
     pub(crate) fn count_upstream_reply(&mut self, partition: PartitionId) {
-        self.upstreams.entry(partition).or_default().answered();
+        self.upstreams.entry(partition).or_default().count_answer();
     }
 
     /// This node has got a replica of a partition, or has lost it. See [`Feeds::poll_scan`].
@@ -54,64 +80,95 @@ impl Feeds<'_> {
         if let Some(slot) = self.logs.find_proxied(name) {
             return slot;
         }
-        let slot = self.open_copy(name, true, opener);
+        let slot = self.open_copy(name, Source::Upstream, opener);
         self.choose_upstream(name.partition);
+        // Without an upstream node the request only counts as pending. It is sent once a node has been chosen.
         if self.logs[slot].pending_replies == 0 {
             self.request_from_upstream(slot);
         }
         slot
     }
 
-    /// Whether a message about proxied logs counts. It must come from the upstream node of its partition, and must not name other logs
-    /// or contradict itself, because nothing that another node sends may make this one panic.
+    /// Whether a message of another node may be handled. If not, the reason goes to the debug log.
     pub(crate) fn accepts(&self, partition: PartitionId, from: NodeId, message: &PeerMessage) -> bool {
-        // A log that was removed since is counted as stale later.
-        let is_proxied = |id: &TopicLogId| {
-            self.logs
-                .slot(*id)
-                .is_none_or(|slot| self.logs.of_partition(partition, true, slot).next() == Some(slot))
+        let Err(reason) = self.check_message(partition, from, message) else { return true };
+        debug!(
+            %partition, peer = ?from, upstream = ?self.state.upstream_node(partition), ?reason,
+            "ignoring a message of another node"
+        );
+        false
+    }
+
+    /// A message must not name other logs or contradict itself, because the code that applies it asserts these things, and nothing that
+    /// another node sends may make this one panic.
+    fn check_message(
+        &self,
+        partition: PartitionId,
+        from: NodeId,
+        message: &PeerMessage,
+    ) -> Result<(), Ignored> {
+        let require = |condition: bool, otherwise: Ignored| if condition { Ok(()) } else { Err(otherwise) };
+        let require_proxied = |id: &TopicLogId| {
+            // A log that was removed since is counted as stale later.
+            let is_proxied =
+                self.logs.slot(*id).is_none_or(|slot| self.logs.next_proxied(partition, slot) == Some(slot));
+            require(is_proxied, Ignored::NotProxiedLog)
         };
-        let is_valid = match message {
+        match message {
             PeerMessage::Followed { topic_log, result } => {
-                is_proxied(topic_log)
-                    && result.iter().all(|state| state.start.max(state.head_prev) <= state.head)
+                require_proxied(topic_log)?;
+                if let Ok(state) = result {
+                    require(state.start.max(state.head_prev) <= state.head, Ignored::ImpossibleOffsets)?;
+                }
             }
             PeerMessage::Delivered { position, to, .. } => {
-                to.iter().all(|(id, prev)| is_proxied(id) && *prev < position.offset)
+                for (topic_log, prev) in to {
+                    require_proxied(topic_log)?;
+                    require(*prev < position.offset, Ignored::ImpossibleOffsets)?;
+                }
             }
             PeerMessage::Ended { topic_log }
             | PeerMessage::Lost { topic_log, .. }
-            | PeerMessage::Progress { topic_log, .. } => is_proxied(topic_log),
+            | PeerMessage::Progress { topic_log, .. } => require_proxied(topic_log)?,
             PeerMessage::ReadPage(_, request) => {
                 let is_possible = request.replay.is_none_or(|replay| replay.to > request.after.offset);
-                return is_possible && request.name.partition == partition;
+                require(is_possible, Ignored::ImpossibleOffsets)?;
+                return require(request.name.partition == partition, Ignored::OtherPartition);
             }
-            PeerMessage::RequestProgress(name) => return name.partition == partition,
+            PeerMessage::RequestProgress(name) => {
+                return require(name.partition == partition, Ignored::OtherPartition);
+            }
             PeerMessage::ReadRepair(damage, _) | PeerMessage::Repair(damage, _) => {
-                return damage.partition == partition && damage.from < damage.to;
+                require(damage.partition == partition, Ignored::OtherPartition)?;
+                return require(damage.from < damage.to, Ignored::ImpossibleOffsets);
             }
-            // Any replica can answer, also one that is not the upstream node any more.
+            // Any replica can answer a request for a page, also one that is not the upstream node any more. The other messages do
+            // not change proxied logs.
             PeerMessage::Page(..)
             | PeerMessage::Replica(_)
             | PeerMessage::Publish(_)
             | PeerMessage::Published { .. }
             | PeerMessage::Follow(_)
             | PeerMessage::UnfollowAll
-            | PeerMessage::Unfollowed => return true,
-        };
-        is_valid
-            && (self.state.upstream_node(partition) == Some(from)
-                || mutations::on(Mutation::FormerUpstreamRead))
+            | PeerMessage::Unfollowed => return Ok(()),
+        }
+        // The remaining messages change proxied logs. Those of a former upstream node would mix with those of the present one, and
+        // its answers would count for requests that it has never got.
+        require(self.state.upstream_node(partition) == Some(from), Ignored::NotUpstream)
     }
 
-    /// Whether the state of a topic log is unknown, and no node that has it can be reached.
-    pub(super) fn is_unreachable(&mut self, name: &TopicLogName) -> bool {
+    /// Opens the partition of a topic log, and chooses an upstream node if that is needed and possible.
+    pub(super) fn try_reach(&mut self, name: &TopicLogName) -> Reach {
         if !self.partitions.open_is_proxy(name.partition, self.turn) {
-            return false;
+            return Reach::Reachable;
         }
         self.choose_upstream(name.partition);
         let has_state = self.logs.find_proxied(name).is_some_and(|slot| self.logs[slot].has_state());
-        !has_state && self.state.upstream_node(name.partition).is_none()
+        if has_state || self.state.upstream_node(name.partition).is_some() {
+            Reach::Reachable
+        } else {
+            Reach::Unreachable
+        }
     }
 
     /// Tells the shards that wait for it which partitions can be reached again.
@@ -123,6 +180,7 @@ impl Feeds<'_> {
             let is_reachable =
                 !self.partitions.is_proxy(partition) || self.state.upstream_node(partition).is_some();
             if is_reachable && self.outbox.quotas_mut().take(shard) {
+                debug!(%partition, shard = shard.0, "telling a shard that a partition is reachable again");
                 self.outbox.send_to_shard(shard, ShardCommand::Reachable { partition });
             } else {
                 self.state.awaiting_reach.insert((partition, shard));
@@ -133,6 +191,10 @@ impl Feeds<'_> {
     /// Passes a refusal of the upstream node on to the shards that wait for a proxied log. That may remove the log.
     pub(crate) fn refuse_readers(&mut self, slot: LogSlot, code: ErrorCode) {
         let name = self.logs[slot].name();
+        debug!(
+            partition = %name.partition, topic = %name.text, ?code,
+            "upstream node has refused a request to follow"
+        );
         for follow in std::mem::take(&mut self.state.unanswered) {
             if follow.name == name && matches!(follow.reader, Reader::Shard(_)) {
                 self.answer(&follow, Err(code));
@@ -148,9 +210,11 @@ impl Feeds<'_> {
         let partition = self.logs[slot].partition;
         let id = self.logs.id(slot);
         let upstream = self.state.upstreams.entry(partition).or_default();
-        // Requests to a former upstream node get no answer.
+        // Requests to a former upstream node get no answer, so they no longer count.
         let pending = if upstream.is_requested(id) { self.logs[slot].pending_replies } else { 0 };
-        self.logs[slot].pending_replies = pending + u16::from(upstream.follow(id));
+        // A request that is not sent yet serves this caller too, and gets only one reply.
+        let is_new_request = upstream.follow(id);
+        self.logs[slot].pending_replies = pending + u16::from(is_new_request);
         self.wake_peers(partition);
     }
 
@@ -162,10 +226,12 @@ impl Feeds<'_> {
         }
     }
 
+    /// Removes a proxied log, and tells the upstream node if that has got a request for it.
     pub(super) fn remove_proxied(&mut self, slot: LogSlot) {
         let id = self.logs.id(slot);
         let name = self.logs[slot].name();
         let partition = name.partition;
+        debug!(%partition, topic = %name.text, copy = ?id, "removing a proxied topic log");
         self.state.large_openers.remove(&slot);
         self.logs.remove(slot);
         self.state.upstreams.entry(partition).or_default().unfollow(id, name);
@@ -174,18 +240,23 @@ impl Feeds<'_> {
 
     /// Chooses the node whose logs a proxy follows, which may be no node at all.
     pub(crate) fn choose_upstream(&mut self, partition: PartitionId) {
-        let Some(record) =
-            self.turn.routes().record(partition).filter(|_| self.partitions.is_proxy(partition))
-        else {
-            return;
-        };
-        let upstream = self.state.upstreams.entry(partition).or_default();
-        let before = upstream.node();
-        if !upstream.choose(record, |node| self.outbox.is_linked(node)) {
+        // The record names the in-sync replicas, so nothing can be chosen before the cluster has written one.
+        let Some(record) = self.turn.routes().record(partition) else { return };
+        if !self.partitions.is_proxy(partition) {
             return;
         }
-        if let Some(before) = before {
-            self.outbox.answer(before, partition, PeerMessage::UnfollowAll);
+        let upstream = self.state.upstreams.entry(partition).or_default();
+        let former = upstream.node();
+        upstream.choose(record, |node| self.outbox.is_linked(node));
+        if upstream.node() == former {
+            return;
+        }
+        debug!(
+            %partition, ?former, upstream = ?upstream.node(), leader = ?record.leader,
+            "upstream node has changed"
+        );
+        if let Some(former) = former {
+            self.outbox.answer(former, partition, PeerMessage::UnfollowAll);
         }
         self.follow_again(partition);
     }
@@ -194,11 +265,13 @@ impl Feeds<'_> {
     /// ended. With a `new_link`, it does not know what this node follows.
     pub(crate) fn handle_upstream_ended(&mut self, partition: PartitionId, node: NodeId, new_link: bool) {
         if let Some(upstream) = self.state.upstreams.get_mut(&partition) {
-            upstream.has_ended(node);
+            upstream.note_ended(node);
         }
         if new_link && self.state.upstream_node(partition) == Some(node) {
+            debug!(%partition, upstream = ?node, "link to the upstream node was replaced");
             self.follow_again(partition);
         } else {
+            // The node may have become a candidate again, or may have ceased to be one.
             self.choose_upstream(partition);
         }
     }
@@ -212,7 +285,7 @@ impl Feeds<'_> {
         }
     }
 
-    /// The changes in what this node follows, if `to` is the upstream node and does not know them yet.
+    /// Takes the next changes in what this node follows, if `to` is the upstream node and does not know them yet.
     pub(crate) fn poll_follow_changes(&mut self, partition: PartitionId, to: NodeId) -> Option<PeerMessage> {
         let mut changes = Vec::new();
         while changes.len() < CHANGES_MAX
@@ -223,12 +296,18 @@ impl Feeds<'_> {
             let (topic_log, name, after) = match interest {
                 Interest::Unfollow(id, name) => (id, name, None),
                 Interest::Follow(id) => {
-                    let log = &self.logs
-                        [self.logs.slot(id).expect("a log that is removed is not requested any more")];
-                    // If subscribers will move here, this node has followed the topic before, and must not be refused.
+                    let slot = self.logs.slot(id).expect("a log that is removed is not requested any more");
+                    let log = &self.logs[slot];
+                    // If subscribers will move here, this node has followed the topic before, and must not be refused. A position with a
+                    // generation tells the upstream node so, see `Feeds::serve`.
                     let begin =
-                        self.predecessor(id.slot).map_or(Position::default(), |log| log.position(Offset(0)));
-                    (id, log.name(), Some(log.last().max(begin)))
+                        self.predecessor(slot).map_or(Position::default(), |log| log.position(Offset(0)));
+                    let after = log.last().max(begin);
+                    debug!(
+                        %partition, topic = %log.text, upstream = ?to, copy = ?id, %after,
+                        "asking the upstream node for a topic log"
+                    );
+                    (id, log.name(), Some(after))
                 }
             };
             let user_bytes = self.state.opener(topic_log.slot).bytes;
@@ -251,7 +330,11 @@ impl Feeds<'_> {
             self.release(slot);
             return None;
         }
-        let name = Some(self.logs[slot].name()).filter(|name| name.is_placed(&self.turn.config.classes))?;
+        let name = self.logs[slot].name();
+        // A change of the classes has moved the topic, and is about to remove this log.
+        if !name.is_placed(&self.turn.config.classes) {
+            return None;
+        }
         self.open_on_home_shard(&name, Opener::SMALL);
         Some(name)
     }
@@ -278,6 +361,7 @@ impl Feeds<'_> {
     /// If a name has two logs and the state of the one to use is known, moves the readers there. Returns both slots, so that the
     /// caller can move the subscribers too.
     pub(crate) fn move_readers(&mut self, name: &TopicLogName) -> Option<(LogSlot, LogSlot)> {
+        // Readers must not be moved to a log that still has the state of an earlier generation.
         self.logs.reset_outdated_by_name(name);
         let stored = self.logs.find_name(name)?;
         let proxied = self.logs.find_proxied(name)?;
@@ -286,15 +370,22 @@ impl Feeds<'_> {
         if !self.logs[to].has_state() || !name.is_placed(&self.turn.config.classes) {
             return None;
         }
+        debug!(
+            partition = %name.partition, topic = %name.text, to_source = ?self.logs[to].source,
+            from_last = %self.logs[from].last(), to_last = %self.logs[to].last(),
+            "moving the readers of a topic log to its other source"
+        );
+        // Other nodes may only follow the log of a replica, so they have to ask again, and only shards are moved.
         self.end_node_readers(from);
         for cursor in self.logs[from].take_readers() {
             let log = &mut self.logs[to];
             let next_index = log.index_after(cursor.sent);
-            // A shard that has repeated its request follows this log already.
+            // A shard that has repeated its request follows this log already. It continues from the earlier of its two cursors,
+            // because it ignores a message that it gets twice, but would miss one that is skipped.
             if let Some(at) = log.find_reader(cursor.reader) {
-                let known = &mut log.readers_mut()[at];
-                known.sent = known.sent.min(cursor.sent);
-                known.next_index = known.next_index.min(next_index);
+                let existing = &mut log.readers_mut()[at];
+                existing.sent = existing.sent.min(cursor.sent);
+                existing.next_index = existing.next_index.min(next_index);
             } else {
                 log.add_reader(ReaderCursor { next_index, queued: false, ..cursor });
             }

@@ -2,20 +2,21 @@
 //!
 //! No message is queued for a reader. It has a cursor in the log, which waits while the ring is full.
 
+use super::proxy::Reach;
 use super::{Feeds, Opener};
 use crate::broker::base::entry::Entry;
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{LogSlot, work};
-use crate::broker::log::topic_log::{NextSent, Reader, ReaderCursor};
+use crate::broker::log::topic_log::{NextSent, Reader, ReaderCursor, TopicLog};
 use crate::broker::log::{TopicLogName, TopicLogState};
 use crate::broker::mail::command::ShardCommand;
 use crate::broker::mail::peer_message::PeerMessage;
 use crate::class::Overflow;
 use crate::ids::{ShardId, TopicLogId};
-use crate::mutations::{self, Mutation};
 use multibeam_wire::{ErrorCode, Generation, Position};
 use std::sync::Arc;
+use tracing::debug;
 
 /// A request to follow a topic log.
 #[derive(Debug)]
@@ -26,10 +27,21 @@ pub(super) struct Follow {
     pub(super) name: TopicLogName,
     /// As in [`ReaderCursor`]. Not used for other nodes.
     pub(super) share: UserKey,
-    /// The reader has everything up to here.
+    /// The reader has everything up to here. The generation is 0 for a shard, and for a node whose copy is new.
     pub(super) after: Position,
     /// As in [`ShardCommand::Follow`].
     pub(super) user_bytes: u32,
+}
+
+impl Follow {
+    /// Whether the reader is a node that has followed the log before, and wants the messages after those that it has.
+    fn continues(&self) -> bool {
+        self.after.generation > Generation(0)
+    }
+
+    const fn is_of_node(&self) -> bool {
+        matches!(self.reader, Reader::Node(_))
+    }
 }
 
 impl Feeds<'_> {
@@ -60,46 +72,60 @@ impl Feeds<'_> {
     /// Adds a reader to a topic log and answers with the state of the log, or keeps the request until that is known.
     fn serve(&mut self, follow: Follow) {
         let name = &follow.name;
-        let is_node = matches!(follow.reader, Reader::Node(_));
-        if !name.is_placed(&self.turn.config.classes) || (is_node && self.partitions.is_proxy(name.partition))
-        {
+        // In these cases the reader has other classes or other routes than this shard. The request waits until this shard has caught
+        // up, or the reader has and withdraws it. A proxy serves no other node, because that has to follow an in-sync replica.
+        let lacks_replica = follow.is_of_node() && self.partitions.is_proxy(name.partition);
+        if !name.is_placed(&self.turn.config.classes) || lacks_replica {
             return self.state.unanswered.push(follow);
         }
+        // Subscriptions do not wait for a partition that cannot be reached, so the shard gets an answer now, and a notice later.
         if let Reader::Shard(shard) = follow.reader
-            && self.is_unreachable(name)
+            && self.try_reach(name) == Reach::Unreachable
         {
             self.state.awaiting_reach.insert((name.partition, shard));
+            // An earlier attempt to serve this request may have opened the log.
             if let Some(slot) = self.logs.find_proxied(name) {
                 self.release(slot);
             }
             return self.answer(&follow, Err(ErrorCode::Offline));
         }
-        // A node that has followed the log elsewhere may continue here, also beyond the limit.
-        let continues = follow.after.generation > Generation(0);
+        // A node that has followed the log elsewhere may continue here, also beyond the limit. Otherwise a failover could cut off
+        // running subscriptions.
         let user_bytes = follow.user_bytes as usize;
-        if is_node && !continues && !self.logs.has_capacity_for_node(name, user_bytes) {
+        if follow.is_of_node() && !follow.continues() && !self.logs.has_capacity_for_node(name, user_bytes) {
             return self.answer(&follow, Err(ErrorCode::TopicsMax));
         }
         let slot = self.open_on_home_shard(name, Opener { user: UserKey::NONE, bytes: follow.user_bytes });
-        if is_node {
+        if follow.is_of_node() {
             self.logs.keep_for_nodes(slot);
         }
+        // The reader starts its subscriptions at the head in the answer, so that has to be known. A replica that has just started
+        // may still have to commit old messages from its disk, which would then look like new ones.
         if !self.logs[slot].has_state() || self.partitions.awaits_restored_tail(&self.logs[slot]) {
             return self.state.unanswered.push(follow);
         }
         let log = &self.logs[slot];
+        // A copy usually caches only the latest messages. In a class that conflates it has the whole history.
         let wants_latest =
             self.turn.config.classes.class(name.partition.class).overflow != Overflow::Conflate;
-        let start = if wants_latest && !continues { log.start_of_cache() } else { log.first_prev() };
+        let start = if wants_latest && !follow.continues() { log.start_of_cache() } else { log.first_prev() };
         let newest = self.partitions.newest(name.partition, self.turn);
         let state = TopicLogState { start: start.offset, newest, ..log.state() };
         self.add_reader(slot, &follow, start, wants_latest);
+        // The answer goes first, because a copy needs its state before its first message.
         self.answer(&follow, Ok(state));
         self.send_to(follow.reader);
     }
 
+    /// Answers a request to follow. A shard has reserved the slot for this reply with its request.
     pub(super) fn answer(&mut self, follow: &Follow, result: Result<TopicLogState, ErrorCode>) {
         let Follow { reader, copy: topic_log, ref name, .. } = *follow;
+        if let Err(code) = result {
+            debug!(
+                partition = %name.partition, topic = %name.text, ?reader, ?code,
+                "refusing a request to follow"
+            );
+        }
         match reader {
             Reader::Shard(to) => self.outbox.send_to_shard(to, ShardCommand::Followed { topic_log, result }),
             Reader::Node(number) => {
@@ -109,36 +135,38 @@ impl Feeds<'_> {
         }
     }
 
-    /// A new copy gets the messages after `start`.
+    /// Adds the cursor of a reader, and queues it if the log has something for it. A new copy gets the messages after `start`. With
+    /// `wants_latest`, the reader gets no more of the stored messages than a cache holds.
     fn add_reader(&mut self, slot: LogSlot, follow: &Follow, start: Position, wants_latest: bool) {
-        let Follow { reader, copy, share, after, .. } = *follow;
-        let is_new = after.generation == Generation(0);
-        let is_node = matches!(reader, Reader::Node(_));
+        let Follow { reader, copy, share, .. } = *follow;
+        let is_new = !follow.continues();
         let log = &mut self.logs[slot];
         if let Some(at) = log.find_reader(reader) {
-            let is_same = log.readers()[at].topic_log == copy;
-            if is_same && is_new {
-                // It only asks for a newer state.
+            let is_same_copy = log.readers()[at].topic_log == copy;
+            if is_same_copy && is_new {
+                // It only asks for a newer state, and its cursor stays where it is.
                 return;
             }
             // Commands arrive in order, and a shard unfollows before it follows with another copy. Another node may not.
-            debug_assert!(is_node, "{reader:?} follows {} twice", follow.name.text);
+            debug_assert!(follow.is_of_node(), "{reader:?} follows {} twice", follow.name.text);
             log.remove_reader(at);
         }
-        let after = if is_new { start } else { after };
-        let begins_late = is_node && !is_new && mutations::on(Mutation::FollowedFromEnd);
-        let after = if begins_late { log.last() } else { after };
+        let after = if is_new { start } else { follow.after };
         // The state in the answer tells a new reader what was evicted before.
         let sent = if is_new { log.lost().max(start) } else { after };
         // A cache would evict any earlier messages at once.
-        let wanted = if wants_latest { self.turn.config.cache_messages_max as u64 } else { u64::MAX };
-        let next_index = log.index_after(after).max(log.next_index().saturating_sub(wanted));
+        let messages_max = if wants_latest { self.turn.config.cache_messages_max as u64 } else { u64::MAX };
+        let next_index = log.index_after(after).max(log.next_index().saturating_sub(messages_max));
         let cursor = ReaderCursor { reader, topic_log: copy, share, sent, next_index, queued: false };
         log.add_reader(cursor);
+        debug!(
+            partition = %log.partition, topic = %log.text, ?reader, ?copy, is_new, %after,
+            next_offset = ?log.offset(next_index), last = %log.last(), "added a reader to a topic log"
+        );
         if log.next_sent(&cursor).is_some() {
             let at = log.readers().len() - 1;
             if let Reader::Shard(shard) = reader {
-                // The shard lowers its watermark until it has these messages.
+                // The shard lowers its watermark until it has these messages, and needs a new one then.
                 self.state.watermarks.owe(shard, log.partition, log.last());
             }
             self.queue(slot, at);
@@ -156,13 +184,16 @@ impl Feeds<'_> {
         for slot in self.logs.find_both(name) {
             // Releasing the first of them may have removed the second.
             let Some(log) = self.logs.at(slot) else { continue };
+            // The log lacks this reader if the request was never served, or if the reader follows the other log of this name.
             if let Some(at) = log.find_copy(reader, copy) {
+                debug!(
+                    partition = %name.partition, topic = %name.text, ?reader, ?copy,
+                    "removing a reader from a topic log"
+                );
                 self.logs[slot].remove_reader(at);
             }
             if self.logs[slot].is_idle() {
                 self.release(slot);
-            } else {
-                self.logs.charge_if_idle(slot);
             }
         }
     }
@@ -189,6 +220,7 @@ impl Feeds<'_> {
             let log = &self.logs[slot];
             let cursor = &self.logs[slot].readers()[at];
             if cursor.next_index == log.next_index() - 1 {
+                // The shard gets the entry itself, which saves a copy from the log.
                 if matches!(cursor.reader, Reader::Shard(_)) {
                     self.state.shared.insert(log.partition, log.last(), entry, self.outbox.entries());
                 }
@@ -213,6 +245,7 @@ impl Feeds<'_> {
 
     /// Queues the reader at this index of a topic log, which has something to send to it.
     fn queue(&mut self, slot: LogSlot, at: usize) -> Reader {
+        // A reader is queued at most once for each log, which bounds the queues.
         let was_queued = std::mem::replace(&mut self.logs[slot].readers_mut()[at].queued, true);
         let cursor = &self.logs[slot].readers()[at];
         match cursor.reader {
@@ -240,10 +273,11 @@ impl Feeds<'_> {
             let Some((slot, at)) = lagging.find(self.logs) else { continue };
             let cursor = self.logs[slot].readers()[at];
             let Some(next) = self.logs[slot].next_sent(&cursor) else {
-                self.logs[slot].caught_up(at);
+                self.logs[slot].record_caught_up(at);
                 continue;
             };
-            if std::mem::replace(&mut has_sent, true) && self.turn.is_work_done() {
+            // The first command is sent even in a full turn, so that busy clients cannot starve the readers.
+            if has_sent && self.turn.is_work_done() {
                 self.outbox.quotas_mut().postpone(to);
                 return queue.put_back(lagging);
             }
@@ -251,14 +285,17 @@ impl Feeds<'_> {
                 self.turn.stats.add(Stat::RingFull, u64::from(matches!(next, NextSent::Message(_))));
                 return queue.put_back(lagging);
             }
-            let has_more = self.logs[slot].sent(at, next);
+            has_sent = true;
+            let has_more = self.logs[slot].record_sent(at, next);
             let topic_log = cursor.topic_log;
             let command = match next {
-                NextSent::Lost(to) => {
+                NextSent::Lost(lost_to) => {
+                    log_loss(&self.logs[slot], to, lost_to);
+                    // The log stays first, so that the message after the loss follows at once.
                     if has_more {
                         queue.put_back(lagging);
                     }
-                    ShardCommand::Lost { topic_log, to }
+                    ShardCommand::Lost { topic_log, to: lost_to }
                 }
                 NextSent::Progress(to) => {
                     debug_assert!(!has_more, "a progress comes after all messages");
@@ -266,6 +303,7 @@ impl Feeds<'_> {
                 }
                 NextSent::Message(index) => {
                     if has_more {
+                        // The log goes to the end of the queue, so that one with many messages does not hold up the others.
                         queue.push(self.logs, slot, &cursor);
                     }
                     let log = &self.logs[slot];
@@ -275,7 +313,9 @@ impl Feeds<'_> {
                     let position = delivery.position;
                     let prev = delivery.prev;
                     let sent_at = self.turn.now;
-                    let is_watermark = (queue.is_empty() || mutations::on(Mutation::WatermarkTooEarly))
+                    // The message can serve as a watermark only if no earlier one can still come: no log waits for this ring, and this
+                    // shard has itself got all up to here. Otherwise the shard is sent a watermark later.
+                    let is_watermark = queue.is_empty()
                         && position <= self.state.watermarks.of(log.partition, self.partitions);
                     if !is_watermark {
                         self.state.watermarks.owe(to, log.partition, position);
@@ -294,4 +334,12 @@ impl Feeds<'_> {
             self.outbox.send_to_shard(to, command);
         }
     }
+}
+
+#[cold]
+fn log_loss(log: &TopicLog, shard: ShardId, to: Position) {
+    debug!(
+        partition = %log.partition, topic = %log.text, shard = shard.0, %to,
+        "telling a shard of lost messages"
+    );
 }

@@ -9,6 +9,7 @@ use crate::broker::mail::peer_message::PeerMessage;
 use crate::class::PartitionId;
 use crate::ids::TopicLogId;
 use std::collections::VecDeque;
+use tracing::debug;
 
 /// One part in this many of a turn's work is for scans, even if clients have used up the turn.
 pub(crate) const SCANS_SHARE: u64 = 64;
@@ -32,7 +33,9 @@ pub(super) enum Task {
 
 /// The scans that are not complete, in the order in which they are served.
 #[derive(Debug, Default)]
-pub(super) struct Scans(VecDeque<Scan>);
+pub(super) struct Scans {
+    queue: VecDeque<Scan>,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Scan {
@@ -55,38 +58,39 @@ pub(crate) enum Visited {
 impl Scans {
     /// Begins a scan. One with the same task that is in progress begins again.
     pub(super) fn begin(&mut self, partition: PartitionId, task: Task) {
-        self.revisit(partition, task, 0);
+        debug!(%partition, ?task, "beginning a scan of the topic logs");
+        self.revisit(partition, task, LogSlot::MIN);
     }
 
     /// Makes sure that a scan visits the log in `slot`, even if it has passed it.
     pub(super) fn revisit(&mut self, partition: PartitionId, task: Task, slot: LogSlot) {
-        match self.0.iter_mut().find(|scan| (scan.partition, scan.task) == (partition, task)) {
+        match self.queue.iter_mut().find(|scan| (scan.partition, scan.task) == (partition, task)) {
             Some(scan) => scan.next = scan.next.min(slot),
             // Subscribers get no messages until these are done.
             None if matches!(task, Task::FollowAgain | Task::Reachable | Task::WakeWaiting) => {
-                self.0.push_front(Scan { partition, task, next: slot });
+                self.queue.push_front(Scan { partition, task, next: slot });
             }
-            None if task == Task::Reset => self.0.push_back(Scan { partition, task, next: slot }),
+            None if task == Task::Reset => self.queue.push_back(Scan { partition, task, next: slot }),
             // Resets stay last, because no message waits for them.
             None => {
-                let before_resets = self.0.partition_point(|scan| scan.task != Task::Reset);
-                self.0.insert(before_resets, Scan { partition, task, next: slot });
+                let before_resets = self.queue.partition_point(|scan| scan.task != Task::Reset);
+                self.queue.insert(before_resets, Scan { partition, task, next: slot });
             }
         }
     }
 
     /// Ends the scans of all partitions that have this task.
     pub(super) fn cancel(&mut self, task: Task) {
-        self.0.retain(|scan| scan.task != task);
+        self.queue.retain(|scan| scan.task != task);
     }
 
     /// Whether a scan of this partition is not complete.
     pub(super) fn has_scan_of(&self, partition: PartitionId) -> bool {
-        self.0.iter().any(|scan| scan.partition == partition)
+        self.queue.iter().any(|scan| scan.partition == partition)
     }
 
     pub(super) fn has_backlog(&self) -> bool {
-        !self.0.is_empty()
+        !self.queue.is_empty()
     }
 }
 
@@ -98,18 +102,21 @@ impl FeedsState {
 }
 
 impl Feeds<'_> {
-    /// Continues the scans as far as the turn allows, and at least until its work has reached `work_min`.
+    /// Continues the scans as far as the turn allows, and at least until its work has reached `work_min`. It pauses at each log whose subscribers the caller has to attend to, and returns `None` when it has no more for this turn.
     pub(crate) fn poll_scan(&mut self, work_min: u64) -> Option<Visited> {
         while self.turn.work < work_min || !self.turn.is_work_done() {
-            let Scan { partition, task, next } = *self.state.scans.0.front()?;
+            let Scan { partition, task, next } = *self.state.scans.queue.front()?;
             let Some(slot) = self.next_to_visit(partition, task, next) else {
-                self.state.scans.0.pop_front();
+                debug!(%partition, ?task, "finished a scan of the topic logs");
+                self.state.scans.queue.pop_front();
+                // The node may choose this one as its upstream again once it has the confirmation, so that has to come last.
                 if let Task::Unfollow(number) = task {
                     self.answer_node(number, partition, PeerMessage::Unfollowed);
                 }
                 continue;
             };
-            self.state.scans.0[0].next = slot + 1;
+            // This comes before the visit, which may begin other scans or take this one back.
+            self.state.scans.queue[0].next = slot + 1;
             self.turn.work += work::FRAME;
             match task {
                 Task::Switch => {
@@ -117,13 +124,15 @@ impl Feeds<'_> {
                         return Some(Visited::Switched(name));
                     }
                 }
+                // There is no node to ask, and subscriptions do not wait for such a partition.
                 Task::FollowAgain if self.state.is_out_of_reach(slot, self.logs, self.turn) => {
                     return Some(Visited::WaitEnded(slot));
                 }
                 Task::FollowAgain => self.follow_unless_requested(slot),
                 Task::Reachable => {
                     self.state.unreachable.remove(&(partition, self.logs.id(slot)));
-                    self.follow(slot, None);
+                    let cursor = None;
+                    self.follow(slot, cursor);
                 }
                 Task::Unfollow(number) => self.remove_reader(slot, Reader::Node(number)),
                 Task::WakeWaiting => return Some(Visited::WaitEnded(slot)),
@@ -136,20 +145,24 @@ impl Feeds<'_> {
         None
     }
 
+    /// The first log from the slot `from` on that a scan has to visit.
     fn next_to_visit(&self, partition: PartitionId, task: Task, from: LogSlot) -> Option<LogSlot> {
-        let is_proxied = match task {
-            Task::Switch => !self.partitions.is_proxy(partition),
-            Task::FollowAgain => true,
-            Task::Unfollow(_) | Task::WakeWaiting => false,
-            Task::Reset => return self.logs.next_outdated(partition, from),
+        // Outdated logs are listed apart from the others of the replica, but they have subscribers and readers too.
+        let next_of_replica = || {
+            let current = self.logs.next_stored(partition, from);
+            current.into_iter().chain(self.logs.next_outdated(partition, from)).min()
+        };
+        match task {
+            // A switch visits the superseded logs.
+            Task::Switch if self.partitions.is_proxy(partition) => next_of_replica(),
+            Task::Switch | Task::FollowAgain => self.logs.next_proxied(partition, from),
+            Task::Unfollow(_) | Task::WakeWaiting => next_of_replica(),
+            Task::Reset => self.logs.next_outdated(partition, from),
             Task::Reachable => {
                 let first = (partition, TopicLogId { slot: from, generation: 0 });
-                let (of, id) = self.state.unreachable.range(first..).next()?;
-                return (*of == partition).then_some(id.slot);
+                let (next_partition, id) = self.state.unreachable.range(first..).next()?;
+                (*next_partition == partition).then_some(id.slot)
             }
-        };
-        let current = self.logs.of_partition(partition, is_proxied, from).next();
-        let outdated = self.logs.next_outdated(partition, from).filter(|_| !is_proxied);
-        current.into_iter().chain(outdated).min()
+        }
     }
 }

@@ -23,6 +23,7 @@ const OVERTAKEN_BY: usize = 16;
 #[derive(Debug, Default)]
 pub(crate) struct SharedEntries {
     recent: VecDeque<(PartitionId, Position, Arc<Entry>)>,
+    /// The memory of the entries in `recent`.
     bytes: usize,
 }
 
@@ -35,6 +36,7 @@ impl SharedEntries {
         entry: &Arc<Entry>,
         pool: &mut EntryPool,
     ) {
+        // The message is inserted for each of its readers, and for each log that has it.
         if self.recent.back().is_some_and(|(.., last)| Arc::ptr_eq(last, entry)) {
             return;
         }
@@ -53,7 +55,8 @@ impl SharedEntries {
         }
     }
 
-    /// An entry can stay in use for long, for example as a last value. It must not keep the later ones alive.
+    /// Whether the oldest entry is unused, or is given up although it is not. An entry can stay in use for long, for example as a last
+    /// value, and must not keep the later ones alive.
     fn may_release_oldest(&self) -> bool {
         let is_unused = |at| self.recent.get(at).is_some_and(|(.., entry)| Arc::strong_count(entry) == 1);
         is_unused(0)
@@ -70,7 +73,8 @@ impl SharedEntries {
         delivery: &Delivery<'_>,
         pool: &mut EntryPool,
     ) -> Arc<Entry> {
-        // Filters that lag are at different messages.
+        // Filters that lag are at different messages, so the newest entry may not be the one. The larger the body, the longer a search
+        // is cheaper than another copy.
         let mut recent = self.recent.iter().rev().take(work::look_back(delivery.body.len()));
         if let Some((.., entry)) = recent
             .find(|(partition, position, _)| (*partition, *position) == (log.partition, delivery.position))
@@ -91,6 +95,7 @@ pub(super) fn copy_entry(
     pool: &mut EntryPool,
 ) -> Arc<Entry> {
     pool.fill(|entry| {
+        // The entry is reused, and a log does not store the producer, which only deduplication needs.
         entry.producer = ProducerId::default();
         entry.number = 0;
         entry.ingress = stored.ingress;

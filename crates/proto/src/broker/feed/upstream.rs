@@ -26,7 +26,7 @@ pub(super) struct Upstream {
     /// Topic logs that still have to be requested. The set is bounded by the number of logs on this shard.
     to_follow: BTreeSet<TopicLogId>,
     /// The topic log that was requested last.
-    last: TopicLogId,
+    last_requested: TopicLogId,
     /// Topic logs that were requested.
     followed: BTreeSet<TopicLogId>,
     /// Requested topic logs that have been removed since.
@@ -41,23 +41,26 @@ impl Upstream {
     }
 
     /// Keeps the current node while it has an in-sync replica and a link. Otherwise chooses another one, preferably the leader.
-    /// Returns whether the node has changed.
-    pub(super) fn choose(&mut self, record: &PartitionInfo, is_linked: impl Fn(NodeId) -> bool) -> bool {
+    /// There may be none.
+    pub(super) fn choose(&mut self, record: &PartitionInfo, is_linked: impl Fn(NodeId) -> bool) {
+        // A replica that is not in sync may lack messages, so it is never followed.
         let leader = record.in_sync.iter().filter(|replica| Some(replica.node) == record.leader);
         let members = record.in_sync.iter().filter(|replica| !record.absent.contains(replica));
         let mut candidates =
             leader.chain(members).map(|replica| replica.node).filter(|node| is_linked(*node));
+        // A change means that all logs are requested anew, so a new leader alone is no reason for one.
         if candidates.clone().any(|node| Some(node) == self.node) {
-            return false;
+            return;
         }
+        // What a former node has sent for earlier requests could not be told from its answers to new ones.
         let node = candidates.find(|node| !self.former.contains(node));
         let before = std::mem::replace(&mut self.node, node);
+        // Nothing more arrives from a node without a link.
         self.former.extend(before.filter(|node| is_linked(*node)));
-        node != before
     }
 
     /// Records that a previously followed node will send no more messages.
-    pub(super) fn has_ended(&mut self, node: NodeId) {
+    pub(super) fn note_ended(&mut self, node: NodeId) {
         self.former.retain(|former| *former != node);
     }
 
@@ -83,17 +86,18 @@ impl Upstream {
     /// Stops following a proxied log that was removed.
     pub(super) fn unfollow(&mut self, id: TopicLogId, name: TopicLogName) {
         self.to_follow.remove(&id);
+        // The upstream node is only told if it has got a request, so changes that cancel out take no memory.
         if self.followed.remove(&id) {
             self.to_unfollow.push_back((id, name));
         }
     }
 
-    pub(super) fn answered(&mut self) {
+    pub(super) fn count_answer(&mut self) {
         // Another node may answer more often than it was asked.
         self.unanswered = self.unanswered.saturating_sub(1);
     }
 
-    /// The next request to send. Unfollows come first, so that the upstream node never has two readers of one log from this node.
+    /// Takes the next request to send. Unfollows come first, so that the upstream node never has two readers of one log from this node.
     pub(super) fn pop(&mut self) -> Option<Interest> {
         if let Some((id, name)) = self.to_unfollow.pop_front() {
             return Some(Interest::Unfollow(id, name));
@@ -101,11 +105,12 @@ impl Upstream {
         if self.unanswered >= FOLLOWS_MAX {
             return None;
         }
-        let after = (Bound::Excluded(self.last), Bound::Unbounded);
+        // Logs are requested round-robin, so that new ones in low slots cannot keep those in high slots waiting.
+        let after = (Bound::Excluded(self.last_requested), Bound::Unbounded);
         let id = self.to_follow.range(after).next().or_else(|| self.to_follow.first()).copied()?;
         self.to_follow.remove(&id);
         self.followed.insert(id);
-        self.last = id;
+        self.last_requested = id;
         self.unanswered += 1;
         Some(Interest::Follow(id))
     }
@@ -142,7 +147,8 @@ mod tests {
     fn changes_that_cancel_out_are_not_kept() {
         let mut upstream = upstream();
         let name = TopicLogName::of_topic("a".into(), PartitionId::default());
-        assert!(upstream.follow(id(0)) && !upstream.follow(id(0)));
+        assert!(upstream.follow(id(0)));
+        assert!(!upstream.follow(id(0)), "the first request is not sent yet");
         assert_eq!(upstream.pop(), Some(Interest::Follow(id(0))));
         for slot in 1..1000 {
             upstream.follow(id(slot));
@@ -157,7 +163,7 @@ mod tests {
     #[test]
     fn topic_logs_are_requested_round_robin() {
         let mut upstream = upstream();
-        assert!([3, 5, 9].into_iter().all(|slot| upstream.follow(id(slot))));
+        assert_eq!([3, 5, 9].map(|slot| upstream.follow(id(slot))), [true; 3]);
         assert_eq!(upstream.pop(), Some(Interest::Follow(id(3))));
         upstream.follow(id(1));
         let next = [(); 3].map(|()| upstream.pop());

@@ -1,7 +1,9 @@
 //! [`Ages`]: decides when a message in memory stops being young, by its age or by the traffic after it (K1).
+//!
+//! A full node evicts old messages before young ones. A message is *young* for the burst time of its class, and until a
+//! *census* has seen it. A census reads all stored sessions and groups, and marks the messages that they still need.
 
 use crate::class::{ClassId, ClassSet};
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,6 +19,7 @@ const SUPERSEDING_PART: usize = 8;
 pub(super) struct Ages {
     /// The time of the present turn.
     now: Time,
+    /// The last result of [`Ages::next_stamp`].
     last_stamp: Time,
     /// When the last complete census began.
     census_began_at: Time,
@@ -28,7 +31,9 @@ pub(super) struct Ages {
 /// The traffic of a class is divided into periods, each of which has enough bytes to supersede all earlier messages.
 #[derive(Debug, Default)]
 struct Traffic {
+    /// The start of the last complete period. All messages before it are superseded.
     last_period_began_at: Time,
+    /// The start of the present period, and the bytes that were stored since.
     period_began_at: Time,
     period_bytes: usize,
 }
@@ -47,7 +52,7 @@ impl Ages {
     }
 
     /// The present time, but later than any earlier result, so that the logs of one turn have an order too.
-    pub(super) fn stamp(&mut self) -> Time {
+    pub(super) fn next_stamp(&mut self) -> Time {
         self.last_stamp = self.now.max(Time(self.last_stamp.0 + 1));
         self.last_stamp
     }
@@ -59,6 +64,7 @@ impl Ages {
         let traffic = self.traffic.entry(class).or_default();
         traffic.period_bytes += bytes;
         if traffic.period_bytes >= bytes_max / SUPERSEDING_PART {
+            // Stamps may be slightly ahead of the clock, and the logs are ordered by those.
             let period_began_at = self.now.max(self.last_stamp);
             *traffic =
                 Traffic { last_period_began_at: traffic.period_began_at, period_began_at, period_bytes: 0 };
@@ -76,10 +82,10 @@ impl Ages {
 
     /// The messages of a class before this time are old, unless they are marked.
     pub(super) fn old_before(&self, class: ClassId, classes: &ClassSet) -> Time {
-        if mutations::on(Mutation::YoungEvicted) {
-            return Time(u64::MAX);
-        }
         let before = |time: Time, span: Duration| Time(time.0.saturating_sub(span.as_micros() as u64));
-        before(self.now, classes.class(class).retain.burst).min(before(self.census_began_at, SAVED_WITHIN))
+        let past_burst_before = before(self.now, classes.class(class).retain.burst);
+        // A later message may be owed to a subscription that was not stored yet when the last census read the sessions.
+        let seen_by_census_before = before(self.census_began_at, SAVED_WITHIN);
+        past_burst_before.min(seen_by_census_before)
     }
 }

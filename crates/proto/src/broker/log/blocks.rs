@@ -22,24 +22,28 @@ const CHECKS_PER_APPEND: usize = 8;
 
 /// A range of [`BLOCK_OFFSETS`] offsets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Block(u64);
+pub(super) struct Block {
+    number: u64,
+}
 
 impl Block {
     pub(super) const fn of(offset: Offset) -> Self {
-        Self(offset.0 / BLOCK_OFFSETS)
+        Self { number: offset.0 / BLOCK_OFFSETS }
     }
 
     /// The offset that its messages come after.
     pub(super) const fn after(self) -> Offset {
-        Offset((self.0 * BLOCK_OFFSETS).saturating_sub(1))
+        Offset((self.number * BLOCK_OFFSETS).saturating_sub(1))
     }
 
     /// Its last offset.
     pub(super) const fn end(self) -> Offset {
-        Offset((self.0 + 1) * BLOCK_OFFSETS - 1)
+        Offset((self.number + 1) * BLOCK_OFFSETS - 1)
     }
 }
 
+/// Says that a log has a message, or its head, in a block. It is packed, so expressions copy its fields with braces instead of
+/// borrowing them.
 #[derive(Clone, Copy, Debug)]
 #[repr(Rust, packed(4))]
 struct Entry {
@@ -55,8 +59,9 @@ pub(crate) const ENTRY_BYTES: usize = size_of::<Entry>();
 pub(super) struct BlockIndex {
     /// Sorted by block, apart from the free range.
     entries: Vec<Entry>,
-    /// The free range. It is `0..0` unless entries are being removed.
+    /// The start of the free range, which is `0..0` unless entries are being removed.
     kept: usize,
+    /// The end of the free range, and the next entry to check.
     next: usize,
     /// The length at which the next removal begins.
     check_at: usize,
@@ -68,17 +73,24 @@ impl BlockIndex {
         let entries = &mut self.entries;
         debug_assert!(entries.last().is_none_or(|last| { last.block } <= block));
         entries.push(Entry { block, log });
-        if entries.len() < self.check_at || !entries.len().is_multiple_of(BATCH) {
-            return;
+        if entries.len() >= self.check_at && entries.len().is_multiple_of(BATCH) {
+            self.remove_some_outdated(is_needed);
         }
+    }
+
+    /// Checks the next batch of entries, and moves those that are needed to the start of the free range.
+    fn remove_some_outdated(&mut self, is_needed: impl Fn(Block, LogSlot) -> bool) {
+        let entries = &mut self.entries;
         let end = entries.len().min(self.next + BATCH * CHECKS_PER_APPEND);
         for at in self.next..end {
             let entry = entries[at];
+            // Each entry is copied. An outdated one is then overwritten by the next, because `kept` does not advance.
             entries[self.kept] = entry;
             self.kept += usize::from(is_needed(entry.block, entry.log));
         }
         self.next = end;
         if end == entries.len() {
+            // The check is complete. Waiting until the index has doubled keeps the cost of an append constant on average.
             entries.truncate(self.kept);
             self.check_at = 2 * self.kept;
             self.kept = 0;
@@ -116,12 +128,13 @@ mod tests {
         let mut index = BlockIndex::default();
         for last in 0..20_000u64 {
             // Every tenth entry is needed for good, and the others for a short time.
-            let is_needed = |block: Block, _| block.0.is_multiple_of(10) || block.0 + 100 > last;
-            index.push(Block(last), 0, is_needed);
+            let is_needed = |block: Block, _| block.number.is_multiple_of(10) || block.number + 100 > last;
+            index.push(Block { number: last }, 0, is_needed);
             if last.is_multiple_of(37) {
                 let first = last / 3;
-                let found = index.from(Block(first)).map(|(block, _)| block);
-                let expected = (first..=last).map(Block).filter(|block| is_needed(*block, 0));
+                let found = index.from(Block { number: first }).map(|(block, _)| block);
+                let expected =
+                    (first..=last).map(|number| Block { number }).filter(|block| is_needed(*block, 0));
                 assert!(found.filter(|block| is_needed(*block, 0)).eq(expected), "after {last}");
                 assert!(
                     index.entries.len() as u64 <= 3 * (last / 10 + 100),

@@ -75,8 +75,11 @@ impl StoredBytes {
     pub fn wanted_loan(part: usize, used: usize, loan: usize) -> usize {
         // A budget refuses its largest user before it is full, so the headroom has to grow with it.
         let headroom = (used / 4).max((part / 4).min(HEADROOM_BYTES));
-        let needed = (used + headroom).saturating_sub(part - Self::lent(part));
+        let owned = part - Self::lent(part);
+        let needed = (used + headroom).saturating_sub(owned);
         let step = (part / 8).clamp(1, STEP_BYTES);
+        // A loan with up to two steps to spare stays as it is, so that a use near a step does not change it in each turn. A shard
+        // that needs no loan returns all of it.
         let is_fitting = (needed..needed + 2 * step).contains(&loan) && (needed > 0 || loan == 0);
         if is_fitting { loan } else { needed.next_multiple_of(step) }
     }
@@ -109,6 +112,7 @@ impl Logs {
         let values_max = self.budgets.values + self.borrowable.values;
         let sessions_max = self.budgets.sessions + self.borrowable.sessions;
         let [values, sessions, groups] = self.values.budgets_used();
+        // A census protects owed messages up to half of each budget, so that half counts as 100 percent.
         let owed_topics = percent(self.idle.bytes_of(PoolKind::Owed), topics_max / 2);
         [
             (Stat::MessagesPercent, percent(self.message_bytes(), messages_max)),

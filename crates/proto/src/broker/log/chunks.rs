@@ -1,4 +1,6 @@
 //! Finds the content of a snapshot chunk through the index of blocks, so that the leader does not visit all topics for each chunk.
+//!
+//! A *snapshot* brings a replica the committed state that it lacks. Each *chunk* of it covers a range of offsets.
 
 use super::Logs;
 use super::blocks::Block;
@@ -7,6 +9,7 @@ use super::losses::Losses;
 use crate::broker::base::LogSlot;
 use crate::class::PartitionId;
 use multibeam_wire::Offset;
+use tracing::debug;
 
 /// What the topics of a partition have in a range of offsets.
 #[derive(Debug, Default)]
@@ -30,32 +33,36 @@ impl Logs {
         to: Offset,
         count_max: usize,
     ) -> ChunkContent {
-        let mut found = ChunkContent { to, ..ChunkContent::default() };
-        let Some(logs) = self.partitions.get(&partition) else { return found };
+        let mut content = ChunkContent { to, ..ChunkContent::default() };
+        // A partition has no entry until its first log is opened.
+        let Some(logs) = self.partitions.get(&partition) else { return content };
         let mut entries = logs.topics.blocks.from(Block::of(Offset(from.0 + 1))).peekable();
         let mut topics = Vec::new();
         while let Some((block, _)) = entries.peek().copied() {
             let after = block.after().max(from);
-            if found.examined + found.messages.len() >= count_max {
-                found.to = to.min(after);
+            // The search only stops between blocks, because the topics of one block are in no order of offsets.
+            if content.examined + content.messages.len() >= count_max {
+                content.to = to.min(after);
                 break;
             }
-            found.examined += self.take_block(partition, block, &mut entries, &mut topics);
+            content.examined += self.take_block(partition, block, &mut entries, &mut topics);
             let is_in_block = |offset: &Offset| after < *offset && *offset <= block.end();
             for slot in &topics {
                 let log = &self[*slot];
                 let indexes = log.index_after(log.position(after))..;
                 let message = |index| Some((log.offset(index).filter(is_in_block)?, *slot, index));
-                found.messages.extend(indexes.map_while(message));
+                content.messages.extend(indexes.map_while(message));
+
+                // A topic may be listed for many blocks. Its start is reported only in the one with its first message.
                 let listed_at = log.first().map_or(log.head().offset, |first| first.offset);
-                // The partition's `evicted_to` stands for a topic of which nothing is known.
-                let is_known = log.len() > 0 || log.head() > log.lost();
-                if is_in_block(&listed_at) && is_known && log.first_prev().offset > Offset(0) {
-                    found.starts.push((listed_at, *slot));
+                // An empty log whose head is uncertain is left out, because the partition's `evicted_to` says as much.
+                let has_history = log.len() > 0 || log.head() > log.lost();
+                if is_in_block(&listed_at) && has_history && log.first_prev().offset > Offset(0) {
+                    content.starts.push((listed_at, *slot));
                 }
             }
         }
-        found
+        content
     }
 
     /// For each topic of a partition that retains a message up to `to`, the offset of the last such message. The result is sorted. Of
@@ -68,10 +75,11 @@ impl Logs {
     ) -> Vec<Offset> {
         let mut offsets = Vec::new();
         let mut unowed = Vec::new();
-        for log in self.of_partition(partition, false, 0).map(|slot| &self[slot]) {
+        for log in self.stored_logs(partition).map(|slot| &self[slot]) {
             if !log.filter && log.first().is_some_and(|first| first.offset <= to) {
                 let list = if log.is_owed() { &mut offsets } else { &mut unowed };
-                list.extend(log.offset(log.index_after(log.position(to)) - 1));
+                let last_index = log.index_after(log.position(to)) - 1;
+                list.extend(log.offset(last_index));
             }
         }
         offsets.append(&mut unowed);
@@ -82,13 +90,13 @@ impl Logs {
 
     /// Records that a chunk with the messages after `from` and up to `to` is about to be applied.
     pub(crate) fn begin_copy(&mut self, partition: PartitionId, from: Offset, to: Offset, bytes: usize) {
-        let range = CopiedRange { from, to, bytes, copied_at: self.ages.stamp() };
+        let range = CopiedRange { from, to, bytes, copied_at: self.ages.next_stamp() };
         self.partitions.entry(partition).or_default().copy_times.push(range, self.budgets.messages);
     }
 
     /// Records that the replica has caught up with its leader, after [`Logs::begin_copy`].
     pub(crate) fn finish_copy(&mut self, partition: PartitionId) {
-        self.last_copy_finished_at = self.ages.stamp();
+        self.last_copy_finished_at = self.ages.next_stamp();
         self.partitions.entry(partition).or_default().copy_times.finish(self.last_copy_finished_at);
     }
 
@@ -99,12 +107,23 @@ impl Logs {
     /// these messages too. Keeping them would leave a hole in the log, and a hole gives all filters of the partition an uncertain gap.
     pub(crate) fn adopt_start(&mut self, slot: LogSlot, listed_at: Offset, losses: &Losses) -> bool {
         let head = self[slot].head().offset;
-        let is_adopted =
-            if self[slot].len() == 0 { head <= losses.to } else { head < losses.known_to.min(losses.to) };
+        let is_adopted = if self[slot].len() == 0 {
+            head <= losses.to
+        } else {
+            // Only messages that are known to have existed are a reason to discard the ones that this replica has.
+            head < losses.known_to.min(losses.to)
+        };
         if is_adopted {
+            let log = &self[slot];
+            debug!(
+                partition = %log.partition, topic = %log.text, head = head.0, start = losses.to.0,
+                discarded = log.len(), "adopting the leader's start of a topic log"
+            );
+            // This replica may lead later, and then has to find the start for its own chunks.
             self.index_block(slot, Block::of(listed_at));
             self.clear(slot, |log| log.adopt(losses));
         }
+        // The caller may have opened the log only for this call, and nothing else would charge it to a budget.
         self.charge_if_idle(slot);
         is_adopted
     }

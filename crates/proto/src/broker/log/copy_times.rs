@@ -34,8 +34,9 @@ impl CopyTimes {
     /// Adds the range of a chunk. `bytes_max` is the budget for messages.
     pub(super) fn push(&mut self, mut range: CopiedRange, bytes_max: usize) {
         self.finished_at = None;
-        // The offsets start again in a new generation.
+        // The offsets start again in a new generation. Ranges that reach beyond the start of this one would break the order.
         self.ranges.truncate(self.ranges.partition_point(|earlier| earlier.to <= range.from));
+        // Small chunks are merged, so that a bounded number of ranges covers all messages that fit into the budget.
         let is_open = |last: &mut CopiedRange| last.to == range.from && last.bytes < bytes_max / RANGE_PART;
         if let Some(last) = self.ranges.pop_back_if(is_open) {
             range.from = last.from;
@@ -62,8 +63,9 @@ impl CopyTimes {
         self.ranges.is_empty() || self.finished_at.is_some_and(|at| at < time)
     }
 
-    /// The offset after which messages were copied at this time or later.
+    /// The offset after which messages were copied at this time or later. `None` if none were.
     pub(super) fn last_copied_before(&self, time: Time) -> Option<Offset> {
-        self.ranges.get(self.ranges.partition_point(|range| range.copied_at < time)).map(|range| range.from)
+        let first_later = self.ranges.partition_point(|range| range.copied_at < time);
+        self.ranges.get(first_later).map(|range| range.from)
     }
 }

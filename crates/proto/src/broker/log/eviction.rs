@@ -2,14 +2,19 @@
 //!
 //! An append does not update the time with which a log is listed, because that would cost several operations on trees for each message.
 //! So the time may be too early, and is corrected when the log comes first.
+//!
+//! The debug log has a line for each topic that is evicted or emptied. Other evictions of messages are the normal state of a full
+//! node, so they only get a line with the totals now and then.
 
 use super::Logs;
 use super::copy_times::CopyTimes;
 use super::frames::IndexEntry;
 use super::idle::Kept;
 use super::memory::PoolKind;
+use super::topic_log::TopicLog;
 use crate::broker::base::LogSlot;
 use crate::time::Time;
+use tracing::debug;
 
 /// The logs whose times are corrected in one call, which bounds its time. The next call goes on with the eviction.
 const CORRECTIONS_MAX: usize = 256;
@@ -20,6 +25,9 @@ pub(super) const OVERRUN_PART: usize = 256;
 /// The logs of each budget that become old in one turn.
 const AGED_MAX: usize = 256;
 
+/// The debug log gets the totals once for this many messages that the budget has evicted.
+const EVICTED_PER_LOG_LINE: u64 = 4096;
+
 /// What one of the two budgets holds.
 #[derive(Clone, Copy)]
 enum Charged {
@@ -27,11 +35,20 @@ enum Charged {
     IdleTopics,
 }
 
+/// What the correction of its time has done to a log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Relisted {
+    /// The log was listed correctly.
+    Unchanged,
+    /// The log has another position in the order of eviction, so another log may come first now.
+    Moved,
+}
+
 impl Logs {
     /// Evicts messages until their memory is within the budget.
     #[inline]
     pub(crate) fn keep_within_budget(&mut self) {
-        while self.pools.is_short(0, self.budgets.messages)
+        while self.pools.exceeds(self.budgets.messages)
             && let Some(slot) = self.next_victim(Charged::Messages)
         {
             self.evict_messages(slot);
@@ -41,7 +58,7 @@ impl Logs {
     /// Evicts idle topics until their memory is within the budget.
     #[inline]
     pub(crate) fn evict_idle(&mut self) {
-        while self.idle.is_short(0, self.budgets.topics)
+        while self.idle.exceeds(self.budgets.topics)
             && let Some(slot) = self.next_victim(Charged::IdleTopics)
         {
             self.evict_idle_topic(slot);
@@ -86,94 +103,135 @@ impl Logs {
             Charged::Messages => (&self.pools, self.budgets.messages),
             Charged::IdleTopics => (&self.idle, self.budgets.topics),
         };
-        let is_urgent = pools.is_short(0, bytes_max + bytes_max / OVERRUN_PART);
-        for _ in 0..if is_urgent { usize::MAX } else { CORRECTIONS_MAX } {
+        // A budget that is exceeded by too much cannot wait for a later call, however many times have to be corrected.
+        let is_urgent = pools.exceeds(bytes_max + bytes_max / OVERRUN_PART);
+        let corrections_max = if is_urgent { usize::MAX } else { CORRECTIONS_MAX };
+        for _ in 0..corrections_max {
             let slot = match charged {
                 Charged::Messages => {
                     self.pools.next_victim(self.budgets.messages, |class| self.ages.superseded_before(class))
                 }
+                // Traffic is only measured for messages, so no idle topic counts as superseded.
                 Charged::IdleTopics => self.idle.next_victim(self.budgets.topics, |_| Time(0)),
             };
             let slot = slot.expect("a budget that is exceeded has a log");
-            if !self.relist(charged, slot) {
+            // The log may have come first only because it was listed with a time that is too early.
+            if self.relist(charged, slot) == Relisted::Unchanged {
                 return Some(slot);
             }
         }
         None
     }
 
-    /// Lists a log with its true time. Returns whether it has moved in the order.
-    fn relist(&mut self, charged: Charged, slot: LogSlot) -> bool {
+    /// Lists a log with its true time.
+    fn relist(&mut self, charged: Charged, slot: LogSlot) -> Relisted {
         match charged {
             Charged::Messages => self.relist_messages(slot),
             Charged::IdleTopics => self.relist_idle(slot),
         }
     }
 
-    fn relist_messages(&mut self, slot: LogSlot) -> bool {
+    fn relist_messages(&mut self, slot: LogSlot) -> Relisted {
         let log = &self[slot];
         let before = Self::messages_of(log);
-        let time = log.first().map_or(Time(0), |first| self.stored_at(slot, first)).max(log.listed_at());
+        let first_stored_at = log.first().map_or(Time(0), |first| self.stored_at(slot, first));
+        let time = first_stored_at.max(log.listed_at());
+        // Caches and owed logs stay in their pools at any age.
         if matches!(log.pool, PoolKind::Old | PoolKind::Young) {
             self[slot].pool = self.pool_by_age(slot, time);
             self[slot].set_listed_at(time);
         }
         let after = Self::messages_of(&self[slot]);
         self.pools.update(slot, before, after);
-        before != after
+        if before == after { Relisted::Unchanged } else { Relisted::Moved }
     }
 
+    /// Makes a log give up some memory. An owed log loses its unused memory or its mark instead of messages.
     fn evict_messages(&mut self, slot: LogSlot) {
         let class = self[slot].partition.class;
-        let is_young = self[slot].pool == PoolKind::Young;
-        let evicts_before = match self[slot].pool {
-            // The messages of a cache are not lost.
+        let pool = self[slot].pool;
+        let evicts_before = match pool {
+            // The messages of a cache are retained elsewhere, so they do not count as evicted.
             PoolKind::Cache => {
-                self.change(slot, 0, |log, _| log.give_back(|_| true));
+                self.change(slot, |log, _| log.give_back(|_| true));
                 return;
             }
             PoolKind::Old => self.ages.old_before(class, &self.classes),
             PoolKind::Young => self.ages.superseded_before(class),
             PoolKind::Owed if self[slot].has_slack() => return self.shrink(slot),
+            // Without its mark the log is in another pool, where it competes with all others.
             PoolKind::Owed => return self.revoke_mark(slot),
         };
+        // The first message goes in any case. Further ones go with it only if they would come first by their own age too, and
+        // a message from a snapshot has the age of its copy.
         let copied_later_after =
             self.copy_times(slot).and_then(|times| times.last_copied_before(evicts_before));
         let is_due = |message: &IndexEntry| {
             message.received_at() < evicts_before
                 && copied_later_after.is_none_or(|after| message.offset <= after)
         };
-        let evicted = self.change(slot, 0, |log, _| {
-            log.give_back(|log| !log.is_first_owed() && log.first().is_some_and(is_due))
-        });
-        self.evictions.by_budget += evicted as u64;
-        self.evictions.young_by_budget += if is_young { evicted as u64 } else { 0 };
+        let may_evict_first = |log: &TopicLog| !log.is_first_owed() && log.first().is_some_and(is_due);
+        let evicted = self.change(slot, |log, _| log.give_back(may_evict_first));
+        self.count_evicted(slot, pool, evicted as u64);
     }
 
-    fn evict_idle_topic(&mut self, slot: LogSlot) {
-        if !self[slot].is_idle() {
-            self.leave_idle(slot);
-        } else if self.is_outdated(slot) {
-            self.remove(slot);
-        } else if self[slot].is_owed() {
-            self.revoke_mark(slot);
-        } else {
-            if self[slot].pool != PoolKind::Cache {
-                self.evictions.with_topics += self[slot].len() as u64;
-            }
-            if self[slot].kept == Kept::Idle(PoolKind::Young) {
-                self.evictions.young_with_topics += self[slot].len() as u64;
-            }
-            self.evict_topic(slot);
-            self.evictions.topics += 1;
+    /// Counts and logs the messages that a log has lost to the budget while it was in `pool`.
+    fn count_evicted(&mut self, slot: LogSlot, pool: PoolKind, evicted: u64) {
+        let total_before = self.evictions.by_budget;
+        self.evictions.by_budget += evicted;
+        if pool == PoolKind::Young {
+            self.evictions.young_by_budget += evicted;
         }
+        let total = self.evictions.by_budget;
+        let log = &self[slot];
+        if log.len() == 0 {
+            debug!(
+                partition = %log.partition, topic = %log.text, head = %log.head(), ?pool, evicted,
+                "memory budget has evicted the last messages of a topic"
+            );
+        }
+        if total_before.div_ceil(EVICTED_PER_LOG_LINE) != total.div_ceil(EVICTED_PER_LOG_LINE) {
+            debug!(
+                total, total_young = self.evictions.young_by_budget, budget_bytes = self.budgets.messages,
+                partition = %log.partition, topic = %log.text, evicted_to = %log.first_prev(), ?pool,
+                "memory budget is evicting messages"
+            );
+        }
+    }
+
+    /// Takes a topic out of the budget for idle ones. An owed topic only loses its mark, and goes when it comes first again.
+    fn evict_idle_topic(&mut self, slot: LogSlot) {
+        let log = &self[slot];
+        // The log has got a subscriber or a reader since it was charged as idle.
+        if !log.is_idle() {
+            return self.leave_idle(slot);
+        }
+        // Its messages have ended with their generation, so nothing is lost.
+        if self.is_outdated(slot) {
+            return self.remove(slot);
+        }
+        if log.is_owed() {
+            return self.revoke_mark(slot);
+        }
+        let messages = log.len() as u64;
+        let is_cache = log.pool == PoolKind::Cache;
+        let is_young = log.kept == Kept::Idle(PoolKind::Young);
+        debug!(
+            partition = %log.partition, topic = %log.text, head = %log.head(), messages, is_cache, is_young,
+            budget_bytes = self.budgets.topics, "memory budget evicts an idle topic"
+        );
+        if !is_cache {
+            self.evictions.with_topics += messages;
+        }
+        if is_young {
+            self.evictions.young_with_topics += messages;
+        }
+        self.evict_topic(slot);
+        self.evictions.topics += 1;
     }
 
     /// Frees the unused memory of a log.
     pub(super) fn shrink(&mut self, slot: LogSlot) {
-        self.change(slot, 0, |log, _| {
-            log.shrink();
-            0
-        });
+        self.change(slot, |log, _| log.shrink());
     }
 }

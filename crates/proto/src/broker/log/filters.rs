@@ -17,6 +17,9 @@ use crate::class::PartitionId;
 use smallvec::SmallVec;
 use smol_str::SmolStr;
 
+/// No filter has an empty segment, so a root is never taken for the child of a node whose slot equals the number of the partition.
+const ROOT_SEGMENT: &str = "";
+
 /// The topic logs of filters, by text and partition.
 #[derive(Debug)]
 pub(crate) struct FilterIndex {
@@ -50,38 +53,35 @@ impl FilterIndex {
         self.children.find(hash(self.secret, segment, parent.into()), is_same)
     }
 
-    fn node(&mut self, slot: u32) -> &mut Node {
+    fn node_mut(&mut self, slot: u32) -> &mut Node {
         self.nodes.at_mut(slot).expect("the slot has a node")
     }
 
     pub(crate) fn insert(&mut self, filter: &str, partition: PartitionId, log: LogSlot) {
         let mut parent = partition.number();
         for segment in path(filter) {
-            parent = self.child(parent, segment).unwrap_or_else(|| {
-                let (slot, _) = self.nodes.insert(Node {
-                    parent,
-                    segment: segment.into(),
-                    filters: 0,
-                    logs: SmallVec::new(),
-                });
-                self.children.insert(
-                    hash(self.secret, segment, parent.into()),
-                    slot,
-                    rehash(self.secret, &self.nodes),
-                );
-                slot
-            });
-            self.node(parent).filters += 1;
+            parent = self.child(parent, segment).unwrap_or_else(|| self.add_child(parent, segment));
+            self.node_mut(parent).filters += 1;
         }
-        self.node(parent).logs.push(log);
+        self.node_mut(parent).logs.push(log);
     }
 
+    /// Adds a node that no filter uses yet, and returns its slot.
+    fn add_child(&mut self, parent: u32, segment: &str) -> u32 {
+        let node = Node { parent, segment: segment.into(), filters: 0, logs: SmallVec::new() };
+        let (slot, _) = self.nodes.insert(node);
+        let segment_hash = hash(self.secret, segment, parent.into());
+        self.children.insert(segment_hash, slot, rehash(self.secret, &self.nodes));
+        slot
+    }
+
+    /// Removes a log that was inserted with this filter, and the nodes that no other filter uses.
     pub(crate) fn remove(&mut self, filter: &str, partition: PartitionId, log: LogSlot) {
         let mut parent = partition.number();
         for segment in path(filter) {
             let slot = self.child(parent, segment).expect("the filter is in the index");
-            self.node(slot).filters -= 1;
-            if self.node(slot).filters == 0 {
+            self.node_mut(slot).filters -= 1;
+            if self.node_mut(slot).filters == 0 {
                 self.children.remove(
                     hash(self.secret, segment, parent.into()),
                     slot,
@@ -91,6 +91,7 @@ impl FilterIndex {
             }
             parent = slot;
         }
+        // The last node is gone if no other filter has used it.
         if let Some(node) = self.nodes.at_mut(parent) {
             node.logs.retain(|other| *other != log);
         }
@@ -103,20 +104,38 @@ impl FilterIndex {
     /// Appends the logs of all filters that match `topic` in its partition. Returns the number of nodes that it has visited.
     #[inline]
     pub(crate) fn find(&self, topic: &str, partition: PartitionId, found: &mut Vec<LogSlot>) -> u32 {
+        // The root only exists while the partition has a filter.
+        let Some(root) = self.child(partition.number(), ROOT_SEGMENT) else { return 0 };
         // A wildcard in the first segment does not match the topics that begin with `$`.
-        self.child(partition.number(), "")
-            .map_or(0, |root| self.find_below(root, topic, !topic.starts_with('$'), found))
+        let with_wildcards = !topic.starts_with('$');
+        self.find_below(root, topic, with_wildcards, found)
     }
 
-    fn find_below(&self, parent: u32, rest: &str, with_wildcards: bool, found: &mut Vec<LogSlot>) -> u32 {
-        let (segment, rest) =
-            rest.split_once('.').map_or((rest, None), |(segment, rest)| (segment, Some(rest)));
+    /// As [`FilterIndex::find`], for the filters below a node and the segments of the topic that are not matched yet.
+    fn find_below(
+        &self,
+        parent: u32,
+        unmatched: &str,
+        with_wildcards: bool,
+        found: &mut Vec<LogSlot>,
+    ) -> u32 {
+        let (segment, later_segments) = match unmatched.split_once('.') {
+            Some((segment, later_segments)) => (segment, Some(later_segments)),
+            None => (unmatched, None),
+        };
+        let patterns: &[&str] = if with_wildcards { &[segment, "*", ">"] } else { &[segment] };
         let mut visited = 1;
-        for wanted in [segment, "*", ">"].into_iter().take(if with_wildcards { 3 } else { 1 }) {
-            let Some(child) = self.child(parent, wanted) else { continue };
-            match rest.filter(|_| wanted != ">") {
-                Some(rest) => visited += self.find_below(child, rest, true, found),
-                None => found.extend_from_slice(self.nodes.at(child).map_or(&[], |node| &node.logs)),
+        for &pattern in patterns {
+            let Some(child) = self.child(parent, pattern) else { continue };
+            match later_segments {
+                Some(later_segments) if pattern != ">" => {
+                    let with_wildcards = true;
+                    visited += self.find_below(child, later_segments, with_wildcards, found);
+                }
+                // The topic ends here, or `>` matches all of its remaining segments.
+                Some(_) | None => {
+                    found.extend_from_slice(self.nodes.at(child).map_or(&[], |node| &node.logs))
+                }
             }
         }
         visited
@@ -125,7 +144,7 @@ impl FilterIndex {
 
 /// The segments of the nodes on the way to a filter, beginning with that of the root.
 fn path(filter: &str) -> impl Iterator<Item = &str> {
-    std::iter::once("").chain(filter.split('.'))
+    std::iter::once(ROOT_SEGMENT).chain(filter.split('.'))
 }
 
 /// Returns a function that hashes the node in a slot.
@@ -152,14 +171,18 @@ mod tests {
             topics in proptest::collection::vec(texts("[abc$]"), 1..20),
         ) {
             let partition = |index| PartitionId { class: ClassId(1), index };
-            let text = |filter: &str, rest: bool| if rest { format!("{filter}.>") } else { filter.to_owned() };
-            let filters: Vec<_> =
-                filters.into_iter().map(|(filter, rest, index)| (text(&filter, rest), partition(index))).collect();
+            let text =
+                |filter: &str, rest: bool| if rest { format!("{filter}.>") } else { filter.to_owned() };
+            let filters: Vec<_> = filters
+                .into_iter()
+                .map(|(filter, rest, index)| (text(&filter, rest), partition(index)))
+                .collect();
+            let numbered = || (0..).zip(&filters);
             let mut index = FilterIndex::new(1);
-            for (slot, (filter, partition)) in (0..).zip(&filters) {
+            for (slot, (filter, partition)) in numbered() {
                 index.insert(filter, *partition, slot);
             }
-            for (slot, (filter, partition)) in (0..).zip(&filters).filter(|(slot, _)| removed[*slot as usize]) {
+            for (slot, (filter, partition)) in numbered().filter(|(slot, _)| removed[*slot as usize]) {
                 index.remove(filter, *partition, slot);
             }
             for topic in topics {
@@ -167,13 +190,13 @@ mod tests {
                 index.find(&topic, partition(1), &mut found);
                 found.sort_unstable();
                 let matches = |(at, (filter, in_partition)): (usize, &(String, PartitionId))| {
-                    let same = !removed[at] && *in_partition == partition(1) && TopicFilter::selects(filter, &topic);
-                    same.then_some(at as u32)
+                    let is_listed = !removed[at] && *in_partition == partition(1);
+                    (is_listed && TopicFilter::selects(filter, &topic)).then_some(at as u32)
                 };
                 let expected: Vec<u32> = filters.iter().enumerate().filter_map(matches).collect();
                 prop_assert_eq!(found, expected);
             }
-            for (slot, (filter, partition)) in (0..).zip(&filters).filter(|(slot, _)| !removed[*slot as usize]) {
+            for (slot, (filter, partition)) in numbered().filter(|(slot, _)| !removed[*slot as usize]) {
                 index.remove(filter, *partition, slot);
             }
             prop_assert!(index.nodes.is_empty());

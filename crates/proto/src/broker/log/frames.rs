@@ -46,6 +46,7 @@ pub(crate) struct Frames {
 struct Sealed {
     /// Each comes with the number of messages up to its end, including the evicted ones.
     segments: VecDeque<(usize, Segment)>,
+    /// Messages that were removed from the front. Counting them avoids an update of all segments for each one.
     evicted: usize,
     /// The sums of the segments.
     len: usize,
@@ -137,13 +138,14 @@ impl Frames {
         self.open.last()
     }
 
-    /// Number of messages at or before `offset`.
-    pub(crate) fn passed(&self, offset: Offset) -> usize {
-        let Some(sealed) = &self.sealed else { return self.open.passed(offset) };
+    /// Number of messages at or before `offset`, which is also the index of the first one after it.
+    pub(crate) fn count_up_to(&self, offset: Offset) -> usize {
+        let Some(sealed) = &self.sealed else { return self.open.count_up_to(offset) };
+        // The first later message is in the first segment that ends after the offset.
         let index = sealed.segments.partition_point(|(_, segment)| segment.last() <= Some(offset));
         let (segment, before) =
             if index < sealed.segments.len() { sealed.segment(index) } else { (&self.open, sealed.len) };
-        before + segment.passed(offset)
+        before + segment.count_up_to(offset)
     }
 
     /// Total length of the frames.
@@ -187,6 +189,7 @@ impl Frames {
     /// Whether the message `at` is not after the last moved value, so that it may be one too.
     #[inline]
     pub(crate) fn may_be_moved_value(&self, at: usize) -> bool {
+        // Most logs never had a moved value, and the first condition saves them the read of an entry.
         self.moved_to > Offset(0) && self.entry(at).is_some_and(|entry| entry.offset <= self.moved_to)
     }
 
@@ -220,9 +223,10 @@ impl Frames {
     pub(crate) fn push(&mut self, delivery: &Delivery<'_>, ingress: Ingress, ttl_ms: u64) {
         let frame_bytes_max = frame_bytes_max(delivery);
         if self.open.large_body().is_some() {
+            // A large message has its segment to itself, because a segment can refer to only one body.
             self.replace_open(Segment::default());
         } else if self.open.occupied_bytes() + frame_bytes_max > SEGMENT_BYTES && !self.open.is_empty() {
-            // The next messages are probably like the last ones.
+            // The next messages are probably like the last ones, so the new segment gets its full size at once.
             self.replace_open(Segment::with_capacity(SEGMENT_BYTES, self.open.len() + self.open.len() / 16));
         }
         self.note_moved_value(delivery);
@@ -255,6 +259,7 @@ impl Frames {
         if full.is_empty() {
             return;
         }
+        // A sealed segment never grows again. It is only copied if that frees more than an eighth of its memory.
         if 8 * full.memory_used() < 7 * full.memory() {
             full.shrink();
         }
@@ -297,6 +302,7 @@ impl<'a> StoredFrame<'a> {
     }
 }
 
+/// Length of the variable-length integer at the start of `bytes`. Each of its bytes but the last has the high bit set.
 fn varint_len(bytes: &[u8]) -> usize {
     bytes.iter().take_while(|byte| **byte & 0x80 != 0).count() + 1
 }
@@ -357,12 +363,20 @@ mod tests {
                 let body = vec![offset as u8; len * len / 7];
                 let position = Position::new(3, offset);
                 let prev = Offset(offset - 1);
-                let delivery =
-                    Delivery { channel: ChannelId(300), position, prev, skipped: false, topic: None, metadata: Metadata::default(), body: &body };
+                let delivery = Delivery {
+                    channel: ChannelId(300),
+                    position,
+                    prev,
+                    skipped: false,
+                    topic: None,
+                    metadata: Metadata::default(),
+                    body: &body,
+                };
                 frames.push(&delivery, Ingress::default(), 0);
                 queue.push_back((offset, body.clone()));
                 for _ in 0..pops {
-                    prop_assert_eq!(frames.pop_front().map(|entry| entry.offset.0), queue.pop_front().map(|m| m.0));
+                    let expected = queue.pop_front().map(|(offset, _)| Offset(offset));
+                    prop_assert_eq!(frames.pop_front().map(|entry| entry.offset), expected);
                 }
                 if len % 5 == 0 {
                     frames.shrink();
@@ -377,8 +391,9 @@ mod tests {
                 }
                 let mut bytes = &all[..];
                 prop_assert_eq!(bytes.len(), frames.frame_bytes());
-                let segments = frames.sealed.iter().flat_map(|sealed| &sealed.segments).map(|(_, segment)| segment);
-                prop_assert!(segments.chain([&frames.open]).map(Segment::memory).sum::<usize>() <= frames.memory());
+                let sealed = frames.sealed.iter().flat_map(|sealed| &sealed.segments);
+                let segments = sealed.map(|(_, segment)| segment).chain([&frames.open]);
+                prop_assert!(segments.map(Segment::memory).sum::<usize>() <= frames.memory());
                 prop_assert!(frames.memory() <= frames.memory_used() * 8 / 7 + 4 * SEGMENT_BYTES);
                 let mut decoder = Decoder::new(Direction::ToClient);
                 decoder.established();
@@ -389,7 +404,7 @@ mod tests {
                     prop_assert_eq!(delivery.position.offset.0, *offset);
                     prop_assert_eq!(delivery.body, &body[..]);
                     prop_assert_eq!(used, frames.frame_len(at));
-                    prop_assert_eq!(frames.passed(Offset(*offset)), at + 1);
+                    prop_assert_eq!(frames.count_up_to(Offset(*offset)), at + 1);
                     prop_assert_eq!(payload_bytes(used), usize::from(frame.header.len));
                     let stored = StoredFrame::of(&bytes[..used]);
                     prop_assert_eq!(stored.rest.len(), delivery.payload_bytes() - 2);

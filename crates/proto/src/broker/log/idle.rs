@@ -1,15 +1,16 @@
 //! Charges each topic log to a budget.
 //!
-//! | log | is charged to |
-//! | --- | --- |
-//! | with subscribers, or with readers on other shards | the user of the first subscriber on each shard, in the ledger |
-//! | with readers on other nodes | a budget as large as `topics_bytes_max`, in which larger users are refused first |
-//! | idle | `topics_bytes_max`, see [`super::memory`] |
+//! * A log with subscribers, or with readers on other shards, is charged to the user of the first subscriber on each shard, in
+//!   the ledger.
+//! * A log with readers on other nodes is charged to a budget as large as `topics_bytes_max`, in which larger users are refused
+//!   first.
+//! * An *idle* log, which has no subscribers and no readers, is charged to `topics_bytes_max`, see [`super::memory`].
 //!
 //! So a subscription can't take the space of stored topics, and a publish never has to be refused for lack of it.
 
 use super::Logs;
-use super::memory::{Item, Owner, PoolKind};
+use super::eviction::Relisted;
+use super::memory::{Item, Owner, PoolId, PoolKind};
 use super::topic_log::TopicLog;
 use crate::broker::base::LogSlot;
 use crate::broker::base::budget::{Budget, Usage};
@@ -33,8 +34,11 @@ const INLINE_BYTES_MAX: usize = 23;
 /// Which budget of [`Logs`] a topic log is charged to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kept {
+    /// None of them, because the ledger charges the users that subscribe.
     ForUsers,
+    /// The budget for logs that other nodes follow.
     ForNodes,
+    /// The budget for idle topics, in a pool of this kind.
     Idle(PoolKind),
 }
 
@@ -49,17 +53,25 @@ pub(crate) fn log_bytes(text: &str, is_filter: bool, copies: usize) -> usize {
     (1 + copies) * (LOG_BYTES + name) + index
 }
 
+/// As [`log_bytes`], for the log on the home shard alone.
+fn home_log_bytes(text: &str, is_filter: bool) -> usize {
+    let copies = 0;
+    log_bytes(text, is_filter, copies)
+}
+
 impl TopicLog {
     pub(super) fn home_bytes(&self) -> usize {
-        log_bytes(&self.text, self.filter, 0)
+        home_log_bytes(&self.text, self.filter)
     }
 
-    /// Its charge as an idle topic.
+    /// Its charge as an idle topic. It has no bytes if the log is not charged as one, and is then in no pool.
     fn idle_item(&self) -> Item {
-        let (kind, bytes) =
-            if let Kept::Idle(kind) = self.kept { (kind, self.home_bytes()) } else { (PoolKind::Young, 0) };
+        let (kind, bytes) = match self.kept {
+            Kept::Idle(kind) => (kind, self.home_bytes()),
+            Kept::ForUsers | Kept::ForNodes => (PoolKind::Young, 0),
+        };
         Item {
-            pool: (kind, self.partition.class),
+            pool: PoolId { kind, class: self.partition.class },
             owner: self.owner,
             rank: Item::rank_by_age(self.idle_since),
             bytes,
@@ -88,7 +100,7 @@ impl TopicLog {
 }
 
 impl Logs {
-    /// Changes who pays for a log.
+    /// Applies a change of who pays for a log, and updates the budgets for idle topics and for other nodes.
     fn recharge(&mut self, slot: LogSlot, change: impl FnOnce(&mut TopicLog)) {
         let log = self.table.at_mut(slot).expect("the slot has a topic log");
         let before = log.idle_item();
@@ -110,7 +122,7 @@ impl Logs {
         self.recharge(slot, |log| log.owner = owner);
     }
 
-    /// The log is about to get a subscriber or a reader, or to be removed.
+    /// Ends the charge as an idle topic, so that a log that gets a subscriber or a reader cannot be evicted.
     pub(super) fn leave_idle(&mut self, slot: LogSlot) {
         if matches!(self[slot].kept, Kept::Idle(_)) {
             self.recharge(slot, |log| log.kept = Kept::ForUsers);
@@ -124,9 +136,11 @@ impl Logs {
 
     /// Whether another node may follow one more log for a user that has `user_bytes` there.
     pub(crate) fn has_capacity_for_node(&self, name: &super::TopicLogName, user_bytes: usize) -> bool {
-        let bytes = log_bytes(&name.text, name.filter, 0);
+        let bytes = home_log_bytes(&name.text, name.filter);
         let total = self.bytes_for_nodes;
+        // This node has no account for the user, so it takes what the user holds on its own node as its part of this budget.
         let usage = Usage { own: user_bytes.min(total), total, ..Usage::default() }.with(bytes);
+        // A log that is charged already needs no further memory for one more node.
         self.find_name(name).is_some_and(|slot| self[slot].is_kept_for_nodes())
             || Budget::lasting(self.budgets.topics).admits(usage)
     }
@@ -140,12 +154,16 @@ impl Logs {
     #[inline]
     pub(crate) fn charge_if_idle(&mut self, slot: LogSlot) {
         let log = &self[slot];
+        // Copies and the logs of filters are removed when they become idle, so they never need this budget.
         if matches!(log.kept, Kept::Idle(_)) || !log.is_original_topic() || !log.is_idle() {
             return;
         }
         let kind = log.idle_pool(PoolKind::Young);
-        self.idle_bytes_added += if kind == PoolKind::Cache { 0 } else { log.home_bytes() };
-        let now = self.ages.stamp();
+        // This total decides when the next census is due, and a cache has nothing that a census could protect.
+        if kind != PoolKind::Cache {
+            self.idle_bytes_added += log.home_bytes();
+        }
+        let now = self.ages.next_stamp();
         self.recharge(slot, |log| {
             log.kept = Kept::Idle(kind);
             log.idle_since = now;
@@ -156,26 +174,28 @@ impl Logs {
     #[inline]
     pub(super) fn update_idle(&mut self, slot: LogSlot) {
         let Kept::Idle(before) = self[slot].kept else { return };
-        let after = self[slot].idle_pool(if before == PoolKind::Old { before } else { PoolKind::Young });
+        // The age is not computed here, on the path of a message. `relist_idle` corrects it before the topic is evicted.
+        let by_age = if before == PoolKind::Old { PoolKind::Old } else { PoolKind::Young };
+        let after = self[slot].idle_pool(by_age);
         if after != before {
             self.recharge(slot, |log| log.kept = Kept::Idle(after));
         }
     }
 
-    /// Lists an idle topic with the time of its last message. Returns whether the topic has moved in the order of eviction.
-    pub(super) fn relist_idle(&mut self, slot: LogSlot) -> bool {
+    /// Lists an idle topic with the time of its last message.
+    pub(super) fn relist_idle(&mut self, slot: LogSlot) -> Relisted {
         let log = &self[slot];
         let last = log.next_index().checked_sub(1).and_then(|index| log.entry(index));
         let time = last.map_or(Time(0), |last| self.stored_at(slot, last)).max(log.idle_since);
         let kept = Kept::Idle(log.idle_pool(self.pool_by_age(slot, time)));
         if (kept, time) == (log.kept, log.idle_since) {
-            return false;
+            return Relisted::Unchanged;
         }
         self.recharge(slot, |log| {
             log.kept = kept;
             log.idle_since = time;
         });
-        true
+        Relisted::Moved
     }
 
     /// Evicts the log of a session record on disk after a write, unless it has a reader. The record is only ever read as a last value, so

@@ -36,6 +36,8 @@ impl Size {
     fn is_exceeded(self, log: &TopicLog, added: usize) -> bool {
         let Some(frames) = log.frames() else { return added > self.messages };
         let len = frames.len();
+        // Messages with QoS 0 must not displace a message that was promised to arrive. The last condition may decode a frame, so
+        // this is only evaluated for a log that is too long.
         let is_spared = || {
             self.spares_reliable
                 && len - log.at_most_once() + added <= self.messages
@@ -68,6 +70,8 @@ impl TopicLog {
     /// Whether the messages that are missing in this log are retained nowhere else.
     #[inline]
     pub(crate) fn has_whole_history(&self, class: &Class) -> bool {
+        // The cache of a topic that conflates has the limits of the original log. Once it is full, it has all that the original
+        // has, unless that keeps further messages for a burst.
         let is_full_copy = || {
             class.overflow == Overflow::Conflate
                 && !self.filter
@@ -91,8 +95,15 @@ impl Limits {
             spares_reliable: !is_cache && class.overflow != Overflow::Conflate,
         };
         let young = Size { messages: usize::MAX, bytes: BURST_BYTES_MAX as usize, spares_reliable: false };
-        let age = retain.age.map(|age| if mutations::on(Mutation::AgeTooEarly) { age / 2 } else { age });
-        let burst = if mutations::on(Mutation::BurstEvicted) { Duration::ZERO } else { retain.burst };
+        let mut age = retain.age;
+        let mut burst = retain.burst;
+        if mutations::on(Mutation::AgeTooEarly) {
+            age = age.map(|age| age / 2);
+        }
+        if mutations::on(Mutation::BurstEvicted) {
+            burst = Duration::ZERO;
+        }
+        // A cache of a class that conflates keeps the limits of the history, so that conflation needs no pages.
         if !is_cache || class.overflow == Overflow::Conflate {
             return Self {
                 is_cache,
@@ -115,7 +126,8 @@ impl Limits {
     /// Whether a log has messages that it keeps only because they are young.
     #[inline]
     pub(super) fn has_surplus(&self, log: &TopicLog) -> bool {
-        self.retained.is_exceeded(log, 0)
+        let added = 0;
+        self.retained.is_exceeded(log, added)
     }
 
     /// Whether a log has messages, and all of them are young.
@@ -143,13 +155,14 @@ impl Limits {
 
     #[inline]
     pub(super) fn is_first_spent(&self, log: &TopicLog, now: Time) -> bool {
+        // No young message is spent. Checking that first avoids decoding its frame for the QoS.
         self.frees_spent && !self.is_young(log, now) && self.first_spent_at(log).is_some_and(|at| at <= now)
     }
 
-    /// When the first message of a log gets too old, or is spent. With `is_burst`, also when it stops being young.
-    pub(super) fn next_change(&self, log: &TopicLog, is_burst: bool) -> Option<Time> {
+    /// When the first message of a log gets too old, or is spent. If the log [has a surplus](Limits::has_surplus), also when that message stops being young.
+    pub(super) fn next_change(&self, log: &TopicLog, has_surplus: bool) -> Option<Time> {
         let first = log.first()?;
-        let ages = self.age.into_iter().chain(is_burst.then_some(self.burst));
+        let ages = self.age.into_iter().chain(has_surplus.then_some(self.burst));
         ages.map(|age| first.ingress.at_age(age)).chain(self.first_spent_at(log)).min()
     }
 }

@@ -1,4 +1,7 @@
 //! Losses of a filter: up to which offsets the topics that it matches have evicted messages.
+//!
+//! A page carries them, so that its subscriber can be given a gap with the right reason. A *replay* is the part of a subscription
+//! that reads what was stored before it began. It only counts what was evicted after its [`Baseline`] as lost.
 
 use crate::broker::log::topic_log::TopicLog;
 use multibeam_wire::{Offset, Position};
@@ -33,19 +36,21 @@ impl Losses {
 
     /// What a topic has lost before its first message after a position.
     pub(crate) fn of_topic_after(topic: &TopicLog, after: Position) -> Self {
-        let next = topic.prev(topic.index_after(after));
-        let to = next.unwrap_or_else(|| topic.first_prev().offset);
+        // The next message names the one before it. If there is no next message, all up to the log start offset are gone.
+        let prev_of_next = topic.prev(topic.index_after(after));
+        let to = prev_of_next.unwrap_or_else(|| topic.first_prev().offset);
         Self {
             to,
-            unreplaced_to: if next.is_none() { to } else { Offset(0) },
+            unreplaced_to: if prev_of_next.is_none() { to } else { Offset(0) },
             uncertain_to: topic.lost().offset.min(to),
             overflow_to: topic.overflow_to().min(to),
+            // After the uncertain range, `to` is the offset of a message that the topic really had.
             known_to: if to > topic.lost().offset { to } else { Offset(0) },
             messages_max: if to > Offset(0) { topic.evicted().max(1) } else { 0 },
         }
     }
 
-    /// An unknown number of messages of a matching topic were evicted up to an offset.
+    /// An unknown number of messages of a matching topic were evicted up to an offset. `is_replaced` says whether the topic has a later message.
     pub(crate) const fn known(to: Offset, is_replaced: bool) -> Self {
         Self {
             to,
@@ -57,6 +62,7 @@ impl Losses {
         }
     }
 
+    /// Whole topics were evicted up to an offset, and it is unknown whether any of them has matched.
     pub(crate) const fn uncertain(to: Offset) -> Self {
         Self {
             to,
@@ -92,7 +98,8 @@ impl Losses {
         }
     }
 
-    /// The opening gap that stands for these losses, and ends at an offset. The subscription has not lost those messages.
+    /// The *opening gap* that stands for these losses, and ends at an offset. It tells a new subscription that earlier messages are
+    /// gone. The subscription has not lost those messages, so they are not counted.
     pub(super) fn into_opening_gap(self, end: Offset) -> Self {
         let moved = |to: Offset| if to > Offset(0) { end } else { to };
         Self {
@@ -145,14 +152,17 @@ impl LossTracker {
         *latest = latest.including(losses);
     }
 
-    /// Names the present moment.
-    pub(super) fn baseline(&mut self) -> Baseline {
+    /// Begins a new period if necessary, and returns a name for the present moment.
+    pub(super) fn take_baseline(&mut self) -> Baseline {
         let (mut period, latest) = self.periods[self.periods.len() - 1];
+        // Replays can share a period for as long as nothing is lost in it.
         if latest != Losses::default() {
             period += 1;
             self.periods.push((period, Losses::default()));
         }
         if self.periods.len() > PERIODS_MAX {
+            // The merged period keeps the older number. A baseline in either one then gets the losses of both, which may add a gap
+            // but never hides one.
             let (_, second) = self.periods.remove(1);
             self.periods[0].1 = self.periods[0].1.including(second);
         }
@@ -162,11 +172,11 @@ impl LossTracker {
     /// The losses since a baseline. `None` if that belongs to another tracker.
     pub(super) fn since(&self, baseline: Baseline) -> Option<Losses> {
         let Baseline::Memory { tracker, period: began_in } = baseline else { return None };
-        let first = self
-            .periods
-            .iter()
-            .rposition(|(period, _)| *period <= began_in)
-            .filter(|_| tracker == self.id)?;
+        if tracker != self.id {
+            return None;
+        }
+        // The period of the baseline may have been merged into an earlier one.
+        let first = self.periods.iter().rposition(|(period, _)| *period <= began_in)?;
         Some(self.periods[first..].iter().fold(Losses::default(), |sum, (_, losses)| sum.including(*losses)))
     }
 }
@@ -181,7 +191,7 @@ mod tests {
         let count = 3 * PERIODS_MAX as u64;
         // Each loss is at a lower offset than the one before.
         let step = |number| {
-            let baseline = tracker.baseline();
+            let baseline = tracker.take_baseline();
             tracker.record(Losses::uncertain(Offset(count - number)));
             baseline
         };

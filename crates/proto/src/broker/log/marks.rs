@@ -1,6 +1,8 @@
 //! Marks: the first offset of a topic log that a stored session or a group has not acknowledged (K2).
 //!
-//! A census sets them, see `services/census.rs`. They only change the order of eviction, so a gap never depends on a mark.
+//! The messages from the mark on are *owed*, and are evicted last. A *census* sets the marks: it reads all stored sessions and
+//! groups, and *admits* their backlogs as far as half of each budget allows, see `services/census.rs`. Marks only change the order
+//! of eviction, so a gap never depends on one.
 
 use super::Logs;
 use super::budgets::StoredBytes;
@@ -12,12 +14,15 @@ use crate::broker::base::LogSlot;
 use crate::time::Time;
 use multibeam_wire::{Offset, Position};
 use smol_str::SmolStr;
+use tracing::debug;
 
+/// It is after every message, so the lower of two marks is the one that protects more.
 const UNMARKED: Offset = Offset(u64::MAX);
 
 /// The marks of one log. The present one stays in force until the census has found all backlogs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Marks {
+    /// The mark that eviction respects.
     present: Offset,
     /// What the running census has found so far.
     next: Offset,
@@ -27,6 +32,14 @@ impl Default for Marks {
     fn default() -> Self {
         Self { present: UNMARKED, next: UNMARKED }
     }
+}
+
+/// How far a call of [`Logs::find_topics`] has come.
+pub(crate) struct TopicSearch {
+    /// The number of topics that were compared with the filter.
+    pub(crate) examined: usize,
+    /// The name with which the next call has to go on. `None` if the search has reached the end.
+    pub(crate) rest: Option<SmolStr>,
 }
 
 impl TopicLog {
@@ -53,7 +66,7 @@ impl TopicLog {
     fn bytes_before_mark(&self, cursor: Position, mark: Offset) -> StoredBytes {
         let Some(frames) = self.frames() else { return StoredBytes::default() };
         let start = self.relative_index(self.index_after(cursor));
-        let end = frames.passed(Offset(mark.0 - 1));
+        let end = frames.count_up_to(Offset(mark.0 - 1));
         if start >= end {
             return StoredBytes::default();
         }
@@ -72,22 +85,24 @@ impl TopicLog {
 
 impl Logs {
     /// Examines up to `step` topics of this node's replica from the name `from` on, and adds the logs of those that `name` selects to
-    /// `found`. Returns their number, and the name with which the next call has to go on unless it has reached the end.
+    /// `found`.
     pub(crate) fn find_topics(
         &self,
         name: &TopicLogName,
         from: &str,
         step: usize,
         found: &mut Vec<LogSlot>,
-    ) -> (usize, Option<SmolStr>) {
-        let Some(partition) = self.partitions.get(&name.partition) else { return (0, None) };
+    ) -> TopicSearch {
+        let Some(partition) = self.partitions.get(&name.partition) else {
+            return TopicSearch { examined: 0, rest: None };
+        };
         let mut topics = candidates(&partition.topics.names, &name.text, from);
         let mut examined = 0;
         for (topic, slot) in topics.by_ref().take(step) {
             examined += 1;
             found.extend(name.selects(topic).then_some(*slot));
         }
-        (examined, topics.next().map(|(topic, _)| topic.clone()))
+        TopicSearch { examined, rest: topics.next().map(|(topic, _)| topic.clone()) }
     }
 
     /// The memory that the messages of a log after `cursor` need, without what the running census has admitted already.
@@ -99,6 +114,7 @@ impl Logs {
     /// [`Logs::mark_early`] or [`Logs::settle_mark`].
     pub(crate) fn admit_after(&mut self, slot: LogSlot, cursor: Position) {
         let log = &self[slot];
+        // The log needs no mark if the cursor has passed all its messages.
         let Some(first) = log.offset(log.index_after(cursor)) else { return };
         let marks = log.marks();
         self.set_marks(slot, Marks { next: marks.next.min(first), ..marks });
@@ -124,10 +140,11 @@ impl Logs {
         }
     }
 
+    /// Puts a mark into force, unless an earlier one is.
     fn mark_from(&mut self, slot: LogSlot, first: Offset) {
         let marks = self[slot].marks();
         self.set_marks(slot, Marks { present: marks.present.min(first), ..marks });
-        // The census has only counted the memory that is in use.
+        // The census has only counted the memory that is in use. Unused memory would let the owed logs exceed their share.
         if self[slot].pool == PoolKind::Owed && self[slot].has_slack() {
             self.shrink(slot);
         }
@@ -142,6 +159,7 @@ impl Logs {
     /// Takes the mark off the messages in this slot that a complete census has not admitted. The slot may be empty.
     pub(crate) fn release_mark(&mut self, slot: LogSlot, census_began_at: Time) {
         let Some(Marks { present, next }) = self.at(slot).map(TopicLog::marks) else { return };
+        // A census releases before it sets new marks, because the marks of two censuses together could exceed their share.
         if present < next && self.is_copy_finished(slot, census_began_at) {
             self.set_marks(slot, Marks { present: next, next });
         }
@@ -159,7 +177,8 @@ impl Logs {
             self.mark_from(slot, marks.next);
         }
         self.set_marks(slot, Marks { next: UNMARKED, ..self[slot].marks() });
-        is_copy_finished || marks.present <= marks.next
+        let is_covered_by_leaders_mark = marks.present <= marks.next;
+        is_copy_finished || is_covered_by_leaders_mark
     }
 
     /// Whether a census has seen the whole partition of a log. During a copy, it misses the backlogs that arrive later, and takes large ones
@@ -194,16 +213,20 @@ impl Logs {
 
     /// Lets the messages of a log count as mere history, because too much is owed.
     pub(super) fn revoke_mark(&mut self, slot: LogSlot) {
+        let log = &self[slot];
+        debug!(
+            partition = %log.partition, topic = %log.text, owed_from = log.marks().present.0,
+            head = %log.head(),
+            "memory budget no longer protects the owed messages of a topic"
+        );
         self.evictions.marks += 1;
         self.set_marks(slot, Marks::default());
     }
 
+    /// Changes the marks of a log, which may move it to another pool.
     fn set_marks(&mut self, slot: LogSlot, marks: Marks) {
         if self[slot].marks() != marks {
-            self.change(slot, 0, |log, _| {
-                log.set_marks(marks);
-                0
-            });
+            self.change(slot, |log, _| log.set_marks(marks));
         }
     }
 }

@@ -11,10 +11,20 @@ use std::ops::Bound;
 
 /// Where a scan goes on after a name.
 enum Next {
+    /// At the next name of the index.
     Following,
     /// At the first name from this one on.
     From(String),
+    /// No later name can match.
     End,
+}
+
+/// The result of [`list_matches`].
+pub(super) struct Listing<T> {
+    /// `None` if the filter is *wide*: it has so many matches that a scan by offset finds its messages sooner.
+    pub(super) matches: Option<Vec<T>>,
+    /// The number of entries that were read in the index.
+    pub(super) examined: usize,
 }
 
 /// The entries of an index that have to be compared with a topic or filter, in order from the name `from` on. They include all matches.
@@ -42,6 +52,7 @@ where
     Entries: Iterator<Item = (Name, T)>,
     Name: AsRef<str>,
 {
+    // Each match begins with the first literal, so none comes before it.
     let mut range = Some(seek(from.max(literal_of(filter))));
     std::iter::from_fn(move || {
         let (name, value) = range.as_mut()?.next()?;
@@ -50,6 +61,7 @@ where
             Next::From(start) => range = Some(seek(&start)),
             Next::End => range = None,
         }
+        // A name after which the scan seeks is no match. It is returned all the same, so that the caller counts its cost.
         range.is_some().then_some((name, value))
     })
 }
@@ -64,19 +76,17 @@ pub(crate) fn next_candidate<'a>(name: &'a str, filter: &'a str) -> Option<Cow<'
     }
 }
 
-/// Lists the values of the topics that a filter matches, with the number of entries examined, which is at most about `step`.
-/// `seek` is as for [`scan`].
+/// Lists the values of the topics that a filter matches. It examines about `step` entries at most. `seek` is as for [`scan`].
 ///
-/// There is no list if the filter is so wide that a scan by offset finds its messages sooner. That is assumed once it has a sixteenth of
-/// `step` more matches than it has skipped ranges.
+/// A filter is taken to be wide once it has a sixteenth of `step` more matches than it has skipped ranges.
 pub(super) fn list_matches<Name: AsRef<str>, T, Entries: Iterator<Item = (Name, T)>>(
     seek: impl Fn(&str) -> Entries,
     filter: &str,
     step: usize,
-) -> (Option<Vec<T>>, usize) {
+) -> Listing<T> {
     if !TopicFilter::has_wildcard(filter) {
         let found = seek(filter).next().filter(|(topic, _)| topic.as_ref() == filter);
-        return (Some(Vec::from_iter(found.map(|(_, value)| value))), 1);
+        return Listing { matches: Some(Vec::from_iter(found.map(|(_, value)| value))), examined: 1 };
     }
     let mut matches = Vec::new();
     let mut skips = 0;
@@ -87,11 +97,11 @@ pub(super) fn list_matches<Name: AsRef<str>, T, Entries: Iterator<Item = (Name, 
             skips += 1;
         }
         if matches.len() > step / 16 + skips || matches.len() + skips > step {
-            return (None, matches.len() + skips);
+            return Listing { matches: None, examined: matches.len() + skips };
         }
     }
     let examined = matches.len() + skips;
-    (Some(matches), examined)
+    Listing { matches: Some(matches), examined }
 }
 
 /// The beginning of a filter up to its first wildcard.
@@ -111,11 +121,13 @@ fn next_after(name: &str, mut filter: &str) -> Next {
             // Names with a longer segment may come before those that continue this one.
             return Next::Following;
         } else if rest < literal {
+            // The first possible match with this beginning continues with the literal.
             return Next::From([head, literal].concat());
         } else if !rest.starts_with(literal) || (is_last && rest != literal) {
             // A slash is the character after the dot, so this passes all names that continue the segment.
             return if matched == 0 { Next::End } else { Next::From([head, "/"].concat()) };
         }
+        // The filter ends here or with `>`, so the name is a match.
         let Some(after_wildcard) = filter[literal.len()..].strip_prefix('*') else { return Next::Following };
         let segment = &rest[literal.len()..];
         matched += literal.len() + segment.find('.').unwrap_or(segment.len());
@@ -134,7 +146,7 @@ mod tests {
             let names =
                 (0..10).flat_map(|site| (0..devices).map(move |device| format!("site.{site}.{device}.cmd")));
             let topics: BTreeMap<SmolStr, ()> = names.map(|name| (name.into(), ())).collect();
-            let (matches, examined) = list_matches(seek_in(&topics), "site.*.7.cmd", 4096);
+            let Listing { matches, examined } = list_matches(seek_in(&topics), "site.*.7.cmd", 4096);
             (matches.map(|matches| matches.len()), examined)
         };
         assert_eq!([examined(10), examined(5_000)], [(Some(10), 30); 2]);

@@ -8,6 +8,8 @@
 //! 3. Old messages go first, from the largest log of the largest user. Young ones follow, the oldest first.
 //! 4. Owed messages go last, unless they have grown to five eighths of the budget.
 //!
+//! [`PoolKind`] says what caches are, and which messages are old, young or owed.
+//!
 //! A log is in one pool with all its bytes, and belongs to one of its publishers, see [`takes_over`].
 
 use crate::broker::base::LogSlot;
@@ -18,6 +20,7 @@ use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_random::mix;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 /// When the budget is used up, caches keep one part in this many of it.
 const CACHES_SHARE: usize = 16;
@@ -35,13 +38,25 @@ pub(super) enum PoolKind {
     Cache,
     /// The message is past the burst time of its class, and a census has found that it is not owed.
     Old,
+    /// The message is within the burst time of its class, or no census has looked at it yet.
     Young,
     /// A stored session or a group has not acknowledged the message.
     Owed,
 }
 
 /// Each class has a pool of each kind.
-pub(super) type PoolId = (PoolKind, ClassId);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct PoolId {
+    pub(super) kind: PoolKind,
+    pub(super) class: ClassId,
+}
+
+impl PoolId {
+    /// The ids of the pools of one kind, in all classes.
+    const fn all_of(kind: PoolKind) -> RangeInclusive<Self> {
+        Self { kind, class: ClassId(0) }..=Self { kind, class: ClassId(u16::MAX) }
+    }
+}
 
 /// The user that a topic log belongs to. It is shorter than a [`UserId`], and depends on a secret, so that no user can choose to
 /// share it with another one.
@@ -53,6 +68,7 @@ impl Owner {
     pub(super) const NOBODY: Self = Self(0);
 
     pub(super) fn of(user: UserId, secret: u64) -> Self {
+        // Zero is kept for `NOBODY`.
         Self((mix(mix(secret ^ user.bits()) ^ secret) as u32).max(1))
     }
 }
@@ -94,6 +110,7 @@ impl Item {
 #[derive(Debug, Default)]
 struct Pool {
     owners: Shares<Owner>,
+    /// The owner, the [rank](Item::rank) and the slot of each log.
     logs: BTreeSet<(Owner, u64, LogSlot)>,
     /// In a pool of young logs: those of all owners, the oldest first.
     by_age: BTreeSet<(Time, LogSlot)>,
@@ -106,9 +123,16 @@ impl Pool {
         own.next_back().map(|(_, rank, slot)| (*rank, *slot))
     }
 
+    /// The log that the owner with the most bytes gives up first.
     fn first_of_largest(&self) -> Option<LogSlot> {
         self.first_of(self.owners.largest()?).map(|(_, slot)| slot)
     }
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct LogSize {
+    slot: LogSlot,
+    bytes: usize,
 }
 
 /// The pools of one budget.
@@ -116,8 +140,8 @@ impl Pool {
 pub(super) struct Pools {
     pools: BTreeMap<PoolId, Pool>,
     bytes: usize,
-    /// The size and the slot of the largest young log that has grown lately.
-    largest_young: (usize, LogSlot),
+    /// The largest young log that has grown lately. Young logs are ordered by age, so their sets cannot tell the largest one.
+    largest_young: LogSize,
 }
 
 impl Pools {
@@ -136,6 +160,7 @@ impl Pools {
 
     fn replace(&mut self, slot: LogSlot, before: Item, after: Item) {
         if before.pool != after.pool {
+            // The log leaves one pool and enters the other.
             self.update(slot, before, Item { bytes: 0, ..before });
             return self.update(slot, Item { bytes: 0, ..after }, after);
         }
@@ -143,39 +168,47 @@ impl Pools {
         if before.owner == after.owner {
             pool.owners.adjust(after.owner, before.bytes, after.bytes);
         } else {
-            pool.owners.adjust(before.owner, before.bytes, 0);
-            pool.owners.adjust(after.owner, 0, after.bytes);
+            pool.owners.release(before.owner, before.bytes);
+            pool.owners.charge(after.owner, after.bytes);
         }
-        let [old, new] =
-            [before, after].map(|item| (item.bytes > 0).then_some((item.owner, item.rank, slot)));
-        if old != new {
-            if let Some(old) = old {
-                pool.logs.remove(&old);
-            }
-            pool.logs.extend(new);
-            if after.pool.0 == PoolKind::Young {
-                let [old, new] = [old, new].map(|key| key.map(|(_, rank, _)| (Item::listed_at(rank), slot)));
-                if let Some(old) = old {
-                    pool.by_age.remove(&old);
+        let is_young = after.pool.kind == PoolKind::Young;
+        let key_of = |item: Item| (item.bytes > 0).then_some((item.owner, item.rank, slot));
+        let old_key = key_of(before);
+        let new_key = key_of(after);
+        // Most changes of size keep the rank, and so need no operation on the sets.
+        if old_key != new_key {
+            if let Some(key @ (_, rank, _)) = old_key {
+                pool.logs.remove(&key);
+                if is_young {
+                    pool.by_age.remove(&(Item::listed_at(rank), slot));
                 }
-                pool.by_age.extend(new);
+            }
+            if let Some(key @ (_, rank, _)) = new_key {
+                pool.logs.insert(key);
+                if is_young {
+                    pool.by_age.insert((Item::listed_at(rank), slot));
+                }
             }
         }
-        if after.pool.0 == PoolKind::Young
-            && (slot == self.largest_young.1 || after.bytes > self.largest_young.0)
-        {
-            self.largest_young = (after.bytes, slot);
+        // The recorded log is also updated when it shrinks, or it would go on being evicted for its former size.
+        if is_young && (slot == self.largest_young.slot || after.bytes > self.largest_young.bytes) {
+            self.largest_young = LogSize { slot, bytes: after.bytes };
         }
         self.bytes = self.bytes + after.bytes - before.bytes;
     }
 
-    /// Whether a log would have to give way if all grew by `more`.
-    pub(super) const fn is_short(&self, more: usize, bytes_max: usize) -> bool {
+    /// Whether a log has to give way in a budget of `bytes_max`.
+    pub(super) const fn exceeds(&self, bytes_max: usize) -> bool {
+        Budget::evictable(bytes_max).is_short(self.bytes)
+    }
+
+    /// Whether a log would have to give way if all together grew by `more`.
+    pub(super) const fn would_exceed(&self, more: usize, bytes_max: usize) -> bool {
         Budget::evictable(bytes_max).is_short(self.bytes + more)
     }
 
     fn of_kind(&self, kind: PoolKind) -> impl Iterator<Item = &Pool> {
-        self.pools.range((kind, ClassId(0))..=(kind, ClassId(u16::MAX))).map(|(_, pool)| pool)
+        self.pools.range(PoolId::all_of(kind)).map(|(_, pool)| pool)
     }
 
     pub(super) fn bytes_of(&self, kind: PoolKind) -> usize {
@@ -191,21 +224,22 @@ impl Pools {
         bytes_max: usize,
         superseded_before: impl Fn(ClassId) -> Time,
     ) -> Option<LogSlot> {
+        // Caches and owed logs each have a share of the budget, and give way first while they exceed it.
         let shares =
             [(PoolKind::Cache, bytes_max / CACHES_SHARE), (PoolKind::Owed, bytes_max / 8 * OWED_EIGHTHS_MAX)];
         if let Some((kind, _)) = shares.into_iter().find(|(kind, share)| self.bytes_of(*kind) > *share) {
             return self.of_kind(kind).max_by_key(|pool| pool.owners.total())?.first_of_largest();
         }
-        if let (bytes, slot) = self.largest_young
-            && bytes > bytes_max / LOG_SHARE
-        {
-            return Some(slot);
+        // One busy topic must not erase the history of all others.
+        if self.largest_young.bytes > bytes_max / LOG_SHARE {
+            return Some(self.largest_young.slot);
         }
-        let classes = self.pools.keys().filter(|(kind, _)| matches!(kind, PoolKind::Old | PoolKind::Young));
-        let class = classes.map(|(_, class)| *class).max_by_key(|class| self.unowed_bytes(*class))?;
+        let unowed_pools = self.pools.keys().filter(|id| matches!(id.kind, PoolKind::Old | PoolKind::Young));
+        let class = unowed_pools.map(|id| id.class).max_by_key(|class| self.unowed_bytes(*class))?;
         self.next_victim_in(class, superseded_before(class))
     }
 
+    /// As [`Pools::next_victim`], among the old and young logs of one class.
     fn next_victim_in(&self, class: ClassId, superseded_before: Time) -> Option<LogSlot> {
         if mutations::on(Mutation::NewestEvicted)
             && let Some((_, slot)) = self.unowed(class).find_map(|pool| pool.by_age.last())
@@ -214,17 +248,22 @@ impl Pools {
         }
         let total = self.unowed_bytes(class);
         let bytes_of = |owner: Owner| self.unowed(class).map(|pool| pool.owners.of(owner)).sum::<usize>();
+        // An owner with over half of the class gives way alone, even with young messages. It has over half of at least one of the
+        // two pools, so only the largest owner of each has to be examined.
         let mut largest = self.unowed(class).filter_map(|pool| pool.owners.largest());
         if let Some(owner) = largest.find(|owner| bytes_of(*owner) > total / 2) {
             return self.unowed(class).find_map(|pool| pool.first_of(owner)).map(|(_, slot)| slot);
         }
-        if let Some(slot) = self.pools.get(&(PoolKind::Old, class)).and_then(Pool::first_of_largest) {
+        if let Some(slot) =
+            self.pools.get(&PoolId { kind: PoolKind::Old, class }).and_then(Pool::first_of_largest)
+        {
             return Some(slot);
         }
-        let young = self.pools.get(&(PoolKind::Young, class))?;
+        let young = self.pools.get(&PoolId { kind: PoolKind::Young, class })?;
         // Two or three users who flood together would otherwise push out the recent history of all others.
         let flooder = young.owners.largest().filter(|owner| bytes_of(*owner) > total / 4);
         match flooder.and_then(|owner| young.first_of(owner)) {
+            // Its newest messages are spared, so that its subscribers lose nothing as long as they keep up.
             Some((rank, slot)) if Item::listed_at(rank) < superseded_before => Some(slot),
             Some(_) | None => young.by_age.first().map(|(_, slot)| *slot),
         }
@@ -232,7 +271,9 @@ impl Pools {
 
     /// The pools of a class whose logs are not owed, with the old ones first.
     fn unowed(&self, class: ClassId) -> impl Iterator<Item = &Pool> {
-        [PoolKind::Old, PoolKind::Young].into_iter().filter_map(move |kind| self.pools.get(&(kind, class)))
+        [PoolKind::Old, PoolKind::Young]
+            .into_iter()
+            .filter_map(move |kind| self.pools.get(&PoolId { kind, class }))
     }
 
     fn unowed_bytes(&self, class: ClassId) -> usize {
@@ -241,13 +282,9 @@ impl Pools {
 
     /// A young log that is listed with an earlier time than `old_before` gives for its class.
     pub(super) fn next_aged(&self, old_before: impl Fn(ClassId) -> Time) -> Option<LogSlot> {
-        let mut young =
-            self.pools.range((PoolKind::Young, ClassId(0))..=(PoolKind::Young, ClassId(u16::MAX)));
-        young.find_map(|((_, class), pool)| {
-            pool.by_age
-                .first()
-                .filter(|(listed_at, _)| *listed_at < old_before(*class))
-                .map(|(_, slot)| *slot)
+        self.pools.range(PoolId::all_of(PoolKind::Young)).find_map(|(id, pool)| {
+            let &(listed_at, slot) = pool.by_age.first()?;
+            (listed_at < old_before(id.class)).then_some(slot)
         })
     }
 
@@ -260,7 +297,7 @@ impl Pools {
                 "{id:?} lacks a log"
             );
             assert_eq!(pool.logs.len(), own.clone().count(), "{id:?} lists other logs");
-            assert_eq!(pool.by_age.len(), if id.0 == PoolKind::Young { pool.logs.len() } else { 0 });
+            assert_eq!(pool.by_age.len(), if id.kind == PoolKind::Young { pool.logs.len() } else { 0 });
             pool.owners.invariants(own.map(|(_, item)| (item.owner, item.bytes)));
         }
         assert_eq!(

@@ -17,6 +17,7 @@ use multibeam_wire::{Generation, Offset, Position};
 use smol_str::SmolStr;
 use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map};
 use std::mem;
+use tracing::debug;
 
 /// Outdated logs make room for new messages while less than one part in this many of the budget is free.
 const FREE_SHARE: usize = 8;
@@ -36,16 +37,18 @@ pub(super) struct OutdatedLogs {
 #[derive(Debug, Default)]
 struct OutdatedPartition {
     slots: BTreeSet<LogSlot>,
-    start: Start,
+    start: ResetPoint,
     /// The former index of names. One entry is freed with each log.
     names: btree_map::IntoKeys<SmolStr, LogSlot>,
 }
 
 /// Where the logs of a partition begin when they are reset.
 #[derive(Clone, Copy, Debug, Default)]
-struct Start {
+struct ResetPoint {
     generation: Generation,
+    /// The logs of topics may lack the messages up to here.
     topics_lost_to: Offset,
+    /// The same for the logs of filters.
     filters_lost_to: Offset,
 }
 
@@ -63,6 +66,7 @@ impl OutdatedLogs {
         if let Some(outdated) = self.partitions.get_mut(&partition)
             && outdated.slots.remove(&slot)
         {
+            // Dropping a million names at once would stall the shard, so one is freed with each log.
             outdated.names.next();
             if outdated.slots.is_empty() {
                 self.partitions.remove(&partition);
@@ -78,18 +82,25 @@ impl OutdatedLogs {
 impl Logs {
     /// Makes all logs of a partition's replica outdated, and empties its indexes. The caller has to begin the scan that resets them.
     pub(crate) fn begin_generation(&mut self, id: PartitionId, start: Position) {
-        self.trackers.retain(|slot, _| self.table.at(*slot).is_some_and(|log| log.partition != id));
+        self.remove_trackers(id);
         let partition = self.partitions.entry(id).or_default();
         partition.evicted_to = start;
         partition.filters.clear();
         let TopicIndex { names, .. } = mem::take(&mut partition.topics);
+        // Some logs may still be outdated from the generation before.
         let mut slots = self.outdated.partitions.remove(&id).unwrap_or_default().slots;
         slots.append(&mut partition.stored);
+        debug!(partition = %id, %start, outdated = slots.len(), "topic logs begin a new generation");
         if !slots.is_empty() {
             let Position { generation, offset } = start;
-            let start = Start { generation, topics_lost_to: offset, filters_lost_to: offset };
+            let start = ResetPoint { generation, topics_lost_to: offset, filters_lost_to: offset };
             self.outdated.partitions.insert(id, OutdatedPartition { slots, start, names: names.into_keys() });
         }
+    }
+
+    /// Ends the tracking of losses in a partition, because the offsets of one generation mean nothing in the next.
+    fn remove_trackers(&mut self, id: PartitionId) {
+        self.trackers.retain(|slot, _| self.table.at(*slot).is_some_and(|log| log.partition != id));
     }
 
     /// Moves the messages of a replica in memory to the generation of `end`, which is the position of its last message (D19).
@@ -97,10 +108,12 @@ impl Logs {
     /// Unlike a reset, this is not spread over turns, because pages and snapshots have to see all topics. It happens only after a
     /// recovery from a lost quorum, before the partition accepts publishes again.
     pub(crate) fn relabel(&mut self, id: PartitionId, end: Position) {
-        while let Some(slot) = self.next_outdated(id, 0) {
+        debug!(partition = %id, %end, "moving the messages of all topic logs to a new generation");
+        // An outdated log has messages that the replica has given up, and these must not reach the new generation.
+        while let Some(slot) = self.next_outdated(id, LogSlot::MIN) {
             self.reset_outdated(slot);
         }
-        self.trackers.retain(|slot, _| self.table.at(*slot).is_some_and(|log| log.partition != id));
+        self.remove_trackers(id);
         let partition = self.partitions.entry(id).or_default();
         partition.evicted_to.generation = end.generation;
         for slot in partition.stored.clone() {
@@ -109,10 +122,7 @@ impl Logs {
                 self.restart(slot, end.generation);
                 self.lose(slot, end.offset);
             } else {
-                self.change(slot, 0, |log, _| {
-                    log.relabel(end.generation);
-                    0
-                });
+                self.change(slot, |log, _| log.relabel(end.generation));
             }
             if !self[slot].is_idle() {
                 self.outdated.reset.push_back(self.id(slot));
@@ -158,6 +168,7 @@ impl Logs {
         let id = self[slot].partition;
         let start = self.outdated.partitions[&id].start;
         self.outdated.remove(id, slot);
+        // `begin_generation` has emptied the indexes of the partition.
         self[slot].is_indexed = false;
         if self[slot].is_idle() {
             return self.remove(slot);
@@ -195,6 +206,7 @@ impl Logs {
         self.reset_outdated_by_name(&TopicLogName::of_topic(topic.clone(), partition));
         let mut filters = Vec::new();
         let work = self.find_filters(topic, partition, &mut filters);
+        // The index of filters still has the outdated ones, which would otherwise get the message in their old generation.
         filters.into_iter().for_each(|slot| self.reset_outdated(slot));
         work
     }
@@ -205,7 +217,7 @@ impl Logs {
         let budget = self.budgets.messages;
         let mut count = 0;
         while count < RESETS_FOR_MEMORY_MAX
-            && self.pools.is_short(budget / FREE_SHARE, budget)
+            && self.pools.would_exceed(budget / FREE_SHARE, budget)
             && let Some(slot) = self.outdated.first()
         {
             self.reset_outdated(slot);
@@ -214,7 +226,7 @@ impl Logs {
         count * work::SUBSCRIPTION
     }
 
-    /// The next log whose subscribers and readers have to be told of the new generation.
+    /// Takes the next log whose subscribers and readers have to be told of the new generation.
     pub(crate) fn poll_reset(&mut self) -> Option<TopicLogId> {
         self.outdated.reset.pop_front()
     }
@@ -223,7 +235,9 @@ impl Logs {
         for (id, outdated) in &self.outdated.partitions {
             assert!(!outdated.slots.is_empty(), "{id:?} has no outdated logs");
             assert!(outdated.slots.is_disjoint(&self.partitions[id].stored));
-            assert!(outdated.slots.iter().all(|slot| self[*slot].partition == *id));
+            for log in outdated.slots.iter().map(|slot| &self[*slot]) {
+                assert_eq!(log.partition, *id, "{} is outdated in another partition", log.text);
+            }
         }
     }
 }

@@ -11,13 +11,13 @@
 use super::Logs;
 use super::blocks::{Block, BlockIndex};
 use super::losses::{Baseline, LossTracker, Losses};
-use super::matching::{candidates, list_matches, seek_in};
-use super::seek::Seek;
+use super::matching::{Listing, candidates, list_matches, seek_in};
+use super::seek::{Seek, Sought};
+use super::values::ValuesRead;
 use crate::broker::base::LogSlot;
 use crate::broker::base::entry::Entry;
 use crate::broker::log::topic_log::{TopicLog, TopicLogName};
 use crate::class::PartitionId;
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_random::mix;
 use multibeam_wire::{Offset, Position};
@@ -27,6 +27,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::iter::Peekable;
 use std::sync::Arc;
+use tracing::debug;
 
 /// Bytes of messages in a page, for each unit of the step. A message of another lane counts as one unit.
 pub(crate) const PAGE_BYTES_PER_STEP: usize = 16;
@@ -108,7 +109,15 @@ pub struct Page<E = Arc<Entry>> {
     pub(crate) replay: Option<Replay>,
 }
 
+/// A page, and the cost of reading it.
+pub(crate) struct PageRead<E = Arc<Entry>> {
+    pub(crate) page: Page<E>,
+    /// The number of topics, entries and messages that were examined.
+    pub(crate) examined: usize,
+}
+
 impl<E> Page<E> {
+    /// The same page with its messages in another form.
     pub(crate) fn with_entries<F>(self, mut entry: impl FnMut(E) -> F) -> Page<F> {
         let messages = self.messages.into_iter().map(|(offset, message)| (offset, entry(message))).collect();
         Page { to: self.to, messages, losses: self.losses, replay: self.replay }
@@ -118,13 +127,22 @@ impl<E> Page<E> {
     /// gap takes the first offsets without a message. It is left for a later page if this one has no such offsets.
     pub(crate) fn end_with_opening_gap(&mut self, after: Offset, gone: Losses) {
         let Some(replay) = self.replay.as_mut().filter(|replay| replay.wants_opening_gap) else { return };
-        if gone.known_to == Offset(0) || mutations::on(Mutation::OpeningGapOmitted) {
+        if gone.known_to == Offset(0) {
             return;
         }
-        let follows = |((offset, _), expected): &(&(Offset, E), u64)| offset.0 == *expected;
-        let before_gap = self.messages.iter().zip(after.0 + 1..).take_while(follows).count();
+        // A gap needs at least one offset of its own, so the messages that directly follow the cursor come before it.
+        let expected_offsets = (after.0 + 1..).map(Offset);
+        let before_gap = self
+            .messages
+            .iter()
+            .zip(expected_offsets)
+            .take_while(|((offset, _), expected)| offset == expected)
+            .count();
+        let gap_after = Offset(after.0 + before_gap as u64);
         let end = self.messages.get(before_gap).map_or(self.to, |(offset, _)| Offset(offset.0 - 1));
-        if end.0 > after.0 + before_gap as u64 {
+        if end > gap_after {
+            // The page ends with the gap, because its losses would otherwise apply to the later offsets too. The next page has the
+            // messages that are cut off here.
             replay.wants_opening_gap = false;
             self.messages.truncate(before_gap);
             self.to = end;
@@ -146,12 +164,31 @@ pub(super) struct TopicIndex {
 /// `step` messages at most. A page for the topic has to end there, because it can only report losses before its first message.
 fn end_of_chain(log: &TopicLog, after: Position, step: usize) -> Option<Offset> {
     let first = log.index_after(after);
-    let is_last = |index: &u64| *index >= first + step as u64 || log.prev(index + 1) != log.offset(*index);
-    log.offset((first..log.next_index().saturating_sub(1)).find(is_last)?)
+    let ends_chain = |index: &u64| *index >= first + step as u64 || log.prev(index + 1) != log.offset(*index);
+    let last_of_chain = (first..log.next_index().saturating_sub(1)).find(ends_chain)?;
+    log.offset(last_of_chain)
 }
 
 /// A page whose messages are given by their topic log and their index in it.
 type FoundPage = Page<(LogSlot, u64)>;
+
+/// How far [`Collector::merge`] has come.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Merged {
+    /// The page has all messages up to the offset that was asked for.
+    Complete,
+    /// The page is full, and ends before that offset.
+    PageFull,
+}
+
+/// What the topics that a request selects have lost so far.
+enum TopicLosses {
+    Found(Losses),
+    /// The filter is wide, and further requests are needed until all its topics have been examined.
+    StillExamining,
+    /// The filter is wide, and has no log here to which a [`LossTracker`] could belong.
+    NoFilterLog,
+}
 
 /// Collects the messages of a page.
 struct Collector<'a> {
@@ -162,25 +199,32 @@ struct Collector<'a> {
 }
 
 impl Collector<'_> {
-    /// Adds the messages of these topics up to an offset. Returns false if the page is full before that.
-    fn merge(&mut self, topics: &[LogSlot], to: Offset) -> bool {
-        let last_at =
+    /// Adds the messages of these topics up to an offset, in the order of their offsets.
+    fn merge(&mut self, topics: &[LogSlot], to: Offset) -> Merged {
+        let only_last_at =
             self.request.replay.filter(|replay| replay.kind == ReplayKind::Last).map(|replay| replay.to);
         let logs = self.logs;
         let from = self.page.to;
-        let next = |slot: LogSlot, index: u64| {
+        let heap_entry = |slot: LogSlot, index: u64| {
             let offset = logs[slot].offset(index).filter(|offset| from < *offset && *offset <= to)?;
             Some(Reverse((offset, slot, index)))
         };
-        let first = |slot: &LogSlot| {
+        let first_entry = |slot: &LogSlot| {
             let index_after = |offset| logs[*slot].index_after(logs[*slot].position(offset));
-            next(*slot, last_at.map_or_else(|| Some(index_after(from)), |at| index_after(at).checked_sub(1))?)
+            let index = match only_last_at {
+                // Any later message of the topic is beyond the end of the replay, so the page gets only this one.
+                Some(replay_end) => index_after(replay_end).checked_sub(1)?,
+                None => index_after(from),
+            };
+            heap_entry(*slot, index)
         };
-        let mut heap: BinaryHeap<_> = topics.iter().filter_map(first).collect();
+        // The heap has the next message of each topic, with the lowest offset on top.
+        let mut heap: BinaryHeap<_> = topics.iter().filter_map(first_entry).collect();
         while let Some(Reverse((offset, slot, index))) = heap.pop() {
             if self.bytes_left == 0 {
-                return false;
+                return Merged::PageFull;
             }
+            // A message of another lane is left out, but it counts a little, so that the work for a page stays bounded.
             let mut bytes = PAGE_BYTES_PER_STEP;
             if self.request.name.lane.has_offset(offset) {
                 bytes = size_of::<Entry>() + logs[slot].text.len() + logs[slot].frame_len(index);
@@ -188,10 +232,10 @@ impl Collector<'_> {
             }
             self.bytes_left = self.bytes_left.saturating_sub(bytes);
             self.page.to = offset;
-            heap.extend(next(slot, index + 1));
+            heap.extend(heap_entry(slot, index + 1));
         }
         self.page.to = to;
-        true
+        Merged::Complete
     }
 
     /// Adds the messages of the blocks up to an offset, and stops after about `step` entries. Returns how many it has examined.
@@ -201,7 +245,7 @@ impl Collector<'_> {
         let mut topics = Vec::new();
         while let Some((block, _)) = entries.peek().copied().filter(|(block, _)| *block <= Block::of(to)) {
             examined += self.logs.take_matching(&self.request.name, block, &mut entries, &mut topics);
-            if !self.merge(&topics, block.end().min(to)) || examined >= step {
+            if self.merge(&topics, block.end().min(to)) == Merged::PageFull || examined >= step {
                 return examined;
             }
         }
@@ -212,49 +256,63 @@ impl Collector<'_> {
 
 impl Logs {
     /// Reads a page from this node's replica, whose last message is at `end`. It examines about `step` topics at most, and the page
-    /// has about 16 bytes for each of them. Returns the page and the number of topics examined, or `None` if the losses of the filter
-    /// have to be tracked and it has no log here, or if a search begins after `end`.
+    /// has about 16 bytes for each of them. It may begin to track the losses of the filter.
+    ///
+    /// Returns `None` if this replica cannot answer: the losses of the filter have to be tracked and it has no log here, or a search
+    /// begins after `end`. A request for values has to go to [`Logs::read_values`] instead.
     pub(crate) fn read_page(
         &mut self,
         request: &PageRequest,
         end: Offset,
         step: u32,
         now: Time,
-    ) -> Option<(FoundPage, usize)> {
+    ) -> Option<PageRead<(LogSlot, u64)>> {
         let PageRequest { name, after, replay } = request;
         let step = step as usize;
+        // This also creates the entry of the partition, on which the functions below rely.
         let missed_to = self.partitions.entry(name.partition).or_default().topics.missed_to;
         let has_one_topic = name.has_one_topic();
-        let (topics, mut examined) = self.list_topics(name, step);
+        let Listing { matches: topics, examined } = self.list_topics(name, step);
+        let topics = topics.as_deref();
+        let only_topic = self.find_topic(&name.text).filter(|_| has_one_topic);
 
         let mut page =
             Page { to: after.offset, messages: Vec::new(), losses: Losses::default(), replay: *replay };
         let mut to = replay.map_or(end, |replay| replay.to.min(end));
-        let evicted_to = self.evicted_to(name.partition, after.generation);
-        let own_log = self.find_topic(&name.text).filter(|_| has_one_topic).map(|slot| &self[slot]);
-        let since_start = match replay.map(|replay| replay.kind) {
+        // A replay has only lost what was evicted after its first page. Without this value, all losses of the topics count.
+        let lost_since_start = match replay.map(|replay| replay.kind) {
             Some(ReplayKind::Seek(seek)) => {
+                // A search goes backwards from the end of the replay, so this replica must have reached that.
                 let replay_to = replay.map(|replay| replay.to).filter(|to| *to <= end)?;
-                let (next, sought) = self.seek(request, topics.as_deref(), seek, replay_to, step, now);
-                let to = if next.kind == ReplayKind::Skip { next.to.max(after.offset) } else { after.offset };
-                return Some((Page { to, replay: Some(next), ..page }, examined + sought));
+                let Sought { replay: next, examined: sought } =
+                    self.seek(request, topics, seek, replay_to, step, now);
+                if next.kind == ReplayKind::Skip {
+                    page.to = next.to.max(after.offset);
+                }
+                page.replay = Some(next);
+                return Some(PageRead { page, examined: examined + sought });
             }
-            Some(ReplayKind::Skip) => return Some((Page { to: to.max(after.offset), ..page }, examined)),
+            Some(ReplayKind::Skip) => {
+                page.to = to.max(after.offset);
+                return Some(PageRead { page, examined });
+            }
             Some(ReplayKind::Values | ReplayKind::AllValues) => {
                 unreachable!("values are read by read_values")
             }
             // A topic evicts its oldest messages first, so it only has to say where it begins. Any later loss is a new one.
             Some(ReplayKind::All(_)) if has_one_topic => {
-                let gone = own_log.map_or(Losses::uncertain(evicted_to), Losses::of_topic);
+                let gone = match only_topic {
+                    Some(slot) => Losses::of_topic(&self[slot]),
+                    None => Losses::uncertain(self.evicted_to(name.partition, after.generation)),
+                };
                 page.to = gone.to.min(to).max(after.offset);
                 page.end_with_opening_gap(after.offset, gone);
                 page.replay = None;
                 if page.to > after.offset {
-                    return Some((page, examined));
+                    return Some(PageRead { page, examined });
                 }
                 None
             }
-            _ if mutations::on(Mutation::PageLossesHidden) => Some(Losses::default()),
             Some(ReplayKind::Last | ReplayKind::All(None)) => Some(Losses::default()),
             // On another replica than before, the losses since the start can't be told from earlier ones.
             Some(ReplayKind::All(Some(baseline))) => {
@@ -262,47 +320,73 @@ impl Logs {
             }
             None => None,
         };
-        if let Some(log) = own_log.filter(|_| after.offset < missed_to) {
-            to = to.min(end_of_chain(log, *after, step).unwrap_or(to));
+        // The log may have holes up to `missed_to`, and a page can only report the one before its first message.
+        if let Some(slot) = only_topic.filter(|_| after.offset < missed_to) {
+            to = to.min(end_of_chain(&self[slot], *after, step).unwrap_or(to));
         }
+
+        // The losses of a wide filter take long to find, so they are only sought if the page needs them.
         let wants_opening_gap = page.replay.is_some_and(|replay| replay.wants_opening_gap);
-        let gone = match since_start {
-            Some(_) if !wants_opening_gap => Losses::default(),
-            _ if has_one_topic => {
-                own_log.map_or(Losses::uncertain(evicted_to), |log| Losses::of_topic_after(log, *after))
-            }
-            _ => {
-                let uncertain = Losses::uncertain(evicted_to.max(missed_to));
-                match &topics {
-                    Some(topics) => topics
-                        .iter()
-                        .map(|slot| Losses::of_topic(&self[*slot]))
-                        .fold(uncertain, Losses::including),
-                    None => match self.examine_topics(name, step)? {
-                        LossTracker { unexamined: Some(_), .. } => return Some((page, step)),
-                        tracker => tracker.all.including(uncertain),
-                    },
-                }
+        let gone = if lost_since_start.is_some() && !wants_opening_gap {
+            Losses::default()
+        } else {
+            match self.find_losses(request, only_topic, topics, step) {
+                TopicLosses::Found(losses) => losses,
+                // The page ends where it begins, so the request is repeated.
+                TopicLosses::StillExamining => return Some(PageRead { page, examined: step }),
+                TopicLosses::NoFilterLog => return None,
             }
         };
-        page.losses = since_start.unwrap_or(gone);
+        page.losses = lost_since_start.unwrap_or(gone);
 
-        let (mut page, collected) = self.collect(request, page, topics.as_deref(), to, step);
-        examined += collected;
+        let PageRead { mut page, examined: collected } = self.collect(request, page, topics, to, step);
         page.end_with_opening_gap(after.offset, gone);
         self.prepare_next_request(name, &mut page, gone)?;
-        Some((page, examined))
+        Some(PageRead { page, examined: examined + collected })
     }
 
-    /// The topics that a log selects, and the number of names examined. There is no list for a wide filter.
-    fn list_topics(&self, name: &TopicLogName, step: usize) -> (Option<Vec<LogSlot>>, usize) {
-        let (matches, examined) =
-            list_matches(seek_in(&self.partitions[&name.partition].topics.names), &name.text, step);
+    /// Finds what the topics of a request have lost. `only_topic` is the log of a request without a wildcard, if there is one.
+    /// `topics` is `None` for a wide filter, of which each call examines `step` more topics.
+    fn find_losses(
+        &mut self,
+        request: &PageRequest,
+        only_topic: Option<LogSlot>,
+        topics: Option<&[LogSlot]>,
+        step: usize,
+    ) -> TopicLosses {
+        let PageRequest { name, after, .. } = request;
+        let evicted_to = self.evicted_to(name.partition, after.generation);
+        if name.has_one_topic() {
+            return TopicLosses::Found(match only_topic {
+                Some(slot) => Losses::of_topic_after(&self[slot], *after),
+                // The topic may be one of those that were evicted as a whole.
+                None => Losses::uncertain(evicted_to),
+            });
+        }
+        // The names of evicted topics, and of those with missed messages, are not recorded. So any of them may have matched.
+        let missed_to = self.partitions[&name.partition].topics.missed_to;
+        let uncertain = Losses::uncertain(evicted_to.max(missed_to));
+        if let Some(topics) = topics {
+            let of_topics = topics.iter().map(|slot| Losses::of_topic(&self[*slot]));
+            return TopicLosses::Found(of_topics.fold(uncertain, Losses::including));
+        }
+        match self.examine_topics(name, step) {
+            None => TopicLosses::NoFilterLog,
+            Some(LossTracker { unexamined: Some(_), .. }) => TopicLosses::StillExamining,
+            Some(tracker) => TopicLosses::Found(tracker.all.including(uncertain)),
+        }
+    }
+
+    /// The logs of the topics that a name selects, unless it is a wide filter.
+    fn list_topics(&self, name: &TopicLogName, step: usize) -> Listing<LogSlot> {
+        let names = &self.partitions[&name.partition].topics.names;
+        let Listing { matches, examined } = list_matches(seek_in(names), &name.text, step);
         let is_in_lane = |slot: &LogSlot| name.lane.has_topic(&self[*slot].text);
-        (matches.map(|slots| slots.into_iter().copied().filter(is_in_lane).collect()), examined)
+        let matches = matches.map(|slots| slots.into_iter().copied().filter(is_in_lane).collect());
+        Listing { matches, examined }
     }
 
-    /// Adds the messages up to an offset to a page, until it is full. Returns it with the number of entries examined.
+    /// Adds the messages up to an offset to a page, until it is full. `topics` is `None` for a wide filter.
     fn collect(
         &self,
         request: &PageRequest,
@@ -310,7 +394,7 @@ impl Logs {
         topics: Option<&[LogSlot]>,
         to: Offset,
         step: usize,
-    ) -> (FoundPage, usize) {
+    ) -> PageRead<(LogSlot, u64)> {
         let name = &request.name;
         let mut collector = Collector { logs: self, request, page, bytes_left: PAGE_BYTES_PER_STEP * step };
         let mut examined = 0;
@@ -318,10 +402,11 @@ impl Logs {
             Some(topics) => _ = collector.merge(topics, to),
             None => examined += collector.scan(&self.partitions[&name.partition].topics, to, step),
         }
+        // The caller only counts the work for the messages in the page, so those of other lanes have to be counted here.
         if !name.lane.is_whole() {
             examined += step - collector.bytes_left / PAGE_BYTES_PER_STEP;
         }
-        (collector.page, examined)
+        PageRead { page: collector.page, examined }
     }
 
     /// Updates the replay of a page for the next request. Returns `None` if its losses have to be tracked, and it has no log here.
@@ -332,29 +417,31 @@ impl Logs {
         gone: Losses,
     ) -> Option<()> {
         let Some(replay) = &mut page.replay else { return Some(()) };
-        // Later losses are reported where they are.
+        // If nothing is gone now, the subscription needs no opening gap. Later losses are reported where they are.
         replay.wants_opening_gap &= gone.known_to > Offset(0);
+        // The replay needs further pages, which have to report what is evicted from now on.
         if replay.kind == ReplayKind::All(None) && page.to < replay.to {
             let slot = self.open_tracker(name)?;
-            replay.kind = ReplayKind::All(self.trackers.get_mut(&slot).map(LossTracker::baseline));
+            replay.kind = ReplayKind::All(self.trackers.get_mut(&slot).map(LossTracker::take_baseline));
         }
         Some(())
     }
 
-    /// As [`Logs::read_page`], if the request is for values.
+    /// As [`Logs::read_page`], for last values. Returns `None` if the request is not for those.
     pub(crate) fn read_values(
         &self,
         request: &PageRequest,
         end: Offset,
         step: u32,
         now: Time,
-    ) -> Option<(Page, usize)> {
+    ) -> Option<PageRead> {
         let PageRequest { name, after, replay } = request;
         let to = replay.filter(|replay| replay.is_of_values())?.to.min(end);
-        let (messages, to, examined) =
+        let ValuesRead { messages, to, examined } =
             self.values.read(&name.text, name.partition, after.offset, to, step as usize, now);
+        // A replay of all values is over with the page that reaches the end of the partition.
         let replay = replay.filter(|replay| replay.kind == ReplayKind::Values || to < end);
-        Some((Page { to, messages, losses: Losses::default(), replay }, examined))
+        Some(PageRead { page: Page { to, messages, losses: Losses::default(), replay }, examined })
     }
 
     /// Takes the next entries of the index of blocks as far as they belong to `block`, and puts their topics into `topics`. Returns the
@@ -369,6 +456,7 @@ impl Logs {
         topics.clear();
         topics.extend(std::iter::from_fn(|| entries.next_if(|(of, _)| *of == block)).map(|(_, slot)| slot));
         let count = topics.len();
+        // The index is not updated when a log is removed, so a slot may be empty or have another log, and may be listed twice.
         topics.retain(|slot| self.at(*slot).is_some_and(|log| log.is_indexed && log.partition == partition));
         topics.sort_unstable();
         topics.dedup();
@@ -392,13 +480,16 @@ impl Logs {
     fn open_tracker(&mut self, name: &TopicLogName) -> Option<LogSlot> {
         let slot = self.find_name(name)?;
         self.trackers_opened += 1;
-        self.trackers
-            .entry(slot)
-            .or_insert_with(|| LossTracker::new(mix(self.secret ^ mix(self.trackers_opened))));
+        self.trackers.entry(slot).or_insert_with(|| {
+            debug!(
+                partition = %name.partition, filter = %name.text, "beginning to track the losses of a filter"
+            );
+            LossTracker::new(mix(self.secret ^ mix(self.trackers_opened)))
+        });
         Some(slot)
     }
 
-    /// Examines the next topics of a filter for what they have lost before it was tracked.
+    /// Examines the next topics of a filter for what they have lost before it was tracked. Returns `None` if the filter has no log here.
     fn examine_topics(&mut self, name: &TopicLogName, step: usize) -> Option<&LossTracker> {
         let slot = self.open_tracker(name)?;
         let tracker = self.trackers.get_mut(&slot)?;
@@ -406,9 +497,8 @@ impl Logs {
             let mut candidates =
                 candidates(&self.partitions[&name.partition].topics.names, &name.text, &from);
             for (_, slot) in candidates.by_ref().take(step).filter(|(topic, _)| name.selects(topic)) {
-                tracker.all = tracker
-                    .all
-                    .including(Losses::of_topic(self.table.at(*slot).expect("an indexed topic has a log")));
+                let topic = self.table.at(*slot).expect("an indexed topic has a log");
+                tracker.all = tracker.all.including(Losses::of_topic(topic));
             }
             tracker.unexamined = candidates.next().map(|(topic, _)| topic.clone());
         }
@@ -440,17 +530,29 @@ impl Logs {
     #[inline]
     pub(super) fn index_message(&mut self, slot: LogSlot, offset: Offset, prev: Offset) {
         let log = &self[slot];
-        let partition = log.partition;
         let last = log.last().offset;
         let is_empty = log.len() == 0;
+        // This is the usual case for a busy topic: its last message has listed it for this block already.
         if !is_empty && prev == last && Block::of(last) == Block::of(offset) {
             return;
         }
         if !is_empty && prev > last {
-            let index = &mut self.partitions.entry(partition).or_default().topics;
-            index.missed_to = prev.max(index.missed_to);
+            self.note_hole(slot, prev);
         }
         self.index_block(slot, Block::of(offset));
+    }
+
+    /// Records that this replica has missed messages of a topic, between the last one of its log and the offset `missed_to`.
+    #[cold]
+    fn note_hole(&mut self, slot: LogSlot, missed_to: Offset) {
+        let log = &self[slot];
+        let partition = log.partition;
+        debug!(
+            %partition, topic = %log.text, last = %log.last(), missed_to = missed_to.0,
+            "replica may have missed messages of a topic"
+        );
+        let index = &mut self.partitions.entry(partition).or_default().topics;
+        index.missed_to = missed_to.max(index.missed_to);
     }
 
     /// Lists a topic of this node's replica for the latest block.
@@ -460,6 +562,7 @@ impl Logs {
         let is_needed = |block: Block, listed: LogSlot| {
             let needs_block =
                 |log: &TopicLog| log.is_indexed && log.partition == partition && log.needs_block(block);
+            // The message for the latest block is only appended after this call, so its log does not show that it needs the block.
             block == latest || self.table.at(listed).is_some_and(needs_block)
         };
         self.partitions.entry(partition).or_default().topics.blocks.push(latest, slot, is_needed);

@@ -3,7 +3,7 @@
 use super::frames::ENTRY_BYTES;
 use super::idle::Kept;
 use super::limits::Limits;
-use super::memory::{Item, Owner, PoolKind, takes_over};
+use super::memory::{Item, Owner, PoolId, PoolKind, takes_over};
 use super::{Evictions, Logs};
 use crate::broker::base::LogSlot;
 use crate::broker::base::entry::is_at_most_once;
@@ -29,7 +29,12 @@ impl Logs {
         let is_young = topic_log.pool == PoolKind::Young;
         let rank =
             if is_young { Item::rank_by_age(topic_log.listed_at()) } else { Item::rank_by_size(bytes) };
-        Item { pool: (topic_log.pool, topic_log.partition.class), owner: topic_log.owner, rank, bytes }
+        Item {
+            pool: PoolId { kind: topic_log.pool, class: topic_log.partition.class },
+            owner: topic_log.owner,
+            rank,
+            bytes,
+        }
     }
 
     #[inline]
@@ -43,6 +48,7 @@ impl Logs {
         let Arrival { position, prev, entry } = *arrival;
         let log = &self[slot];
         let is_original_topic = log.is_original_topic();
+        // The log of a filter has the messages of many topics, so it is charged to none of their publishers.
         let publisher =
             if log.filter { Owner::NOBODY } else { Owner::of(entry.properties.user, self.secret) };
         if log.owner == Owner::NOBODY && publisher != Owner::NOBODY {
@@ -51,14 +57,17 @@ impl Logs {
         if is_original_topic {
             self.index_message(slot, position.offset, prev);
         }
-        self.change(slot, 1, |topic_log, limits| add(topic_log, limits, arrival));
+        self.change(slot, |topic_log, limits| add(topic_log, limits, arrival));
         let bytes = ENTRY_BYTES + FRAME_OVERHEAD + entry.content_bytes();
         let log = self.table.at_mut(slot).expect("the slot has a topic log");
         if log.pool != PoolKind::Cache {
             self.ages.add_stored(log.partition.class, bytes, self.budgets.messages);
         }
+        // A log is charged to one of its publishers, which is drawn by the size of its messages. The secret keeps clients from
+        // predicting the draw, and so from making another user pay.
         let random = || mix(mix(self.secret ^ position.offset.0) ^ u64::from(slot));
         let is_taken_over = publisher != log.owner && takes_over(bytes, log.memory_used(), random());
+        // An `Owner` is only a hash, and copies of the log need the user itself.
         if (is_taken_over || publisher == log.owner) && publisher != Owner::NOBODY {
             log.set_user(entry.properties.user);
         }
@@ -67,28 +76,28 @@ impl Logs {
         }
     }
 
-    /// Applies `change` to a log, and updates the totals of memory and messages. `change` adds `added` messages, and returns the
-    /// number that it evicted.
-    pub(super) fn change(
-        &mut self,
-        slot: LogSlot,
-        added: usize,
-        change: impl FnOnce(&mut TopicLog, &Limits) -> usize,
-    ) -> usize {
+    /// Applies `change` to a log, and returns its result. Every change of the messages or marks of a log has to go through here,
+    /// because this updates what depends on them: the totals, the pools, the loss trackers, the owner and the timer.
+    pub(super) fn change<T>(&mut self, slot: LogSlot, change: impl FnOnce(&mut TopicLog, &Limits) -> T) -> T {
         let limits = self.limits_of(slot);
         let topic_log = self.table.at_mut(slot).expect("the slot has a topic log");
         let before = Self::messages_of(topic_log);
-        let was_burst = limits.has_surplus(topic_log);
-        let stored = topic_log.len();
-        let floor = (!self.trackers.is_empty() && topic_log.is_indexed).then(|| topic_log.first_prev());
-        let evicted = change(topic_log, &limits);
-        debug_assert!(added > 0 || evicted > 0 || stored == topic_log.len());
-        self.messages = self.messages + topic_log.len() - stored;
-        let is_burst = limits.has_surplus(topic_log);
+        let had_surplus = limits.has_surplus(topic_log);
+        let len_before = topic_log.len();
+        // Reading the first entry may cost a cache miss, so it is only done if a tracker may need it.
+        let tracked_start =
+            (!self.trackers.is_empty() && topic_log.is_indexed).then(|| topic_log.first_prev());
+
+        let result = change(topic_log, &limits);
+
+        self.messages = self.messages + topic_log.len() - len_before;
+        let has_surplus = limits.has_surplus(topic_log);
+        // The time is stored with the frames, so it is unset if the log has just allocated those.
         let is_new = topic_log.len() > 0 && topic_log.listed_at() == Time(0);
         if is_new {
-            topic_log.set_listed_at(self.ages.stamp());
+            topic_log.set_listed_at(self.ages.next_stamp());
         }
+        // The age is not computed here. Eviction corrects it when the log comes first in its pool.
         topic_log.pool = match topic_log.pool {
             _ if limits.is_cache => PoolKind::Cache,
             _ if topic_log.is_first_owed() => PoolKind::Owed,
@@ -96,28 +105,33 @@ impl Logs {
             PoolKind::Cache | PoolKind::Old | PoolKind::Young | PoolKind::Owed => PoolKind::Young,
         };
         let is_idle = matches!(topic_log.kept, Kept::Idle(_));
-        let needs_timer = topic_log.expires == 0 || (is_burst && !was_burst);
+        // A running timer is left alone, because one that fires too early only sets the next. But a new surplus has to go when
+        // the burst time is over, which may be long before that timer.
+        let needs_timer = topic_log.expiry_tick == 0 || (has_surplus && !had_surplus);
         let after = Self::messages_of(topic_log);
         self.pools.update(slot, before, after);
-        if floor.is_some_and(|floor| floor != topic_log.first_prev()) && !self.is_outdated(slot) {
+        // The offsets of an outdated log are from another generation than those of the trackers.
+        if tracked_start.is_some_and(|start| start != topic_log.first_prev()) && !self.is_outdated(slot) {
             self.track_loss(slot);
         }
+        // The next publisher becomes the owner of an empty log.
         if after.bytes == 0 && after.owner != Owner::NOBODY {
             self.set_owner(slot, Owner::NOBODY);
         }
         if is_idle {
             self.update_idle(slot);
         }
-        if needs_timer && let Some(at) = limits.next_change(&self[slot], is_burst) {
+        if needs_timer && let Some(at) = limits.next_change(&self[slot], has_surplus) {
             self.schedule_expiry(slot, at);
         }
-        evicted
+        result
     }
 
     /// Lets [`Logs::expire`] look at a log at this time, instead of any other.
     fn schedule_expiry(&mut self, slot: LogSlot, at: Time) {
+        // Rounding up makes sure that the message is due when the timer fires. The tick 0 means that there is no timer.
         let tick = u32::try_from(at.0.div_ceil(TICK_US)).unwrap_or(u32::MAX).max(1);
-        let before = std::mem::replace(&mut self[slot].expires, tick);
+        let before = std::mem::replace(&mut self[slot].expiry_tick, tick);
         self.expiry.remove(&(before, slot));
         self.expiry.insert((tick, slot));
     }
@@ -131,20 +145,13 @@ impl Logs {
             let is_due = |(tick, _): &(u32, LogSlot)| u64::from(*tick) * TICK_US <= now.0;
             let Some((_, slot)) = self.expiry.first().copied().filter(is_due) else { break };
             self.expiry.pop_first();
-            self[slot].expires = 0;
-            let mut too_old = 0;
-            self.change(slot, 0, |topic_log, limits| {
-                let surplus = evict_displaced(topic_log, limits, 0, now);
-                let mut spent = 0;
-                while limits.is_first_spent(topic_log, now) && topic_log.evict_spent() {
-                    spent += 1;
-                }
-                too_old =
-                    topic_log.evict_while(|log| log.first().is_some_and(|it| limits.is_too_old(it, now)));
-                topic_log.tidy();
-                surplus + spent + too_old
-            });
-            self.evictions.by_age += if self[slot].pool == PoolKind::Cache { 0 } else { too_old as u64 };
+            // Without a timer, `change` sets the one for the next message.
+            self[slot].expiry_tick = 0;
+            let too_old = self.change(slot, |topic_log, limits| evict_by_time(topic_log, limits, now));
+            // The messages of a cache are counted where they are retained.
+            if self[slot].pool != PoolKind::Cache {
+                self.evictions.by_age += too_old as u64;
+            }
         }
     }
 
@@ -176,34 +183,51 @@ impl Logs {
     }
 }
 
-/// Adds a message, and evicts older ones that exceed the limits. Returns the number of evicted messages.
-fn add(topic_log: &mut TopicLog, limits: &Limits, arrival: &Arrival<'_>) -> usize {
+/// Adds a message, and evicts older ones that exceed the limits.
+fn add(topic_log: &mut TopicLog, limits: &Limits, arrival: &Arrival<'_>) {
     // The message was received a moment ago. If it is older, a timer evicts what this leaves.
     let now = arrival.entry.ingress.at_age(Duration::ZERO);
     // The log of a filter may have copies of the purged messages. Its subscribers read those of other topics by pages.
-    let purged = if arrival.entry.is_purge() { topic_log.evict_while(|_| true) } else { 0 };
-    // Evict first, because one message above the limit would double the memory of the index.
-    let counts =
+    if arrival.entry.is_purge() {
+        topic_log.evict_while(|_| true);
+    }
+    // A message with QoS 0 must not displace one with another QoS.
+    let displaces_others =
         !is_at_most_once(&arrival.entry.properties.headers) || topic_log.at_most_once() == topic_log.len();
-    let evicted = purged + evict_displaced(topic_log, limits, counts.into(), now);
+    // Evict first, because one message above the limit would double the memory of the index.
+    make_room(topic_log, limits, usize::from(displaces_others), now);
+    // Messages are missing before this one. Nothing says that they had expired, so subscribers have to be told of a loss.
     if arrival.prev > topic_log.last().offset {
         topic_log.note_overflow(arrival.prev);
     }
     topic_log.append(arrival);
-    evicted + evict_displaced(topic_log, limits, 0, now)
+    // The limit for bytes can only be checked now that the frame is encoded.
+    evict_surplus(topic_log, limits, now);
 }
 
-/// Evicts the messages that have to make room, after `added` further ones. Returns their number.
+/// Evicts all messages whose time is over, and frees unused memory. Returns the number of those that exceeded the age limit.
+fn evict_by_time(topic_log: &mut TopicLog, limits: &Limits, now: Time) -> usize {
+    evict_surplus(topic_log, limits, now);
+    while limits.is_first_spent(topic_log, now) && topic_log.evict_spent() {}
+    let too_old = topic_log.evict_while(|log| log.first().is_some_and(|first| limits.is_too_old(first, now)));
+    topic_log.tidy();
+    too_old
+}
+
+/// Evicts the messages beyond the limits for the number and the bytes.
 #[inline]
-fn evict_displaced(topic_log: &mut TopicLog, limits: &Limits, added: usize, now: Time) -> usize {
-    let mut evicted = 0;
-    while limits.is_first_displaced(topic_log, added, now) && evict_first(topic_log, limits, now) {
-        evicted += 1;
-    }
-    evicted
+fn evict_surplus(topic_log: &mut TopicLog, limits: &Limits, now: Time) {
+    let added = 0;
+    make_room(topic_log, limits, added, now);
 }
 
-/// Returns false if the log is empty. It is not inlined, so that the check before it stays cheap.
+/// Evicts the messages that would be beyond the limits after `added` further ones.
+#[inline]
+fn make_room(topic_log: &mut TopicLog, limits: &Limits, added: usize, now: Time) {
+    while limits.is_first_displaced(topic_log, added, now) && evict_first(topic_log, limits, now) {}
+}
+
+/// Evicts the oldest message. Returns false if the log is empty. It is not inlined, so that the check before it stays cheap.
 #[inline(never)]
 fn evict_first(topic_log: &mut TopicLog, limits: &Limits, now: Time) -> bool {
     if limits.is_first_spent(topic_log, now) { topic_log.evict_spent() } else { topic_log.evict() }

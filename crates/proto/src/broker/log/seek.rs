@@ -30,6 +30,24 @@ impl Replay {
     }
 }
 
+/// The result of one step of a search.
+pub(super) struct Sought {
+    /// How the replay goes on.
+    pub(super) replay: Replay,
+    /// The number of messages and topics that were examined.
+    pub(super) examined: usize,
+}
+
+/// How far [`Search::walk`] has come.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Walked {
+    /// All messages back to the given offset were examined.
+    Complete,
+    /// The start was found, or the work for this page is done.
+    Stopped,
+}
+
+/// One step of a search, which goes from newer messages to older ones.
 struct Search<'a> {
     logs: &'a Logs,
     seek: Seek,
@@ -42,14 +60,15 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Examines the messages of these topics back to an offset. Returns false if it stops before it gets there.
-    fn walk(&mut self, topics: &[LogSlot], after: Offset) -> bool {
+    /// Examines the messages of these topics back to an offset.
+    fn walk(&mut self, topics: &[LogSlot], after: Offset) -> Walked {
         let logs = self.logs;
         let before = |slot: LogSlot, index: u64| {
             let index = index.checked_sub(1)?;
             Some((logs[slot].offset(index).filter(|offset| *offset > after)?, slot, index))
         };
         let last = |slot: &LogSlot| before(*slot, logs[*slot].index_after(logs[*slot].position(self.to)));
+        // The heap has the newest message of each topic that is not examined yet, with the highest offset on top.
         let mut heap: BinaryHeap<_> = topics.iter().filter_map(last).collect();
         while let Some((offset, slot, index)) = heap.pop() {
             self.examined += 1;
@@ -58,8 +77,12 @@ impl Search<'_> {
                 Seek::Since(time_ms) => {
                     let (_, delivery) = logs[slot].message(index).expect("the index is in the log");
                     self.is_found = delivery.metadata.time_ms < *time_ms;
-                    self.to = if self.is_found { offset } else { self.to };
+                    // This message is too early, so the subscription begins after it.
+                    if self.is_found {
+                        self.to = offset;
+                    }
                 }
+                // The subscriber would not get such a message, so it does not count.
                 Seek::Recent { .. }
                     if logs[slot].entry(index).is_some_and(|entry| entry.expired(self.now))
                         || logs[slot].has_moved_value_at(index) => {}
@@ -70,12 +93,12 @@ impl Search<'_> {
                 }
             }
             if self.is_found || self.examined >= self.step {
-                return false;
+                return Walked::Stopped;
             }
             heap.extend(before(slot, index));
         }
         self.to = after;
-        true
+        Walked::Complete
     }
 
     /// Examines the messages of a wide filter back to an offset, block by block.
@@ -86,9 +109,10 @@ impl Search<'_> {
         let mut topics = Vec::new();
         while let Some((block, _)) = entries.peek().copied().filter(|(block, _)| block.end() > after) {
             let listed = logs.take_matching(name, block, &mut entries, &mut topics);
-            if !self.walk(&topics, block.after().max(after)) {
+            if self.walk(&topics, block.after().max(after)) == Walked::Stopped {
                 return;
             }
+            // The entries are counted after the walk, so that a block with many of them cannot use up the step before its messages.
             self.examined += listed;
             if self.examined >= self.step {
                 return;
@@ -101,7 +125,6 @@ impl Search<'_> {
 impl Logs {
     /// Continues a search between the position of a request and `to` for about `step` messages. `topics` are the matching topics, or
     /// `None` for a wide filter.
-    /// Returns how the replay goes on, and the number of messages and topics that were examined.
     pub(super) fn seek(
         &self,
         request: &PageRequest,
@@ -110,11 +133,11 @@ impl Logs {
         to: Offset,
         step: usize,
         now: Time,
-    ) -> (Replay, usize) {
+    ) -> Sought {
         let after = request.after.offset;
         // A resuming client has already passed the start. A new search would skip messages evicted since then without reporting a gap.
         if matches!(seek, Seek::Recent { .. }) && after > Offset(0) {
-            return (Replay::new(ReplayKind::Skip, after), 0);
+            return Sought { replay: Replay::new(ReplayKind::Skip, after), examined: 0 };
         }
         let mut search = Search { logs: self, seek, to, is_found: false, examined: 0, step, now };
         match topics {
@@ -122,10 +145,11 @@ impl Logs {
             None => search.scan(&request.name, after),
         }
         let replay = match search.seek {
+            // The work for this page is done, and the next request continues the search.
             seek if !search.is_found && search.to > after => Replay::new(ReplayKind::Seek(seek), search.to),
             Seek::Since(_) => Replay::new(ReplayKind::Skip, search.to),
             Seek::Recent { count, start } => Replay::after_recent(count, start),
         };
-        (replay, search.examined)
+        Sought { replay, examined: search.examined }
     }
 }

@@ -32,7 +32,7 @@ pub(crate) struct IndexEntry {
     pub(crate) prev: Offset,
     /// Start of the event loop iteration that received it from the publisher.
     pub(crate) ingress: Ingress,
-    /// [`IndexEntry::ttl_ms`] and [`IndexEntry::at`] share one word, so that two entries fit into a cache line.
+    /// [`IndexEntry::ttl_ms`] and [`IndexEntry::frame_start`] share one word, so that two entries fit into a cache line.
     ttl_and_start: u64,
 }
 
@@ -49,7 +49,7 @@ impl IndexEntry {
     }
 
     /// Start of the frame, in bytes since the log's first frame, with wrap-around.
-    const fn at(&self) -> u32 {
+    const fn frame_start(&self) -> u32 {
         self.ttl_and_start as u32 & START_MASK
     }
 
@@ -80,9 +80,9 @@ pub(crate) const ENTRY_BYTES: usize = size_of::<IndexEntry>();
 pub(super) struct Segment {
     entries: VecDeque<IndexEntry>,
     bytes: Vec<u8>,
-    /// Value of `at` for the first byte of `bytes`.
+    /// The [`IndexEntry::frame_start`] that stands for the first byte of `bytes`.
     base: u32,
-    /// `at` of the first entry, or of the next one if there is none.
+    /// The frame start of the first entry, or of the next one if there is none.
     start: u32,
     /// Copy of the last entry, if there is one. Saves a cache miss for subscriptions that are up to date.
     last: IndexEntry,
@@ -108,10 +108,10 @@ impl Segment {
         segment
     }
 
-    /// An empty segment whose frames begin at this value of [`IndexEntry::at`].
+    /// An empty segment whose frames begin at this value of [`IndexEntry::frame_start`].
     #[cfg(test)]
-    pub(super) fn beginning_at(at: u32) -> Self {
-        Self { base: at, start: at, ..Self::default() }
+    pub(super) fn beginning_at(frame_start: u32) -> Self {
+        Self { base: frame_start, start: frame_start, ..Self::default() }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -136,7 +136,7 @@ impl Segment {
     }
 
     /// Number of messages at or before `offset`.
-    pub(super) fn passed(&self, offset: Offset) -> usize {
+    pub(super) fn count_up_to(&self, offset: Offset) -> usize {
         self.entries.partition_point(|entry| entry.offset <= offset)
     }
 
@@ -168,15 +168,20 @@ impl Segment {
     /// As [`Segment::memory_used`], for the messages from `at` on.
     pub(super) fn memory_used_from(&self, at: usize) -> usize {
         let Some(first) = self.entry(at) else { return 0 };
-        self.bytes.len() - self.byte_index(first.at()) + self.large_bytes() + (self.len() - at) * ENTRY_BYTES
+        self.bytes.len() - self.byte_index(first.frame_start())
+            + self.large_bytes()
+            + (self.len() - at) * ENTRY_BYTES
     }
 
-    fn byte_index(&self, at: u32) -> usize {
-        (at.wrapping_sub(self.base) & START_MASK) as usize
+    /// Converts the start of a frame to an index in `bytes`. Entries do not store that index, because all of them would have to
+    /// be updated when the frames are moved.
+    fn byte_index(&self, frame_start: u32) -> usize {
+        (frame_start.wrapping_sub(self.base) & START_MASK) as usize
     }
 
-    fn end(&self, at: usize) -> usize {
-        self.entry(at + 1).map_or(self.bytes.len(), |next| self.byte_index(next.at()))
+    /// The index in `bytes` at which the frame of the message `at` ends.
+    fn frame_end(&self, at: usize) -> usize {
+        self.entry(at + 1).map_or(self.bytes.len(), |next| self.byte_index(next.frame_start()))
     }
 
     /// Lengths of the frames from `at` on, up to the first gap or expired message.
@@ -184,28 +189,30 @@ impl Segment {
         let mut entry = self.entry(at);
         let mut later = self.entries.range(self.len().min(at + 1)..);
         std::iter::from_fn(move || {
-            let this = entry?;
+            let current = entry?;
             let next = later.next();
+            // A subscriber has to be told of a gap or an expired message, so the frames cannot be sent as one slice across it.
             entry = next.filter(|next| {
-                next.prev == this.offset && (!next.expired(now) || mutations::on(Mutation::ExpiredDelivered))
+                next.prev == current.offset
+                    && (!next.expired(now) || mutations::on(Mutation::ExpiredDelivered))
             });
-            Some(
-                next.map_or(self.bytes.len(), |next| self.byte_index(next.at())) - self.byte_index(this.at()),
-            )
+            let frame_end = next.map_or(self.bytes.len(), |next| self.byte_index(next.frame_start()));
+            Some(frame_end - self.byte_index(current.frame_start()))
         })
     }
 
     /// Length of the frame at `at`, including a large body.
     #[inline]
     pub(super) fn frame_len(&self, at: usize) -> usize {
-        self.entry(at).map_or(0, |entry| self.end(at) - self.byte_index(entry.at()) + self.large_bytes())
+        self.entry(at)
+            .map_or(0, |entry| self.frame_end(at) - self.byte_index(entry.frame_start()) + self.large_bytes())
     }
 
     /// The frames of a range of entries.
     pub(super) fn slice(&self, range: Range<usize>) -> &[u8] {
         match self.entry(range.start) {
             Some(first) if !range.is_empty() => {
-                &self.bytes[self.byte_index(first.at())..self.end(range.end - 1)]
+                &self.bytes[self.byte_index(first.frame_start())..self.frame_end(range.end - 1)]
             }
             Some(_) | None => &[],
         }
@@ -213,8 +220,8 @@ impl Segment {
 
     /// Whether evicted frames take so much space that the others are moved to the start of the buffer.
     fn is_worth_compacting(&self) -> bool {
-        let dead = self.byte_index(self.start);
-        dead > 0 && dead >= (self.bytes.len() - dead) / 2
+        let evicted_bytes = self.byte_index(self.start);
+        evicted_bytes > 0 && evicted_bytes >= (self.bytes.len() - evicted_bytes) / 2
     }
 
     /// The bytes of the buffer that a further frame can't use.
@@ -225,7 +232,7 @@ impl Segment {
     /// Prefetches the memory for the next message, and the entries that will be evicted for it.
     #[inline]
     pub(super) fn prefetch_push(&self) {
-        let last_bytes = self.bytes.len().saturating_sub(self.byte_index(self.last.at()));
+        let last_bytes = self.bytes.len().saturating_sub(self.byte_index(self.last.frame_start()));
         prefetch_bytes(self.bytes.as_ptr_range().end, last_bytes);
         for entry in self.entries.front().into_iter().chain(self.entries.back()) {
             prefetch_bytes(entry, 2 * ENTRY_BYTES);
@@ -241,18 +248,19 @@ impl Segment {
         ttl_ms: u64,
     ) {
         let Position { offset, .. } = delivery.position;
-        let dead = self.byte_index(self.start);
-        let live = self.bytes.len() - dead;
+        let evicted_bytes = self.byte_index(self.start);
+        let retained_bytes = self.bytes.len() - evicted_bytes;
+        // Reusing the space of evicted frames instead of growing is what keeps a log from allocating after warm-up.
         if self.bytes.len() + frame_bytes_max > self.bytes.capacity() && self.is_worth_compacting() {
-            self.bytes.copy_within(dead.., 0);
-            self.bytes.truncate(live);
-            self.base = self.base.wrapping_add(dead as u32);
+            self.bytes.copy_within(evicted_bytes.., 0);
+            self.bytes.truncate(retained_bytes);
+            self.base = self.base.wrapping_add(evicted_bytes as u32);
         }
-        let at = self.base.wrapping_add(self.bytes.len() as u32);
+        let frame_start = self.base.wrapping_add(self.bytes.len() as u32);
         // All header fields have their implied values, so that only the length is encoded.
         let mut encoder = Encoder::resume(Seq(0), Seq(0), 0);
         encoder.encode(&Payload::Delivery(*delivery), Seq(1), Seq(0), 0, &mut self.bytes);
-        let ttl_and_start = ttl_ms.min(TTL_MS_MAX) << START_BITS | u64::from(at & START_MASK);
+        let ttl_and_start = ttl_ms.min(TTL_MS_MAX) << START_BITS | u64::from(frame_start & START_MASK);
         let entry = IndexEntry { offset, prev: delivery.prev, ingress, ttl_and_start };
         self.last = entry;
         self.entries.push_back(entry);
@@ -261,20 +269,21 @@ impl Segment {
     /// Removes the oldest message.
     pub(super) fn pop_front(&mut self) -> Option<IndexEntry> {
         let entry = self.entries.pop_front();
+        // An empty segment reuses its buffer from the start, and no longer keeps a large body alive.
         if self.entries.is_empty() {
             self.base = self.base.wrapping_add(self.bytes.len() as u32);
             self.bytes.clear();
             self.large = None;
         }
-        self.start = self.entries.front().map_or(self.base, |first| first.at());
+        self.start = self.entries.front().map_or(self.base, |first| first.frame_start());
         entry
     }
 
     /// Frees unused memory.
     pub(super) fn shrink(&mut self) {
-        let dead = self.byte_index(self.start);
-        self.bytes.drain(..dead);
-        self.base = self.base.wrapping_add(dead as u32);
+        let evicted_bytes = self.byte_index(self.start);
+        self.bytes.drain(..evicted_bytes);
+        self.base = self.base.wrapping_add(evicted_bytes as u32);
         self.bytes.shrink_to_fit();
         self.entries.shrink_to_fit();
     }

@@ -13,6 +13,9 @@
 //!
 //! The original log of a topic in memory has its history. Other logs only have copies of the latest messages, which all their
 //! subscribers share, see [`super::limits`]. They read earlier ones from the topics, see [`super::pages`].
+//!
+//! A message has an *offset* in its partition, which is the same on all nodes, and an *index*, which counts the messages of this
+//! log on this shard. The offsets of a topic are not consecutive, so each message has a `prev`: the offset of the one before it.
 
 mod name;
 mod reader;
@@ -78,9 +81,11 @@ pub(crate) enum Source {
 /// How far the subscribers of a topic log have been woken for a broadcast.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Waking {
+    /// No pass over the subscribers is needed.
     Done,
     /// A pass over the subscribers is queued, and has not begun.
     Queued,
+    /// A pass has begun, and continues in later turns.
     Running,
     /// The log has changed since the pass began, so another pass has to follow.
     Outdated,
@@ -102,6 +107,7 @@ pub(crate) struct TopicLog {
     pub(crate) partition: PartitionId,
     pub(crate) home: ShardId,
     pub(crate) source: Source,
+    /// As [`TopicLogName::filter`].
     pub(crate) filter: bool,
     pub(crate) lane: Lane,
     pub(super) kept: Kept,
@@ -122,17 +128,21 @@ pub(crate) struct TopicLog {
     /// When it became idle, or got a later message. It decides which idle topic is evicted first.
     pub(super) idle_since: Time,
     /// The tick at which its first messages expire, or 0 if no expiry is scheduled.
-    pub(crate) expires: u32,
+    pub(super) expiry_tick: u32,
     generation: Generation,
+    /// The log start offset: all messages up to here are evicted.
     start: Offset,
     /// Whole topics were evicted up to here, so a reported gap may not contain any message.
     uncertain_to: Offset,
     /// The messages that are gone after this offset had expired, or were promised only for a short time. No subscriber has lost them.
     overflow_to: Offset,
+    /// The newest message that the log is known to have had. A copy may not have received it yet.
     head: Offset,
+    /// The message before `head`.
     head_prev: Offset,
     /// See [`TopicLog::passed`].
     passed_to: Offset,
+    /// The index of the oldest message. It never decreases, so an index never stands for two messages.
     first_index: u64,
     /// An empty log allocates no memory.
     frames: Option<Box<Frames>>,
@@ -184,7 +194,7 @@ impl TopicLog {
             subscribers: SmallVec::new(),
             readers: None,
             idle_since: Time(0),
-            expires: 0,
+            expiry_tick: 0,
             generation: state.generation,
             start: state.start,
             uncertain_to: state.uncertain_to,
@@ -220,14 +230,16 @@ impl TopicLog {
         }
     }
 
-    /// Applies the state from the home shard.
-    pub(crate) fn followed(&mut self, state: TopicLogState) {
+    /// Applies the state that the home shard or the upstream node has sent for this copy.
+    pub(crate) fn apply_state(&mut self, state: TopicLogState) {
+        // Only the first reply says where the copy begins. After that, its own messages and losses decide.
         if !self.has_state() {
             self.generation = state.generation;
             self.start = state.start;
             self.overflow_to = state.start;
             self.uncertain_to = state.uncertain_to;
         }
+        // A reply must not take the head back. It may come from another replica that is behind the former one.
         if state.head > self.head || self.head == Offset(0) {
             self.head = state.head;
             self.head_prev = state.head_prev;
@@ -247,6 +259,7 @@ impl TopicLog {
     /// continue with the first of them.
     pub(super) fn relabel(&mut self, generation: Generation) {
         self.generation = generation;
+        // The stored frames contain their generation, so each has to be encoded again.
         let mut relabelled: Option<Box<Frames>> = None;
         for index in self.first_index..self.next_index() {
             let (entry, stored) = self.message(index).expect("the index is in the log");
@@ -295,6 +308,7 @@ impl TopicLog {
         self.begin_after(losses.to);
         self.uncertain_to = losses.uncertain_to.min(losses.to);
         self.overflow_to = losses.overflow_to.min(losses.to);
+        // The first index also counts the evicted messages, and so estimates how many a subscriber has lost.
         self.first_index = self.first_index.max(losses.messages_max.min(losses.to.0));
     }
 
@@ -313,6 +327,7 @@ impl TopicLog {
         self.first_index
     }
 
+    /// Discards all messages, and lets the log begin after `start`.
     fn begin_after(&mut self, start: Offset) {
         self.first_index = self.next_index();
         self.frames = None;
@@ -323,11 +338,13 @@ impl TopicLog {
         self.invariants();
     }
 
-    /// Adds the next message.
+    /// Adds the next message. Callers have to drop or correct what a peer sends in another generation or out of order.
     pub(crate) fn append(&mut self, arrival: &Arrival<'_>) {
         let Arrival { position, prev, entry } = *arrival;
-        assert!(position.generation == self.generation, "{position} in another generation");
-        assert!(self.last_offset() <= prev && prev < position.offset, "{} out of order", self.text);
+        assert_eq!(position.generation, self.generation, "{position} in another generation");
+        assert!(self.last_offset() <= prev, "{} out of order", self.text);
+        assert!(prev < position.offset, "{} out of order", self.text);
+        // A new copy knows the head from its state, and then receives the messages up to there.
         if position.offset > self.head {
             self.head = position.offset;
             self.head_prev = prev;
@@ -374,6 +391,7 @@ impl TopicLog {
     pub(crate) fn evict(&mut self) -> bool {
         let has_evicted = self.evict_spent();
         if has_evicted {
+            // Unlike a spent message, this one was still expected, so a subscriber that has not got it has lost it.
             self.overflow_to = self.overflow_to.max(self.start);
         }
         has_evicted
@@ -386,9 +404,7 @@ impl TopicLog {
         let Some(IndexEntry { offset, .. }) = frames.pop_front() else { return false };
         frames.at_most_once -= usize::from(was_at_most_once);
         self.first_index += 1;
-        if !mutations::on(Mutation::FloorNotRaised) {
-            self.start = offset;
-        }
+        self.start = offset;
         self.invariants();
         true
     }
@@ -412,6 +428,7 @@ impl TopicLog {
     #[inline]
     pub(super) fn is_first_at_most_once(&self) -> bool {
         match self.at_most_once() {
+            // The frame only has to be decoded if the log has messages of both kinds.
             0 => false,
             count if count == self.len() => true,
             _ => self
@@ -435,9 +452,9 @@ impl TopicLog {
     pub(super) fn give_back(&mut self, may_evict: impl Fn(&Self) -> bool) -> usize {
         let used = self.memory_used();
         let kept = used - used.div_ceil(2).min(GIVEN_BACK_BYTES_MAX);
-        // Freeing memory alone would not last, because the next message makes the log grow again.
-        let evicted =
-            usize::from(self.evict()) + self.evict_while(|log| log.memory_used() > kept && may_evict(log));
+        // One message goes in any case. Freeing memory alone would not last, because the next message makes the log grow again.
+        let mut evicted = usize::from(self.evict());
+        evicted += self.evict_while(|log| log.memory_used() > kept && may_evict(log));
         self.shrink();
         evicted
     }
@@ -447,6 +464,7 @@ impl TopicLog {
         self.frames().is_some_and(|frames| 8 * frames.slack() > self.memory())
     }
 
+    /// The time by which the log is ordered for eviction. It is 0 for a log without frames.
     pub(super) fn listed_at(&self) -> Time {
         self.frames().map_or(Time(0), |frames| frames.listed_at)
     }
@@ -525,8 +543,11 @@ impl TopicLog {
     /// The position after which a new cache of this log begins. Its subscribers read earlier messages by pages. The cache of a topic
     /// gets the last message, so that a subscription that starts with that one needs no page.
     pub(crate) fn start_of_cache(&self) -> Position {
-        let last = self.next_index().checked_sub(1).filter(|_| !self.filter);
-        last.and_then(|last| self.prev(last)).map_or_else(|| self.last(), |prev| self.position(prev))
+        let last_index = self.next_index().checked_sub(1).filter(|_| !self.filter);
+        match last_index.and_then(|index| self.prev(index)) {
+            Some(before_last) => self.position(before_last),
+            None => self.last(),
+        }
     }
 
     /// The position before the first message: everything up to here is evicted.
@@ -536,10 +557,11 @@ impl TopicLog {
 
     /// Index of the first message after `cursor`, or of the next one to be appended.
     pub(crate) fn index_after(&self, cursor: Position) -> u64 {
+        // The offset of a cursor means nothing in another generation.
         if cursor.generation != self.generation {
             return self.first_index;
         }
-        self.first_index + self.frames().map_or(0, |frames| frames.passed(cursor.offset)) as u64
+        self.first_index + self.frames().map_or(0, |frames| frames.count_up_to(cursor.offset)) as u64
     }
 
     /// Converts an index to one relative to the oldest retained message. The result is 0 for an evicted message.
@@ -557,8 +579,10 @@ impl TopicLog {
         self.entry(index).map(|entry| entry.prev)
     }
 
+    /// The index entry of the message at `index`. `None` if that was evicted, or is not appended yet.
     pub(crate) fn entry(&self, index: u64) -> Option<&IndexEntry> {
-        self.frames()?.entry(usize::try_from(index.checked_sub(self.first_index)?).ok()?)
+        let relative = usize::try_from(index.checked_sub(self.first_index)?).ok()?;
+        self.frames()?.entry(relative)
     }
 
     /// The message at `index`, unless it was evicted.
@@ -572,6 +596,7 @@ impl TopicLog {
                 let body = self.large_body(index).map_or(delivery.body, |large| large);
                 Some((entry, Delivery { body, ..delivery }))
             }
+            // This shard has encoded the frame itself, in `Segment::push`.
             other => unreachable!("a stored frame is {other:?}"),
         }
     }
@@ -585,8 +610,11 @@ impl TopicLog {
     /// As [`TopicLog::large_body`], for a result of [`TopicLog::message`].
     #[inline]
     pub(crate) fn large_body_of(&self, delivery: &Delivery<'_>) -> Option<&SharedBody> {
-        let is_large = exceeds_frame(delivery.metadata.headers.as_bytes(), delivery.body);
-        is_large.then(|| self.large_body(self.index_after(delivery.position) - 1))?
+        // The size is checked first, because finding the index takes a binary search.
+        if !exceeds_frame(delivery.metadata.headers.as_bytes(), delivery.body) {
+            return None;
+        }
+        self.large_body(self.index_after(delivery.position) - 1)
     }
 
     /// Whether the message at `index` is a [moved value](is_moved_value).
@@ -633,7 +661,7 @@ impl TopicLog {
         self.subscribers.is_empty() && self.readers().is_empty()
     }
 
-    /// Next output for a subscription at `cursor`, whose next message has `index`.
+    /// Next output for a subscription at `cursor`, whose next message has `index`. `None` if it has caught up.
     #[inline]
     pub(crate) fn next_step(&self, cursor: Position, index: u64, now: Time) -> Option<NextStep> {
         let entry = |at| self.frames()?.entry(at);
@@ -648,18 +676,21 @@ impl TopicLog {
         if next.is_none() && cursor >= self.last() {
             return None;
         }
-        let to = next.map_or_else(|| self.first_prev(), |next| self.position(next.prev));
-        let gap = (cursor < to).then(|| (to, self.gap_reason(cursor, to)));
+        // The `prev` of the next message shows whether anything is missing after the cursor. If the log is empty, its start does.
+        let missing_to = next.map_or_else(|| self.first_prev(), |next| self.position(next.prev));
+        let gap = (cursor < missing_to).then(|| (missing_to, self.gap_reason(cursor, missing_to)));
+        // Consecutive expired messages are skipped together. The run ends at a hole, whose gap needs a reason of its own.
         let mut expired = None;
-        while let Some(dead) = next
-            && dead.expired(now)
+        while let Some(skipped) = next
+            && skipped.expired(now)
             && !mutations::on(Mutation::ExpiredDelivered)
-            && expired.is_none_or(|before| before == self.position(dead.prev))
+            && expired.is_none_or(|before| before == self.position(skipped.prev))
         {
-            expired = Some(self.position(dead.offset));
+            expired = Some(self.position(skipped.offset));
             at += 1;
             next = entry(at);
         }
+        // A message after such a hole is left for the next step, which reports the hole first.
         let follows = |next: &&IndexEntry| {
             expired.is_none_or(|after| self.position(next.prev) == after && !next.expired(now))
         };
@@ -668,6 +699,7 @@ impl TopicLog {
         if gap.is_none() && expired.is_none() && message.is_none() { None } else { Some(step) }
     }
 
+    /// Why the messages after `cursor` and up to `to` are missing.
     fn gap_reason(&self, cursor: Position, to: Position) -> GapReason {
         if cursor.generation < to.generation {
             GapReason::Generation
@@ -681,7 +713,7 @@ impl TopicLog {
     }
 
     fn invariants(&self) {
-        debug_assert!(self.head >= self.last_offset() || mutations::on(Mutation::FloorNotRaised));
+        debug_assert!(self.head >= self.last_offset());
         debug_assert!(self.head_prev <= self.head);
     }
 }

@@ -9,18 +9,19 @@ mod value;
 pub(crate) use value::Value;
 
 use super::budgets::StoredBytes;
-use super::matching::list_matches;
+use super::matching::{Listing, list_matches};
+use super::pages::PAGE_BYTES_PER_STEP;
 use crate::broker::base::budget::{Budget, Shares, Usage};
 use crate::broker::base::entry::Entry;
 use crate::broker::base::identity::UserId;
 use crate::class::{ClassId, GROUP_KEY_PREFIX, PartitionId, is_internal, is_session_record};
-use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{Offset, PRESENCE_PREFIX, TopicFilter};
 use smol_str::SmolStr;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
 use std::sync::Arc;
+use tracing::debug;
 use value::{ByExpiry, ByOffset, ByTopic, VALUE_OVERHEAD_BYTES};
 
 /// Maximum number of values in a partition. The list of their offsets has to fit into a snapshot chunk.
@@ -59,10 +60,21 @@ pub(crate) struct Values {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ValueChange {
+    /// The topic had no value before.
     Created,
+    /// A message with an empty body was published as the value.
     Deleted,
     /// Its time to live is over, or it has gone for a reason that this replica does not know.
     Expired,
+}
+
+/// The result of [`Values::read`].
+pub(super) struct ValuesRead {
+    pub(super) messages: Vec<(Offset, Arc<Entry>)>,
+    /// The messages are all matching values up to here.
+    pub(super) to: Offset,
+    /// The number of values that were looked at.
+    pub(super) examined: usize,
 }
 
 #[derive(Debug, Default)]
@@ -78,26 +90,26 @@ struct PartitionValues {
 
 impl PartitionValues {
     fn insert(&mut self, value: Value) {
-        self.by_expiry.extend(value.expires_at().map(|_| ByExpiry(value.clone())));
-        self.by_topic.insert(ByTopic(value.clone()));
-        self.by_offset.insert(ByOffset(value));
+        self.by_expiry.extend(value.expires_at().map(|_| ByExpiry { value: value.clone() }));
+        self.by_topic.insert(ByTopic { value: value.clone() });
+        self.by_offset.insert(ByOffset { value });
     }
 
     fn remove(&mut self, value: &Value) {
         if value.expires_at().is_some() {
-            self.by_expiry.remove(&ByExpiry(value.clone()));
+            self.by_expiry.remove(&ByExpiry { value: value.clone() });
         }
-        self.by_topic.remove(&ByTopic(value.clone()));
+        self.by_topic.remove(&ByTopic { value: value.clone() });
         self.by_offset.remove(&value.offset());
     }
 
     fn next_expiry(&self) -> Option<Time> {
-        self.by_expiry.first()?.0.expires_at()
+        self.by_expiry.first()?.value.expires_at()
     }
 
     /// The values in the order of their topics.
     fn topics_from(&self, start: Bound<&str>) -> impl Iterator<Item = &Value> + use<'_> {
-        self.by_topic.range::<[u8], _>((start.map(str::as_bytes), Unbounded)).map(|value| &value.0)
+        self.by_topic.range::<[u8], _>((start.map(str::as_bytes), Unbounded)).map(|listed| &listed.value)
     }
 }
 
@@ -111,11 +123,12 @@ enum Kind {
 
 impl Kind {
     fn of(topic: &str) -> Self {
-        match (is_internal(topic), is_session_record(topic)) {
-            (false, _) => Self::OfClient,
-            (true, true) if mutations::on(Mutation::SessionsTakeValues) => Self::OfClient,
-            (true, true) => Self::Session,
-            (true, false) => Self::GroupProgress,
+        if !is_internal(topic) {
+            Self::OfClient
+        } else if is_session_record(topic) {
+            Self::Session
+        } else {
+            Self::GroupProgress
         }
     }
 
@@ -174,10 +187,12 @@ impl Values {
         if user == UserId::ANONYMOUS && kind == Kind::Session && !identifies_clients {
             return shares.total() + charge <= bytes_max;
         }
+        // In a small budget the part is larger, so that a user with `SMALL_USER_BYTES_MIN` still counts as small.
         let small_part = (bytes_max / SMALL_USER_BYTES_MIN).clamp(1, SMALL_USER_PART);
-        let bytes = Budget::lasting(bytes_max).sparing(small_part);
+        let budget = Budget::lasting(bytes_max).sparing(small_part);
         // A replica takes values from its disk and its leader whatever its limit is, so large users can hold more than the whole budget.
-        bytes.admits(shares.usage(user).with(charge)) || shares.fits_into_reserve(bytes, user, charge)
+        // Small users still get their reserve then.
+        budget.admits(shares.usage(user).with(charge)) || shares.fits_into_reserve(budget, user, charge)
     }
 
     /// Whether a user whose values take `user_bytes` may add one to a partition.
@@ -199,6 +214,7 @@ impl Values {
         let is_own = |value: &&Value| value.user() == user || is_internal(&entry.topic);
         let replaced = self.get(partition, &entry.topic).filter(is_own);
         let growth = Value::memory_for(entry).saturating_sub(replaced.map_or(0, Value::memory_bytes));
+        // A value without a user was written by a node, to which no quota applies.
         let is_of_node = user == UserId::default();
         entry.body.is_empty() || growth == 0 || is_of_node || held + growth <= quota
     }
@@ -209,7 +225,7 @@ impl Values {
     }
 
     pub(crate) fn get(&self, partition: PartitionId, topic: &str) -> Option<&Value> {
-        Some(&self.partitions.get(&partition)?.by_topic.get(topic.as_bytes())?.0)
+        Some(&self.partitions.get(&partition)?.by_topic.get(topic.as_bytes())?.value)
     }
 
     /// Applies a committed message that sets or deletes the value of its topic.
@@ -219,6 +235,12 @@ impl Values {
             self.remove(partition, replaced);
         }
         let Some(value) = Value::new(offset, entry) else {
+            if !entry.body.is_empty() {
+                debug!(
+                    %partition, offset = offset.0,
+                    "deleting a last value instead of storing one with oversized fields"
+                );
+            }
             self.note_change(&entry.topic, ValueChange::Deleted);
             self.note_removal(partition, offset);
             return;
@@ -226,10 +248,11 @@ impl Values {
         if replaced.is_none() {
             self.note_change(&entry.topic, ValueChange::Created);
         } else if entry.topic.starts_with(PRESENCE_PREFIX) {
+            // Groups only need to know whether a value exists, but presence also depends on what it says.
             self.presence_changes.push(entry.topic.clone());
         }
         let shares = &mut self.bytes[Kind::of(&entry.topic) as usize];
-        shares.adjust(value.user(), 0, charge_for(shares, value.user(), value.memory_bytes()));
+        shares.charge(value.user(), charge_for(shares, value.user(), value.memory_bytes()));
         self.change(partition, |values| values.insert(value));
     }
 
@@ -284,13 +307,21 @@ impl Values {
     fn release(&mut self, value: &Value) {
         let shares = &mut self.bytes[Kind::of(value.topic()) as usize];
         let held = shares.of(value.user());
+        // The last value of a user also gives back what the first one has paid for its entry in the shares.
         let is_last = held == value.memory_bytes() + USER_BYTES;
-        shares.adjust(value.user(), if is_last { held } else { value.memory_bytes() }, 0);
+        shares.release(value.user(), if is_last { held } else { value.memory_bytes() });
     }
 
+    /// Removes the values of a partition that `is_gone` selects, and reports them as expired. It visits them in the order of their offsets.
     fn remove_if(&mut self, partition: PartitionId, mut is_gone: impl FnMut(&Value) -> bool) {
         let gone: Vec<Value> =
             self.after(partition, Offset(0)).filter(|value| is_gone(value)).cloned().collect();
+        if !gone.is_empty() {
+            debug!(
+                %partition, count = gone.len(),
+                "removing last values that have moved, or that the leader lacks"
+            );
+        }
         for value in gone {
             self.remove(partition, &value);
             self.note_change(value.topic(), ValueChange::Expired);
@@ -303,15 +334,17 @@ impl Values {
             if let Some(at) = values.next_expiry() {
                 self.expiry.remove(&(at, partition));
             }
+            debug!(%partition, count = values.by_offset.len(), "discarding the last values of a partition");
             self.cleared.push(values);
             self.free_cleared();
         }
     }
 
+    /// Frees a bounded number of the values that were cleared, because millions at once would stall the shard.
     fn free_cleared(&mut self) {
         let Some(mut values) = self.cleared.pop() else { return };
         for _ in 0..REMOVED_MAX {
-            let Some(ByOffset(value)) = values.by_offset.pop_first() else { return };
+            let Some(ByOffset { value }) = values.by_offset.pop_first() else { return };
             values.remove(&value);
             self.release(&value);
         }
@@ -348,7 +381,7 @@ impl Values {
         for _ in 0..REMOVED_MAX {
             let Some(&(_, partition)) = self.expiry.first().filter(|(at, _)| *at <= now) else { break };
             let first = self.partitions[&partition].by_expiry.first();
-            let value = first.expect("a listed partition has a value that expires").0.clone();
+            let value = first.expect("a listed partition has a value that expires").value.clone();
             self.remove(partition, &value);
             self.note_change(value.topic(), ValueChange::Expired);
             // A replica that misses this value would keep the one that it has replaced.
@@ -365,7 +398,7 @@ impl Values {
         let values = self.partitions.get(&partition).into_iter();
         values
             .flat_map(move |values| values.by_offset.range((Excluded(after), Unbounded)))
-            .map(|value| &value.0)
+            .map(|listed| &listed.value)
     }
 
     /// The values whose topics begin with `prefix`, by partition and then by topic. They begin after the topic `after` of the
@@ -395,7 +428,7 @@ impl Values {
     }
 
     /// Reads the values that match a topic or filter, after one offset and up to another. It examines at most `step` values, and reads
-    /// about 16 bytes for each. Returns them with the offset that it has reached, and the number of values that it has examined.
+    /// about 16 bytes for each. Expired values are left out.
     pub(super) fn read(
         &self,
         text: &str,
@@ -404,38 +437,49 @@ impl Values {
         to: Offset,
         step: usize,
         now: Time,
-    ) -> (Vec<(Offset, Arc<Entry>)>, Offset, usize) {
-        let Some(values) = self.partitions.get(&partition) else { return (Vec::new(), to, 0) };
+    ) -> ValuesRead {
+        let Some(values) = self.partitions.get(&partition) else {
+            return ValuesRead { messages: Vec::new(), to, examined: 0 };
+        };
         let seek = |name: &str| values.topics_from(Included(name)).map(|value| (value.topic(), value));
-        let (matches, listed) = list_matches(seek, text, step);
-        let is_narrow = matches.is_some();
-        let mut named = matches.unwrap_or_default();
-        named.retain(|value| value.offset() > after);
-        named.sort_unstable_by_key(|value| value.offset());
-        let candidates = named.into_iter().chain(self.after(partition, after).take_while(|_| !is_narrow));
-        let mut found = Vec::new();
+        let Listing { matches, examined: listed } = list_matches(seek, text, step);
+        // A filter with few matches finds them by name and sorts them. A wide one goes through all values by offset.
+        let is_wide = matches.is_none();
+        let mut by_name = matches.unwrap_or_default();
+        by_name.retain(|value| value.offset() > after);
+        by_name.sort_unstable_by_key(|value| value.offset());
+        let by_offset = self.after(partition, after).take_while(|_| is_wide);
+        let mut messages = Vec::new();
         let mut examined = 0;
         let mut bytes = 0;
-        for value in candidates.take_while(|value| value.offset() <= to) {
-            if examined == step || bytes >= 16 * step {
-                return (found, Offset(value.offset().0 - 1), listed + examined);
+        for value in by_name.into_iter().chain(by_offset).take_while(|value| value.offset() <= to) {
+            if examined == step || bytes >= PAGE_BYTES_PER_STEP * step {
+                // The page is full, and the next one begins with this value.
+                return ValuesRead {
+                    messages,
+                    to: Offset(value.offset().0 - 1),
+                    examined: listed + examined,
+                };
             }
             examined += 1;
+            // Expired values are removed in steps, so some may still be here.
             if TopicFilter::selects(text, value.topic()) && !value.has_expired(now) {
                 let entry = value.to_entry();
                 bytes += entry.bytes();
-                found.push((value.offset(), Arc::new(entry)));
+                messages.push((value.offset(), Arc::new(entry)));
             }
         }
-        (found, to, listed + examined)
+        ValuesRead { messages, to, examined: listed + examined }
     }
 
     /// For the snapshot chunk from one offset to another: the offsets of all values up to its end, each as the distance from the one
     /// before. `None` if a replica at its start can't have a value that is gone.
     pub(crate) fn kept(&self, partition: PartitionId, from: Offset, to: Offset) -> Option<Vec<u64>> {
         let values = self.partitions.get(&partition).filter(|values| values.removed_to > from)?;
-        let offsets = values.by_offset.range(..=to).map(|value| value.0.offset().0);
-        Some(offsets.scan(0, |before, offset| Some(offset - std::mem::replace(before, offset))).collect())
+        let offsets = values.by_offset.range(..=to).map(|listed| listed.value.offset().0);
+        // Distances take fewer bytes on the wire than offsets.
+        let distances = offsets.scan(0, |before, offset| Some(offset - std::mem::replace(before, offset)));
+        Some(distances.collect())
     }
 
     /// An upper bound for the length of [`Values::kept`].
@@ -447,16 +491,20 @@ impl Values {
     /// Removes the values that are not in a list of [`Values::kept`], which has come with the chunk that ends at `to`.
     pub(crate) fn keep_only(&mut self, partition: PartitionId, kept: &[u64], to: Offset) {
         let mut last = Offset(0);
-        let next = |distance: &u64| {
+        let to_offset = |distance: &u64| {
+            // The list comes from another node, so a sum that overflows must not cause a panic.
             last.0 = last.0.saturating_add(*distance);
             last
         };
-        let mut kept = kept.iter().map(next).peekable();
+        let mut kept_offsets = kept.iter().map(to_offset).peekable();
+        // The values and the list are both ordered by offset, so one pass over each is enough.
         self.remove_if(partition, |value| {
             let offset = value.offset();
-            while kept.next_if(|kept| *kept < offset).is_some() {}
-            kept.peek() != Some(&offset) && !mutations::on(Mutation::DeletedValueKept)
+            while kept_offsets.next_if(|kept| *kept < offset).is_some() {}
+            kept_offsets.peek() != Some(&offset)
         });
+        // This replica does not know at which offsets the values were deleted. If it leads later, it has to send the list to any
+        // replica that is before the end of this chunk.
         self.note_removal(partition, to);
     }
 
@@ -479,12 +527,12 @@ impl Values {
         let all = self.partitions.values().chain(&self.cleared).flat_map(|values| &values.by_offset);
         let users: usize = self.bytes.iter().map(Shares::users).sum();
         assert_eq!(
-            all.map(|value| value.0.memory_bytes()).sum::<usize>() + users * USER_BYTES,
+            all.map(|listed| listed.value.memory_bytes()).sum::<usize>() + users * USER_BYTES,
             self.bytes(),
             "the memory of values is miscounted"
         );
         for values in self.partitions.values() {
-            let expiring = values.by_offset.iter().filter(|value| value.0.expires_at().is_some());
+            let expiring = values.by_offset.iter().filter(|listed| listed.value.expires_at().is_some());
             assert_eq!(expiring.count(), values.by_expiry.len(), "a value never expires");
             assert_eq!(values.by_topic.len(), values.by_offset.len());
         }
@@ -536,8 +584,11 @@ mod tests {
         let first = value("a", b"12", 0);
         values.apply(PARTITION, Offset(1), &first);
         let fits = |topic, body| is_accepted(&values, &value(topic, body, 0), values.bytes());
-        assert!(fits("a", &b"34"[..]) && fits("a", b"") && fits("b", b""));
-        assert!(!fits("a", b"345") && !fits("b", b"1"));
+        assert!(fits("a", &b"34"[..]), "a replacement of the same size");
+        assert!(fits("a", b""), "a deletion");
+        assert!(fits("b", b""), "a deletion without a value");
+        assert!(!fits("a", b"345"), "a larger replacement");
+        assert!(!fits("b", b"1"), "a new value");
         values.apply(PARTITION, Offset(2), &value("b", &[0; 4000], 0));
         assert!(is_accepted(&values, &value("$.group", b"1", 0), 4200), "groups have their own budget");
     }
@@ -573,7 +624,8 @@ mod tests {
         (1..=40)
             .for_each(|number| values.apply(PARTITION, Offset(number), &of(1 + number % 2, number, 16_000)));
         let copied = values.bytes();
-        assert!(copied > limit && !is_accepted(&values, &of(1, 0, 1), limit));
+        assert!(copied > limit, "{copied} bytes");
+        assert!(!is_accepted(&values, &of(1, 0, 1), limit));
         let mut number = 41;
         while is_accepted(&values, &of(number, number, 10), limit) {
             values.apply(PARTITION, Offset(number), &of(number, number, 10));
@@ -601,26 +653,32 @@ mod tests {
                 if at < applied {
                     replica.apply(PARTITION, offset, &entry);
                 }
-                model.insert(topic, (*length > 0 && *ttl_ms == 0 && TopicFilter::selects(&filter, topic)).then_some(offset));
+                let is_read = *length > 0 && *ttl_ms == 0 && TopicFilter::selects(&filter, topic);
+                model.insert(topic, is_read.then_some(offset));
             }
             let from = Offset(applied as u64);
             let end = Offset(60);
             let now = Time(1000);
             leader.expire(now);
-            leader.kept(PARTITION, from, end).into_iter().for_each(|kept| replica.keep_only(PARTITION, &kept, end));
-            leader.after(PARTITION, from).for_each(|value| replica.apply(PARTITION, value.offset(), &value.to_entry()));
+            if let Some(kept) = leader.kept(PARTITION, from, end) {
+                replica.keep_only(PARTITION, &kept, end);
+            }
+            for value in leader.after(PARTITION, from) {
+                replica.apply(PARTITION, value.offset(), &value.to_entry());
+            }
             let expected: BTreeSet<Offset> = model.into_values().flatten().collect();
             for values in [leader, replica] {
                 values.invariants();
                 let mut read = Vec::new();
                 let mut after = Offset(0);
                 while after < end {
-                    let (page, to, _) = values.read(&filter, PARTITION, after, end, step, now);
+                    let ValuesRead { messages, to, .. } =
+                        values.read(&filter, PARTITION, after, end, step, now);
                     prop_assert!(to > after);
-                    read.extend(page.into_iter().map(|(offset, _)| offset));
+                    read.extend(messages.into_iter().map(|(offset, _)| offset));
                     after = to;
                 }
-                prop_assert!(read.iter().eq(&expected), "{read:?} instead of {expected:?}");
+                prop_assert_eq!(read, Vec::from_iter(expected.iter().copied()));
             }
         }
     }

@@ -354,7 +354,7 @@ impl Partitions<'_> {
         offset: Offset,
         topic: &SmolStr,
     ) -> Option<LogSlot> {
-        let slot = self.logs.find_known(topic).or_else(|| {
+        let slot = self.logs.find_topic_fast(topic).or_else(|| {
             let name = TopicLogName::of_topic(topic.clone(), partition);
             name.is_placed(&self.turn.config.classes)
                 .then(|| self.state.open_log(self.logs, self.turn, &name))

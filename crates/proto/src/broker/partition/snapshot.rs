@@ -305,7 +305,7 @@ impl Partitions<'_> {
             chunk.emptied.iter().map(|(topic, head)| (&**topic, *head)).collect();
         let mut losses = Vec::new();
         let affected: Vec<LogSlot> = if chunk.evicted_to > chunk.from {
-            self.logs.of_partition(partition, false, 0).collect()
+            self.logs.stored_logs(partition).collect()
         } else {
             let topics = emptied.keys().filter_map(|topic| self.logs.find_topic(topic));
             let topics = topics.filter(|slot| self.logs[*slot].partition == partition);

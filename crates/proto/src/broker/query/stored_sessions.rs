@@ -3,6 +3,7 @@
 use super::{INTERNAL_PREFIX, OpenQuery, Queries};
 use crate::broker::base::routes::Routes;
 use crate::broker::base::work;
+use crate::broker::log::pages::PageRead;
 use crate::broker::log::values::Value;
 use crate::broker::log::{PageRequest, TopicLogName};
 use crate::broker::mail::groups::{Lag, offsets_between};
@@ -93,7 +94,7 @@ impl Queries<'_> {
         } else if is_in_memory && counted_to < end {
             let request = PageRequest { name, after: counted_to, replay: None };
             // A filter with many topics has no pages while nobody reads it, so it gets only the upper bound.
-            if let Some((page, examined)) =
+            if let Some(PageRead { page, examined }) =
                 logs.read_page(&request, end.offset, turn.config.scan_step, turn.now)
             {
                 turn.work += work::MATCH * examined as u64;

@@ -346,10 +346,10 @@ impl Replicas {
     }
 
     fn read_memory(&mut self, request: &PageRequest, step: u32) -> Page {
-        if let Some((page, _)) = self.memory.read_values(request, self.end(), step, self.now) {
-            return page;
+        if let Some(read) = self.memory.read_values(request, self.end(), step, self.now) {
+            return read.page;
         }
-        let (page, _) = self.memory.read_page(request, self.end(), step, self.now).unwrap();
+        let page = self.memory.read_page(request, self.end(), step, self.now).unwrap().page;
         page.with_entries(|(slot, index)| {
             let log = &self.memory[slot];
             let (stored, delivery) = log.message(index).unwrap();
@@ -380,7 +380,7 @@ impl Replicas {
         for (offset, value) in summary.take_values() {
             logs.values.apply(PARTITION, offset, &value);
         }
-        logs.read_values(request, self.end(), step, self.now).unwrap().0
+        logs.read_values(request, self.end(), step, self.now).unwrap().page
     }
 }
 

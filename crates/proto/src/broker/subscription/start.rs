@@ -541,7 +541,7 @@ impl Subscriptions<'_> {
             self.logs.restart(slot, state.generation);
             self.notify_change(slot);
         }
-        self.logs[slot].followed(state);
+        self.logs[slot].apply_state(state);
         let log = &self.logs[slot];
         if was_unknown && log.last() < log.head() {
             self.feeds.lower_watermark(log.partition, log.last().next());

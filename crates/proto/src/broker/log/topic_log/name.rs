@@ -13,7 +13,7 @@ pub struct TopicLogName {
     pub partition: PartitionId,
     /// Whether the log selects its messages from those of topics. That is so for a filter, and for a lane.
     pub filter: bool,
-    /// The part of the matching messages that the log has. Only consumer groups divide a partition.
+    /// The part of the matching messages that the log has. Only consumer groups divide a partition into such *lanes*.
     pub lane: Lane,
 }
 
@@ -31,6 +31,7 @@ impl TopicLogName {
 
     /// The log that a group on a topic or filter reads in one of its lanes.
     pub(crate) fn of_lane(text: SmolStr, LaneId { partition, lane }: LaneId) -> Self {
+        // A lane has only a part of the messages, so even for a single topic it cannot use the topic's own log.
         Self { filter: !lane.is_whole() || TopicFilter::has_wildcard(&text), text, partition, lane }
     }
 

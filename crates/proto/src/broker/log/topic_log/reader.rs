@@ -3,7 +3,6 @@
 use super::TopicLog;
 use crate::broker::base::fair_queue::UserKey;
 use crate::ids::{ShardId, TopicLogId};
-use crate::mutations::{self, Mutation};
 use multibeam_wire::Position;
 
 /// A shard or node that keeps a copy of a topic log.
@@ -72,20 +71,21 @@ impl TopicLog {
         self.readers.get_or_insert_with(|| Box::new(Vec::with_capacity(1))).push(cursor);
     }
 
+    /// Removes the reader at `at`. The last reader takes its index.
     pub(crate) fn remove_reader(&mut self, at: usize) -> ReaderCursor {
         self.readers.get_or_insert_default().swap_remove(at)
     }
 
     /// What a reader gets next, or `None` if it has caught up.
     pub(crate) fn next_sent(&self, reader: &ReaderCursor) -> Option<NextSent> {
+        // The `prev` of a message cannot tell of a new generation or of an uncertain range, so these are sent first.
         if reader.sent < self.lost() {
             return Some(NextSent::Lost(self.lost()));
         }
+        // A reader that was overrun continues with the oldest message, whose `prev` shows what it has missed.
         let mut index = reader.next_index.max(self.first_index);
         // The reader may already have got this message from another replica.
-        if self.offset(index).is_some_and(|offset| self.position(offset) <= reader.sent)
-            && !mutations::on(Mutation::OldMessagePassedOn)
-        {
+        if self.offset(index).is_some_and(|offset| self.position(offset) <= reader.sent) {
             index = self.index_after(reader.sent);
         }
         if index < self.next_index() {
@@ -98,8 +98,8 @@ impl TopicLog {
         (reader.sent < self.passed()).then_some(NextSent::Progress(self.passed()))
     }
 
-    /// Records that `next` was sent to the reader at `at`. Returns whether more waits for it.
-    pub(crate) fn sent(&mut self, at: usize, next: NextSent) -> bool {
+    /// Records that `next` was sent to the reader at `at`. Returns whether more waits for it, in which case the caller has to queue it again.
+    pub(crate) fn record_sent(&mut self, at: usize, next: NextSent) -> bool {
         let (sent, next_index) = match next {
             NextSent::Lost(to) => (to, self.readers()[at].next_index.max(self.first_index)),
             NextSent::Progress(to) => (to, self.next_index()),
@@ -116,8 +116,8 @@ impl TopicLog {
         has_more
     }
 
-    /// Records that the reader at `at` has caught up.
-    pub(crate) fn caught_up(&mut self, at: usize) {
+    /// Records that the reader at `at` has caught up, and is no longer queued.
+    pub(crate) fn record_caught_up(&mut self, at: usize) {
         let next_index = self.next_index();
         let reader = &mut self.readers_mut()[at];
         reader.queued = false;

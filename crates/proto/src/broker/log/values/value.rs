@@ -169,11 +169,13 @@ macro_rules! ordered_by {
     ($(#[$doc:meta])* $name:ident, $key:expr) => {
         $(#[$doc])*
         #[derive(Debug)]
-        pub(super) struct $name(pub(super) Value);
+        pub(super) struct $name {
+            pub(super) value: Value,
+        }
 
         impl Ord for $name {
             fn cmp(&self, other: &Self) -> Ordering {
-                $key(&self.0).cmp(&$key(&other.0))
+                $key(&self.value).cmp(&$key(&other.value))
             }
         }
 
@@ -213,13 +215,13 @@ ordered_by!(
 
 impl Borrow<Offset> for ByOffset {
     fn borrow(&self) -> &Offset {
-        &self.0.fields().offset
+        &self.value.fields().offset
     }
 }
 
 impl Borrow<[u8]> for ByTopic {
     fn borrow(&self) -> &[u8] {
-        self.0.topic_bytes()
+        self.value.topic_bytes()
     }
 }
 

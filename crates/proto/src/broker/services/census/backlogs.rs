@@ -11,6 +11,7 @@ use crate::broker::base::budget::{Budget, Shares};
 use crate::broker::base::identity::UserId;
 use crate::broker::base::{LogSlot, Turn, work};
 use crate::broker::log::budgets::StoredBytes;
+use crate::broker::log::marks::TopicSearch;
 use crate::broker::log::{Logs, TopicLogName};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -144,7 +145,7 @@ impl Backlogs {
     /// Adds the backlog of one queued cursor, unless it is plainly empty. Returns false if no cursor was queued.
     pub(super) fn add_next(&mut self, logs: &Logs, turn: &mut Turn) -> bool {
         let Some((user, cursor, end)) = self.incoming.pop() else { return false };
-        let (examined, rest) = logs.find_topics(&cursor.name, "", STEP, &mut self.found);
+        let TopicSearch { examined, rest } = logs.find_topics(&cursor.name, "", STEP, &mut self.found);
         turn.work += work::SUBSCRIPTION * (1 + examined as u64);
         let has_messages =
             self.found.drain(..).any(|slot| logs.unadmitted_after(slot, cursor.position).messages > 0);
@@ -229,7 +230,7 @@ impl Backlogs {
 
     fn continue_walk(&mut self, mut walk: Walk, logs: &mut Logs, turn: &mut Turn) {
         let Backlog { cursor: StoredPosition { name, position }, size, is_reduced, .. } = &self.all[walk.id];
-        let (examined, rest) = logs.find_topics(name, &walk.from, STEP, &mut self.found);
+        let TopicSearch { examined, rest } = logs.find_topics(name, &walk.from, STEP, &mut self.found);
         turn.work += work::SUBSCRIPTION * examined as u64;
         self.found.retain(|slot| !is_reduced || logs[*slot].has_reliable_messages());
         let is_small = size.is_some_and(|size| size.is_within(logs.budgets.divided_by(SMALL_PART)));

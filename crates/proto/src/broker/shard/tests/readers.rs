@@ -101,8 +101,12 @@ fn reader_is_told_that_the_last_message_was_evicted() {
 
 /// Opens a copy of a filter on another shard, which has answered.
 fn open_copy(shard: &mut Shard, filter: &str) -> TopicLogId {
-    let slot = shard.logs.open_copy(&name(filter, PartitionId::default()), READER, false);
-    shard.logs[slot].followed(TopicLogState { generation: Generation(1), ..TopicLogState::default() });
+    let slot = shard.logs.open_copy(
+        &name(filter, PartitionId::default()),
+        READER,
+        crate::broker::log::topic_log::Source::HomeShard,
+    );
+    shard.logs[slot].apply_state(TopicLogState { generation: Generation(1), ..TopicLogState::default() });
     shard.logs.id(slot)
 }
 
