@@ -128,7 +128,7 @@ impl Partitions<'_> {
     /// The log of a committed message's topic, which is opened if needed. `None` if the topic has moved to another partition since
     /// the message was appended. The message is then recorded as evicted, so that readers of the partition get a gap for it.
     pub(crate) fn log_for(&mut self, id: PartitionId, offset: Offset, topic: &SmolStr) -> Option<LogSlot> {
-        let slot = self.logs.find_known(topic).or_else(|| {
+        let slot = self.logs.find_topic_fast(topic).or_else(|| {
             let name = TopicLogName::of_topic(topic.clone(), id);
             let is_placed_here = name.is_placed(&self.turn.config.classes);
             is_placed_here.then(|| self.state.open_log(self.logs, self.turn, &name))

@@ -665,7 +665,7 @@ impl Subscriptions<'_> {
             self.logs.restart(slot, state.generation);
             self.notify_change(slot);
         }
-        self.logs[slot].followed(state);
+        self.logs[slot].apply_state(state);
         let log = &self.logs[slot];
         // The new copy has still to receive these messages, so the watermark must not promise that they have all arrived.
         if was_unknown && log.last() < log.head() {
