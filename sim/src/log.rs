@@ -216,6 +216,13 @@ mod tests {
             tracing::info!(target: "openraft", "not ours");
             tracing::debug!(target: "multibeam_proto::broker::mqtt::store", at_ms = 3_000_u64, node = %"b", "saved");
         });
-        assert_eq!(log.lines(), ["  1.234 s  10.0.0.2  INFO lease lost epoch=17", "  2.500 s  fault: Stop", "  3.000 s  b DEBUG saved"]);
+        assert_eq!(
+            log.lines(),
+            [
+                "  1.234 s  10.0.0.2  INFO lease lost epoch=17",
+                "  2.500 s  fault: Stop",
+                "  3.000 s  b DEBUG saved"
+            ]
+        );
     }
 }

@@ -1,8 +1,8 @@
 //! Log of a run: faults and events of the nodes, in the order of simulated time.
 
+use multibeam_node::config::LogFilter;
 use multibeam_sim::plan::{ClientFault, ClusterPlan, FaultEvent, NodeFault};
 use multibeam_sim::run::{Options, run_plan};
-use multibeam_node::config::LogFilter;
 
 #[test]
 fn log_shows_lost_lease_after_fault_and_does_not_change_run() {

@@ -49,7 +49,8 @@ impl LogArgs {
         let (filter, handle) = reload::Layer::new(targets(&at_start));
         let warnings = fmt::layer().with_ansi(false).with_target(false).with_level(false);
         let warnings = warnings.with_writer(multibeam_node::linux::monitor::warnings::Writer::default);
-        let registry = tracing_subscriber::registry().with(filter).with(warnings.with_filter(LevelFilter::WARN));
+        let registry =
+            tracing_subscriber::registry().with(filter).with(warnings.with_filter(LevelFilter::WARN));
 
         // The ids of clients are unique only within a shard, so debug lines also name their thread.
         let is_debug = filter_fn(|line| *line.level() > Level::INFO);

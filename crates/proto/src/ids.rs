@@ -42,8 +42,3 @@ impl Replica {
         format!("{:016x}-{}", self.node.0, self.incarnation.0)
     }
 }
-
-/// Shows the id of a node in the form that the other log lines and the status of the cluster use.
-pub(crate) fn hex(node: NodeId) -> impl std::fmt::Display {
-    std::fmt::from_fn(move |f| write!(f, "{:016x}", node.0))
-}

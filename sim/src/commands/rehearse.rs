@@ -4,10 +4,10 @@ use super::{in_parallel, print_text, to_json};
 use crate::rehearsal::{Event, EventRun, Limits, Rehearsal, Report, Settings, Setup};
 use crate::run::Options;
 use clap::ValueEnum;
+use multibeam_node::config::LogFilter;
 use multibeam_node::config::class_settings;
 use std::fs::File;
 use std::path::{Path, PathBuf};
-use multibeam_node::config::LogFilter;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct RehearseArgs {

@@ -472,7 +472,8 @@ impl PartitionsState {
     pub(crate) fn awaits_peers(&self, logs: &Logs) -> bool {
         let waits = |(id, partition): (PartitionId, &Partition)| {
             // Generations begin at 1, and a partition without a record matters only if a topic log waits for it.
-            let has_no_record = partition.generation() == Generation(0) && logs.stored_logs(id).next().is_some();
+            let has_no_record =
+                partition.generation() == Generation(0) && logs.stored_logs(id).next().is_some();
             let awaits_tail = partition.restored_tail.is_some() && partition.timer.is_some();
             has_no_record || awaits_tail || partition.has_publishes()
         };

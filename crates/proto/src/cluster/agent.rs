@@ -264,7 +264,7 @@ impl Agent {
     pub fn handle_link_opened(&mut self, link: &PeerLink<'_>, hello: Option<&LinkHello<'_>>, now: Time) {
         let check = self.check_link(link, now);
         let LinkCheck::Accepted(proof) = check else {
-            debug!(peer = ?link.peer.node, ?check, "ignoring a control connection that is not accepted");
+            debug!(peer = %link.peer.node, ?check, "ignoring a control connection that is not accepted");
             return;
         };
         self.peers.handle_link_opened(link.peer, proof, hello, now);

@@ -232,7 +232,7 @@ impl Controller {
         // New leaders go into the same batch as the removals, so that a failover takes a single log entry.
         for (op, refusal) in self.partitions.complete(input, &mut ops, now) {
             if let Some(node) = joining(&op) {
-                debug!(peer = ?node, %refusal, "postponing a join that would be refused");
+                debug!(peer = %node.0, %refusal, "postponing a join that would be refused");
                 leadership.refused_joins.insert(node, now + REFUSED_PAUSE);
             }
             self.last_refusal = Some(refusal);

@@ -148,7 +148,7 @@ impl NodeReaders {
                 .find(|number| !self.is_in_use(Reader::Node(*number)))
                 .expect("there are fewer links than numbers");
             debug!(
-                peer = ?node, reader = ?Reader::Node(number),
+                peer = %node, reader = ?Reader::Node(number),
                 "node begins to follow topic logs on a new link"
             );
             self.linked.push(NodeReader {
@@ -195,7 +195,7 @@ impl FeedsState {
             self.scans.cancel(Task::Unfollow(number));
             self.nodes.ended.push(EndedReader { number, next_slot: 0 });
             debug!(
-                peer = ?node, reader = ?Reader::Node(number),
+                peer = %node, reader = ?Reader::Node(number),
                 "removing the reader of an ended link from all topic logs"
             );
         }
@@ -215,7 +215,7 @@ impl Feeds<'_> {
             let index = match next {
                 NextSent::Lost(to) => {
                     debug!(
-                        %partition, topic = %log.text, peer = ?node, %to, "telling a node of lost messages"
+                        %partition, topic = %log.text, peer = %node, %to, "telling a node of lost messages"
                     );
                     return Some((partition, PeerMessage::Lost { topic_log: copy, to }));
                 }
@@ -253,14 +253,14 @@ impl Feeds<'_> {
     ) {
         // Only the end of a link removes a reader, so one that is added without a link would stay behind.
         if !self.outbox.is_linked(node) {
-            debug!(%partition, peer = ?node, "ignoring requests to follow from a node without a link");
+            debug!(%partition, peer = %node, "ignoring requests to follow from a node without a link");
             return;
         }
         let reader = self.state.nodes.open(node);
         for FollowChange { topic_log: copy, text, filter, lane, after, user_bytes } in changes {
             // Nothing that another node sends may make this one panic.
             if TopicFilter::check(&text).is_err() {
-                debug!(%partition, peer = ?node, ?copy, "ignoring a request to follow an invalid filter");
+                debug!(%partition, peer = %node, ?copy, "ignoring a request to follow an invalid filter");
                 continue;
             }
             let name = TopicLogName { text: text.into(), partition, filter, lane };

@@ -259,7 +259,7 @@ impl Feeds<'_> {
         let request = self.state.pages.forwarded.extract_if(number..=number, was_asked).next();
         match request {
             Some((_, (_, address))) => self.return_page(address, page),
-            None => debug!(peer = ?from, number, "ignoring a page that no request waits for"),
+            None => debug!(peer = %from, number, "ignoring a page that no request waits for"),
         }
     }
 

@@ -93,7 +93,7 @@ impl Feeds<'_> {
     pub(crate) fn accepts(&self, partition: PartitionId, from: NodeId, message: &PeerMessage) -> bool {
         let Err(reason) = self.check_message(partition, from, message) else { return true };
         debug!(
-            %partition, peer = ?from, upstream = ?self.state.upstream_node(partition), ?reason,
+            %partition, peer = %from, upstream = self.state.upstream_node(partition).map(tracing::field::display), ?reason,
             "ignoring a message of another node"
         );
         false
@@ -252,7 +252,7 @@ impl Feeds<'_> {
             return;
         }
         debug!(
-            %partition, ?former, upstream = ?upstream.node(), leader = ?record.leader,
+            %partition, ?former, upstream = upstream.node().map(tracing::field::display), leader = record.leader.map(tracing::field::display),
             "upstream node has changed"
         );
         if let Some(former) = former {
@@ -268,7 +268,7 @@ impl Feeds<'_> {
             upstream.note_ended(node);
         }
         if new_link && self.state.upstream_node(partition) == Some(node) {
-            debug!(%partition, upstream = ?node, "link to the upstream node was replaced");
+            debug!(%partition, upstream = %node, "link to the upstream node was replaced");
             self.follow_again(partition);
         } else {
             // The node may have become a candidate again, or may have ceased to be one.
@@ -304,7 +304,7 @@ impl Feeds<'_> {
                         self.predecessor(slot).map_or(Position::default(), |log| log.position(Offset(0)));
                     let after = log.last().max(begin);
                     debug!(
-                        %partition, topic = %log.text, upstream = ?to, copy = ?id, %after,
+                        %partition, topic = %log.text, upstream = %to, copy = ?id, %after,
                         "asking the upstream node for a topic log"
                     );
                     (id, log.name(), Some(after))

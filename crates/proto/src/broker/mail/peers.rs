@@ -4,7 +4,7 @@ use super::Outbox;
 use super::command::{LinksCommand, PeerMessages};
 use super::peer_message::{ForwardResult, PeerMessage};
 use crate::class::PartitionId;
-use crate::ids::{Replica, ShardId, hex};
+use crate::ids::{Replica, ShardId};
 use multibeam_wire::link::NodeId;
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -127,7 +127,7 @@ impl Outbox {
     pub(crate) fn answer(&mut self, node: NodeId, partition: PartitionId, answer: PeerMessage) {
         match self.peers.iter_mut().find(|peer| peer.replica.node == node) {
             Some(peer) => peer.answers.push_back((partition, answer)),
-            None => debug!(%partition, peer = %hex(node), "dropping an answer for a peer without a link"),
+            None => debug!(%partition, peer = %node, "dropping an answer for a peer without a link"),
         }
     }
 
@@ -143,7 +143,7 @@ impl Outbox {
     ) {
         match self.peers.iter_mut().find(|peer| peer.replica.node == node && peer.link == link) {
             Some(peer) => peer.answers.push_back((partition, PeerMessage::Published { number, result })),
-            None => debug!(%partition, peer = %hex(node), link, number, "dropping a result of an ended link"),
+            None => debug!(%partition, peer = %node, link, number, "dropping a result of an ended link"),
         }
     }
 

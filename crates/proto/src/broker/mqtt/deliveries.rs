@@ -84,7 +84,7 @@ impl Sink for Deliveries<'_> {
         self.report_gap(from, gap).map_err(|Waits| self.refuse())?;
         debug!(
             name = %self.connection.name,
-            partition = ?self.source.partition,
+            partition = %self.source.partition,
             from = %gap.from,
             to = %gap.to,
             reason = ?gap.reason,
@@ -337,7 +337,7 @@ impl<'a> Deliveries<'a> {
             self.report_gap(from, Gap { from: to.previous(), to, reason: GapReason::Overflow })?;
             debug!(
                 name = %self.connection.name,
-                partition = ?self.source.partition,
+                partition = %self.source.partition,
                 position = %to,
                 "dropping a message that is larger than the mqtt client allows"
             );

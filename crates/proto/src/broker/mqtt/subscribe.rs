@@ -496,7 +496,7 @@ impl Mqtt<'_> {
                 debug!(
                     client = ?id,
                     topic = %text,
-                    ?partition,
+                    %partition,
                     %position,
                     sent = %cursor.sent,
                     ?replay_to,

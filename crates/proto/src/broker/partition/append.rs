@@ -136,7 +136,7 @@ impl Partitions<'_> {
         let writability = partition.replication.writability(now);
         debug!(
             partition = %id,
-            leader = ?partition.leader,
+            leader = partition.leader.map(tracing::field::display),
             leads = partition.leads(),
             is_offline = partition.is_offline,
             is_memory_short = self.has_too_many_publishes(),

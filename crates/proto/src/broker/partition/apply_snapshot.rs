@@ -129,9 +129,7 @@ impl Partitions<'_> {
     /// The logs that may lack messages after a chunk. Only unnamed evictions make it necessary to visit all of them.
     fn logs_affected_by(&self, id: PartitionId, losses: &ChunkLosses<'_>) -> Vec<LogSlot> {
         if losses.has_evicted_topics() {
-            let is_proxied = false;
-            let first_slot = 0;
-            return self.logs.of_partition(id, is_proxied, first_slot).collect();
+            return self.logs.stored_logs(id).collect();
         }
         let topics = losses.emptied.keys().filter_map(|topic| self.logs.find_topic(topic));
         // A change of the classes may have moved a topic to another partition.

@@ -50,7 +50,7 @@ impl Partitions<'_> {
             let peer = from.peer.node;
             debug!(
                 partition = %id,
-                ?peer,
+                %peer,
                 topic = %entry.topic,
                 "refusing a forwarded publish of another partition"
             );
@@ -85,7 +85,7 @@ impl Partitions<'_> {
         if partition.replication.leader_epoch() != leader_epoch_before {
             debug!(
                 partition = %id,
-                peer = ?from.node,
+                peer = %from.node,
                 leader_epoch = ?leader_epoch_before,
                 "a message of another replica has ended this leadership"
             );
@@ -115,7 +115,7 @@ impl Partitions<'_> {
         if is_from_before_generation {
             debug!(
                 partition = %id,
-                ?peer,
+                %peer,
                 number,
                 "refusing a publish of a node that was removed before this generation"
             );
@@ -125,7 +125,7 @@ impl Partitions<'_> {
         } else {
             debug!(
                 partition = %id,
-                ?peer,
+                %peer,
                 number,
                 "returning a forwarded publish, because this node does not lead"
             );
@@ -150,14 +150,14 @@ impl Partitions<'_> {
                 if partition.leader == Some(from) {
                     debug!(
                         partition = %id,
-                        leader = ?from,
+                        leader = %from,
                         "pausing publishes until the leader knows that it leads"
                     );
                     partition.wait_for_leader(id, now);
                 } else {
                     debug!(
                         partition = %id,
-                        peer = ?from,
+                        peer = %from,
                         number,
                         "ignoring \"not the leader\" from a former leader"
                     );
@@ -187,7 +187,7 @@ impl Partitions<'_> {
     fn take_forwarded(&mut self, id: PartitionId, from: NodeId, number: u64) -> Option<Publish> {
         let publish = self.state.partition_mut(id).remove_forwarded(number, from);
         if publish.is_none() {
-            debug!(partition = %id, peer = ?from, number, "ignoring a stale result of a forwarded publish");
+            debug!(partition = %id, peer = %from, number, "ignoring a stale result of a forwarded publish");
         }
         publish
     }

@@ -95,7 +95,7 @@ impl Partitions<'_> {
         for peer in others {
             debug!(
                 %partition,
-                ?peer,
+                %peer,
                 from = damage.from.0,
                 to = damage.to.0,
                 "asking for a copy of a damaged block"
@@ -111,7 +111,7 @@ impl Partitions<'_> {
         let partition = damage.partition;
         let replication = &mut self.state.partition_mut(partition).replication;
         if !replication.is_on_disk() || replication.generation() != damage.generation {
-            debug!(%partition, ?peer, "ignoring a request to repair a generation that is not on this disk");
+            debug!(%partition, %peer, "ignoring a request to repair a generation that is not on this disk");
             return;
         }
         if replication.applied() >= damage.to {
@@ -120,7 +120,7 @@ impl Partitions<'_> {
             self.state.storage.queue_read(Reader::Repair(peer, damage), partition, needs, damage.to, kind);
             return;
         }
-        debug!(%partition, ?peer, to = damage.to.0, "cannot repair messages that are not committed here");
+        debug!(%partition, %peer, to = damage.to.0, "cannot repair messages that are not committed here");
         if replication.leader_epoch().is_some() {
             return;
         }
@@ -144,7 +144,7 @@ impl Partitions<'_> {
             ReadResult::Page(_) | ReadResult::Trim(_) | ReadResult::Missing => {
                 debug!(
                     %partition,
-                    ?peer,
+                    %peer,
                     "dropping a request to repair a generation that the store does not have"
                 );
                 return;
@@ -158,7 +158,7 @@ impl Partitions<'_> {
         let partition = damage.partition;
         // All other replicas were asked at once, so another answer may have repaired the block already.
         let Some(repair) = self.state.repairs.by_damage.get_mut(&damage) else {
-            debug!(%partition, ?peer, "ignoring a repair of a block that is not damaged");
+            debug!(%partition, %peer, "ignoring a repair of a block that is not damaged");
             return;
         };
         // The store relies on the order and the range of the messages, and they come from another node.
@@ -168,7 +168,7 @@ impl Partitions<'_> {
         let is_lost = |chunk: &SnapshotChunk| chunk.evicted_to > chunk.from && chunk.retained.is_empty();
         match chunk.filter(|chunk| fits(chunk) && !is_lost(chunk)) {
             Some(chunk) => {
-                debug!(%partition, ?peer, from = chunk.from.0, to = chunk.to.0, "repairing a damaged block");
+                debug!(%partition, %peer, from = chunk.from.0, to = chunk.to.0, "repairing a damaged block");
                 self.state.storage.repairs.push((damage, *chunk));
                 self.state.storage.write_by(AT_ONCE);
             }
@@ -176,7 +176,7 @@ impl Partitions<'_> {
             None => {
                 debug!(
                     %partition,
-                    ?peer,
+                    %peer,
                     to = damage.to.0,
                     "another replica has no usable copy of a damaged block"
                 );

@@ -54,7 +54,7 @@ pub use pace::{PROBATION_MAX, STEP as PROBE_STEP, SlowReplicas};
 
 use crate::broker::mail::store::Change;
 use crate::class::PartitionId;
-use crate::ids::{Replica, hex};
+use crate::ids::Replica;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use answers::Answers;
@@ -319,7 +319,7 @@ impl Replication {
         self.answers.discard_for(node);
         // ENTRIES have no offsets, and some may be lost with the link. The leader has to begin with an OPEN.
         if self.source == Some(node) {
-            debug!(partition = %self.partition, leader = %hex(node), "lost the link to the leader");
+            debug!(partition = %self.partition, leader = %node, "lost the link to the leader");
             self.source = None;
         }
         if let Some(leader) = &mut self.leader {

@@ -222,7 +222,7 @@ impl Partition {
         if is_proxy != self.is_proxy || is_offline != self.is_offline || info.leader != self.leader {
             debug!(
                 partition = %id,
-                leader = ?info.leader,
+                leader = info.leader.map(tracing::field::display),
                 leader_epoch = info.leader_epoch,
                 generation = info.generation.0,
                 is_proxy,
@@ -275,7 +275,7 @@ impl Partition {
             debug!(
                 partition = %id,
                 count = self.in_progress,
-                leader = ?self.leader,
+                leader = self.leader.map(tracing::field::display),
                 "restarting unanswered publishes"
             );
         }

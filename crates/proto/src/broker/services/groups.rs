@@ -351,7 +351,7 @@ impl Groups {
                 } else {
                     debug!(
                         group = %key,
-                        peer = ?roster.node,
+                        peer = %roster.node.node,
                         shard = roster.shard,
                         members = roster.members.len(),
                         "received the roster of another shard"

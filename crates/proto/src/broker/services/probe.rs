@@ -156,7 +156,7 @@ impl Services<'_> {
             path.body.is_some() && serving_leader(self.turn.routes(), path.partition).is_none()
         };
         for path in probe.paths.extract_if(.., is_offline) {
-            debug!(partition = ?path.partition, "probe gives up a partition that has gone offline");
+            debug!(partition = %path.partition, "probe gives up a partition that has gone offline");
             self.state.topics.unwatch(path.watch);
         }
         let has_own_failed = probe.has_failed(Through::OwnNode, &self.state.topics);

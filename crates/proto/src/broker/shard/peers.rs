@@ -25,7 +25,7 @@ const DELIVERIES_SHARE: u64 = 8;
 impl Shard {
     /// Handles a new link to a node, or the end of one.
     pub(super) fn handle_link(&mut self, peer: Replica, link: Option<u64>, now: Time) {
-        debug!(shard = self.turn.setup.id.0, peer = ?peer.node, ?link, "the link to a node has changed");
+        debug!(shard = self.turn.setup.id.0, peer = %peer.node, ?link, "the link to a node has changed");
         let partitions = self.partitions.ids();
         self.feeds().end_link(peer.node);
         self.outbox.set_link(peer, link, &partitions);
@@ -54,7 +54,7 @@ impl Shard {
         // Replication starts anew on each link. A late OPEN of an earlier one could replace entries that this
         // replica has acknowledged since.
         if !self.outbox.is_current(&input.messages) {
-            debug!(?peer, link = input.messages.link, "dropping the messages of an earlier link");
+            debug!(%peer, link = input.messages.link, "dropping the messages of an earlier link");
             return Step::Finished;
         }
         // The messages of one link have to stay in order.
@@ -79,7 +79,7 @@ impl Shard {
                 }
                 self.decode_and_handle(&input.messages, partition, bytes, now);
             } else {
-                debug!(%partition, ?peer, "ignoring a message for a partition that does not exist");
+                debug!(%partition, %peer, "ignoring a message for a partition that does not exist");
             }
             self.turn.work += work::FRAME + work::of_bytes(bytes.len());
             input.handled = input.messages.bytes.len() - rest.len();
@@ -90,7 +90,7 @@ impl Shard {
     /// Handles one encoded message, and queues its partition for what the message has made possible.
     fn decode_and_handle(&mut self, from: &PeerMessages, partition: PartitionId, bytes: &[u8], now: Time) {
         let Some(message) = PeerMessage::decode(bytes, now, self.outbox.entries()) else {
-            debug!(%partition, peer = ?from.peer.node, "ignoring a message that cannot be decoded");
+            debug!(%partition, peer = %from.peer.node, "ignoring a message that cannot be decoded");
             return;
         };
         if self.partitions().open_for(partition, from, &message, now) == Routing::Misrouted {
@@ -99,7 +99,7 @@ impl Shard {
         if self.feeds().accepts(partition, from.peer.node, &message) {
             self.handle_peer_message(from, partition, message, now);
         } else {
-            debug!(%partition, peer = ?from.peer.node, "ignoring a message that is stale or invalid");
+            debug!(%partition, peer = %from.peer.node, "ignoring a message that is stale or invalid");
         }
         // A subscription that started before the logs are relabelled would take old messages for new ones.
         self.apply_relabel(partition);

@@ -147,7 +147,7 @@ impl Fencing {
             let same = |fence: &&mut Fence| (fence.incarnation, fence.joined) == (*incarnation, *joined);
             let Some(fence) = self.by_node.get_mut(node).filter(same) else {
                 // The member was removed or heard again while the request was under way.
-                debug!(peer = ?node, ?voter, joined, "ignoring a vote on a member that is not being fenced");
+                debug!(peer = %node, ?voter, joined, "ignoring a vote on a member that is not being fenced");
                 continue;
             };
             match vote {

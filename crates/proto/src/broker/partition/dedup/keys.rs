@@ -148,7 +148,7 @@ impl Keys {
             if before.is_none() {
                 debug!(
                     %partition,
-                    replica = ?node,
+                    replica = %node,
                     free_bytes,
                     "a replica is short of memory for idempotency keys"
                 );

@@ -12,7 +12,6 @@
 
 use super::{Ancestors, Committed, Entry, ReplicaMessage, Replication, SnapshotChunk};
 use crate::broker::mail::store::{Change, WriteFault};
-use crate::ids::hex;
 use crate::mutations::{self, Mutation};
 use multibeam_wire::link::NodeId;
 use multibeam_wire::{Generation, Offset};
@@ -46,7 +45,7 @@ impl Replication {
         let accepted_epoch = self.accepted_epoch;
         debug!(
             partition = %self.partition,
-            leader = %hex(leader),
+            %leader,
             leader_epoch,
             accepted_epoch,
             generation = generation.0,
@@ -60,7 +59,7 @@ impl Replication {
     /// has applied an OPEN, because those of an earlier leader would not continue what this one sends.
     pub(super) fn accept_leader(&mut self, leader: NodeId, leader_epoch: u64) {
         if leader_epoch != self.accepted_epoch {
-            debug!(partition = %self.partition, leader = %hex(leader), leader_epoch, "accepted a leader");
+            debug!(partition = %self.partition, %leader, leader_epoch, "accepted a leader");
         }
         self.accepted_epoch = leader_epoch;
         self.stop_leading("another leader has sent its log");
@@ -101,14 +100,14 @@ impl Replication {
         let to = chunk.to.0;
         let applied = self.applied.0;
         let has_chunk = if chunk.to <= self.applied {
-            debug!(%partition, leader = %hex(leader), to, applied, "ignoring a chunk that is not needed");
+            debug!(%partition, %leader, to, applied, "ignoring a chunk that is not needed");
             true
         } else if let Err(reason) = self.admit_chunk(&chunk) {
-            debug!(%partition, leader = %hex(leader), from, to, applied, %reason, "refusing a chunk");
+            debug!(%partition, %leader, from, to, applied, %reason, "refusing a chunk");
             self.trim_early(&chunk);
             false
         } else {
-            debug!(%partition, leader = %hex(leader), from, to, applied, "applying a chunk");
+            debug!(%partition, %leader, from, to, applied, "applying a chunk");
             self.store_chunk(cut_off_up_to(chunk, self.applied));
             true
         };
@@ -161,7 +160,7 @@ impl Replication {
         if let Err(reason) = self.admit_tail(commit, leader_end, &entries) {
             debug!(
                 partition = %self.partition,
-                leader = %hex(leader),
+                %leader,
                 leader_commit = commit.0,
                 commit = self.commit.0,
                 end = self.end().0,
@@ -187,7 +186,7 @@ impl Replication {
         self.source = Some(leader);
         debug!(
             partition = %self.partition,
-            leader = %hex(leader),
+            %leader,
             leader_epoch,
             commit = kept_to.0,
             end_before = end_before.0,
@@ -235,7 +234,7 @@ impl Replication {
         if self.source != Some(leader) {
             debug!(
                 partition = %self.partition,
-                leader = %hex(leader),
+                %leader,
                 entries = entries.len(),
                 leader_commit = commit.0,
                 "ignoring entries that do not continue the tail"
@@ -245,7 +244,7 @@ impl Replication {
         if let Err(reason) = self.admit_growth(Offset(self.end().0 + entries.len() as u64), &entries) {
             debug!(
                 partition = %self.partition,
-                leader = %hex(leader),
+                %leader,
                 end = self.end().0,
                 %reason,
                 "refusing entries"

@@ -35,7 +35,7 @@ use super::transfer::Transfer;
 use super::{Entry, PartitionInfo, Proposal, ReplicaMessage, SnapshotChunk};
 use crate::broker::mail::store::WriteFault;
 use crate::class::PartitionId;
-use crate::ids::{Replica, hex};
+use crate::ids::Replica;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use follower::{Follower, Sender};
@@ -249,7 +249,7 @@ impl Leader {
     /// `applied` is the leader's commit offset.
     pub(super) fn handle_have(&mut self, from: Replica, commit: Offset, applied: Offset, now: Time) {
         let partition = self.partition;
-        let replica = hex(from.node);
+        let replica = from.node;
         // The record may have changed since the leader asked.
         let Some(follower) = self.followers.get_mut(from).filter(|follower| follower.is_linked()) else {
             debug!(%partition, %replica, "ignoring HAVE: not a linked follower");
@@ -266,7 +266,7 @@ impl Leader {
     /// Handles what a HAVE means in addition on disk. `is_ahead`: its log may have more than the leader's.
     pub(super) fn handle_have_on_disk(&mut self, from: Replica, is_ahead: bool) {
         if let Some(proof) = &mut self.proof {
-            debug!(partition = %self.partition, replica = %hex(from.node), is_ahead, "compared the logs");
+            debug!(partition = %self.partition, replica = %from.node, is_ahead, "compared the logs");
             proof.add_answer(from, is_ahead);
         }
         // A replica that is not required may have deleted its log since its last ACK. That ACK must not get
@@ -292,13 +292,13 @@ impl Leader {
     ) {
         let partition = self.partition;
         let Some(follower) = self.followers.get_mut(from) else {
-            debug!(%partition, replica = %hex(from.node), "ignoring COPIED: not a follower");
+            debug!(%partition, replica = %from.node, "ignoring COPIED: not a follower");
             return;
         };
         follower.set_fault(partition, fault);
         // The leader sends its tail without waiting for the last chunks, so their COPIED arrives later.
         let Some(sent) = follower.snapshot_sent() else {
-            debug!(%partition, replica = %hex(from.node), to = to.0, "ignoring COPIED: not copying");
+            debug!(%partition, replica = %from.node, to = to.0, "ignoring COPIED: not copying");
             return;
         };
         follower.handle_copied(partition, to, applied, now);
@@ -538,7 +538,7 @@ impl Leader {
         debug!(
             %partition,
             partition_epoch = proposal.if_epoch,
-            leader = %hex(proposal.leader),
+            leader = %proposal.leader,
             in_sync = %node_list(&proposal.in_sync),
             commit = applied.0,
             "proposing a record"
@@ -549,11 +549,11 @@ impl Leader {
             let is_proposed = proposal.in_sync.contains(&replica);
             let acked = follower.acked().map(|acked| acked.0);
             if is_proposed && !is_in_sync {
-                debug!(%partition, replica = %hex(replica.node), acked, "proposing to add a replica");
+                debug!(%partition, replica = %replica.node, acked, "proposing to add a replica");
             } else if is_in_sync && !is_proposed {
                 debug!(
                     %partition,
-                    replica = %hex(replica.node),
+                    replica = %replica.node,
                     acked,
                     reason = self.policy(now).drop_reason(replica).map(tracing::field::debug),
                     "proposing to drop a replica"
@@ -581,6 +581,6 @@ impl Leader {
 
 /// The nodes of some replicas, for the debug log.
 fn node_list(replicas: &[Replica]) -> String {
-    let nodes: Vec<String> = replicas.iter().map(|replica| hex(replica.node).to_string()).collect();
+    let nodes: Vec<String> = replicas.iter().map(|replica| replica.node.to_string()).collect();
     nodes.join(",")
 }

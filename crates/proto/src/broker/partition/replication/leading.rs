@@ -10,7 +10,7 @@ use super::on_disk::LogEnd;
 use super::transfer::Transfer;
 use super::{Entry, Proposal, Replication, SlowReplicas, TAIL_BYTES_MAX, Writability};
 use crate::broker::mail::store::WriteFault;
-use crate::ids::{Replica, hex};
+use crate::ids::Replica;
 use crate::time::Time;
 use multibeam_wire::Offset;
 use multibeam_wire::link::NodeId;
@@ -84,7 +84,7 @@ impl Replication {
         if let Err(reason) = result {
             debug!(
                 partition = %self.partition,
-                replica = %hex(from.node),
+                replica = %from.node,
                 ack_epoch = ack.leader_epoch,
                 leader_epoch = self.leader_epoch(),
                 acked = ack.last.0,
@@ -102,7 +102,7 @@ impl Replication {
         // An empty log has nothing that this leader could lack, whatever its epoch.
         let is_ahead = log.end > Offset(0) && log > self.log_end();
         let Some(leader) = &mut self.leader else {
-            debug!(partition = %self.partition, replica = %hex(from.node), "ignoring HAVE: not the leader");
+            debug!(partition = %self.partition, replica = %from.node, "ignoring HAVE: not the leader");
             return;
         };
         leader.handle_have(from, commit, self.applied, now);
@@ -114,7 +114,7 @@ impl Replication {
     pub(super) fn handle_copied(&mut self, from: Replica, to: Offset, fault: Option<WriteFault>, now: Time) {
         let readable = self.readable().offset;
         let Some(leader) = &mut self.leader else {
-            debug!(partition = %self.partition, replica = %hex(from.node), "ignoring COPIED: not the leader");
+            debug!(partition = %self.partition, replica = %from.node, "ignoring COPIED: not the leader");
             return;
         };
         leader.handle_copied(from, to, fault, readable, self.applied, now);
@@ -125,10 +125,10 @@ impl Replication {
     pub(super) fn handle_refused(&mut self, from: NodeId, accepted_epoch: u64) {
         let partition = self.partition;
         if accepted_epoch <= self.accepted_epoch {
-            debug!(%partition, replica = %hex(from), accepted_epoch, "ignoring a stale refusal");
+            debug!(%partition, replica = %from, accepted_epoch, "ignoring a stale refusal");
             return;
         }
-        debug!(%partition, replica = %hex(from), accepted_epoch, "replica has accepted a later leader");
+        debug!(%partition, replica = %from, accepted_epoch, "replica has accepted a later leader");
         self.accepted_epoch = accepted_epoch;
         self.stop_leading("a replica has refused this leader");
     }

@@ -15,7 +15,6 @@ use super::{
 use crate::broker::base::entry::Clock;
 use crate::broker::base::trim::Trim;
 use crate::broker::mail::store::{Change, RestoredReplica, Space, StoreStatus, WriteFault};
-use crate::ids::hex;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::link::{Incarnation, NodeId};
@@ -390,7 +389,7 @@ impl Replication {
         // From now on, the delayed DROP of an earlier leader does not count.
         self.accepted_epoch = self.accepted_epoch.max(leader_epoch);
         if self.is_connected(leader) {
-            debug!(partition = %self.partition, leader = %hex(leader), partition_epoch, "asking to leave");
+            debug!(partition = %self.partition, %leader, partition_epoch, "asking to leave");
             self.answers.add_leave(leader, partition_epoch);
         }
     }
@@ -398,7 +397,7 @@ impl Replication {
     /// Handles LEAVE: as leader, lets a replica go that no commit counts on, and that no proposal can add.
     pub(super) fn handle_leave(&mut self, from: NodeId, partition_epoch: u64) {
         let partition = self.partition;
-        let replica = hex(from);
+        let replica = from;
         match &self.leader {
             Some(leader) if leader.may_drop(from, partition_epoch) => {
                 debug!(%partition, %replica, partition_epoch, "letting a replica delete its log");
@@ -415,7 +414,7 @@ impl Replication {
         if !wants_to_leave || leader_epoch < self.accepted_epoch {
             debug!(
                 partition = %self.partition,
-                leader = %hex(from),
+                leader = %from,
                 leader_epoch,
                 accepted_epoch = self.accepted_epoch,
                 wants_to_leave,

@@ -6,7 +6,6 @@
 
 use super::{Ancestors, Committed, Replication, SnapshotChunk};
 use crate::broker::mail::store::Change;
-use crate::ids::hex;
 use multibeam_wire::link::NodeId;
 use multibeam_wire::{Generation, Offset, Position};
 use tracing::debug;
@@ -69,7 +68,7 @@ impl Replication {
         if self.commit > common {
             debug!(
                 partition = %self.partition,
-                leader = %hex(leader),
+                %leader,
                 commit = self.commit.0,
                 common = common.0,
                 "not relabelling a log that has diverged from the new generation"

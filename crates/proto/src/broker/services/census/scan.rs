@@ -90,7 +90,7 @@ impl Scan {
                 if page.replay.is_none() || is_outrun {
                     if page.replay.is_some() {
                         debug!(
-                            partition = ?self.partitions.last(),
+                            partition = self.partitions.last().map(tracing::field::display),
                             "census gives up a partition whose records outrun it"
                         );
                     }
@@ -103,7 +103,7 @@ impl Scan {
                 if self.failures <= FAILURES_MAX {
                     return Scanned::Unavailable;
                 }
-                debug!(partition = ?self.partitions.last(), "census skips a partition that is unavailable");
+                debug!(partition = self.partitions.last().map(tracing::field::display), "census skips a partition that is unavailable");
                 self.is_complete = false;
                 self.next_partition(turn.now);
             }

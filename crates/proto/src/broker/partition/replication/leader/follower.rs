@@ -13,7 +13,7 @@ use crate::broker::partition::replication::pace::Timing;
 use crate::broker::partition::replication::transfer::Transfer;
 use crate::broker::partition::replication::{Entry, PartitionInfo, ReplicaMessage, SnapshotChunk};
 use crate::class::PartitionId;
-use crate::ids::{Replica, hex};
+use crate::ids::Replica;
 use crate::time::Time;
 use multibeam_wire::{Generation, Offset};
 use std::collections::VecDeque;
@@ -149,7 +149,7 @@ impl Follower {
 
     pub(super) fn set_fault(&mut self, partition: PartitionId, fault: Option<WriteFault>) {
         if fault != self.fault {
-            debug!(%partition, replica = %hex(self.replica.node), ?fault, "write fault of a replica changed");
+            debug!(%partition, replica = %self.replica.node, ?fault, "write fault of a replica changed");
             self.fault = fault;
         }
     }
@@ -157,7 +157,7 @@ impl Follower {
     /// Records that the replica has everything up to `last`. The leader's log ends at `end`.
     pub(super) fn handle_ack(&mut self, partition: PartitionId, last: Offset, end: Offset, now: Time) {
         if self.acked.is_none() {
-            let replica = hex(self.replica.node);
+            let replica = self.replica.node;
             debug!(%partition, %replica, acked = last.0, end = end.0, "first acknowledgement of a replica");
         }
         // An ACK is repeated when the fault changes, and a stalled replica may state offset 0. Neither is
@@ -193,7 +193,7 @@ impl Follower {
         if self.transfer.mode() != mode_before {
             debug!(
                 %partition,
-                replica = %hex(self.replica.node),
+                replica = %self.replica.node,
                 copied = to.0,
                 commit = applied.0,
                 mode = ?self.transfer.mode(),
@@ -252,7 +252,7 @@ impl Follower {
     }
 
     fn send_ask(&mut self, sender: &Sender<'_>) -> ReplicaMessage {
-        debug!(partition = %sender.partition, replica = %hex(self.replica.node), "asking a replica");
+        debug!(partition = %sender.partition, replica = %self.replica.node, "asking a replica");
         self.phase = Phase::Asked;
         ReplicaMessage::Ask {
             generation: sender.log.generation,
@@ -264,7 +264,7 @@ impl Follower {
     fn send_chunk(&mut self, sender: &Sender<'_>, chunk: SnapshotChunk) -> ReplicaMessage {
         debug!(
             partition = %sender.partition,
-            replica = %hex(self.replica.node),
+            replica = %self.replica.node,
             from = chunk.from.0,
             to = chunk.to.0,
             commit = sender.log.applied.0,
@@ -287,7 +287,7 @@ impl Follower {
         let log = sender.log;
         debug!(
             partition = %sender.partition,
-            replica = %hex(self.replica.node),
+            replica = %self.replica.node,
             commit = log.applied.0,
             end = log.end().0,
             "sending the tail"

@@ -7,7 +7,7 @@ use super::follower::Follower;
 use crate::broker::partition::replication::pace::{Ending, Probe};
 use crate::broker::partition::replication::{Entry, PartitionInfo, SlowReplicas};
 use crate::class::PartitionId;
-use crate::ids::{Replica, hex};
+use crate::ids::Replica;
 use crate::time::Time;
 use multibeam_wire::Offset;
 use multibeam_wire::link::NodeId;
@@ -86,7 +86,7 @@ impl Followers {
             let is_kept = replicas.clone().any(|replica| replica == follower.replica());
             if !is_kept {
                 let Replica { node, incarnation } = follower.replica();
-                debug!(%partition, replica = %hex(node), incarnation = incarnation.0, "removed a follower");
+                debug!(%partition, replica = %node, incarnation = incarnation.0, "removed a follower");
             }
             is_kept
         });
@@ -94,7 +94,7 @@ impl Followers {
             if self.get(replica).is_none() {
                 let is_linked = connected.contains(&replica);
                 let incarnation = replica.incarnation.0;
-                debug!(%partition, replica = %hex(replica.node), incarnation, is_linked, "added a follower");
+                debug!(%partition, replica = %replica.node, incarnation, is_linked, "added a follower");
                 self.all.push(Follower::new(replica, is_linked, now));
             }
         }
@@ -113,7 +113,7 @@ impl Followers {
                 continue;
             }
             if follower.is_linked() {
-                debug!(%partition, replica = %hex(node), "lost the link to a follower");
+                debug!(%partition, replica = %node, "lost the link to a follower");
             }
             follower.handle_disconnected();
             self.end_probe(index, ProbeEnd::LinkEnded, record);
@@ -197,7 +197,7 @@ impl Followers {
             follower.timing.exchange(replica, slow, now);
             let is_slow = follower.timing.is_slow();
             if is_slow != was_slow {
-                debug!(%partition, replica = %hex(replica.node), is_slow, "pace of a replica changed");
+                debug!(%partition, replica = %replica.node, is_slow, "pace of a replica changed");
             }
         }
     }

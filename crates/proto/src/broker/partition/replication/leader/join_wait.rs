@@ -4,7 +4,7 @@
 //! for it, so under continuous load it would always lack the newest ones.
 
 use crate::class::PartitionId;
-use crate::ids::{Replica, hex};
+use crate::ids::Replica;
 use crate::time::Time;
 use multibeam_wire::Offset;
 use multibeam_wire::link::NodeId;
@@ -74,7 +74,7 @@ impl JoinWait {
             return;
         }
         let length = self.next_length;
-        debug!(%partition, replica = %hex(replica.node), ?length, "pausing commits for a joining replica");
+        debug!(%partition, replica = %replica.node, ?length, "pausing commits for a joining replica");
         let until = now + length;
         self.joining = Some(Joining { replica, until });
         self.next_allowed_at = until + JOIN_WAIT_INTERVAL;
@@ -85,7 +85,7 @@ impl JoinWait {
     /// Lets commits continue, if they wait.
     pub(super) fn end(&mut self, partition: PartitionId, reason: &'static str) {
         if let Some(joining) = self.joining.take() {
-            debug!(%partition, replica = %hex(joining.replica.node), reason, "resuming commits");
+            debug!(%partition, replica = %joining.replica.node, reason, "resuming commits");
             self.are_commits_due = true;
         }
     }

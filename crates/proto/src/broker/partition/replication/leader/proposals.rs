@@ -8,7 +8,7 @@
 use crate::broker::partition::replication::hand_over::{Appended, HandOver};
 use crate::broker::partition::replication::{PartitionInfo, Proposal};
 use crate::class::PartitionId;
-use crate::ids::{Replica, hex};
+use crate::ids::Replica;
 use crate::time::Time;
 use multibeam_wire::Offset;
 use multibeam_wire::link::NodeId;
@@ -90,7 +90,7 @@ impl Proposals {
         if let Some(node) = successor
             && successor != self.successor
         {
-            debug!(%partition, replica = %hex(node), "chose a successor");
+            debug!(%partition, replica = %node, "chose a successor");
         }
         self.successor = successor;
     }
