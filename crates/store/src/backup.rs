@@ -133,7 +133,8 @@ pub fn read_manifest(input: &mut impl Read) -> io::Result<Manifest> {
     input.by_ref().take(MAGIC.len() as u64).read_to_end(&mut magic)?;
     if magic != MAGIC {
         let line = String::from_utf8_lossy(&magic);
-        let format = line.strip_prefix("multibeam backup ").and_then(|it| it.trim().parse().ok());
+        let format = line.strip_prefix("multibeam backup ").and_then(|number| number.trim().parse().ok());
+        // A file that ends within the first line is cut off, and not of another format.
         return Err(match format.filter(|_| !MAGIC.starts_with(&magic)) {
             Some(1..=4) => io::Error::other("it is from a version before 0.1.0, which this one cannot read"),
             Some(format) => io::Error::other(BadBackup::Newer(format)),
@@ -157,6 +158,8 @@ pub fn read_frame<T: DeserializeOwned>(input: &mut impl Read) -> io::Result<T> {
         }
         Ok(bytes)
     };
+    // The length is little-endian. The buffer grows with what is really read, so a damaged length can't
+    // exhaust the memory.
     let length = read(4)?.iter().rev().fold(0, |length, byte| length << 8 | u32::from(*byte));
     tables::decode(KEY, &read(length)?)
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "the backup is damaged"))

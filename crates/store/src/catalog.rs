@@ -1,9 +1,13 @@
 //! [`Catalog`]: the root of the file of messages. It lists the replicas and their summaries, and each flush stores it.
+//!
+//! A replica has a *number*, which begins the keys of its blocks and documents. A *document* is a value that
+//! is stored twice. The state of a replica is a series of *summaries*: a *checkpoint* with all of it, and
+//! then the changes of each flush.
 
 use crate::error::StorageError;
 use crate::journal::{Mark, Ring};
 use crate::message_store::StoredHorizon;
-use crate::tables::{self, BLOCKS, Key};
+use crate::tables::{self, BLOCKS, Document, Key};
 use multibeam_proto::store::{CellKey, HeadBlockId, Summary};
 use multibeam_proto::{ClassSet, PartitionId};
 use multibeam_wire::Generation;
@@ -73,8 +77,8 @@ pub(crate) struct Listed {
 
 impl Catalog {
     pub(crate) fn read(transaction: &ReadTransaction) -> Result<Self, StorageError> {
-        match tables::read_document(transaction, FORMAT_KEY)?.0 {
-            FORMAT => Ok(tables::read_document(transaction, CATALOG_KEY)?.0),
+        match tables::read_document(transaction, FORMAT_KEY)?.value {
+            FORMAT => Ok(tables::read_document(transaction, CATALOG_KEY)?.value),
             other => Err(StorageError::Format(other)),
         }
     }
@@ -94,17 +98,18 @@ impl Catalog {
         let mut bytes = 0;
         while let Some(number) = self.garbage.last().copied() {
             tables::remove_documents(transaction, (number, 0), (number + 1, 0))?;
-            let mut end = None;
+            // The first block that has to wait for the next step, which keeps the transaction small.
+            let mut first_kept = None;
             for block in blocks.range((number, 0)..(number + 1, 0))? {
                 let (key, value) = block?;
                 if bytes >= bytes_max {
-                    end = Some(key.value());
+                    first_kept = Some(key.value());
                     break;
                 }
                 bytes += value.value().len();
             }
-            blocks.retain_in((number, 0)..end.unwrap_or((number + 1, 0)), |_, _| false)?;
-            if end.is_some() {
+            blocks.retain_in((number, 0)..first_kept.unwrap_or((number + 1, 0)), |_, _| false)?;
+            if first_kept.is_some() {
                 break;
             }
             self.garbage.pop();
@@ -123,6 +128,7 @@ impl Listed {
         2 * (self.checkpoint_bytes + self.later_bytes)
     }
 
+    /// Stores the next summary of the replica with this number. The first one is its checkpoint.
     pub(crate) fn add_summary(
         &mut self,
         transaction: &WriteTransaction,
@@ -131,13 +137,16 @@ impl Listed {
     ) -> Result<(), StorageError> {
         let bytes = tables::add_document(transaction, (number, self.summaries.end), summary)?;
         self.generation = summary.generation();
-        *(if self.summaries.is_empty() { &mut self.checkpoint_bytes } else { &mut self.later_bytes }) +=
-            bytes;
+        if self.summaries.is_empty() {
+            self.checkpoint_bytes += bytes;
+        } else {
+            self.later_bytes += bytes;
+        }
         self.summaries.end += 1;
         Ok(())
     }
 
-    /// Reads and merges its summaries.
+    /// Reads and merges its summaries. If a copy of one is damaged, a new checkpoint becomes due.
     pub(crate) fn read(
         &mut self,
         transaction: &ReadTransaction,
@@ -145,13 +154,15 @@ impl Listed {
     ) -> Result<Summary, StorageError> {
         let mut merged = Summary::default();
         for summary in self.summaries.clone() {
-            let (summary, has_damage) = tables::read_document(transaction, (number, summary))?;
-            self.has_damage |= has_damage;
-            merged.merge(summary);
+            let Document { value, has_damaged_copy } = tables::read_document(transaction, (number, summary))?;
+            self.has_damage |= has_damaged_copy;
+            merged.merge(value);
         }
         Ok(merged)
     }
 
+    /// Whether its summaries should be merged. A checkpoint rewrites the whole state, so for the sake of
+    /// space it waits until the later summaries are larger than the last checkpoint, and larger than `bytes_min`.
     pub(crate) fn needs_checkpoint(&self, bytes_min: usize) -> bool {
         let count = self.summaries.end - self.summaries.start;
         self.has_damage || count > SUMMARIES_MAX || self.later_bytes > self.checkpoint_bytes.max(bytes_min)

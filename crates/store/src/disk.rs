@@ -113,6 +113,7 @@ pub(crate) fn read_or_zero(disk: &dyn Disk, offset: u64, out: &mut [u8]) -> io::
         Err(error) if is_damage(&error) => {}
         result => return result,
     }
+    // One bad sector fails the whole read, so each page is tried by itself.
     for (offset, page) in (offset..).step_by(PAGE_BYTES).zip(out.chunks_mut(PAGE_BYTES)) {
         match disk.read(offset, page) {
             Err(error) if is_damage(&error) => page.fill(0),

@@ -7,7 +7,8 @@ use std::panic::{AssertUnwindSafe, PanicHookInfo, catch_unwind};
 /// Why the message store can't be used any more.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StorageError {
-    /// The structure of a file is not as it was written. A damaged block of messages is not such an error.
+    /// The structure of a file is not as it was written, and only a salvage helps. A block of messages with a
+    /// wrong checksum is not such an error, because the running node repairs it.
     #[error("the message store is damaged: {0}")]
     Damaged(String),
     /// One of the two files is missing or empty, or they do not belong together. Nothing was changed.
@@ -19,13 +20,15 @@ pub enum StorageError {
     Format(u8),
     /// A call of the file system has failed. It is never repeated, because the data of a failed sync may be lost for good.
     #[error(
-        "the message store has failed: {0}; check whether the disk is full or broken, and start the node again"
+        "the message store has failed: {0}; check whether the disk is full or broken, and start the node \
+         again"
     )]
     Failed(String),
 }
 
 impl StorageError {
-    pub(crate) fn damaged(what: impl Into<String>) -> Self {
+    /// Damage that no other replica can repair, so that the node has to stop.
+    pub(crate) fn fatal_damage(what: impl Into<String>) -> Self {
         Self::Damaged(what.into())
     }
 }
@@ -61,5 +64,5 @@ pub(crate) fn catch_damage<T>(work: impl FnOnce() -> Result<T, StorageError>) ->
     // After the error, the store is not used any more.
     let result = catch_unwind(AssertUnwindSafe(work));
     IS_CATCHING.set(was_catching);
-    result.unwrap_or_else(|_| Err(StorageError::damaged("a page of the file 'messages' is not valid")))
+    result.unwrap_or_else(|_| Err(StorageError::fatal_damage("a page of the file 'messages' is not valid")))
 }

@@ -149,6 +149,7 @@ impl Journal {
         }
         disk.evict_from_cache();
         let ending = scan.ending(end);
+        tracing::debug!(first = flushed.batch, next = end.batch, ?ending, "replayed the journal");
         end.batch += 1;
         // The page before the end may be cleared, or may be outdated in a journal that was not needed any more.
         end.previous = 0;
@@ -189,6 +190,7 @@ impl Journal {
     /// Adds an encoded batch with one sync.
     pub(crate) fn append(&mut self, encoded: &[u8]) -> Result<(), StorageError> {
         let count = sectors_for(encoded);
+        // The sectors that pad the batch to whole pages get a label too, and an empty payload.
         let mut payloads = encoded.chunks(PAYLOAD_BYTES);
         let mut label = Label { batch: self.end.batch, index: 0, count: count as u32 };
         for range in self.ring.ranges(self.end.sector, count) {

@@ -11,11 +11,15 @@ use std::{fmt, io};
 
 /// The file of a node, which outlives its process. Clones are the same file.
 #[derive(Clone, Default)]
-pub struct MemoryDisk(Arc<Mutex<State>>);
+pub struct MemoryDisk {
+    shared: Arc<Mutex<State>>,
+}
 
 #[derive(Default)]
 struct State {
+    /// The content as of the last sync, which a power loss keeps.
     durable: Vec<u8>,
+    /// The content that reads see, with the unsynced changes.
     present: Vec<u8>,
     unsynced: Vec<Change>,
     /// Number of the process that has it open. Calls of earlier processes fail.
@@ -64,7 +68,7 @@ impl Change {
 
 impl MemoryDisk {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Opens the disk for the next process, whose jobs run at once. Handles of earlier processes fail from now on.
@@ -157,7 +161,10 @@ impl MemoryDisk {
         let State { durable, present, unsynced, .. } = &mut *self.state();
         let at = bit as u64 / 8;
         // A write that is not synced yet is in the kernel's cache, where the disk can't damage it.
-        let covers = |change: &Change| matches!(change, Change::Write(offset, data) if (*offset..offset + data.len() as u64).contains(&at));
+        let covers = |change: &Change| match change {
+            Change::Write(offset, data) => (*offset..offset + data.len() as u64).contains(&at),
+            Change::Len(_) => false,
+        };
         let present = (!unsynced.iter().any(covers)).then_some(present);
         for byte in present.into_iter().chain([durable]).filter_map(|bytes| bytes.get_mut(bit / 8)) {
             *byte ^= 1 << (bit % 8);
@@ -202,13 +209,21 @@ impl fmt::Debug for OpenMemoryDisk {
     }
 }
 
+/// The kind of a call. Only one that writes can begin a simulated failure.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Access {
+    Read,
+    Write,
+}
+
 impl OpenMemoryDisk {
-    fn with<T>(&self, writes: bool, call: impl FnOnce(&mut State) -> io::Result<T>) -> io::Result<T> {
+    /// Runs a call on the file, unless the process is gone or the disk fails.
+    fn with<T>(&self, access: Access, call: impl FnOnce(&mut State) -> io::Result<T>) -> io::Result<T> {
         let mut state = self.disk.state();
         if state.process != self.process {
             return Err(io::Error::other("the process that opened this file is gone"));
         }
-        if state.failed || (writes && state.fails.as_mut().is_some_and(|fails| fails())) {
+        if state.failed || (access == Access::Write && state.fails.as_mut().is_some_and(|fails| fails())) {
             state.failed = true;
             state.failures += 1;
             return Err(io::Error::other("the simulated disk failed"));
@@ -217,7 +232,7 @@ impl OpenMemoryDisk {
     }
 
     fn change(&self, change: Change) -> io::Result<()> {
-        self.with(true, |state| {
+        self.with(Access::Write, |state| {
             change.apply(&mut state.present);
             state.unsynced.push(change);
             Ok(())
@@ -227,11 +242,11 @@ impl OpenMemoryDisk {
 
 impl Disk for OpenMemoryDisk {
     fn len(&self) -> io::Result<u64> {
-        self.with(false, |state| Ok(state.present.len() as u64))
+        self.with(Access::Read, |state| Ok(state.present.len() as u64))
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.with(false, |state| {
+        self.with(Access::Read, |state| {
             let from = state.present.get(offset as usize..offset as usize + out.len());
             let from = from.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))?;
             out.copy_from_slice(from);
@@ -244,7 +259,7 @@ impl Disk for OpenMemoryDisk {
     }
 
     fn sync(&self) -> io::Result<()> {
-        self.with(true, |state| {
+        self.with(Access::Write, |state| {
             state.syncs += 1;
             let State { durable, unsynced, .. } = state;
             for change in unsynced.drain(..) {
@@ -255,14 +270,14 @@ impl Disk for OpenMemoryDisk {
     }
 
     fn keep(&self) -> io::Result<()> {
-        self.with(true, |state| {
+        self.with(Access::Write, |state| {
             state.kept = true;
             Ok(())
         })
     }
 
     fn usage(&self) -> io::Result<Option<Usage>> {
-        self.with(false, |state| {
+        self.with(Access::Read, |state| {
             Ok(state.volume.map(|(free_bytes, volume_bytes)| Usage {
                 file_bytes: 0,
                 free_bytes,
@@ -314,7 +329,8 @@ mod tests {
             open.keep().unwrap();
             open.write(1, b"c").unwrap();
             disk.lose_power(|| survives);
-            assert!(open.write(0, b"x").is_err() && open.sync().is_err());
+            assert!(open.write(0, b"x").is_err());
+            assert!(open.sync().is_err());
             assert_eq!(content(&disk), expected);
         }
     }
@@ -356,7 +372,8 @@ mod tests {
         disk.fail_when(|| true);
         assert!(open.set_len(1).is_err());
         disk.fail_when(|| false);
-        assert!(open.len().is_err() && disk.failures() == 2);
+        assert!(open.len().is_err());
+        assert_eq!(disk.failures(), 2);
         assert_eq!(disk.open().len().unwrap(), 0);
     }
 }

@@ -1,4 +1,8 @@
 //! [`MessageStore`]: the replicas on disk of one node.
+//!
+//! A write appends one *batch* of changes to the journal, which is a ring in a file of fixed size, and then
+//! applies it in memory. A *flush* moves what many batches have changed to the file of messages, which frees
+//! their part of the ring. The *catalog* is the root of that file.
 
 mod export;
 mod heads;
@@ -22,13 +26,14 @@ use crate::journal::{Batch, Journal};
 use crate::settings::{BACKLOG_JOURNALS_MAX, StoreSettings};
 use heads::Pressure;
 use multibeam_proto::store::{self, LogExtents, Read, ReadResult, Space, StoreStatus, Write};
-use multibeam_proto::{ClassId, Time};
+use multibeam_proto::{ClassId, PartitionId, Time};
 use multibeam_wire::link::StoreId;
 use redb::Database;
 use source::{ReplicaSource, Unreadable};
 use state::State;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
+use tracing::debug;
 
 /// Writes check the free space at this interval, and whenever they have added this part of the journal.
 const SPACE_INTERVAL: Duration = Duration::from_secs(1);
@@ -55,6 +60,11 @@ pub struct MessageStore {
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // After a panic, the node stops and acknowledges nothing more.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// A partition in the form that the log shows.
+const fn for_log(partition: PartitionId) -> multibeam_wire::PartitionId {
+    multibeam_wire::PartitionId(partition.number())
 }
 
 impl MessageStore {
@@ -107,6 +117,7 @@ impl MessageStore {
             state.set_context(context);
         }
         drop(state);
+        // A write that only brings repairs or a context needs no sync.
         if !batch.changes.is_empty() {
             self.store_batch(&mut journal, &batch)?;
         }
@@ -119,12 +130,20 @@ impl MessageStore {
         if is_due { self.check_space(now) } else { Ok(()) }
     }
 
+    /// Makes a batch durable, and applies it in memory.
     fn store_batch(&self, journal: &mut Journal, batch: &Batch) -> Result<(), StorageError> {
         let encoded = batch.encode();
         let fits = |journal: &Journal| journal.has_capacity(&encoded, lock(&self.state).flushed);
-        // This waits for a flush that is running, which may free enough of the ring.
-        let catalog = (!fits(journal)).then(|| lock(&self.catalog)).filter(|_| !fits(journal));
-        if catalog.is_none() {
+        let mut catalog_for_flush = None;
+        if !fits(journal) {
+            // This waits for a flush that is running, which may free enough of the ring.
+            let catalog = lock(&self.catalog);
+            if !fits(journal) {
+                debug!(bytes = encoded.len(), "flushing a batch directly, because the journal has no space");
+                catalog_for_flush = Some(catalog);
+            }
+        }
+        if catalog_for_flush.is_none() {
             journal.append(&encoded)?;
         }
         let mut state = self.lock_with_heads(batch)?;
@@ -134,7 +153,10 @@ impl MessageStore {
         state.metrics.written_bytes += encoded.len() as u64;
         drop(state);
         // A batch for which the ring has no space becomes durable with a flush.
-        catalog.map_or(Ok(()), |mut catalog| self.flush_now(&mut catalog).map(drop))
+        if let Some(mut catalog) = catalog_for_flush {
+            self.flush_now(&mut catalog)?;
+        }
+        Ok(())
     }
 
     /// Answers a read of a shard.
@@ -145,14 +167,26 @@ impl MessageStore {
         let Some(mut source) =
             ReplicaSource::new(self, read.partition).filter(|source| source.generation == read.generation)
         else {
+            debug!(
+                partition = %for_log(read.partition),
+                generation = read.generation.0,
+                "refusing a read of a generation that the store does not have"
+            );
             return Ok(ReadResult::Missing);
         };
         let horizon_ms = lock(&self.state).horizon.at(read.context.clock.now, read.context.clock.wall_ms);
         match store::read(&mut source, read, horizon_ms) {
             Ok(result) => Ok(result),
-            Err(Unreadable::Damaged) => Ok(ReadResult::Damaged),
-            Err(Unreadable::Gone) => Ok(ReadResult::Missing),
-            Err(Unreadable::Failed(error)) => Err(error),
+            Err(Unreadable::NeedsRepair) => Ok(ReadResult::Damaged),
+            Err(Unreadable::Gone) => {
+                debug!(
+                    partition = %for_log(read.partition),
+                    generation = read.generation.0,
+                    "abandoning a read, because its replica was deleted or has another generation"
+                );
+                Ok(ReadResult::Missing)
+            }
+            Err(Unreadable::Fatal(error)) => Err(error),
         }
     }
 
@@ -169,7 +203,8 @@ impl MessageStore {
             return state.unflushed_bytes >= BACKLOG_JOURNALS_MAX * state.paced(state.journal_bytes_max)
                 || pressure == Some(Pressure::Full);
         }
-        // A batch that does not fit into the ring would need a flush, and that would end the process.
+        // The volume has no space for a flush. A batch that does not fit into the ring would need one, and its
+        // failure would end the process.
         let bytes: usize = writes.flat_map(|write| &write.changes).map(|(_, change)| change.bytes()).sum();
         state.ring_used_bytes() + 2 * bytes as u64 >= state.ring_bytes / 4 * 3
     }
@@ -182,6 +217,8 @@ impl MessageStore {
         let is_urgent = state.is_flush_urgent()
             || !state.repairs.is_empty()
             || Pressure::of(state.head_bytes, self.settings.topics_bytes_max) >= Pressure::Urgent;
+        // Time zero means at once. After a backup has met an error, maintenance returns it, which stops the
+        // node.
         if (is_urgent && state.can_flush()) || state.failure.is_some() {
             return Some(Time(0));
         }
@@ -199,6 +236,7 @@ impl MessageStore {
         lock(&self.state).metrics()
     }
 
+    /// Measures the free space, and updates the status for the shards.
     fn check_space(&self, now: Time) -> Result<(), StorageError> {
         let usage = self.disk.usage()?;
         let mut state = lock(&self.state);

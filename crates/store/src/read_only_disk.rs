@@ -13,7 +13,9 @@ use std::sync::Arc;
 
 /// A view of a file that reads unreadable pages as zeros.
 #[derive(Debug)]
-pub(crate) struct ReadOnlyDisk(Arc<dyn Disk>);
+pub(crate) struct ReadOnlyDisk {
+    disk: Arc<dyn Disk>,
+}
 
 impl ReadOnlyDisk {
     /// Opens the last commit of the database on a disk.
@@ -21,17 +23,17 @@ impl ReadOnlyDisk {
         tables::check_header(&Backend::new(Arc::clone(&disk)))?;
         let mut builder = Database::builder();
         builder.set_cache_size(cache_bytes).set_concurrency_mode(ConcurrencyMode::SingleWriter);
-        catch_damage(|| Ok(builder.open_read_only_with_backend(Self(disk))?))
+        catch_damage(|| Ok(builder.open_read_only_with_backend(Self { disk })?))
     }
 }
 
 impl StorageBackend for ReadOnlyDisk {
     fn len(&self) -> io::Result<u64> {
-        self.0.len()
+        self.disk.len()
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        read_or_zero(&*self.0, offset, out)
+        read_or_zero(&*self.disk, offset, out)
     }
 
     fn set_len(&self, _len: u64) -> io::Result<()> {

@@ -43,6 +43,7 @@ impl StoreSettings {
     /// Lowers the sizes so that [`StoreSettings::memory_bytes`] is at most `bytes_max`.
     pub fn fit_into(&mut self, bytes_max: usize) {
         let default = Self::default();
+        // All sizes shrink by the same factor, and none grows. Dividing first keeps the product small.
         let scaled = |bytes: usize| bytes.min(bytes / 1024 * (bytes_max / (default.memory_bytes() / 1024)));
         self.cache_bytes = scaled(default.cache_bytes);
         self.journal_bytes = scaled(default.journal_bytes);

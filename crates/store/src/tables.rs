@@ -2,7 +2,6 @@
 
 use crate::disk::{Backend, Disk};
 use crate::error::{StorageError, catch_damage};
-use multibeam_proto::mutations::{self, Mutation};
 use redb::{Builder, Database, ReadTransaction, TableDefinition, WriteTransaction};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -21,6 +20,13 @@ const DOCUMENTS: [TableDefinition<'_, (Key, u32), &[u8]>; 2] =
 /// Size of the pieces of a document. redb rounds the space of a large value up to a power of two.
 pub(crate) const PIECE_BYTES: usize = (64 << 10) - 128;
 
+/// A document that was read.
+pub(crate) struct Document<T> {
+    pub(crate) value: T,
+    /// The first copy is damaged and the value is from the second, so the document should be stored again.
+    pub(crate) has_damaged_copy: bool,
+}
+
 /// Opens the database on a disk, or creates it on an empty one.
 pub(crate) fn open(disk: &Arc<dyn Disk>, builder: &Builder) -> Result<Database, StorageError> {
     let backend = Backend::new(Arc::clone(disk));
@@ -31,8 +37,10 @@ pub(crate) fn open(disk: &Arc<dyn Disk>, builder: &Builder) -> Result<Database, 
 }
 
 pub(crate) fn check_header(backend: &Backend) -> Result<(), StorageError> {
-    let is_valid = backend.has_valid_header()?;
-    is_valid.then_some(()).ok_or_else(|| StorageError::damaged("the header of a file has a wrong checksum"))
+    if !backend.has_valid_header()? {
+        return Err(StorageError::fatal_damage("the header of a file has a wrong checksum"));
+    }
+    Ok(())
 }
 
 /// Begins a transaction that lets a start after a crash skip reading the whole file.
@@ -62,8 +70,10 @@ pub(crate) fn encode(key: Key, value: &impl Serialize) -> Vec<u8> {
 /// Decodes what [`encode`] has returned for the same key. Returns `None` if it is damaged.
 pub(crate) fn decode<T: DeserializeOwned>(key: Key, bytes: &[u8]) -> Option<T> {
     let (bytes, stored) = bytes.split_last_chunk()?;
-    let is_intact = checksum(key, bytes) == *stored || mutations::on(Mutation::ChecksumIgnored);
-    is_intact.then(|| postcard::from_bytes(bytes).ok())?
+    if checksum(key, bytes) != *stored {
+        return None;
+    }
+    postcard::from_bytes(bytes).ok()
 }
 
 /// Stores a document in place of any earlier one.
@@ -72,6 +82,7 @@ pub(crate) fn put_document(
     key: Key,
     value: &impl Serialize,
 ) -> Result<(), StorageError> {
+    // The earlier document may have had more pieces, which would otherwise stay.
     remove_documents(transaction, key, (key.0, key.1 + 1))?;
     add_document(transaction, key, value).map(drop)
 }
@@ -92,12 +103,12 @@ pub(crate) fn add_document(
     Ok(bytes.len())
 }
 
-/// Reads a document. The flag is set if one of its copies is damaged, so that it should be stored again.
+/// Reads the first intact copy of a document. It is an error if there is none, or if the key has no document.
 pub(crate) fn read_document<T: DeserializeOwned>(
     transaction: &ReadTransaction,
     key: Key,
-) -> Result<(T, bool), StorageError> {
-    let mut damage = None;
+) -> Result<Document<T>, StorageError> {
+    let mut first_error = None;
     for (number, copy) in DOCUMENTS.into_iter().enumerate() {
         let read = catch_damage(|| {
             let mut bytes = Vec::new();
@@ -107,14 +118,15 @@ pub(crate) fn read_document<T: DeserializeOwned>(
             Ok(bytes)
         });
         match read.map(|bytes| decode(key, &bytes)) {
-            Ok(Some(value)) => return Ok((value, number > 0)),
+            Ok(Some(value)) => return Ok(Document { value, has_damaged_copy: number > 0 }),
+            // This copy has a wrong checksum.
             Ok(None) => {}
             // After a failed read, redb refuses the second copy too, so the first error names the cause.
-            Err(error) => _ = damage.get_or_insert(error),
+            Err(error) => _ = first_error.get_or_insert(error),
         }
     }
-    Err(damage.unwrap_or_else(|| {
-        StorageError::damaged("both copies of the state of a partition have wrong checksums")
+    Err(first_error.unwrap_or_else(|| {
+        StorageError::fatal_damage("both copies of the state of a partition have wrong checksums")
     }))
 }
 

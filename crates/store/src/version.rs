@@ -22,6 +22,7 @@ const CACHE_BYTES: usize = 1 << 20;
 pub fn newer_database_format(disk: &Arc<dyn Disk>) -> Option<u8> {
     let mut header = [0; SECTOR_BYTES];
     disk.read(0, &mut header).ok()?;
+    // In a damaged header, a high number says nothing about the version.
     let is_intact = Backend::new(Arc::clone(disk)).has_valid_header().ok()?;
     let mut formats = DATABASE_FORMAT_OFFSETS.into_iter().map(|at| header[at]);
     formats.find(|format| is_intact && *format > DATABASE_FORMAT)
@@ -32,8 +33,8 @@ pub fn newer_database_format(disk: &Arc<dyn Disk>) -> Option<u8> {
 pub fn newer_store_format(messages: &Arc<dyn Disk>) -> Option<u8> {
     let format = catch_damage(|| {
         let database = ReadOnlyDisk::open(Arc::clone(messages), CACHE_BYTES)?;
-        let (format, _) = tables::read_document::<u8>(&database.begin_read()?, FORMAT_KEY)?;
-        Ok(format)
+        let format = tables::read_document::<u8>(&database.begin_read()?, FORMAT_KEY)?;
+        Ok(format.value)
     });
     format.ok().filter(|format| *format > FORMAT)
 }

@@ -17,7 +17,8 @@ fn archived_topics_keep_their_messages_and_their_limits() {
     let mut node = node_with_archive(None);
     for _ in 0..2 {
         let metrics = node.store().metrics();
-        assert!(metrics.topics == 200 && metrics.topic_bytes < 200 * 80, "{metrics:?}");
+        assert_eq!(metrics.topics, 200);
+        assert!(metrics.topic_bytes < 200 * 80, "{metrics:?}");
         assert_eq!(node.messages().unwrap(), Some(node.expected()));
         node.start().unwrap();
     }

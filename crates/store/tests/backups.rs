@@ -48,7 +48,7 @@ fn backup_ends_with_a_value_and_a_message_of_each_topic_although_publishers_outr
     assert_eq!(next, None);
     assert_eq!(chunks.iter().map(|chunk| chunk.values.len()).sum::<usize>(), TOPICS);
     let topics: BTreeSet<_> =
-        chunks.iter().flat_map(|chunk| &chunk.retained).map(|it| &it.entry.topic).collect();
+        chunks.iter().flat_map(|chunk| &chunk.retained).map(|retained| &retained.entry.topic).collect();
     assert_eq!(topics.len(), TOPICS);
     assert!(node.store().metrics().message_bytes < 5_000_000, "the sweeps have not gone on");
 }

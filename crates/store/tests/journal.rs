@@ -66,24 +66,20 @@ fn older_copy_of_the_journal_stops_the_start() {
 
 #[test]
 fn damaged_batch_before_others_stops_the_start() {
-    detects(Mutation::DamagedBatchSkipped, || {
-        let mut node = with_unflushed_messages();
-        node.zero_pages_of(JOURNAL, 3);
-        assert!(matches!(node.start(), Err(StorageError::Damaged(_))));
-    });
+    let mut node = with_unflushed_messages();
+    node.zero_pages_of(JOURNAL, 3);
+    assert!(matches!(node.start(), Err(StorageError::Damaged(_))));
 }
 
 #[test]
 fn damaged_last_batch_gives_the_store_a_new_id_once() {
-    detects(Mutation::DamageTakenForTornWrite, || {
-        let mut node = with_unflushed_messages();
-        node.zero_pages_of(JOURNAL, 19);
-        for _ in 0..2 {
-            node.start().unwrap();
-            assert_eq!(node.store().id(), StoreId(2));
-        }
-        assert_eq!(node.messages().unwrap().unwrap(), node.expected()[..19]);
-    });
+    let mut node = with_unflushed_messages();
+    node.zero_pages_of(JOURNAL, 19);
+    for _ in 0..2 {
+        node.start().unwrap();
+        assert_eq!(node.store().id(), StoreId(2));
+    }
+    assert_eq!(node.messages().unwrap().unwrap(), node.expected()[..19]);
 }
 
 #[test]

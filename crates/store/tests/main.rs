@@ -8,7 +8,6 @@ mod expiry;
 mod journal;
 mod salvaging;
 
-use multibeam_proto::mutations::{Mutation, detects};
 use multibeam_proto::replication::{Entry, Retained, SnapshotChunk};
 use multibeam_proto::store::{
     Change, Clock, Context, Limits, Read, ReadKind, ReadResult, Restored, Space, SweepLimits, Trim, Write,
@@ -210,7 +209,10 @@ impl Node {
     /// The acknowledged messages that have fewer than `retention.messages` later ones in their topic.
     fn expected(&self) -> Messages {
         let later = |at: usize| {
-            self.acknowledged[at + 1..].iter().filter(|it| it.topic == self.acknowledged[at].topic).count()
+            self.acknowledged[at + 1..]
+                .iter()
+                .filter(|later| later.topic == self.acknowledged[at].topic)
+                .count()
         };
         let messages = (0..self.acknowledged.len()).filter(|at| !self.acknowledged[*at].is_only_trim());
         let retained = messages.filter(|at| later(*at) < self.retention.messages as usize);
@@ -232,7 +234,7 @@ impl Node {
         self.edit(file, |bytes| {
             let pages = bytes.chunks_mut(PAGE_BYTES);
             pages
-                .filter(|page| page.windows(body.len()).any(|it| it == &body[..]))
+                .filter(|page| page.windows(body.len()).any(|window| window == &body[..]))
                 .for_each(|page| page.fill(0));
         });
     }
@@ -288,38 +290,34 @@ fn acknowledged_messages_survive_a_power_loss_at_any_call() {
 
 #[test]
 fn journal_keeps_its_batches_until_their_flush_is_synced() {
-    detects(Mutation::JournalTrimmedEarly, || {
-        for failing_call in 0.. {
-            let mut node = Node::new(KEEP_ALL);
-            (0..30).for_each(|_| node.publish("a").unwrap());
-            let mut calls = 0..;
-            node.files[MESSAGES].fail_when(move || calls.next() >= Some(failing_call));
-            if node.store().maintain(node.now).is_ok() {
-                break;
-            }
-            // These writes have begun before the node learns of the failure. They fill the ring, and must not go on around it.
-            (0..50).for_each(|_| drop(node.write(vec![Change::Commit(Offset(30))])));
-            node.files[MESSAGES].fail_when(|| false);
-            node.files.iter().for_each(|file| file.lose_power(|| false));
-            node.start().unwrap();
-            assert!(node.messages().unwrap().unwrap().starts_with(&node.expected()));
+    for failing_call in 0.. {
+        let mut node = Node::new(KEEP_ALL);
+        (0..30).for_each(|_| node.publish("a").unwrap());
+        let mut calls = 0..;
+        node.files[MESSAGES].fail_when(move || calls.next() >= Some(failing_call));
+        if node.store().maintain(node.now).is_ok() {
+            break;
         }
-    });
+        // These writes have begun before the node learns of the failure. They fill the ring, and must not go on around it.
+        (0..50).for_each(|_| drop(node.write(vec![Change::Commit(Offset(30))])));
+        node.files[MESSAGES].fail_when(|| false);
+        node.files.iter().for_each(|file| file.lose_power(|| false));
+        node.start().unwrap();
+        assert!(node.messages().unwrap().unwrap().starts_with(&node.expected()));
+    }
 }
 
 #[test]
 fn damaged_block_is_reported_and_repaired() {
-    detects(Mutation::ChecksumIgnored, || {
-        let [mut node, mut other] = [KEEP_ALL; 2].map(Node::new);
-        for node in [&mut node, &mut other] {
-            node.run(60, 3).unwrap();
-            node.settle();
-        }
-        node.damage_block(2, |block| block.len() - 10);
-        node.repair_from(&other);
-        node.start().unwrap();
-        assert_eq!(node.messages().unwrap(), Some(node.expected()));
-    });
+    let [mut node, mut other] = [KEEP_ALL; 2].map(Node::new);
+    for node in [&mut node, &mut other] {
+        node.run(60, 3).unwrap();
+        node.settle();
+    }
+    node.damage_block(2, |block| block.len() - 10);
+    node.repair_from(&other);
+    node.start().unwrap();
+    assert_eq!(node.messages().unwrap(), Some(node.expected()));
 }
 
 /// The first block has the oldest records of its topics, and the other one has records with predecessors.
@@ -431,10 +429,8 @@ fn user_that_has_filled_the_disk_is_refused_until_its_messages_are_gone() {
     node.files[1].set_volume(Some(((8 << 20) + 200_000, 1 << 30)));
     node.settle();
     let status = node.store().status();
-    assert!(
-        status.space == Space::Enough && status.refused_bytes.contains(status.cell_key, UserId::default()),
-        "{status:?}"
-    );
+    assert_eq!(status.space, Space::Enough);
+    assert!(status.refused_bytes.contains(status.cell_key, UserId::default()), "{status:?}");
     (0..20).for_each(|_| node.settle());
     assert!(node.store().status().refused_bytes.is_empty());
 }
@@ -454,13 +450,11 @@ fn sweeps_free_the_space_of_displaced_and_old_messages() {
 
 #[test]
 fn sweep_keeps_a_message_whose_successor_is_not_committed() {
-    detects(Mutation::RetentionCountsTail, || {
-        let mut node = Node::new(Retention { messages: 1, ..KEEP_ALL });
-        node.run(100, 1).unwrap();
-        node.write(vec![Change::Append(vec![node.entry("topic.0")])]).unwrap();
-        (0..20).for_each(|_| node.wait(Duration::from_hours(24)).unwrap());
-        assert_eq!(node.messages().unwrap(), Some(node.expected()));
-    });
+    let mut node = Node::new(Retention { messages: 1, ..KEEP_ALL });
+    node.run(100, 1).unwrap();
+    node.write(vec![Change::Append(vec![node.entry("topic.0")])]).unwrap();
+    (0..20).for_each(|_| node.wait(Duration::from_hours(24)).unwrap());
+    assert_eq!(node.messages().unwrap(), Some(node.expected()));
 }
 
 #[test]
@@ -531,14 +525,12 @@ fn deleted_replica_leaves_no_blocks() {
 /// D18: otherwise a disk that went back would be trusted after one start and one orderly stop.
 #[test]
 fn close_vouches_only_for_replicas_that_its_process_has_proven() {
-    detects(Mutation::UnprovenReplicaClosed, || {
-        let mut node = Node::new(KEEP_ALL);
-        node.publish("a").unwrap();
-        node.store().close(Incarnation(1)).unwrap();
-        assert_eq!(node.restore().unwrap()[&PARTITION].closed_by, Some(Incarnation(1)));
-        node.store().close(Incarnation(2)).unwrap();
-        assert_eq!(node.restore().unwrap()[&PARTITION].closed_by, Some(Incarnation(1)));
-    });
+    let mut node = Node::new(KEEP_ALL);
+    node.publish("a").unwrap();
+    node.store().close(Incarnation(1)).unwrap();
+    assert_eq!(node.restore().unwrap()[&PARTITION].closed_by, Some(Incarnation(1)));
+    node.store().close(Incarnation(2)).unwrap();
+    assert_eq!(node.restore().unwrap()[&PARTITION].closed_by, Some(Incarnation(1)));
 }
 
 #[test]

@@ -56,7 +56,9 @@ fn crashed_node() -> Node {
 fn intact_store_is_copied_with_its_journal_and_its_id() {
     let mut node = crashed_node();
     let report = node.salvage().unwrap();
-    assert!(report.messages == 405 && report.lost.is_empty() && !report.is_journal_lost, "{report:?}");
+    assert_eq!(report.messages, 405);
+    assert_eq!(report.lost, []);
+    assert!(!report.is_journal_lost);
     assert_eq!((node.store().id(), node.messages().unwrap()), (StoreId(1), Some(node.expected())));
 }
 
@@ -95,8 +97,9 @@ fn any_zeroed_page_loses_only_what_is_reported() {
         node.edit(MESSAGES, |bytes| bytes[page * PAGE_BYTES..][..PAGE_BYTES].fill(0));
         let report = node.salvage().unwrap_or_else(|error| panic!("page {page}: {error}"));
         let mut expected = node.expected();
-        expected
-            .retain(|(offset, _)| !report.lost.iter().any(|it| it.after.0 < *offset && *offset <= it.to.0));
+        expected.retain(|(offset, _)| {
+            !report.lost.iter().any(|lost| lost.after.0 < *offset && *offset <= lost.to.0)
+        });
         assert!(node.messages_after_repair() == expected, "page {page}: {report:?}");
         // No more than the messages on that page are lost.
         assert!(expected.len() > 405 - PAGE_BYTES / 48, "page {page}: {report:?}");
@@ -136,7 +139,7 @@ fn damaged_journal_gives_the_copy_a_new_id() {
 fn damage_summaries(node: &mut Node) {
     // Only the heads in the summaries have a topic without a body after it.
     node.edit(MESSAGES, |bytes| {
-        let has = |page: &[u8], text: &[u8]| page.windows(text.len()).any(|it| it == text);
+        let has = |page: &[u8], text: &[u8]| page.windows(text.len()).any(|window| window == text);
         for page in
             bytes.chunks_mut(PAGE_BYTES).filter(|page| has(page, b"topic.") && !has(page, b"message "))
         {
@@ -156,9 +159,9 @@ fn rebuilt_replica_admits_that_any_topic_may_have_had_messages_in_a_lost_block()
     damage_summaries(&mut node);
     let [lost] = node.salvage().unwrap().lost[..] else { panic!("one block is lost") };
     let before = node.read(ReadKind::Snapshot(Offset(0)), lost.after).unwrap();
-    assert!(
-        matches!(before, ReadResult::Chunk(chunk) if chunk.evicted_to == lost.after && chunk.to > Offset(0))
-    );
+    let ReadResult::Chunk(chunk) = before else { panic!("{before:?} is not a chunk") };
+    assert_eq!(chunk.evicted_to, lost.after);
+    assert!(chunk.to > Offset(0));
 }
 
 #[test]
@@ -190,6 +193,6 @@ fn copy_has_no_bytes_of_purged_messages() {
     node.write(vec![Change::Append(vec![Arc::new(marker)]), Change::Commit(Offset(101))]).unwrap();
     node.salvage().unwrap();
     for file in &node.files {
-        assert!(!file.copy().windows(9).any(|it| it == b"message 0"));
+        assert!(!file.copy().windows(9).any(|window| window == b"message 0"));
     }
 }

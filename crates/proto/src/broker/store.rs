@@ -10,6 +10,8 @@
 //! There is no index of messages by topic. Each record names the one before it in its topic, and the *head* of each topic names the last
 //! one. The heads are in memory until they fill their budget.
 //!
+//! A range of offsets always excludes its first bound (`after` or `from`) and includes its second one (`to`).
+//!
 //! | module | what it does |
 //! | --- | --- |
 //! | `block` | encodes records, and collects them into blocks |

@@ -1,10 +1,12 @@
 //! [`Scan`]: the labels of all sectors of a journal, from which a start learns where the journal ends and why (D15).
+//!
+//! The *label* of a sector says which part of which batch it has. A disk writes a sector as a whole or not at
+//! all, so a power loss leaves valid sectors of older batches, and only damage leaves invalid ones.
 
 use super::sector::{self, Label};
 use super::{Batch, Mark, PAGE_SECTORS, Ring};
 use crate::disk::{Disk, SECTOR_BYTES, read_or_zero};
 use crate::error::StorageError;
-use multibeam_proto::mutations::{self, Mutation};
 use std::ops::Range;
 
 /// What follows the last complete batch.
@@ -41,7 +43,8 @@ impl Scan {
 
     /// The batch that begins at a mark and the number of its sectors, if it is complete.
     pub(super) fn batch_at(&self, disk: &dyn Disk, mark: Mark) -> Result<Option<(Batch, u64)>, StorageError> {
-        let Some(Label { count, .. }) = self.label(mark.sector).filter(|it| it.batch == mark.batch) else {
+        let Some(Label { count, .. }) = self.label(mark.sector).filter(|label| label.batch == mark.batch)
+        else {
             return Ok(None);
         };
         let mut encoded = Vec::new();
@@ -50,32 +53,39 @@ impl Scan {
             for (place, bytes) in range.clone().zip(&read_sectors(disk, range)?) {
                 match sector::decode(self.ring.id, place, bytes) {
                     Some((label, payload)) if label == expected => encoded.extend_from_slice(payload),
+                    // The write was torn or the sector is damaged. `Scan::ending` tells which.
                     Some(_) | None => return Ok(None),
                 }
                 expected.index += 1;
             }
         }
         let batch = postcard::from_bytes(&encoded)
-            .map_err(|_| StorageError::damaged("a batch of its journal can't be decoded"))?;
+            .map_err(|_| StorageError::fatal_damage("a batch of its journal can't be decoded"))?;
         Ok(Some((batch, count.into())))
     }
 
     /// Says why there is no complete batch at a mark.
     pub(super) fn ending(&self, end: Mark) -> Ending {
         let valid = || self.labels.iter().flatten();
-        let count = valid().find(|it| it.batch == end.batch).map_or(PAGE_SECTORS, |it| it.count.into());
-        let is_damaged = (end.sector..end.sector + count).any(|sector| self.label(sector).is_none());
         if valid().next().is_none() {
-            Ending::Foreign
-        } else if end.previous > 0 && self.label(end.sector - 1).is_some_and(|it| it.batch < end.previous) {
-            Ending::Outdated
-        } else if valid().any(|it| it.batch > end.batch) && !mutations::on(Mutation::DamagedBatchSkipped) {
-            Ending::BatchMissing
-        } else if is_damaged && !mutations::on(Mutation::DamageTakenForTornWrite) {
-            Ending::LastBatchDamaged
-        } else {
-            Ending::Intact
+            return Ending::Foreign;
         }
+        // The batch before the mark was synced, so its last sector can be older only in an older copy of the
+        // file.
+        if end.previous > 0 && self.label(end.sector - 1).is_some_and(|label| label.batch < end.previous) {
+            return Ending::Outdated;
+        }
+        // A batch is written only after the one before it is synced. So the incomplete one was acknowledged,
+        // and taking it for the end would silently drop it and all later ones.
+        if valid().any(|label| label.batch > end.batch) {
+            return Ending::BatchMissing;
+        }
+        // Any sector of the next batch tells its length. If there is none, a batch of one page may have been
+        // destroyed.
+        let label_of_next = valid().find(|label| label.batch == end.batch);
+        let sectors = label_of_next.map_or(PAGE_SECTORS, |label| label.count.into());
+        let is_damaged = (end.sector..end.sector + sectors).any(|sector| self.label(sector).is_none());
+        if is_damaged { Ending::LastBatchDamaged } else { Ending::Intact }
     }
 
     /// The first sector of each page that has a damaged one.

@@ -4,7 +4,7 @@
 //! partition that is being read wait, because they would remove messages whose replacements come after the end of the backup.
 
 use super::source::ReplicaSource;
-use super::{MessageStore, lock};
+use super::{MessageStore, for_log, lock};
 use crate::backup::{Cursor, Page, Section};
 use crate::error::StorageError;
 use multibeam_proto::replication::{Entry, SnapshotChunk};
@@ -16,6 +16,7 @@ use multibeam_wire::{Generation, Offset};
 use redb::ReadableDatabase;
 use std::sync::Arc;
 use std::time::Duration;
+use tracing::debug;
 
 /// A page ends after this many bytes. It may share a link between two nodes with the consensus.
 const PAGE_BYTES_MAX: usize = 2 << 20;
@@ -41,7 +42,8 @@ pub(super) struct SweepPause {
 }
 
 impl SweepPause {
-    pub(super) fn continues(&mut self, now: Time) -> bool {
+    /// Whether the pause still holds. The first call after each page starts its timeout.
+    pub(super) fn poll_is_active(&mut self, now: Time) -> bool {
         now < *self.until.get_or_insert(now + NEXT_PAGE_MAX)
     }
 }
@@ -52,7 +54,8 @@ pub enum ExportError {
     #[error("the replica is behind, has moved to another node, or has begun a new generation")]
     Gone,
     #[error(
-        "a block of messages is damaged, and is being repaired or given up; repeat the command in a few seconds"
+        "a block of messages is damaged, and is being repaired or given up; repeat the command in a few \
+         seconds"
     )]
     Damaged,
     #[error(transparent)]
@@ -64,11 +67,8 @@ impl MessageStore {
     #[must_use]
     pub fn commit(&self, partition: PartitionId, generation: Generation) -> Option<Offset> {
         let state = lock(&self.state);
-        state
-            .replicas
-            .get(&partition)
-            .filter(|(_, log)| log.generation() == generation)
-            .map(|(_, log)| log.commit())
+        let log = &state.replicas.get(&partition)?.log;
+        (log.generation() == generation).then(|| log.commit())
     }
 
     /// Prepares a store that no node runs for [`MessageStore::export_offline`], with the classes that it has seen last. Returns `None`
@@ -97,6 +97,7 @@ impl MessageStore {
                 Err(ExportError::Damaged) => {}
                 result => return result,
             }
+            // A repair without messages replaces the block by an empty one, which readers report as a gap.
             let give_up = |damage: &Damage| {
                 let Damage { from, to, .. } = *damage;
                 (*damage, SnapshotChunk { from, to, evicted_to: to, ..SnapshotChunk::default() })
@@ -104,6 +105,8 @@ impl MessageStore {
             let repairs = self.status().damaged.iter().map(give_up).collect();
             self.write(vec![Write { context: context.clone(), changes: Vec::new(), repairs }])?;
             self.maintain(context.clock.now)?;
+            // The repair was not stored, for example for lack of space, so another attempt would loop for
+            // ever.
             if !self.status().damaged.is_empty() {
                 return Err(ExportError::Damaged);
             }
@@ -131,8 +134,10 @@ impl MessageStore {
             lock(&self.state).failure.get_or_insert_with(|| error.clone());
         }
         if page.as_ref().is_ok_and(|page| page.next.is_none()) {
+            debug!(partition = %for_log(cursor.partition), "resuming sweeps after the last page of a backup");
             lock(&self.state).exported.remove(&cursor.partition);
         }
+        // The replica may have been emptied during the read, and the page would then silently lack messages.
         if has_all() { page } else { Err(ExportError::Gone) }
     }
 
@@ -145,10 +150,12 @@ impl MessageStore {
         // A step of a sweep that is running holds this lock.
         let _catalog = lock(&self.catalog);
         let since = self.commit(cursor.partition, cursor.generation).ok_or(ExportError::Gone)?;
+        debug!(partition = %for_log(cursor.partition), since = since.0, "pausing sweeps for a backup");
         lock(&self.state).exported.insert(cursor.partition, SweepPause { since, until: None });
         Ok(since)
     }
 
+    /// Reads the page of messages that begins after an offset.
     fn export_messages(
         &self,
         context: &Context,
@@ -186,6 +193,7 @@ impl MessageStore {
         });
         values.sort_unstable_by(|(_, one), (_, other)| one.topic.cmp(&other.topic));
         let mut bytes = 0;
+        // The value that exceeds the limit is still included, so that each page has at least one.
         let fitting = values.iter().take_while(|(_, value)| {
             let fits = bytes < PAGE_BYTES_MAX;
             bytes += value.bytes();
@@ -215,6 +223,7 @@ impl MessageStore {
             Some(listed) => {
                 listed.read(&self.messages.begin_read().map_err(StorageError::from)?, source.number)?
             }
+            // The replica has not been flushed yet.
             None => Summary::default(),
         };
         let values_at = source

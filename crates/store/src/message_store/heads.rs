@@ -1,7 +1,10 @@
 //! Keeps the heads of topics within their budget, and finds the archived ones that a batch needs (K3).
+//!
+//! The *head* of a topic names its last record, so a message can only be applied while that head is in
+//! memory. Idle heads are *archived*: they move to head blocks in the file.
 
 use super::source::{ReplicaSource, Unreadable};
-use super::state::State;
+use super::state::{Replica, State};
 use super::{MessageStore, lock};
 use crate::catalog::head_block_key;
 use crate::error::StorageError;
@@ -29,7 +32,9 @@ pub(super) enum Pressure {
 
 impl Pressure {
     pub(super) fn of(used: usize, bytes_max: usize) -> Self {
-        match used.saturating_sub(bytes_max - bytes_max / 4).div_ceil((bytes_max / 8).max(LEVEL_BYTES_MIN)) {
+        let excess_bytes = used.saturating_sub(bytes_max - bytes_max / 4);
+        let level_bytes = (bytes_max / 8).max(LEVEL_BYTES_MIN);
+        match excess_bytes.div_ceil(level_bytes) {
             0 => Self::None,
             1 => Self::Archiving,
             2 => Self::Urgent,
@@ -66,7 +71,7 @@ impl State {
                 return Ok(());
             }
             for (partition, missing) in missing {
-                let (number, _) = self.replicas[&partition];
+                let number = self.replicas[&partition].number;
                 let read = |id| read(head_block_key(number, id)).map(|block| Some(Arc::new(block)));
                 fetched.entry(partition).or_default().fetch(missing, read)?;
             }
@@ -82,12 +87,15 @@ impl State {
         let nothing = FetchedHeads::default();
         let mut all = BTreeMap::new();
         for (partition, change) in &batch.changes {
-            let Some((_, log)) = self.replicas.get_mut(partition) else { continue };
+            // A replica that this batch creates has no archived heads.
+            let Some(Replica { log, .. }) = self.replicas.get_mut(partition) else { continue };
             let mut missing: MissingHeads = all.remove(partition).unwrap_or_default();
             let bytes_before = log.head_bytes();
             log.load_heads_for(change, fetched.get(partition).unwrap_or(&nothing), &mut missing);
             self.head_bytes += log.head_bytes() - bytes_before;
-            all.extend((!missing.is_empty()).then_some((*partition, missing)));
+            if !missing.is_empty() {
+                all.insert(*partition, missing);
+            }
         }
         all
     }
@@ -103,11 +111,13 @@ impl MessageStore {
             if missing.is_empty() {
                 return Ok(state);
             }
+            // The state must not be locked while the file is read. Maintenance may archive other heads
+            // meanwhile, so all are checked again.
             drop(state);
             for (partition, missing) in missing {
                 let mut source = ReplicaSource::new(self, partition).expect("only a write removes a replica");
                 let result = fetched.entry(partition).or_default().fetch(missing, |id| source.head_block(id));
-                result.or_else(Unreadable::into_failure)?;
+                result.or_else(Unreadable::fail_if_fatal)?;
             }
         }
     }
@@ -122,16 +132,19 @@ impl MessageStore {
         while bytes < bytes_max
             && let Some(partition) = self.next_archived(context, horizon_ms)
         {
+            // A write may have deleted the replica since it was chosen.
             let Some(mut source) = ReplicaSource::new(self, partition) else { continue };
             let retention = context.classes.class(partition.class).retain;
             match store::archive_heads(&mut source, retention, horizon_ms, self.settings.sweeps.block_bytes) {
                 Ok(written) => bytes += written,
-                Err(error) => error.into_failure()?,
+                Err(error) => error.fail_if_fatal()?,
             }
         }
         Ok(bytes > 0)
     }
 
+    /// The replica in which to archive next: the one with the most heads if memory is short, and otherwise
+    /// one with empty heads that are overdue for deletion.
     fn next_archived(&self, context: &Context, horizon_ms: u64) -> Option<PartitionId> {
         let state = lock(&self.state);
         let next = if state.head_pressure(self.settings.topics_bytes_max) > Pressure::None {

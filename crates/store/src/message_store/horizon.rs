@@ -60,8 +60,10 @@ impl Horizon {
     /// The time at which ages are measured, if the wall clock shows `wall_ms`.
     pub(super) fn at(&self, now: Time, wall_ms: u64) -> u64 {
         let latest_ms = match self.advanced_at {
+            // A new store has no earlier time to compare with.
             _ if self.ms == 0 => wall_ms,
             Some(at) => self.ms + SPEED_MAX * now.since(at).as_millis() as u64,
+            // The store has just started, so the monotonic clock can't tell how long it was down.
             None if wall_ms <= self.ms + DOWNTIME_BELIEVED_MS => wall_ms,
             None => self.ms,
         };
@@ -84,14 +86,20 @@ impl Horizon {
         if is_store_empty {
             self.ms = wall_ms;
         } else if is_believed && wall_ms > self.ms {
-            self.jumped_from_ms = Some(std::mem::replace(&mut self.ms, wall_ms));
-        } else if is_believed && self.jumped_from_ms.take_if(|from_ms| wall_ms >= *from_ms).is_some() {
+            tracing::debug!(horizon_ms = self.ms, wall_ms, "believing a wall clock that has stayed ahead");
+            self.jumped_from_ms = Some(self.ms);
+            self.ms = wall_ms;
+        } else if is_believed && self.jumped_from_ms.is_some_and(|from_ms| wall_ms >= from_ms) {
+            tracing::debug!(horizon_ms = self.ms, wall_ms, "undoing a jump of the horizon");
+            self.jumped_from_ms = None;
             self.ms = wall_ms;
         } else {
+            // A wall clock that is behind does not take the horizon back.
             self.ms = self.at(now, wall_ms).max(self.ms);
         }
         let is_start = self.advanced_at.replace(now).is_none();
         let doubt = if is_start && wall_ms > self.ms { DOUBT_AT_START } else { DOUBT_MAX };
+        // The doubt runs from when the clocks began to differ, and ends as soon as they agree again.
         self.doubt_ends_at = (self.ms != wall_ms).then(|| self.doubt_ends_at.unwrap_or(now + doubt));
         self.ms.min(wall_ms)
     }

@@ -1,25 +1,38 @@
 //! Maintenance: all that changes the file of messages. Each step is one transaction of a bounded size.
+//!
+//! A *flush* stores what the batches of the journal have changed: new blocks, and a *summary* of each
+//! replica's state. A *checkpoint* merges the summaries of a replica. A *sweep* rewrites blocks without the
+//! messages that are no longer retained, and a *repair* replaces a block whose checksum is wrong. Ages are
+//! measured at the *horizon*, which is the present time as far as the store believes its wall clock.
 
 use super::heads::Pressure;
 use super::source::{ReplicaSource, Unreadable};
-use super::{MessageStore, SPACE_INTERVAL, lock};
+use super::{MessageStore, SPACE_INTERVAL, for_log, lock};
 use crate::catalog::{Catalog, Listed, head_block_key};
 use crate::error::{StorageError, catch_damage};
 use crate::settings::{SWEPT_PER_FLUSHED, StoreSettings};
 use crate::tables::{self, BLOCKS, begin_write};
-use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::store::{self, Context, Damage, Flush, Rewrite, Source, Space, Summary, SweepLimits};
 use multibeam_proto::{PartitionId, Time};
 use multibeam_wire::link::{Incarnation, StoreId};
 use redb::{ReadableDatabase, WriteTransaction};
 use std::sync::Arc;
 use std::time::Duration;
+use tracing::debug;
 
 /// Pause between the steps of long work, which leaves the disk to the journal and to readers.
 const STEP_PAUSE: Duration = Duration::from_millis(50);
 
 /// Replacements for the blocks of the replica with a number.
 type Rewrites = Vec<(u64, Rewrite)>;
+
+/// The repairs of one step.
+#[derive(Default)]
+struct Repairs {
+    rewrites: Rewrites,
+    /// The partitions whose damage ends once the rewrites are stored.
+    partitions: Vec<PartitionId>,
+}
 
 impl MessageStore {
     /// Does one step of the work that is due: repairs, sweeps, checkpoints, and a flush of the journal.
@@ -31,6 +44,7 @@ impl MessageStore {
         let mut catalog = lock(&self.catalog);
         self.check_space(now)?;
         let mut state = lock(&self.state);
+        // Before the first write, the store knows neither the classes nor the wall clock.
         let Some(context) = state.context.clone() else { return Ok(()) };
         let wall_ms = context.clock.wall_ms + now.since(context.clock.now).as_millis() as u64;
         let is_empty = state.logs().all(|(_, log)| log.is_empty());
@@ -43,7 +57,17 @@ impl MessageStore {
         catalog.horizon = state.horizon.stored();
         state.announce_horizon();
         // Free space matters more than the fixed end of a backup.
-        state.exported.retain(|_, pause| pause.continues(now) && !is_full);
+        state.exported.retain(|partition, pause| {
+            let continues = pause.poll_is_active(now) && !is_full;
+            if !continues {
+                debug!(
+                    partition = %for_log(*partition),
+                    is_full,
+                    "resuming sweeps before the end of a backup"
+                );
+            }
+            continues
+        });
         state.last_flush_bytes = 0;
         let can_flush = state.can_flush();
         drop(state);
@@ -97,13 +121,10 @@ impl MessageStore {
     /// See [`StorageError`].
     pub fn close(&self, process: Incarnation) -> Result<(), StorageError> {
         let mut catalog = lock(&self.catalog);
-        let state = lock(&self.state);
-        let proven = if mutations::on(Mutation::UnprovenReplicaClosed) {
-            state.replicas.keys().copied().collect()
-        } else {
-            state.proven.clone()
-        };
-        drop(state);
+        // Only a replica that has accepted a leader's tail in this process is known to be current. If the others were
+        // listed too, a disk that went back to a snapshot would be trusted after one start and one stop.
+        let proven = lock(&self.state).proven.clone();
+        debug!(proven = proven.len(), "closing the store");
         // A process that has never joined has no proven replica, and leaves the record of its predecessor.
         if !proven.is_empty() {
             catalog.closed = Some((process, proven));
@@ -128,6 +149,8 @@ impl MessageStore {
         lock(&self.state).failure.clone().map_or(Ok(()), Err)
     }
 
+    /// Flushes for the last time. If the volume has no space for that, the next start replays the journal
+    /// instead.
     fn finish(&self, catalog: &mut Catalog) -> Result<(), StorageError> {
         self.check_failure()?;
         if lock(&self.state).can_flush() {
@@ -137,7 +160,8 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Returns whether work is left.
+    /// Prepares repairs, sweeps and moves of heads, and stores their results with a flush if there are any,
+    /// or if a flush is due. Returns whether work is left.
     fn step(
         &self,
         catalog: &mut Catalog,
@@ -146,7 +170,7 @@ impl MessageStore {
         horizon_ms: u64,
         wall_ms: u64,
     ) -> Result<bool, StorageError> {
-        let (mut rewrites, repaired) = self.build_repairs(wall_ms)?;
+        let Repairs { mut rewrites, partitions: repaired } = self.build_repairs(wall_ms)?;
         let is_sweeping = self.sweep(context, horizon_ms, wall_ms, &mut rewrites)?;
         let has_archived = self.archive_heads(context, horizon_ms)?;
         let has_chores = |catalog: &Catalog| {
@@ -168,43 +192,57 @@ impl MessageStore {
             })?;
             state = lock(&self.state);
         }
+        // This follows the flush, because a read would otherwise still find the damaged block.
         repaired.into_iter().for_each(|partition| state.end_damage(partition));
         Ok(is_sweeping || has_chores(catalog))
     }
 
-    /// Turns the messages that other replicas have sent into blocks. Also returns their partitions.
-    fn build_repairs(&self, wall_ms: u64) -> Result<(Rewrites, Vec<PartitionId>), StorageError> {
-        let repairs = std::mem::take(&mut lock(&self.state).repairs);
-        let mut rewrites = Vec::new();
-        let mut repaired = Vec::new();
-        for (damage @ Damage { partition, from, .. }, chunk) in repairs {
+    /// Turns the messages that other replicas have sent into blocks.
+    fn build_repairs(&self, wall_ms: u64) -> Result<Repairs, StorageError> {
+        let received = std::mem::take(&mut lock(&self.state).repairs);
+        let mut repairs = Repairs::default();
+        for (damage @ Damage { partition, from, .. }, chunk) in received {
+            let log_ignored = |reason: &str| {
+                debug!(partition = %for_log(partition), after = from.0, reason, "ignoring a repair");
+            };
             // The source comes first, so that it is of the damaged generation if the damage is still listed afterwards.
-            let Some(mut source) = ReplicaSource::new(self, partition) else { continue };
+            let Some(mut source) = ReplicaSource::new(self, partition) else {
+                log_ignored("the replica was deleted");
+                continue;
+            };
             // Several replicas may have answered.
-            if repaired.contains(&partition) || !lock(&self.state).status.damaged.contains(&damage) {
+            if repairs.partitions.contains(&partition) || !lock(&self.state).status.damaged.contains(&damage)
+            {
+                log_ignored("the block is no longer damaged");
                 continue;
             }
             match store::repair(&mut source, &chunk, wall_ms) {
-                Ok(rewrite) => rewrites.push((source.number, rewrite)),
+                Ok(rewrite) => repairs.rewrites.push((source.number, rewrite)),
                 Err(error) => {
-                    error.into_failure()?;
+                    error.fail_if_fatal()?;
+                    log_ignored("the replica was replaced meanwhile");
                     continue;
                 }
             }
             let mut state = lock(&self.state);
-            repaired.push(partition);
-            let partition = multibeam_wire::PartitionId(partition.number());
+            repairs.partitions.push(partition);
+            let partition = for_log(partition);
             let after = from.0;
             let to = chunk.to.0;
             if chunk.evicted_to > from && chunk.retained.is_empty() {
                 state.metrics.lost_blocks += 1;
-                tracing::error!(%partition, after, to, "no replica has the messages of a damaged block, so subscribers get a gap for them");
+                tracing::error!(
+                    %partition,
+                    after,
+                    to,
+                    "no replica has the messages of a damaged block, so subscribers get a gap for them"
+                );
             } else {
                 state.metrics.repaired_blocks += 1;
                 tracing::info!(%partition, after, to, "a damaged block was repaired from another replica");
             }
         }
-        Ok((rewrites, repaired))
+        Ok(repairs)
     }
 
     /// Advances the sweeps that are due, until it has read the bytes of one step. Returns whether it has done anything.
@@ -221,6 +259,7 @@ impl MessageStore {
         let purge_interval = if is_scarce { Duration::ZERO } else { self.settings.sweeps.purge_interval };
         let step_bytes =
             state.paced(self.settings.sweeps.step_bytes).max(SWEPT_PER_FLUSHED * state.unflushed_bytes);
+        // A sweep would stop at a damaged block, and would remove messages that a running backup still needs.
         let partitions = state.replicas.keys().filter(|id| {
             context.classes.contains(**id) && !state.is_damaged(**id) && !state.exported.contains_key(*id)
         });
@@ -240,8 +279,16 @@ impl MessageStore {
             }
             let limits =
                 SweepLimits { purge_interval, step_bytes: step_bytes - read_bytes, ..self.settings.sweeps };
+            // A write may delete or replace the replica at any time, and it then needs no sweep.
             let Some(mut source) = ReplicaSource::new(self, partition) else { continue };
-            let is_due = source.with_log(|log| log.needs_sweep(horizon_ms, &limits));
+            let is_due = source.with_log(|log| {
+                let was_sweeping = log.is_sweeping();
+                let is_sweeping = log.begin_sweep_if_due(horizon_ms, &limits);
+                if is_sweeping && !was_sweeping {
+                    debug!(partition = %for_log(partition), bytes = log.bytes(), "beginning a sweep");
+                }
+                is_sweeping
+            });
             if !is_due.unwrap_or(false) {
                 continue;
             }
@@ -249,11 +296,19 @@ impl MessageStore {
             let result = store::sweep(&mut source, horizon_ms, wall_ms, &limits, &mut rewrite);
             let kept_bytes: usize = rewrite.blocks.iter().map(|block| block.bytes()).sum();
             match result {
-                Ok(()) | Err(Unreadable::Damaged) if !rewrite.removed.is_empty() => {
+                // The blocks before one that needs a repair are swept, and their heads already say so.
+                Ok(()) | Err(Unreadable::NeedsRepair) if !rewrite.removed.is_empty() => {
+                    debug!(
+                        partition = %for_log(partition),
+                        blocks = rewrite.removed.len(),
+                        to = rewrite.removed.last().map(|to| to.0),
+                        kept_bytes,
+                        "replacing swept blocks"
+                    );
                     rewrites.push((source.number, rewrite))
                 }
-                Ok(()) | Err(Unreadable::Damaged | Unreadable::Gone) => {}
-                Err(Unreadable::Failed(error)) => return Err(error),
+                Ok(()) | Err(Unreadable::NeedsRepair | Unreadable::Gone) => {}
+                Err(Unreadable::Fatal(error)) => return Err(error),
             }
             read_bytes += source.read_bytes.max(2 * kept_bytes);
         }
@@ -282,6 +337,7 @@ impl MessageStore {
                     self.settings.numbers_max / partitions,
                     self.settings.idempotency_window,
                 );
+                debug!(partition = %for_log(listed.partition), "writing a checkpoint");
                 listed.set_checkpoint(transaction, *number, &merged)?;
             }
         }
@@ -301,6 +357,8 @@ impl MessageStore {
         catalog: &mut Catalog,
         rewrites: Rewrites,
     ) -> Result<Vec<(u64, Summary)>, StorageError> {
+        // The changes of all replicas and the mark in the journal are taken under one lock, so that a start replays
+        // exactly the batches that this flush lacks.
         let mut state = lock(&self.state);
         catalog.flushes += 1;
         catalog.flushed = state.applied;
@@ -309,28 +367,27 @@ impl MessageStore {
         if let Some(context) = &state.context {
             catalog.classes = Some((context.epoch, Arc::clone(&context.classes)));
         }
-        let is_current =
-            |number: &u64, partition| state.replicas.get(partition).is_some_and(|(own, _)| own == number);
+        // A replica that was deleted or reset leaves the catalog now. Later steps remove its blocks.
+        let is_current = |number: &u64, partition| {
+            state.replicas.get(partition).is_some_and(|replica| replica.number == *number)
+        };
         let former: Vec<u64> = catalog
             .replicas
             .iter()
-            .filter(|(number, it)| !is_current(number, &it.partition))
+            .filter(|(number, listed)| !is_current(number, &listed.partition))
             .map(|(number, _)| *number)
             .collect();
-        let flushes = state
-            .replicas
-            .iter_mut()
-            .filter_map(|(partition, (number, log))| Some((*partition, *number, log.begin_flush()?)));
+        let flushes = state.replicas.iter_mut().filter_map(|(partition, replica)| {
+            Some((*partition, replica.number, replica.log.begin_flush()?))
+        });
         let flushes: Vec<(PartitionId, u64, Flush)> = flushes.collect();
         let batch_bytes = state.unflushed_bytes;
-        if mutations::on(Mutation::JournalTrimmedEarly) {
-            state.flushed = catalog.flushed;
-        }
         drop(state);
 
         catalog.replicas.retain(|number, _| !former.contains(number));
         catalog.garbage.extend(former);
         let mut table = transaction.open_table(BLOCKS)?;
+        // The old blocks go first, because a new one may have the same key.
         for (number, rewrite) in &rewrites {
             rewrite.removed.iter().try_for_each(|to| table.remove((*number, to.0)).map(drop))?;
         }
@@ -358,10 +415,15 @@ impl MessageStore {
 
         let mut state = lock(&self.state);
         for (partition, number, flush) in &flushes {
-            if let Some((_, log)) = state.replicas.get_mut(partition).filter(|(own, _)| own == number) {
-                log.end_flush(flush);
+            // A write may have replaced the replica while the state was not locked.
+            if let Some(replica) =
+                state.replicas.get_mut(partition).filter(|replica| replica.number == *number)
+            {
+                replica.log.end_flush(flush);
             }
         }
+        // Only now may the journal overwrite these batches. Before the commit, a power loss would have left
+        // them in neither file (D14).
         state.flushed = catalog.flushed;
         state.stored_classes = catalog.classes.clone().map(|(_, classes)| classes);
         state.unflushed_bytes -= batch_bytes;

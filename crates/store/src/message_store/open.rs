@@ -44,6 +44,7 @@ impl MessageStore {
         entropy: Entropy,
     ) -> Result<(Self, Restored), StorageError> {
         let is_new = disk.is_empty()?;
+        // The journal is created second, so this is no interrupted creation. A new store would hide the loss.
         if is_new && !journal.is_empty()? {
             return Err(StorageError::Incomplete("the file 'messages' is missing or empty"));
         }
@@ -65,8 +66,10 @@ impl MessageStore {
         }
         let journal = open_journal(journal, &transaction, &mut catalog, &mut state, &settings, entropy)?;
         drop(transaction);
+        // The flush below has to succeed on a full volume too.
         journal.release_spare_space()?;
-        // Only what this process applies shows that a replica is proven.
+        // The replay has applied OPENs of an earlier process. Only one that this process accepts proves that the disk
+        // has not gone back to an earlier state.
         state.proven.clear();
         state.announce_horizon();
         let store = Self {
@@ -82,6 +85,7 @@ impl MessageStore {
         let flushed = store.flush_now(&mut lock(&store.catalog))?;
         lock(&store.journal).clear_damage()?;
         lock(&store.journal).hold_spare_space();
+        // These summaries have what the replay of the journal has changed.
         for (number, summary) in flushed {
             summaries.entry(number).or_default().merge(summary);
         }
@@ -123,7 +127,7 @@ fn open_journal(
     if disk.is_empty()? {
         return Err(StorageError::Incomplete("the file 'journal' is missing or empty"));
     }
-    let read = |key| Ok(tables::read_document(messages, key)?.0);
+    let read = |key| Ok(tables::read_document(messages, key)?.value);
     let replay = |batch: &_| state.replay(batch, settings.sweeps.block_bytes, read);
     let (journal, ending) = Journal::open(disk, ring, catalog.flushed, replay)?;
     match ending {
@@ -131,24 +135,30 @@ fn open_journal(
         Ending::Foreign => {
             return Err(StorageError::Incomplete("the file 'journal' is erased or belongs to another store"));
         }
+        // After an orderly stop, the file of messages has all batches, so the end of the journal does not
+        // matter.
         Ending::Outdated if catalog.is_journal_obsolete => {}
         Ending::Outdated => {
             return Err(StorageError::Incomplete("the file 'journal' is older than the file 'messages'"));
         }
         Ending::BatchMissing => {
-            return Err(StorageError::damaged("a batch of its journal is missing or has a wrong checksum"));
+            return Err(StorageError::fatal_damage(
+                "a batch of its journal is missing or has a wrong checksum",
+            ));
         }
         Ending::LastBatchDamaged if catalog.is_journal_obsolete => {}
         Ending::LastBatchDamaged => {
             tracing::error!(
-                "the end of the journal is damaged, so this node may have lost its last messages; they are copied from other \
-                 replicas if there are any, and otherwise subscribers get a gap; check the disk"
+                "the end of the journal is damaged, so this node may have lost its last messages; they are \
+                 copied from other replicas if there are any, and otherwise subscribers get a gap; check the \
+                 disk"
             );
             // The cluster then takes these replicas for lost, and uses their logs only to begin new generations (D7, D19).
             catalog.store_id = entropy.store_id.0;
             catalog.closed = None;
         }
     }
+    // The flush of the start stores this before any batch is appended.
     catalog.is_journal_obsolete = false;
     state.ring_bytes = ring.bytes();
     state.applied = journal.end();

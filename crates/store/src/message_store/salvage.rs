@@ -6,7 +6,7 @@
 mod loose_pages;
 mod remains;
 
-use super::state::State;
+use super::state::{self, State};
 use crate::catalog::{Catalog, Listed, head_block_key};
 use crate::disk::Disk;
 use crate::error::StorageError;
@@ -18,7 +18,7 @@ use multibeam_proto::store::{Block, HeadBlock, SalvagedLog, StoredLog, Summary};
 use multibeam_wire::link::StoreId;
 use multibeam_wire::{Generation, Offset};
 use redb::{Database, WriteTransaction};
-use remains::Remains;
+use remains::{FoundCatalog, Remains};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -98,7 +98,7 @@ fn load(
     report: &mut Salvage,
 ) -> Result<(Catalog, BTreeMap<PartitionId, Replica>), StorageError> {
     let block_bytes = settings.sweeps.block_bytes;
-    let (mut catalog, is_latest) = source.catalog()?;
+    let FoundCatalog { mut catalog, is_latest } = source.catalog()?;
     let mut state = State::new(&catalog, settings);
     let mut summaries = BTreeMap::new();
     let mut replicas = BTreeMap::new();
@@ -125,6 +125,7 @@ fn load(
             }
             // The changes in the journal may not continue what is left, so they are not applied to this replica.
             let log = SalvagedLog::incomplete(merged, generation, catalog.cell_key);
+            // A lost summary may have had a higher commit offset, so all blocks that can be found are copied.
             let flushed_to = Offset(u64::MAX);
             replicas
                 .insert(partition, Replica { number, generation, log, flushed_to, unflushed: Vec::new() });
@@ -140,7 +141,7 @@ fn load(
         // A later catalog may have had batches that were too large for the journal.
         report.is_journal_lost = !is_intact || !is_latest;
     }
-    for (partition, (number, log)) in state.replicas {
+    for (partition, state::Replica { number, log }) in state.replicas {
         let generation = log.generation();
         let flushed_to = log.flushed_to();
         let (log, unflushed) = SalvagedLog::complete(summaries.remove(&number).unwrap_or_default(), log);
@@ -174,6 +175,8 @@ impl<'a> Writer<'a> {
         Ok(writer)
     }
 
+    /// Copies the blocks of a replica in order, and then its head blocks and a checkpoint. Returns its entry
+    /// for the catalog.
     fn copy_replica(
         &mut self,
         source: &Remains,
@@ -185,11 +188,12 @@ impl<'a> Writer<'a> {
         let mut unflushed = unflushed.into_iter();
         let mut reached = Offset(0);
         loop {
-            let block = source.block(number, reached, flushed_to)?.map(Arc::new).or_else(|| unflushed.next());
+            let from_file = source.block(number, reached, flushed_to)?;
+            let block = from_file.map(Arc::new).or_else(|| unflushed.next());
             let next = block.as_ref().map_or(log.end(reached), |block| block.from);
             if next > reached {
                 report.lost.push(LostRange { partition, generation, after: reached, to: next });
-                // An empty value has no valid checksum.
+                // An empty value has no valid checksum, so the node will ask other replicas for this range.
                 self.insert((number, next.0), &[])?;
                 log.skip(next);
                 reached = next;
@@ -222,6 +226,7 @@ impl<'a> Writer<'a> {
         self.commit()
     }
 
+    /// The open transaction. One is begun if there is none.
     fn transaction(&mut self) -> Result<&WriteTransaction, StorageError> {
         let transaction = self.transaction.take().map_or_else(|| tables::begin_write(self.database), Ok)?;
         Ok(self.transaction.insert(transaction))

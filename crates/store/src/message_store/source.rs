@@ -1,37 +1,54 @@
 //! [`ReplicaSource`]: finds the blocks of one replica in memory or in the file, and checks them.
+//!
+//! There are two kinds of damage. If only the checksum of a block is wrong, the keys still tell its range of
+//! offsets, and another replica can *repair* it while the node runs. If the structure of the file is wrong,
+//! such as a key or a page of redb, the damage is *fatal*: the node stops, and needs a salvage.
 
-use super::{MessageStore, lock};
+use super::state::Replica;
+use super::{MessageStore, for_log, lock};
 use crate::catalog::head_block_key;
 use crate::error::{StorageError, catch_damage};
-use crate::tables::{self, BLOCKS};
+use crate::tables::{self, BLOCKS, Document};
 use multibeam_proto::PartitionId;
 use multibeam_proto::store::{Block, Damage, HeadBlock, HeadBlockId, Source, StoredLog};
 use multibeam_wire::{Generation, Offset};
 use redb::ReadableDatabase;
 use std::sync::Arc;
 
+/// Why a block can't be read.
 #[derive(Debug)]
 pub(super) enum Unreadable {
-    /// The block has a wrong checksum. The status of the store asks for its repair.
-    Damaged,
+    /// The block has a wrong checksum. The status of the store now asks for a repair, and the store goes on.
+    NeedsRepair,
     /// The replica has been deleted, or has begun another generation.
     Gone,
-    Failed(StorageError),
+    /// The disk has failed or the structure of the file is damaged, so the node has to stop.
+    Fatal(StorageError),
+}
+
+/// What the file has for an offset, if its structure is intact.
+enum FileBlock {
+    Intact(Block),
+    /// The value has a wrong checksum. Its range is taken from its key and from that of the block before.
+    WrongChecksum(Damage),
 }
 
 impl Unreadable {
     /// Returns an error only if the store can't go on.
-    pub(super) fn into_failure(self) -> Result<(), StorageError> {
+    pub(super) fn fail_if_fatal(self) -> Result<(), StorageError> {
         match self {
-            Self::Damaged | Self::Gone => Ok(()),
-            Self::Failed(error) => Err(error),
+            Self::NeedsRepair | Self::Gone => Ok(()),
+            Self::Fatal(error) => Err(error),
         }
     }
 }
 
+/// Access to the replica that a partition had when this was created. Once a write has deleted, reset or
+/// relabelled that replica, calls return [`Unreadable::Gone`].
 pub(super) struct ReplicaSource<'a> {
     store: &'a MessageStore,
     partition: PartitionId,
+    /// The first part of the replica's keys in the file.
     pub(super) number: u64,
     pub(super) generation: Generation,
     /// The size of the blocks that it has read from the file.
@@ -39,28 +56,41 @@ pub(super) struct ReplicaSource<'a> {
 }
 
 impl<'a> ReplicaSource<'a> {
+    /// Returns `None` if the store has no replica of the partition.
     pub(super) fn new(store: &'a MessageStore, partition: PartitionId) -> Option<Self> {
         let state = lock(&store.state);
-        let (number, log) = state.replicas.get(&partition)?;
+        let Replica { number, log } = state.replicas.get(&partition)?;
         Some(Self { store, partition, number: *number, generation: log.generation(), read_bytes: 0 })
     }
 
-    /// Reads the block that covers an offset. If it is damaged, this returns its range by the keys.
-    fn read(&mut self, offset: Offset) -> Result<Result<Block, Damage>, StorageError> {
+    /// Whether a replica of the partition is still the one that this source was created for.
+    fn is_same(&self, replica: &Replica) -> bool {
+        replica.number == self.number && replica.log.generation() == self.generation
+    }
+
+    /// Reads the block that covers an offset from the file. An error is fatal, unless the replica is gone.
+    fn read_from_file(&mut self, offset: Offset) -> Result<FileBlock, StorageError> {
         let blocks = self.store.messages.begin_read()?.open_table(BLOCKS)?;
+        // The blocks of a replica leave no offset out, so a hole means that the file has lost a key.
         let missing = || {
-            StorageError::damaged(format!("the messages at offset {} of a partition are missing", offset.0))
+            StorageError::fatal_damage(format!(
+                "the messages at offset {} of a partition are missing",
+                offset.0
+            ))
         };
+        // The key of a block has its last offset, so the first key from the offset on is the right one.
         let (key, value) =
             blocks.range((self.number, offset.0)..(self.number + 1, 0))?.next().ok_or_else(missing)??;
         self.read_bytes += value.value().len();
         if let Some(block) = tables::decode::<Block>(key.value(), value.value()) {
-            return if block.from < offset && offset <= block.to { Ok(Ok(block)) } else { Err(missing()) };
+            let covers_offset = block.from < offset && offset <= block.to;
+            return if covers_offset { Ok(FileBlock::Intact(block)) } else { Err(missing()) };
         }
         let before = blocks.range((self.number, 0)..(self.number, offset.0))?.next_back().transpose()?;
         let from = Offset(before.map_or(0, |(key, _)| key.value().1));
         let to = Offset(key.value().1);
-        Ok(Err(Damage { partition: self.partition, generation: self.generation, from, to }))
+        let damage = Damage { partition: self.partition, generation: self.generation, from, to };
+        Ok(FileBlock::WrongChecksum(damage))
     }
 }
 
@@ -68,33 +98,39 @@ impl Source for ReplicaSource<'_> {
     type Error = Unreadable;
 
     fn block(&mut self, offset: Offset) -> Result<Arc<Block>, Unreadable> {
-        // A block leaves the memory only once the file has it.
-        let flushes = lock(&self.store.state).metrics.flushes;
+        let flushes_before = lock(&self.store.state).metrics.flushes;
+        // A block leaves the memory only once the file has it, so looking in this order can't miss it.
         if let Some(block) = self.with_log(|log| log.unflushed_block(offset))? {
             return Ok(block);
         }
-        let result = catch_damage(|| self.read(offset));
+        let result = catch_damage(|| self.read_from_file(offset));
         let mut state = lock(&self.store.state);
         state.metrics.blocks_read += 1;
-        let flushed_to = match state.replicas.get(&self.partition) {
-            Some((number, log)) if (*number, log.generation()) == (self.number, self.generation) => {
-                log.flushed_to()
-            }
-            Some(_) | None => return Err(Unreadable::Gone),
+        // This comes before the result is examined. The blocks of a deleted replica are removed from the
+        // file, and that must not be taken for fatal damage.
+        let Some(replica) = state.replicas.get(&self.partition).filter(|replica| self.is_same(replica))
+        else {
+            return Err(Unreadable::Gone);
         };
-        match result.map_err(Unreadable::Failed)? {
-            Ok(block) => Ok(Arc::new(block)),
-            // It may have been repaired since.
-            Err(_) if state.metrics.flushes != flushes => {
-                drop(state);
-                self.block(offset)
-            }
-            Err(damage) if damage.from < offset && (offset..=flushed_to).contains(&damage.to) => {
-                state.add_damage(damage);
-                Err(Unreadable::Damaged)
-            }
-            Err(_) => Err(Unreadable::Failed(StorageError::damaged("the key of a block is wrong"))),
+        let flushed_to = replica.log.flushed_to();
+        let damage = match result.map_err(Unreadable::Fatal)? {
+            FileBlock::Intact(block) => return Ok(Arc::new(block)),
+            FileBlock::WrongChecksum(damage) => damage,
+        };
+        // A flush may have repaired the block since it was read. Reporting it would then ask for the repair
+        // of an intact block.
+        if state.metrics.flushes != flushes_before {
+            drop(state);
+            return self.block(offset);
         }
+        // No checksum has confirmed the keys. If their range is impossible, a repair would replace the wrong
+        // offsets.
+        let is_range_possible = damage.from < offset && (offset..=flushed_to).contains(&damage.to);
+        if !is_range_possible {
+            return Err(Unreadable::Fatal(StorageError::fatal_damage("the key of a block is wrong")));
+        }
+        state.add_damage(damage);
+        Err(Unreadable::NeedsRepair)
     }
 
     fn head_block(&mut self, id: HeadBlockId) -> Result<Option<Arc<HeadBlock>>, Unreadable> {
@@ -103,24 +139,32 @@ impl Source for ReplicaSource<'_> {
         }
         let key = head_block_key(self.number, id);
         match catch_damage(|| tables::read_document::<HeadBlock>(&self.store.messages.begin_read()?, key)) {
-            Ok((block, has_damaged_copy)) => {
-                let block = Arc::new(block);
+            Ok(Document { value, has_damaged_copy }) => {
+                let block = Arc::new(value);
+                // No other replica has the same head blocks, so the store repairs one from its own second
+                // copy.
                 if has_damaged_copy {
+                    tracing::debug!(
+                        partition = %for_log(self.partition),
+                        head_block = id.0,
+                        "storing a head block again, because one of its copies is damaged"
+                    );
                     self.with_log(|log| log.repair_head_block(id, Arc::clone(&block)))?;
                 }
                 Ok(Some(block))
             }
-            // A block leaves the file only after it has left the directory.
+            // A block leaves the file only after it has left the directory. So if the directory lacks it, it was replaced
+            // meanwhile, and otherwise both copies are lost.
             Err(_) if !self.with_log(|log| log.has_head_block(id))? => Ok(None),
-            Err(error) => Err(Unreadable::Failed(error)),
+            Err(error) => Err(Unreadable::Fatal(error)),
         }
     }
 
     fn with_log<T>(&mut self, work: impl FnOnce(&mut StoredLog) -> T) -> Result<T, Unreadable> {
         let mut state = lock(&self.store.state);
-        let replica = state.replicas.get_mut(&self.partition);
-        let replica =
-            replica.filter(|(number, log)| (*number, log.generation()) == (self.number, self.generation));
-        replica.map(|(_, log)| work(log)).ok_or(Unreadable::Gone)
+        match state.replicas.get_mut(&self.partition) {
+            Some(replica) if self.is_same(replica) => Ok(work(&mut replica.log)),
+            Some(_) | None => Err(Unreadable::Gone),
+        }
     }
 }

@@ -1,5 +1,6 @@
 //! [`State`]: what the store keeps in memory.
 
+use super::for_log;
 use super::horizon::Horizon;
 use crate::catalog::Catalog;
 use crate::disk::Usage;
@@ -13,6 +14,7 @@ use multibeam_proto::store::{
 use multibeam_proto::{ClassSet, PartitionId, Time};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tracing::debug;
 
 /// The reserve is at most this part of the volume.
 const RESERVE_PART: u64 = 10;
@@ -48,11 +50,20 @@ pub struct StoreMetrics {
     pub lost_blocks: u64,
 }
 
+/// A replica that the store has now.
+#[derive(Debug)]
+pub(super) struct Replica {
+    /// The first part of its keys in the file. A replica that is reset gets a new number, so that its old
+    /// blocks can be removed later.
+    pub(super) number: u64,
+    pub(super) log: StoredLog,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct State {
-    /// The replicas, each with its number in the file.
-    pub(super) replicas: BTreeMap<PartitionId, (u64, StoredLog)>,
-    /// The replicas that have applied an OPEN since the store was opened (D18).
+    pub(super) replicas: BTreeMap<PartitionId, Replica>,
+    /// The replicas that have accepted the tail of a leader (an OPEN) since the store was opened. That proves
+    /// that the disk has not gone back to an earlier state (D18).
     pub(super) proven: BTreeSet<PartitionId>,
     pub(super) last_number: u64,
     /// This setting can change while the store is open.
@@ -78,6 +89,7 @@ pub(super) struct State {
     pub(super) context: Option<Context>,
     /// The classes that the last flush has stored.
     pub(super) stored_classes: Option<Arc<ClassSet>>,
+    /// The messages that other replicas have sent for damaged blocks, until the next step of maintenance.
     pub(super) repairs: BTreeMap<Damage, SnapshotChunk>,
     /// An error that a backup has met, of which the store thread does not know yet.
     pub(super) failure: Option<StorageError>,
@@ -115,15 +127,17 @@ impl State {
     }
 
     pub(super) fn insert(&mut self, partition: PartitionId, number: u64, log: StoredLog) {
-        self.replicas.insert(partition, (number, log));
+        self.replicas.insert(partition, Replica { number, log });
     }
 
     pub(super) fn logs(&self) -> impl Iterator<Item = (PartitionId, &StoredLog)> + Clone {
-        self.replicas.iter().map(|(partition, (_, log))| (*partition, log))
+        self.replicas.iter().map(|(partition, replica)| (*partition, &replica.log))
     }
 
+    /// Keeps the context of a write, unless it is from older metadata. Shards learn of new metadata at
+    /// different times.
     pub(super) fn set_context(&mut self, context: Context) {
-        if self.context.as_ref().is_none_or(|known| known.epoch <= context.epoch) {
+        if self.context.as_ref().is_none_or(|present| present.epoch <= context.epoch) {
             self.context = Some(context);
         }
     }
@@ -132,34 +146,63 @@ impl State {
     pub(super) fn apply(&mut self, batch: &Batch, block_bytes: usize) {
         self.origin = batch.origin;
         for (partition, change) in &batch.changes {
-            if matches!(change, Change::Reset(_) | Change::Delete) {
-                self.replicas.remove(partition);
-                self.proven.remove(partition);
-                self.end_damage(*partition);
-            } else if matches!(change, Change::Relabel(_)) {
-                // The next read finds the block again, and asks for its repair in the new generation.
-                self.end_damage(*partition);
-            } else if matches!(change, Change::Open { .. }) {
-                self.proven.insert(*partition);
-            }
-            if let Change::Reset(generation) = change {
-                self.last_number += 1;
-                let log = StoredLog::new(*generation, block_bytes, self.status.cell_key);
-                self.insert(*partition, self.last_number, log);
-            } else if let Some((_, log)) = self.replicas.get_mut(partition) {
-                let bytes_before = log.head_bytes();
-                log.apply(change);
-                self.head_bytes += log.head_bytes() - bytes_before;
+            log_change(*partition, change);
+            match change {
+                Change::Reset(generation) => {
+                    self.remove(*partition);
+                    self.last_number += 1;
+                    let log = StoredLog::new(*generation, block_bytes, self.status.cell_key);
+                    self.insert(*partition, self.last_number, log);
+                }
+                Change::Delete => self.remove(*partition),
+                Change::Relabel(_) => {
+                    // The next read finds the block again, and asks for its repair in the new generation.
+                    self.end_damage(*partition);
+                    self.apply_to_log(*partition, change);
+                }
+                Change::Open { .. } => {
+                    self.proven.insert(*partition);
+                    self.apply_to_log(*partition, change);
+                }
+                Change::Append(_) | Change::Commit(_) | Change::Snapshot(_) | Change::Trim(_) => {
+                    self.apply_to_log(*partition, change);
+                }
             }
         }
+    }
+
+    fn apply_to_log(&mut self, partition: PartitionId, change: &Change) {
+        // A salvage leaves out the replicas whose summaries are lost, and still replays the journal.
+        let Some(Replica { log, .. }) = self.replicas.get_mut(&partition) else {
+            debug!(
+                partition = %for_log(partition),
+                "ignoring a change of a replica that the store does not have"
+            );
+            return;
+        };
+        let bytes_before = log.head_bytes();
+        log.apply(change);
+        self.head_bytes += log.head_bytes() - bytes_before;
+    }
+
+    /// Removes a replica from memory. The next flush notices that, and later ones remove its blocks.
+    fn remove(&mut self, partition: PartitionId) {
+        self.replicas.remove(&partition);
+        self.proven.remove(&partition);
+        self.end_damage(partition);
     }
 
     /// Records a damaged block, unless one of the same partition is being repaired.
     pub(super) fn add_damage(&mut self, damage: Damage) {
         if !self.is_damaged(damage.partition) {
             let Damage { partition, from, to, .. } = damage;
-            let partition = multibeam_wire::PartitionId(partition.number());
-            tracing::warn!(%partition, after = from.0, to = to.0, "a block of messages on disk is damaged, and will be repaired if another replica has it; check the disk");
+            tracing::warn!(
+                partition = %for_log(partition),
+                after = from.0,
+                to = to.0,
+                "a block of messages on disk is damaged, and will be repaired if another replica has it; \
+                 check the disk"
+            );
             Arc::make_mut(&mut self.status).damaged.insert(damage);
         }
     }
@@ -169,11 +212,15 @@ impl State {
     }
 
     pub(super) fn end_damage(&mut self, partition: PartitionId) {
+        // Changing the status copies it while the shards share it, so it is left alone if nothing changes.
         if self.is_damaged(partition) {
             Arc::make_mut(&mut self.status).damaged.retain(|damage| damage.partition != partition);
         }
     }
 
+    /// Derives from the free space what the shards have to know: whether publishes are accepted, whether the
+    /// node should get further replicas, and which users have used up their share. It also counts the memory
+    /// of the heads again.
     pub(super) fn set_usage(&mut self, usage: Option<Usage>, settings: &StoreSettings, now: Time) {
         self.metrics.usage = usage;
         self.head_bytes = self.count_head_bytes(settings.topics_bytes_max);
@@ -190,6 +237,8 @@ impl State {
                 + self.summary_bytes;
             let reusable_bytes = file_bytes.saturating_sub(used_bytes + used_bytes / 4);
             let needed_bytes = reserve + 2 * self.unflushed_bytes as u64;
+            // Space inside the file counts for at most a third of the reserve, so publishes are refused
+            // before the volume counts as full.
             if free_bytes < reserve / 2 {
                 space = Space::Full;
             } else if free_bytes + reusable_bytes.min(reserve / 3) < needed_bytes {
@@ -211,12 +260,14 @@ impl State {
             );
         }
         if is_nearly_full != self.status.is_nearly_full {
+            debug!(is_nearly_full, "the headroom of the disk has changed");
             Arc::make_mut(&mut self.status).is_nearly_full = is_nearly_full;
         }
         if refused != self.status.refused_bytes {
             if self.status.refused_bytes.is_empty() && !refused.is_empty() && space == Space::Enough {
                 tracing::warn!(
-                    "one user has filled most of the disk, so its publishes to classes on disk are refused; enlarge the volume, or lower the retention"
+                    "one user has filled most of the disk, so its publishes to classes on disk are \
+                     refused; enlarge the volume, or lower the retention"
                 );
             }
             Arc::make_mut(&mut self.status).refused_bytes = refused;
@@ -229,9 +280,12 @@ impl State {
                 }
                 (Space::Enough, _) => tracing::warn!(
                     free_bytes,
-                    "the disk is almost full, so other replicas take over if they can, and otherwise publishes to classes on disk are refused; free some space, or lower the retention"
+                    "the disk is almost full, so other replicas take over if they can, and otherwise \
+                     publishes to classes on disk are refused; free some space, or lower the retention"
                 ),
-                (Space::Low | Space::Full, _) => {}
+                (Space::Low | Space::Full, _) => {
+                    debug!(free_bytes, ?space, "the disk is still short of space")
+                }
             }
             Arc::make_mut(&mut self.status).space = space;
         }
@@ -276,5 +330,32 @@ impl State {
             damaged_blocks: self.status.damaged.len() as u64,
             ..self.metrics
         }
+    }
+}
+
+/// Logs a change, unless it is one of those that each message causes.
+fn log_change(partition: PartitionId, change: &Change) {
+    let partition = for_log(partition);
+    match change {
+        Change::Append(_) | Change::Commit(_) => {}
+        Change::Reset(generation) => {
+            debug!(%partition, generation = generation.0, "storing an empty replica")
+        }
+        Change::Delete => debug!(%partition, "deleting a stored replica"),
+        Change::Relabel(generation) => {
+            debug!(%partition, generation = generation.0, "relabelling a stored replica");
+        }
+        Change::Open { epoch, after, entries } => {
+            debug!(%partition, epoch, after = after.0, entries = entries.len(), "replacing the stored tail");
+        }
+        Change::Snapshot(chunk) => debug!(
+            %partition,
+            from = chunk.from.0,
+            to = chunk.to.0,
+            messages = chunk.retained.len(),
+            is_incomplete = chunk.is_incomplete,
+            "storing a snapshot chunk"
+        ),
+        Change::Trim(trim) => debug!(%partition, aged_to = trim.aged_to.0, "applying a trim early"),
     }
 }

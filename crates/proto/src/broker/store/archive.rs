@@ -12,6 +12,8 @@
 //! heads that have arrived since its base blocks were written. With a single level, an archive that is much larger than the memory would
 //! have to rewrite a whole block for every one or two heads. This is a log-structured merge-tree with two levels (O'Neil et al., 1996).
 //!
+//! The *head* of a topic names its last record, and has its running totals.
+//!
 //! A head in memory takes precedence over a recent one, and that over one in a base block. The directory of all blocks stays in memory,
 //! and is stored in the summaries.
 
@@ -86,7 +88,7 @@ pub(super) struct Archive {
     /// The blocks that the next flush has to store, and those that it has to remove.
     pub(super) unflushed: BTreeMap<HeadBlockId, Arc<HeadBlock>>,
     pub(super) replaced: Vec<HeadBlockId>,
-    /// The name with which the next move begins.
+    /// The name with which the next move begins. Moves go round the names in order, like the hand of a clock.
     hand: SmolStr,
     /// No archived head without messages is older. It is exact whenever the hand has gone round.
     oldest_empty_ms: Option<u64>,
@@ -140,6 +142,7 @@ fn bloom_bits(topic: &str, secret: CellKey) -> [(usize, u64); BLOOM_PROBES] {
     let word_of = |bytes: &[u8]| bytes.iter().fold(0, |word, byte| word << 8 | u64::from(*byte));
     let hash = topic.as_bytes().chunks(8).fold(secret.0, |hash, bytes| mix(hash ^ word_of(bytes)));
     std::array::from_fn(|probe| {
+        // Each probe uses its own 16 bits of the one hash.
         let bit = usize::from((hash >> (16 * probe)) as u16);
         (bit / 64 % BLOOM_WORDS, 1 << (bit % 64))
     })
@@ -148,12 +151,12 @@ fn bloom_bits(topic: &str, secret: CellKey) -> [(usize, u64); BLOOM_PROBES] {
 impl Archive {
     pub(super) fn new(listings: impl Iterator<Item = (DirectoryKey, Listing)>) -> Self {
         let mut archive = Self::default();
-        listings.for_each(|(key, listing)| archive.list(key, listing));
+        listings.for_each(|(key, listing)| archive.add_to_directory(key, listing));
         archive
     }
 
     /// Adds a block to the directory.
-    fn list(&mut self, (first, level): DirectoryKey, listing: Listing) {
+    fn add_to_directory(&mut self, (first, level): DirectoryKey, listing: Listing) {
         self.file_bytes += listing.file_bytes();
         self.oldest_empty_ms = self.oldest_empty_ms.into_iter().chain(listing.oldest_empty_ms).min();
         self.directory[level as usize].insert(first, listing);
@@ -168,6 +171,7 @@ impl Archive {
     }
 
     pub(super) fn is_empty(&self) -> bool {
+        // A recent block only exists in a group, and each group has a base block.
         self.blocks(Level::Base).is_empty()
     }
 
@@ -201,7 +205,8 @@ impl Archive {
         blocks.range::<str, _>((Unbounded, Included(name))).next_back().or_else(|| blocks.first_key_value())
     }
 
-    /// The blocks that may have the head of a topic, in the order of their precedence.
+    /// The blocks that may have the head of a topic, in the order of their precedence. A block whose Bloom
+    /// filter lacks the name certainly does not have it, and is left out.
     fn blocks_of(&self, topic: &str, secret: CellKey) -> impl Iterator<Item = HeadBlockId> {
         let bits = bloom_bits(topic, secret);
         [Level::Recent, Level::Base].into_iter().filter_map(move |level| {

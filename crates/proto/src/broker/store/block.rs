@@ -147,6 +147,8 @@ impl<'a> Record<'a> {
         !self.has_expired(wall_ms) && !self.properties.is_moved_value()
     }
 
+    /// Copies the message out of its block. `clock` converts its wall time to the monotonic time of this
+    /// process.
     pub(super) fn to_entry(self, clock: Clock) -> Arc<Entry> {
         let mut properties = Properties::default();
         properties.set(self.properties);
@@ -187,6 +189,7 @@ impl Block {
         self.records.len()
     }
 
+    /// Decodes its records, in the order of their offsets.
     pub(super) fn records(&self) -> impl Iterator<Item = Record<'_>> + Clone {
         let mut rest = &self.records[..];
         std::iter::from_fn(move || {
@@ -199,6 +202,7 @@ impl Block {
         })
     }
 
+    /// Appends a record, and extends the range of the block up to it.
     pub(super) fn push(&mut self, record: &Record<'_>) {
         debug_assert!(record.offset > self.to, "{record:?} is not after {:?}", self.to);
         let records = postcard::to_extend(record, std::mem::take(&mut self.records));
@@ -246,6 +250,7 @@ impl Blocks {
     pub(super) fn seal_incomplete(&mut self, after: Offset) {
         self.seal();
         for block in self.sealed.iter_mut().rev().take_while(|block| block.from >= after) {
+            // A reader or a running flush may share the block, and keeps the version that it has.
             Arc::make_mut(block).is_incomplete = true;
         }
     }
@@ -255,9 +260,16 @@ impl Blocks {
         self.sealed.front().map_or(self.open.from, |first| first.from)
     }
 
-    /// The block that covers an offset, if it is among these.
+    /// The block that covers a committed offset. Returns `None` if that is before these blocks.
     pub(super) fn find(&self, offset: Offset) -> Option<Arc<Block>> {
-        let sealed = || self.sealed.get(self.sealed.partition_point(|block| block.to < offset)).cloned();
-        (offset > self.start()).then(|| sealed().unwrap_or_else(|| Arc::new(self.open.clone())))
+        if offset <= self.start() {
+            return None;
+        }
+        let index = self.sealed.partition_point(|block| block.to < offset);
+        match self.sealed.get(index) {
+            Some(block) => Some(Arc::clone(block)),
+            // The open block goes on changing, so the reader gets a copy.
+            None => Some(Arc::new(self.open.clone())),
+        }
     }
 }

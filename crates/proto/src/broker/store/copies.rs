@@ -1,7 +1,7 @@
 //! Copies: messages for a replica that catches up or has a damaged block.
 
 use super::block::Record;
-use super::matches::{self, SortKey};
+use super::matches::{self, SortKey, SortedTopics};
 use super::reader::{Reader, Scanned, Source};
 use super::summary::Head;
 use crate::broker::mail::replica_message::{EMPTIED_MAX, Retained, SnapshotChunk};
@@ -10,6 +10,7 @@ use multibeam_wire::Offset;
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow::{Break, Continue};
+use tracing::debug;
 
 /// Bytes of messages in a chunk, for each unit of the step. That is 256 KiB by default, since the receiver syncs each chunk.
 const CHUNK_BYTES_PER_STEP: usize = 64;
@@ -21,7 +22,6 @@ const REPAIR_TOPICS_MAX: usize = 12 << 10;
 impl<S: Source> Reader<'_, S> {
     /// The retained messages after an offset. For each topic that has others there, the chunk says up to where they are removed.
     pub(super) fn chunk(&mut self, from: Offset) -> Result<SnapshotChunk, S::Error> {
-        let is_repair = matches!(self.read.kind, ReadKind::Repair(_));
         let backup_end = matches!(self.read.kind, ReadKind::Backup(_)).then_some(self.end);
         let rule = backup_end.map_or_else(|| self.rule.clone(), |end| self.rule.up_to(end));
         let is_copied = |head: &Head, record: &Record<'_>| {
@@ -57,18 +57,42 @@ impl<S: Source> Reader<'_, S> {
                         bytes += entry.bytes();
                         chunk.retained.push(Retained { offset: record.offset, prev: record.prev, entry });
                     }
-                    Scanned::Record(record, _) => _ = removed.insert(record.topic.into(), record.offset),
+                    // The record only waits for a sweep, so the receiver is told that it is removed.
+                    Scanned::Record(record, _) => {
+                        removed.insert(record.topic.into(), record.offset);
+                    }
                 }
                 Continue(())
             },
         )?;
+        self.add_removals(&mut chunk, removed)?;
+        Ok(chunk)
+    }
+
+    /// Adds to a chunk up to where its topics have lost messages, so that the receiver can report the same
+    /// gaps. `removed` has what the scan has seen. What sweeps have already removed is known only from the
+    /// heads. If that is too many topics, the chunk ends earlier, or is marked as uncertain in a repair.
+    fn add_removals(
+        &mut self,
+        chunk: &mut SnapshotChunk,
+        mut removed: BTreeMap<SmolStr, Offset>,
+    ) -> Result<(), S::Error> {
+        let is_repair = matches!(self.read.kind, ReadKind::Repair(_));
         let listed_max = if is_repair { REPAIR_TOPICS_MAX } else { EMPTIED_MAX };
+        // A log start offset after the end of the chunk covers messages within it too.
         let end = Offset(u64::MAX);
-        let (mut swept, listed_to) =
-            matches::sorted(self.source, None, SortKey::LogStart, (from, end), listed_max)?;
+        let all_topics = None;
+        let SortedTopics { topics: mut swept, complete_to: listed_to } =
+            matches::sorted(self.source, all_topics, SortKey::LogStart, (chunk.from, end), listed_max)?;
         // This comes after the heads were read, so that it covers those that were deleted meanwhile.
         let evicted_to = self.source.with_log(|log| log.header.evicted_to)?;
         if listed_to < end && is_repair {
+            debug!(
+                partition = %self.partition(),
+                from = chunk.from.0,
+                to = chunk.to.0,
+                "marking a repair as incomplete, because too many topics have lost messages"
+            );
             chunk.evicted_to = chunk.to;
             swept = Vec::new();
         } else if listed_to < end {
@@ -80,12 +104,13 @@ impl<S: Source> Reader<'_, S> {
             removed.entry(topic).and_modify(|to| *to = start.max(*to)).or_insert(start);
         }
         // A topic may have lost messages to retention while the scan ran.
-        let is_retained = |it: &Retained| {
-            it.offset <= chunk.to && removed.get(&it.entry.topic).is_none_or(|to| it.offset > *to)
+        let is_retained = |message: &Retained| {
+            let removed_to = removed.get(&message.entry.topic);
+            message.offset <= chunk.to && removed_to.is_none_or(|to| message.offset > *to)
         };
         chunk.retained.retain(is_retained);
         chunk.emptied = removed.into_iter().map(|(topic, to)| (topic.into(), to.min(chunk.to))).collect();
         chunk.evicted_to = chunk.evicted_to.max(evicted_to).min(chunk.to);
-        Ok(chunk)
+        Ok(())
     }
 }

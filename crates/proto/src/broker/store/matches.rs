@@ -1,5 +1,8 @@
 //! [`Matches`]: what reads need to know of the many topics of a filter or a replica, without visiting all their heads each time.
 //!
+//! The *head* of a topic has the offset of its last message and its log start offset. Heads are in memory or
+//! in the head blocks of the archive.
+//!
 //! The first read visits the heads and builds a *view* of them. If they are many, the view is kept and brought up to date with each change
 //! of a head, so that reading a backlog takes linear time however many topics there are. This is only a cache.
 
@@ -29,6 +32,13 @@ const WINDOW_TOPICS_MAX: usize = 1 << 16;
 
 /// Topics with an offset each, sorted by that offset.
 pub(super) type Listed = Vec<(Offset, SmolStr)>;
+
+/// The result of [`sorted`].
+pub(super) struct SortedTopics {
+    pub(super) topics: Listed,
+    /// No topic whose key is at most this offset is left out.
+    pub(super) complete_to: Offset,
+}
 
 /// The matching topics with the highest offsets. The offsets of a head only grow, so a topic that has left a list returns only when its
 /// head changes.
@@ -63,6 +73,7 @@ enum Content {
     Window(Window),
 }
 
+/// A ranking or a window of the topics that match a name.
 #[derive(Debug)]
 struct View {
     /// `None` for all topics.
@@ -89,12 +100,32 @@ pub(super) struct Matches {
 
 /// The head block of each level that a reader has read last.
 #[derive(Default)]
-struct FetchedBlocks(BTreeMap<Level, (HeadBlockId, Arc<HeadBlock>)>);
+struct FetchedBlocks {
+    by_level: BTreeMap<Level, (HeadBlockId, Arc<HeadBlock>)>,
+}
+
+/// Where the view that a read looks at comes from.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ViewOrigin {
+    /// An earlier read has built it, so it may not have what this one needs.
+    Kept,
+    /// It was built for this read.
+    New,
+}
+
+/// How far [`StoredLog::visit_heads`] has got.
+enum Visited {
+    /// The view is complete.
+    All,
+    /// The block has to be read without the lock. The visit then goes on with the name `resume_from`.
+    NeedsBlock { id: HeadBlockId, resume_from: SmolStr },
+}
 
 impl FetchedBlocks {
     /// Returns the id as an error if the block has to be read first.
     fn get(&self, id: HeadBlockId) -> Result<&HeadBlock, HeadBlockId> {
-        self.0.values().find(|(fetched, _)| *fetched == id).map(|(_, block)| &**block).ok_or(id)
+        let found = self.by_level.values().find(|(fetched, _)| *fetched == id);
+        found.map(|(_, block)| &**block).ok_or(id)
     }
 }
 
@@ -104,6 +135,7 @@ pub(super) fn ranking<S: Source>(
     name: &TopicLogName,
     after: Offset,
 ) -> Result<Ranking, S::Error> {
+    // A single head is found by its name, so it needs no view.
     if name.has_one_topic() {
         let mut ranking = Ranking::default();
         if name.selects(&name.text)
@@ -120,42 +152,48 @@ pub(super) fn ranking<S: Source>(
     read_view(source, Some(name), after, |_| Content::Ranking(Ranking::default()), read)
 }
 
-/// The first `count` topics whose key is after one offset and up to another, and further ones with the same key as the last of them. Also
-/// returns the offset up to which no topic is left out.
+/// The first `count` topics whose key is after one offset and up to another, and further ones with the same
+/// key as the last of them. Without a `name`, all topics of the replica are considered.
 pub(super) fn sorted<S: Source>(
     source: &mut S,
     name: Option<&TopicLogName>,
     key: SortKey,
     (after, to): (Offset, Offset),
     count: usize,
-) -> Result<(Listed, Offset), S::Error> {
+) -> Result<SortedTopics, S::Error> {
     let new = |topics: usize| {
+        // The window has more topics than this read needs, so that the following reads can use it too.
         let capacity = count + (topics / WINDOW_PART).min(WINDOW_TOPICS_MAX).max(count);
         Content::Window(Window { key, to, capacity, topics: BTreeSet::new() })
     };
-    let read = |content: &Content, is_new: bool| match content {
+    let read = |content: &Content, origin: ViewOrigin| match content {
         Content::Window(window) if window.key == key => {
-            let (listed, end) = window.first_topics(after, to, count);
-            (is_new || end == to || listed.len() >= count).then_some((listed, end))
+            let found = window.first_topics(after, to, count);
+            // A kept window that is nearly used up is replaced. Otherwise reads would stop advancing at its
+            // end.
+            let is_enough = found.complete_to == to || found.topics.len() >= count;
+            (origin == ViewOrigin::New || is_enough).then_some(found)
         }
         Content::Window(_) | Content::Ranking(_) => None,
     };
     read_view(source, name, after, new, read)
 }
 
-/// Returns what `read` finds in a view that was kept, or else in a new one, for which it gets true and has to succeed. `new` makes the
-/// content of that view for a replica with so many topics.
+/// Returns what `read` finds in a view that was kept, or else in a new one, in which it has to succeed. `new`
+/// makes the content of that view for a replica with so many topics.
 fn read_view<S: Source, T>(
     source: &mut S,
     name: Option<&TopicLogName>,
     after: Offset,
     new: impl FnOnce(usize) -> Content,
-    read: impl Fn(&Content, bool) -> Option<T>,
+    read: impl Fn(&Content, ViewOrigin) -> Option<T>,
 ) -> Result<T, S::Error> {
     let kept = source.with_log(|log| {
         let views = log.matches.views.iter().enumerate();
         let mut suitable = views.filter(|(_, view)| view.name.as_ref() == name && view.after <= after);
-        let (at, result) = suitable.find_map(|(at, view)| Some((at, read(&view.content, false)?)))?;
+        let (at, result) =
+            suitable.find_map(|(at, view)| Some((at, read(&view.content, ViewOrigin::Kept)?)))?;
+        // Keeping the view anew makes it the last one to be dropped.
         let view = log.matches.views.remove(at)?;
         log.matches.keep(view, log.header.topics);
         Some(result)
@@ -163,6 +201,8 @@ fn read_view<S: Source, T>(
     if let Some(result) = kept {
         return Ok(result);
     }
+    // The lock is released for each head block. The view is registered first, so that it gets the changes of
+    // heads that it has already visited.
     let serial = source.with_log(|log| {
         let content = new(log.header.topics as usize);
         // A ranking only leaves out archived heads.
@@ -176,15 +216,18 @@ fn read_view<S: Source, T>(
     })?;
     let mut from = SmolStr::default();
     let mut fetched = FetchedBlocks::default();
-    while let Some((next, id)) = source.with_log(|log| log.visit_heads(serial, &from, &fetched))? {
-        from = next;
+    while let Visited::NeedsBlock { id, resume_from } =
+        source.with_log(|log| log.visit_heads(serial, &from, &fetched))?
+    {
+        from = resume_from;
+        // If a move has replaced the block, the next visit asks for its successor.
         if let Some(block) = source.head_block(id)? {
-            fetched.0.insert(block.level, (id, block));
+            fetched.by_level.insert(block.level, (id, block));
         }
     }
     source.with_log(|log| {
         let view = log.matches.unfinished.remove(&serial).expect("only its reader removes the view");
-        let result = read(&view.content, true).expect("a new view has the answer");
+        let result = read(&view.content, ViewOrigin::New).expect("a new view has the answer");
         log.matches.visits += view.visits;
         log.matches.keep(view, log.header.topics);
         result
@@ -192,21 +235,20 @@ fn read_view<S: Source, T>(
 }
 
 impl StoredLog {
-    /// Adds the heads from a name on to an unfinished view, until it needs a head block that is not `fetched`. Returns that block, and the
-    /// name with which it has to go on.
+    /// Adds the heads from a name on to an unfinished view, until it needs a head block that is not
+    /// `fetched`.
     ///
-    /// Memory and both levels of the archive are visited together for each range of names, so a head that moves between them is never
-    /// missed.
-    fn visit_heads(
-        &mut self,
-        serial: u64,
-        from: &str,
-        fetched: &FetchedBlocks,
-    ) -> Option<(SmolStr, HeadBlockId)> {
+    /// Memory and both levels of the archive are visited together for each range of names, so a head that
+    /// moves between them is never missed.
+    fn visit_heads(&mut self, serial: u64, from: &str, fetched: &FetchedBlocks) -> Visited {
         let view = self.matches.unfinished.get_mut(&serial).expect("only its reader removes the view");
         let filter = view.name.as_ref().map_or(SmolStr::new_static(">"), |name| name.text.clone());
-        let from = &*next_candidate(from, &filter)?;
-        let mut next: Option<(SmolStr, HeadBlockId)> = None;
+        let Some(first_candidate) = next_candidate(from, &filter) else {
+            // No later name can match the filter.
+            return Visited::All;
+        };
+        let from = &*first_candidate;
+        let mut visited = Visited::All;
         let mut blocks = self.archive.blocks_from(Level::Base, from).peekable();
         let mut start = from;
         while let Some((first, base)) = blocks.next()
@@ -222,29 +264,34 @@ impl StoredLog {
                 .filter(|listing| is_in_range(&candidate) && view.may_need(listing));
             match needed.map(|listing| fetched.get(listing.id)).collect::<Result<Vec<_>, _>>() {
                 Ok(needed) => {
+                    // The recent block comes last, so its heads replace those of the base block. Heads in
+                    // memory are newer than both, and are visited below.
                     let mut heads = BTreeMap::new();
                     heads.extend(
                         needed.into_iter().flat_map(HeadBlock::heads).filter(|(topic, _)| is_in_range(topic)),
                     );
                     for (topic, head) in heads.iter().filter(|(topic, _)| !self.heads.contains_key(**topic)) {
                         view.visits += 1;
-                        view.update(topic, None, head, self.header.evicted_to);
+                        view.add(topic, head, self.header.evicted_to);
                     }
                 }
                 Err(id) => {
-                    next = Some((start.into(), id));
+                    visited = Visited::NeedsBlock { id, resume_from: start.into() };
                     break;
                 }
             }
             start = end.unwrap_or_default();
         }
-        let is_reached = |topic: &SmolStr| next.as_ref().is_none_or(|(end, _)| topic < end);
+        let is_reached = |topic: &SmolStr| match &visited {
+            Visited::All => true,
+            Visited::NeedsBlock { resume_from, .. } => topic < resume_from,
+        };
         for (topic, head) in candidates(&self.heads, &filter, from).take_while(|(topic, _)| is_reached(topic))
         {
             view.visits += 1;
-            view.update(topic, None, head, self.header.evicted_to);
+            view.add(topic, head, self.header.evicted_to);
         }
-        next
+        visited
     }
 }
 
@@ -259,7 +306,8 @@ impl Matches {
         });
     }
 
-    /// Keeps a view that has just been read, unless it is cheap to build again.
+    /// Keeps a view that has just been read, unless it is cheap to build again. If there are too many of its
+    /// kind, this drops the one that was read longest ago. `topics` is the number of topics in the replica.
     fn keep(&mut self, view: View, topics: u64) {
         if view.visits <= RANKED_MAX {
             return;
@@ -276,6 +324,7 @@ impl Matches {
 }
 
 impl View {
+    /// Whether a head block may have a head that belongs into this view, so that it has to be read.
     fn may_need(&self, listing: &Listing) -> bool {
         match self.content {
             Content::Window(Window { key: SortKey::LogStart, .. }) => listing.start_max > self.after,
@@ -283,6 +332,12 @@ impl View {
         }
     }
 
+    /// Adds a head while the view is being built.
+    fn add(&mut self, topic: &str, head: &Head, evicted_to: Offset) {
+        self.update(topic, None, head, evicted_to);
+    }
+
+    /// Replaces what the view has of a topic. `before` is its former head, if it had one in memory.
     fn update(&mut self, topic: &str, before: Option<&Head>, head: &Head, evicted_to: Offset) {
         if self.name.as_ref().is_some_and(|name| !name.selects(topic)) {
             return;
@@ -305,6 +360,7 @@ impl View {
 }
 
 impl SortKey {
+    /// The key of a head, or `None` if a window with this key leaves the head out.
     fn of(self, head: &Head, evicted_to: Offset) -> Option<Offset> {
         match self {
             Self::LastMessage => (!head.is_empty()).then_some(head.last),
@@ -317,6 +373,8 @@ impl SortKey {
 impl Window {
     fn insert(&mut self, key: Offset, topic: &str) {
         self.topics.insert((key, topic.into()));
+        // The window must have all topics up to `to`, so those with the highest key leave together. If all
+        // have the same key, it exceeds its capacity, since an empty window would let no read advance.
         if self.topics.len() > self.capacity
             && let (Some(&(first, _)), Some(&(last, _))) = (self.topics.first(), self.topics.last())
             && first < last
@@ -329,16 +387,18 @@ impl Window {
     }
 
     /// See [`sorted`].
-    fn first_topics(&self, after: Offset, to: Offset, count: usize) -> (Listed, Offset) {
+    fn first_topics(&self, after: Offset, to: Offset, count: usize) -> SortedTopics {
         let mut listed = Listed::new();
         let later = self.topics.range((Offset(after.0.saturating_add(1)), SmolStr::default())..);
         for (key, topic) in later.take_while(|(key, _)| *key <= to) {
+            // The next read begins after an offset, so the list must not end between topics with the same
+            // key.
             if listed.len() >= count && listed.last().is_some_and(|(last, _)| last < key) {
-                return (listed, Offset(key.0 - 1));
+                return SortedTopics { topics: listed, complete_to: Offset(key.0 - 1) };
             }
             listed.push((*key, topic.clone()));
         }
-        (listed, to.min(self.to))
+        SortedTopics { topics: listed, complete_to: to.min(self.to) }
     }
 }
 
@@ -354,15 +414,15 @@ impl Ranking {
     }
 }
 
-/// Gives a topic its place among those with the highest offsets.
+/// Lists a topic if its offset is among the highest ones. In a full list, it replaces the lowest.
 fn rank(listed: &mut Listed, topic: &str, offset: Offset) {
     let lowest = if listed.len() == RANKED_MAX { listed[0].0 } else { Offset(0) };
     if offset <= lowest {
         return;
     }
-    listed.retain(|(_, known)| known != topic);
+    listed.retain(|(_, name)| name != topic);
     if listed.len() == RANKED_MAX {
         listed.remove(0);
     }
-    listed.insert(listed.partition_point(|(known, _)| *known <= offset), (offset, topic.into()));
+    listed.insert(listed.partition_point(|(other, _)| *other <= offset), (offset, topic.into()));
 }

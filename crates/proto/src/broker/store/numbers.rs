@@ -1,4 +1,8 @@
-//! Decides which sequence numbers a checkpoint keeps. As in memory, producers give up old numbers before any of them is evicted.
+//! Decides which sequence numbers a checkpoint keeps. As in memory, producers give up old numbers before any
+//! of them is evicted.
+//!
+//! A *checkpoint* is the merged state of a replica that a start loads. Its sequence numbers let the replica
+//! recognize the retry of a publish that it has already stored.
 
 use crate::broker::base::identity::{is_idempotency_key, is_unordered};
 use crate::broker::mail::replica_message::{StoredNumber, numbers_kept_max, numbers_kept_min};
@@ -35,6 +39,8 @@ pub(super) fn trim(numbers: &mut Vec<StoredNumber>, count_max: usize, young_afte
     let count: usize = counted.map(|(id, producer)| producer.count.min(numbers_kept_max(*id))).sum();
     let mut excess = count.saturating_sub(count_max);
     let old_to = numbers.iter().nth_back(count_max / LATEST_PART).map_or(Offset(0), |stored| stored.offset);
+    // The first pass drops single numbers, oldest first: always those beyond what a producer may keep, and
+    // old ones for as long as the list is too long.
     numbers.retain_mut(|stored| {
         let producer = producers.get_mut(&stored.producer).expect("all producers are counted");
         let is_beyond_window = producer.count > numbers_kept_max(stored.producer);
@@ -43,12 +49,15 @@ pub(super) fn trim(numbers: &mut Vec<StoredNumber>, count_max: usize, young_afte
         let is_dropped = is_beyond_window || is_given_up;
         excess -= usize::from(is_given_up);
         producer.count -= usize::from(is_dropped);
-        stored.follows_dropped |= std::mem::replace(&mut producer.has_dropped, is_dropped);
+        stored.follows_dropped |= producer.has_dropped;
+        producer.has_dropped = is_dropped;
         !is_dropped
     });
     if excess == 0 {
         return false;
     }
+    // That was not enough, so the second pass evicts whole producers, beginning with the one that has been
+    // idle longest. A count of zero marks a producer as evicted.
     spare_unordered(&mut producers, count_max / 2);
     let mut by_age: Vec<_> = producers.values_mut().filter(|producer| !producer.is_young_key).collect();
     by_age.sort_unstable_by_key(|producer| (producer.is_spared, producer.last));
@@ -102,9 +111,10 @@ mod tests {
         });
         let mut numbers: Vec<_> = std::iter::once(key).chain(of_devices).collect();
         assert!(!trim(&mut numbers, 50, 5));
-        assert_eq!((numbers.len(), numbers.iter().filter(|it| it.follows_dropped).count()), (51, 10));
+        assert_eq!((numbers.len(), numbers.iter().filter(|stored| stored.follows_dropped).count()), (51, 10));
         assert!(trim(&mut numbers, 0, 5));
         assert_eq!(numbers, [key]);
-        assert!(trim(&mut numbers, 0, 6) && numbers.is_empty());
+        assert!(trim(&mut numbers, 0, 6));
+        assert_eq!(numbers, []);
     }
 }

@@ -35,6 +35,7 @@ impl FlushPace {
         // The time of a small flush is mostly that of its syncs, and says nothing about the throughput.
         if bytes >= self.bytes / 2 {
             let fitting = bytes as u128 * FLUSH_TIME.as_micros() / time.as_micros().max(1);
+            // The size at most doubles, so that one fast flush does not cause a long one.
             self.bytes = (fitting.min(2 * bytes as u128) as usize).max(BYTES_MIN);
         }
     }

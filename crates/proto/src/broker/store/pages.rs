@@ -2,11 +2,15 @@
 //!
 //! If only a few matching topics have messages after the cursor, their records are followed backwards from their heads, or from
 //! [waypoints](super::waypoints). If none has, no block is read. Otherwise the blocks are scanned forwards from the cursor.
+//!
+//! A page also states its *losses*: up to where matching messages are gone, which the subscriber gets as a
+//! gap. A *replay* is the part of a subscription that was published before it began. Sweeps and writes go on
+//! during a read, so the order in which it looks at heads and blocks matters.
 
 use super::archive::{read_head, with_heads};
 use super::block::{Block, Record};
-use super::matches::{self, Listed, RANKED_MAX, SortKey};
-use super::reader::{BLOCK_OVERHEAD, ChainEnd, Reader, Scanned, Source};
+use super::matches::{self, Listed, RANKED_MAX, SortKey, SortedTopics};
+use super::reader::{BLOCK_OVERHEAD, ChainEnd, ChainPart, Reader, Scanned, Source};
 use super::rule::Rule;
 use super::summary::Head;
 use crate::broker::base::entry::Entry;
@@ -19,9 +23,25 @@ use multibeam_wire::Offset;
 use smol_str::SmolStr;
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
+use tracing::debug;
 
 /// A filter is read by following the records of each topic if at most this many have messages for it.
 const FOLLOWED_TOPICS_MAX: usize = RANKED_MAX - 1;
+
+/// The result of an attempt to answer a read topic by topic.
+enum Followed<T> {
+    Found(T),
+    /// There are too many topics or records, or a record is lost, so the blocks have to be scanned.
+    NeedsScan,
+}
+
+/// The messages that a page should have.
+struct Selection {
+    /// Their offsets, in any order.
+    offsets: Vec<Offset>,
+    /// No message up to here is left out. This may be before the end of the requested range.
+    to: Offset,
+}
 
 /// What was found by following the records of a topic back from an offset.
 struct Walk {
@@ -49,6 +69,8 @@ impl ReplayStart {
         Some(Self { end, time_ms, rule })
     }
 
+    /// Whether a record may have been retained when the replay began. The totals of that moment are not
+    /// stored, so this errs towards yes, which can only add a gap.
     fn may_have_retained(&self, head: &Head, record: &Record<'_>) -> bool {
         // Each offset after the end of the replay may be a message that has displaced this one.
         let later = head.last.0.saturating_sub(self.end.0);
@@ -78,11 +100,14 @@ impl<'a> LossCounter<'a> {
 
     /// A topic does not retain its messages up to an offset. They were removed at `removed_ms` or before.
     fn add(&mut self, head: &Head, to: Offset, removed_ms: u64) {
+        // In a replay, only what was removed after its start is a loss. That is possible if the topic has got
+        // a message since, if a sweep has removed something since, or if a trim has passed the offset.
         let has_changed = |start: &ReplayStart| {
             let is_trimmed = to > head.start && self.rule.may_have_removed_since(&start.rule, to);
             head.last > start.end || removed_ms >= start.time_ms || is_trimmed
         };
         let mut losses = Losses::known(to, !self.rule.is_empty(head));
+        // These messages are already swept, and the head knows which of them had expired.
         if to <= head.start {
             losses.overflow_to = to.min(head.overflow_to());
         }
@@ -99,16 +124,21 @@ impl<'a> LossCounter<'a> {
     fn add_record(&mut self, head: &Head, record: &Record<'_>) {
         self.gone = self.gone.including(Losses::known(record.offset, !self.rule.is_empty(head)));
         if self.replay.as_ref().is_none_or(|start| start.may_have_retained(head, record)) {
-            self.add(head, record.offset, u64::MAX);
+            // No sweep has removed the record yet, so the time of its removal is after any start.
+            let removed_ms = u64::MAX;
+            self.add(head, record.offset, removed_ms);
         }
     }
 
+    /// Messages up to an offset may be lost, but it is not known whether they existed and matched.
     fn add_uncertain(&mut self, to: Offset) {
         self.losses = self.losses.including(Losses::uncertain(to));
     }
 }
 
 impl<S: Source> Reader<'_, S> {
+    /// Reads the page after the cursor of a request. The page also has the state of the replay for the next
+    /// request.
     pub(super) fn page(&mut self, request: &PageRequest) -> Result<Page, S::Error> {
         let name = &request.name;
         let after = request.after.offset;
@@ -123,15 +153,18 @@ impl<S: Source> Reader<'_, S> {
             }
             Some((_, ReplayKind::Skip)) => return Ok(page),
             Some((_, ReplayKind::Seek(seek))) => {
+                // A search returns no messages. The cursor moves only once the start is found.
                 let next = self.seek(name, *seek, after, to)?;
                 let to = if next.kind == ReplayKind::Skip { next.to.max(after) } else { after };
                 return Ok(Page { to, replay: Some(next), ..page });
             }
             Some((_, ReplayKind::Last)) => {
-                let (offsets, to) = self.last_offsets(name, after, to)?;
+                let Selection { offsets, to } = self.last_offsets(name, after, to)?;
                 return self.fill(Page { to, ..page }, offsets);
             }
             Some((_, ReplayKind::All(baseline @ None))) => {
+                // The replay begins now. Later requests bring this baseline back, possibly to another
+                // replica.
                 let Trim { aged_to, burst_to, .. } = self.rule.trims.present;
                 *baseline = Some(Baseline::Disk { time_ms: self.horizon_ms, aged_to, burst_to });
                 is_first_page = true;
@@ -141,12 +174,14 @@ impl<S: Source> Reader<'_, S> {
             }
         }
         let mut page = match self.follow_topics(name, after, to, &mut counter)? {
-            Some((offsets, to)) => self.fill_counting(Page { to, ..page }, offsets, &mut counter)?,
-            None => self.scan_page(name, after, page, &mut counter)?,
+            Followed::Found(Selection { offsets, to }) => {
+                self.fill_counting(Page { to, ..page }, offsets, &mut counter)?
+            }
+            Followed::NeedsScan => self.scan_page(name, after, page, &mut counter)?,
         };
         // This comes after the heads were read, so that it covers those that were evicted meanwhile.
         let (evicted_to, removed_ms) =
-            self.source.with_log(|log| (log.header.evicted_to, log.header.sweeps.removed.1))?;
+            self.source.with_log(|log| (log.header.evicted_to, log.header.sweeps.removed_ms()))?;
         if !is_first_page && counter.replay.as_ref().is_none_or(|start| start.time_ms <= removed_ms) {
             counter.add_uncertain(evicted_to);
         }
@@ -162,15 +197,19 @@ impl<S: Source> Reader<'_, S> {
         self.read.context.classes.partition_of(topic) != self.read.partition
     }
 
-    /// The heads of the matching topics that have had messages after an offset. `None` if there are many.
+    /// The heads of the matching topics that have had messages after an offset, unless there are many.
     fn few_heads(
         &mut self,
         name: &TopicLogName,
         after: Offset,
-    ) -> Result<Option<Vec<(SmolStr, Head)>>, S::Error> {
+    ) -> Result<Followed<Vec<(SmolStr, Head)>>, S::Error> {
         let mut newest = matches::ranking(self.source, name, after)?.newest;
         newest.retain(|(last, _)| *last > after);
-        (newest.len() <= FOLLOWED_TOPICS_MAX).then(|| self.heads_of(&newest)).transpose()
+        // The ranking has one topic more than may be followed. If it is full, it may lack others.
+        if newest.len() > FOLLOWED_TOPICS_MAX {
+            return Ok(Followed::NeedsScan);
+        }
+        Ok(Followed::Found(self.heads_of(&newest)?))
     }
 
     /// The present heads of the listed topics, without those that have been deleted.
@@ -180,16 +219,16 @@ impl<S: Source> Reader<'_, S> {
         })
     }
 
-    /// The offsets of the retained messages in a range, or in a first part of it, and the end of that part. `None` if the blocks have to
-    /// be scanned for them.
+    /// Finds the retained messages in a range, or in a first part of it, by following each matching topic. It
+    /// counts their losses, and leaves waypoints for the next pages.
     fn follow_topics(
         &mut self,
         name: &TopicLogName,
         after: Offset,
         mut to: Offset,
         counter: &mut LossCounter<'_>,
-    ) -> Result<Option<(Vec<Offset>, Offset)>, S::Error> {
-        let Some(heads) = self.few_heads(name, after)? else { return Ok(None) };
+    ) -> Result<Followed<Selection>, S::Error> {
+        let Followed::Found(heads) = self.few_heads(name, after)? else { return Ok(Followed::NeedsScan) };
         let mut offsets = Vec::new();
         for (topic, head) in heads {
             if self.has_moved(&topic) {
@@ -208,23 +247,26 @@ impl<S: Source> Reader<'_, S> {
             match walk.end {
                 ChainEnd::Done => {}
                 ChainEnd::Removed(to) => {
-                    counter.add(&head, to, self.source.with_log(|log| log.header.sweeps.removed.1)?)
+                    let removed_ms = self.source.with_log(|log| log.header.sweeps.removed_ms())?;
+                    counter.add(&head, to, removed_ms);
                 }
-                ChainEnd::Abandoned => return Ok(None),
+                ChainEnd::Abandoned => return Ok(Followed::NeedsScan),
             }
+            // The walk began at a waypoint and has not seen the later messages of this topic, so the page
+            // must end there for all topics.
             if walk.from < head.last {
                 to = to.min(walk.from);
             }
             offsets.extend(walk.records.into_iter().map(|(offset, _)| offset));
         }
         offsets.retain(|offset| *offset <= to && name.lane.has_offset(*offset));
-        Ok(Some((offsets, to)))
+        Ok(Followed::Found(Selection { offsets, to }))
     }
 
     /// Follows a topic back from its record at `from` to an offset.
     fn follow_topic(&mut self, head: &Head, after: Offset, from: Offset) -> Result<Walk, S::Error> {
         let mut records = Vec::new();
-        let end = self.follow(head, after, from, false, |record| {
+        let end = self.follow(head, after, from, ChainPart::Whole, |record| {
             records.push((record.offset, size_of::<Entry>() + record.bytes() as usize));
             Continue(())
         })?;
@@ -232,22 +274,25 @@ impl<S: Source> Reader<'_, S> {
         Ok(Walk { from, records, end })
     }
 
-    /// The offsets of the last messages of the matching topics in a range, or in a first part of it, and the end of that part.
+    /// Finds the last messages of the matching topics in a range, or in a first part of it.
     fn last_offsets(
         &mut self,
         name: &TopicLogName,
         after: Offset,
         to: Offset,
-    ) -> Result<(Vec<Offset>, Offset), S::Error> {
+    ) -> Result<Selection, S::Error> {
         let rule = self.rule;
         // No page holds more, even of empty messages.
         let count = self.page_bytes_max() / size_of::<Entry>() + 1;
-        let (listed, to) =
+        let SortedTopics { topics: listed, complete_to: to } =
             matches::sorted(self.source, Some(name), SortKey::LastMessage, (after, to), count)?;
         let heads = self.heads_of(&listed)?.into_iter().map(|(_, head)| head);
-        Ok((heads.filter(|head| head.last <= to && !rule.is_empty(head)).map(|head| head.last).collect(), to))
+        // A topic may have got a later message since it was listed.
+        let in_range = heads.filter(|head| head.last <= to && !rule.is_empty(head));
+        Ok(Selection { offsets: in_range.map(|head| head.last).collect(), to })
     }
 
+    /// As [`Reader::fill_counting`], for a replay in which nothing counts as lost.
     fn fill(&mut self, page: Page, offsets: Vec<Offset>) -> Result<Page, S::Error> {
         self.fill_counting(page, offsets, &mut LossCounter::new(self.rule, Offset(0)))
     }
@@ -276,8 +321,15 @@ impl<S: Source> Reader<'_, S> {
                     bytes += entry.bytes();
                     page.messages.push((offset, entry));
                 }
-                // A sweep has just removed it.
-                Some(_) | None => counter.add_uncertain(offset),
+                // A sweep has just removed the record, or its topic now belongs to another partition.
+                Some(_) | None => {
+                    debug!(
+                        partition = %self.partition(),
+                        offset = offset.0,
+                        "leaving a message out of a page, because it was swept or its topic has moved"
+                    );
+                    counter.add_uncertain(offset);
+                }
             }
         }
         Ok(page)
@@ -287,6 +339,8 @@ impl<S: Source> Reader<'_, S> {
         PAGE_BYTES_PER_STEP * self.read.step as usize
     }
 
+    /// Fills a page by reading the blocks after the cursor in order. The page ends earlier if it is full, or
+    /// if the scan has used its budget.
     fn scan_page(
         &mut self,
         name: &TopicLogName,
@@ -295,6 +349,7 @@ impl<S: Source> Reader<'_, S> {
         counter: &mut LossCounter<'_>,
     ) -> Result<Page, S::Error> {
         let read = self.read;
+        let partition = self.partition();
         let rule = self.rule;
         let bytes_max = self.page_bytes_max();
         let mut bytes = 0;
@@ -308,12 +363,17 @@ impl<S: Source> Reader<'_, S> {
                 match scanned {
                     // The loss begins a page of its own, so that it puts no gaps between earlier messages.
                     Scanned::Incomplete(_) if bytes > 0 => return Break(()),
-                    Scanned::Incomplete(to) => counter.add_uncertain(to),
+                    Scanned::Incomplete(to) => {
+                        debug!(%partition, to = to.0, "reporting a gap for an incomplete block");
+                        counter.add_uncertain(to);
+                    }
                     Scanned::Record(..) if bytes >= bytes_max => return Break(()),
+                    // The message belongs to another lane of the consumer group.
                     Scanned::Record(record, _) if !name.lane.has_offset(record.offset) => {}
                     Scanned::Record(record, _)
                         if read.context.classes.partition_of(record.topic) != read.partition =>
                     {
+                        // A change of the classes has moved the topic, so its messages here count as lost.
                         counter.add_uncertain(record.offset);
                     }
                     Scanned::Record(record, head) if rule.retains(head, &record) => {
@@ -321,17 +381,18 @@ impl<S: Source> Reader<'_, S> {
                         bytes += entry.bytes();
                         page.messages.push((record.offset, entry));
                     }
+                    // The record is no longer retained, and only waits for a sweep.
                     Scanned::Record(record, head) => counter.add_record(head, &record),
                 }
                 Continue(())
             },
         )?;
         // This comes after the scan, so that it covers what a sweep has removed meanwhile.
-        if self.source.with_log(|log| log.header.sweeps.removed.0)? > after {
+        if self.source.with_log(|log| log.header.sweeps.removed_to())? > after {
             let mut shortened = matches::ranking(self.source, name, after)?.shortened.concat();
             shortened.retain(|(start, _)| *start > after);
             let heads = self.heads_of(&shortened)?;
-            let removed_ms = self.source.with_log(|log| log.header.sweeps.removed.1)?;
+            let removed_ms = self.source.with_log(|log| log.header.sweeps.removed_ms())?;
             for (_, head) in heads {
                 counter.add(&head, head.start, removed_ms);
             }
@@ -352,16 +413,18 @@ impl<S: Source> Reader<'_, S> {
             // A resuming client has already passed the start.
             Seek::Recent { .. } if after > Offset(0) => Ok(skip(after)),
             Seek::Recent { count, start } => match self.follow_recent(name, count, to)? {
-                Some(found) => {
+                Followed::Found(found) => {
                     let start = found.first().map_or(start, |oldest| Offset(oldest.0 - 1));
                     Ok(Replay::after_recent(count - found.len() as u32, start))
                 }
-                None => self.scan_recent(name, count, start, to),
+                Followed::NeedsScan => self.scan_recent(name, count, start, to),
             },
             Seek::Since(time_ms) => {
-                let is_older =
-                    |heads: Vec<(SmolStr, Head)>| heads.iter().all(|(_, head)| head.time_ms < time_ms);
-                let has_only_older = self.few_heads(name, after)?.is_some_and(is_older);
+                // If the heads show that all matching messages are older, no block has to be read.
+                let has_only_older = match self.few_heads(name, after)? {
+                    Followed::Found(heads) => heads.iter().all(|(_, head)| head.time_ms < time_ms),
+                    Followed::NeedsScan => false,
+                };
                 // This comes after the heads were read. An evicted topic has no head, but may have had later messages.
                 let has_nothing =
                     has_only_older && self.source.with_log(|log| log.header.evicted_to)? <= after;
@@ -370,29 +433,31 @@ impl<S: Source> Reader<'_, S> {
         }
     }
 
-    /// The offsets of the last `count` messages up to an offset, oldest first. `None` if the blocks have to be scanned for them.
+    /// The offsets of the last `count` messages up to an offset, oldest first.
     fn follow_recent(
         &mut self,
         name: &TopicLogName,
         count: u32,
         to: Offset,
-    ) -> Result<Option<Vec<Offset>>, S::Error> {
-        let Some(heads) = self.few_heads(name, Offset(0))? else { return Ok(None) };
+    ) -> Result<Followed<Vec<Offset>>, S::Error> {
+        let Followed::Found(heads) = self.few_heads(name, Offset(0))? else { return Ok(Followed::NeedsScan) };
         let mut offsets = Vec::new();
         let wall_ms = self.horizon_ms;
         for (_, head) in heads {
+            // All of the last messages may be from this topic, so each one contributes up to `count`.
             let enough = offsets.len() + count as usize;
-            let end = self.follow(&head, Offset(0), head.last, true, |record| {
-                offsets
-                    .extend((record.offset <= to && record.is_delivered(wall_ms)).then_some(record.offset));
+            let end = self.follow(&head, Offset(0), head.last, ChainPart::Newest, |record| {
+                if record.offset <= to && record.is_delivered(wall_ms) {
+                    offsets.push(record.offset);
+                }
                 if offsets.len() < enough { Continue(()) } else { Break(()) }
             })?;
             if matches!(end, ChainEnd::Abandoned) {
-                return Ok(None);
+                return Ok(Followed::NeedsScan);
             }
         }
         offsets.sort_unstable();
-        Ok(Some(offsets.split_off(offsets.len().saturating_sub(count as usize))))
+        Ok(Followed::Found(offsets.split_off(offsets.len().saturating_sub(count as usize))))
     }
 
     /// Scans blocks backwards from an offset for `count` more messages. The oldest one that was found so far comes after `start`.
@@ -406,6 +471,7 @@ impl<S: Source> Reader<'_, S> {
         let mut bytes = 0;
         while to > Offset(0) && count > 0 {
             if bytes >= self.scan_bytes_max() {
+                // The next request continues the search, so that no read occupies its thread for long.
                 return Ok(Replay::new(ReplayKind::Seek(Seek::Recent { count, start }), to));
             }
             let block = self.source.block(to)?;
@@ -432,21 +498,27 @@ impl<S: Source> Reader<'_, S> {
         after: Offset,
         to: Offset,
     ) -> Result<Offset, S::Error> {
+        // Records that were swept for their age can't be read any more, but the last of them gives a lower
+        // bound.
         let (aged_to, aged_ms) = self.source.with_log(|log| log.header.sweeps.aged)?;
         let mut low = if aged_ms < time_ms { aged_to.clamp(after, to) } else { after };
         let mut high = to;
         while low < high {
-            let mut block = self.source.block(Offset(low.0 + (high.0 - low.0).div_ceil(2)))?;
+            let middle = Offset(low.0 + (high.0 - low.0).div_ceil(2));
+            let mut block = self.source.block(middle)?;
             let searched_after = block.from;
+            // A block without records has no time to compare, so the next one with records stands in for it.
             while block.bytes() == 0 && block.to < high {
                 block = self.source.block(Offset(block.to.0 + 1))?;
             }
             let records = || block.records().filter(|record| record.offset <= high);
             let Some(older) = records().filter(|record| record.time_ms < time_ms).last() else {
+                // Nothing in this block is older, so the boundary is before it.
                 high = searched_after;
                 continue;
             };
             low = low.max(older.offset);
+            // The boundary is within this block, or nothing is left to search after it.
             if records().any(|record| record.time_ms >= time_ms) || block.to >= high {
                 break;
             }

@@ -1,4 +1,8 @@
 //! [`Reader`]: the two ways through the records of a replica, by topic and by offset.
+//!
+//! Each record names the one before it in its topic, so the records of a topic form a *chain* that begins at
+//! its *head*. Following a chain reads only blocks that have such records. A *scan* reads all blocks in
+//! order.
 
 use super::archive::{HeadBlock, HeadBlockId, with_heads};
 use super::block::{Block, Record};
@@ -9,6 +13,7 @@ use crate::broker::mail::store::{Read, ReadKind, ReadResult};
 use multibeam_wire::Offset;
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use tracing::debug;
 
 /// The records of a topic are followed backwards for at most this many steps. Beyond that, reading all blocks forwards is cheaper.
 const CHAIN_STEPS_MAX: u64 = 2048;
@@ -71,6 +76,10 @@ pub fn read<S: Source>(source: &mut S, read: &Read, horizon_ms: u64) -> Result<R
         if source.with_log(|log| log.header.trims.changed_at())? <= rule.trims.changed_at() {
             return Ok(result);
         }
+        debug!(
+            partition = %multibeam_wire::PartitionId(read.partition.number()),
+            "repeating a read, because the limits of retention have changed meanwhile"
+        );
     }
 }
 
@@ -93,6 +102,16 @@ pub(super) enum Scanned<'a> {
     Incomplete(Offset),
 }
 
+/// How much of a chain the caller of [`Reader::follow`] wants.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ChainPart {
+    /// All records in the range. If the first ones suggest that they are too many, the chain is abandoned
+    /// early.
+    Whole,
+    /// Only the newest records. The visitor stops by itself, so the length of the chain does not matter.
+    Newest,
+}
+
 /// Why following the records of a topic has ended.
 pub(super) enum ChainEnd {
     /// The visitor has seen enough, or has seen all.
@@ -104,13 +123,18 @@ pub(super) enum ChainEnd {
 }
 
 impl<S: Source> Reader<'_, S> {
+    /// The partition, in the form that the log shows.
+    pub(super) const fn partition(&self) -> multibeam_wire::PartitionId {
+        multibeam_wire::PartitionId(self.read.partition.number())
+    }
+
     /// Visits the retained records of a topic that come after an offset, newest first. It begins with its record at `from`.
     pub(super) fn follow(
         &mut self,
         head: &Head,
         after: Offset,
         from: Offset,
-        is_bounded: bool,
+        part: ChainPart,
         mut visit: impl FnMut(&Record<'_>) -> ControlFlow<()>,
     ) -> Result<ChainEnd, S::Error> {
         let mut offset = from;
@@ -118,24 +142,34 @@ impl<S: Source> Reader<'_, S> {
         let mut steps = 0;
         let mut sampled_bytes = 0;
         // A topic that retains few messages has a long chain only after a burst, and the density of a burst says nothing about the rest.
-        let mut needs_sample =
-            !is_bounded && u64::from(self.rule.trims.present.limits.retention.messages) >= CHAIN_STEPS_MAX;
+        let mut needs_sample = part == ChainPart::Whole
+            && u64::from(self.rule.trims.present.limits.retention.messages) >= CHAIN_STEPS_MAX;
         while offset > after {
             if offset <= head.start || self.rule.is_empty(head) {
                 return Ok(ChainEnd::Removed(offset));
             }
-            let expected = || (from.0 - after.max(head.start).0).saturating_mul(steps) / (from.0 - offset.0);
-            let has_sample = steps == CHAIN_STEPS_SAMPLED || sampled_bytes > CHAIN_BYTES_SAMPLED;
-            if steps == CHAIN_STEPS_MAX
-                || (has_sample && std::mem::take(&mut needs_sample) && expected() > CHAIN_STEPS_MAX)
-            {
+            if steps == CHAIN_STEPS_MAX {
                 return Ok(ChainEnd::Abandoned);
+            }
+            let has_sample = steps == CHAIN_STEPS_SAMPLED || sampled_bytes > CHAIN_BYTES_SAMPLED;
+            if needs_sample && has_sample {
+                needs_sample = false;
+                // If the rest of the range is as dense as the sample, the limit would be reached anyway,
+                // after many more reads.
+                let sampled_offsets = from.0 - offset.0;
+                let all_offsets = from.0 - after.max(head.start).0;
+                let expected_steps = all_offsets.saturating_mul(steps) / sampled_offsets;
+                if expected_steps > CHAIN_STEPS_MAX {
+                    return Ok(ChainEnd::Abandoned);
+                }
             }
             steps += 1;
             if offset <= block.from || offset > block.to {
                 block = self.source.block(offset)?;
             }
             match block.records().find(|record| record.offset == offset) {
+                // The record was lost to damage. Earlier ones may still be retained, and only a scan finds
+                // them.
                 None if block.is_incomplete => return Ok(ChainEnd::Abandoned),
                 Some(record) if self.rule.retains(head, &record) => {
                     if visit(&record).is_break() {
@@ -174,6 +208,7 @@ impl<S: Source> Reader<'_, S> {
                 }
             }
             reached = block.to.min(to);
+            // A result states its losses as "up to an offset", so it ends with the block that has them.
             if block.is_incomplete {
                 break;
             }

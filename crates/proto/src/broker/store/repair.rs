@@ -22,12 +22,15 @@ const BLOCKS_READ_MAX: usize = 4096;
 /// # Errors
 /// Those of the source, except that it does without other blocks that it can't read.
 pub fn repair<S: Source>(source: &mut S, chunk: &SnapshotChunk, wall_ms: u64) -> Result<Rewrite, S::Error> {
+    // The other replica no longer has some messages of the block. Their topics begin after them here too, so
+    // that readers report a gap.
     load_heads(source, chunk.emptied.iter().map(|(topic, _)| topic.as_str()))?;
     source.with_log(|log| {
         for (topic, to) in &chunk.emptied {
             log.remove_up_to(topic, *to, wall_ms);
         }
-        log.changes();
+        // The new block is stored with a flush, which needs a summary of this replica.
+        log.mark_changed();
     })?;
 
     let mut topics: BTreeMap<&str, Vec<Record<'_>>> = BTreeMap::new();
@@ -39,6 +42,7 @@ pub fn repair<S: Source>(source: &mut S, chunk: &SnapshotChunk, wall_ms: u64) ->
         let head = read_head(neighbours.source, topic)?;
         let Some((mut totals, mut run)) = head.and_then(|head| neighbours.state_before(&head, records))
         else {
+            // These records keep `Totals::UNKNOWN`, so no limit by count or size removes them too early.
             continue;
         };
         for record in records {
@@ -53,6 +57,7 @@ pub fn repair<S: Source>(source: &mut S, chunk: &SnapshotChunk, wall_ms: u64) ->
     let mut block = Block::at(chunk.from);
     records.iter().for_each(|record| block.push(record));
     block.to = chunk.to;
+    // The other replica can't say for all topics what they had in this range.
     block.is_incomplete = chunk.evicted_to > chunk.from;
     Ok(Rewrite { removed: Vec::new(), blocks: vec![Arc::new(block)] })
 }
@@ -83,6 +88,8 @@ impl<S: Source> Neighbours<'_, S> {
             first.prev = head.start;
         }
         // Without a predecessor, only the head leads to these records.
+        // So the totals are computed backwards: from the head to the last repaired record, and then before
+        // the first one.
         let last = records.last()?.offset;
         let mut offset = head.last;
         let mut totals = head.totals;

@@ -1,6 +1,10 @@
 //! [`Rule`]: decides which records of a replica are retained (D22).
 //!
-//! It depends only on the committed log. Reads apply it, so it does not matter when a sweep removes the other records.
+//! The leader states the limits of the class, and the offsets up to which messages are too old, in *trims*,
+//! which are entries of the log. During its *burst*, a young message is retained even beyond the limits. A
+//! *run* is a message without QoS 0, together with those with QoS 0 that follow it in its topic.
+//!
+//! The rule depends only on the committed log. Reads apply it, so it does not matter when a sweep removes the other records.
 
 use super::block::{Record, Totals};
 use super::stored_log::StoredLog;
@@ -34,7 +38,8 @@ impl Rule {
         head.is_empty() || head.last <= self.trims.present.aged_to
     }
 
-    /// The messages that a topic does not retain all come before those that it does.
+    /// Whether a record is retained. The messages that a topic does not retain all come before those that it
+    /// does.
     pub(super) fn retains(&self, head: &Head, record: &Record<'_>) -> bool {
         record.offset > head.start && Candidate::of_run(record).any(|message| self.allows(head, message))
     }
@@ -43,6 +48,8 @@ impl Rule {
     /// on each replica.
     fn allows(&self, head: &Head, message: Candidate) -> bool {
         let allows = |trim: &Trim| message.is_kept(trim.limits, head.totals, trim.burst_to);
+        // What former limits had displaced when they were replaced stays removed. Otherwise raising the
+        // limits would bring messages back on the replicas that have not swept them yet.
         let has_allowed = |former: &FormerLimits| {
             let totals =
                 head.totals_before(former.replaced_at).filter(|_| message.offset < former.replaced_at);
@@ -103,9 +110,8 @@ impl Candidate {
 
     /// Whether it fits, or belongs to a burst. Bursts have ended up to `burst_to`.
     fn is_kept(self, limits: Limits, totals: Totals, burst_to: Offset) -> bool {
-        let is_young = !limits.retention.burst.is_zero()
-            && self.offset > burst_to
-            && !mutations::on(Mutation::BurstEvicted);
+        let has_bursts = !limits.retention.burst.is_zero() && !mutations::on(Mutation::BurstEvicted);
+        let is_young = has_bursts && self.offset > burst_to;
         self.fits(limits, totals) || (is_young && self.bytes_from(totals) <= BURST_BYTES_MAX.into())
     }
 
@@ -117,6 +123,7 @@ impl Candidate {
             Some(reliable) if !conflates => later.min(totals.reliable().saturating_sub(reliable)),
             Some(_) | None => later,
         };
+        // The last message of a topic stays even if it exceeds the limits by itself.
         later == 0
             || (displacing < retention.messages.into() && self.bytes_from(totals) <= retention.bytes.into())
     }

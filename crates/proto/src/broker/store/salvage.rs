@@ -30,13 +30,14 @@ impl SalvagedLog {
     /// Begins with a replica whose summaries were all read, and merged into `summary`. Also returns its unflushed blocks.
     #[must_use]
     pub fn complete(mut summary: Summary, mut log: StoredLog) -> (Self, Vec<Arc<Block>>) {
-        log.changes();
+        // This flush writes nothing. It only hands out what the replay of the journal has changed.
+        log.mark_changed();
         let blocks = log.begin_flush().map_or_else(Vec::new, |flush| {
             summary.merge(flush.summary);
             flush.blocks
         });
         summary.heads = log.heads.into_iter().map(|(topic, head)| (topic, Some(head))).collect();
-        (Self::new(summary, log.cell_key, false), blocks)
+        (Self::new(summary, log.cell_key), blocks)
     }
 
     /// Begins with those summaries of a replica that could be read, to which the readable head blocks were added.
@@ -44,6 +45,7 @@ impl SalvagedLog {
     pub fn incomplete(mut summary: Summary, generation: Generation, cell_key: CellKey) -> Self {
         summary.header.generation = generation;
         summary.header.is_rebuilt = true;
+        // A lost summary may have had sequence numbers, so an unknown producer may still be retrying.
         summary.has_evicted_producers = true;
         // A lost summary may have raised the limits. The leader's next trim states them again.
         summary.header.trims.present.limits = Limits::default();
@@ -52,14 +54,15 @@ impl SalvagedLog {
             // A lost head block may have had the only trace of removed messages.
             summary.header.evicted_to = summary.header.evicted_to.max(summary.header.sweeps.removed.0);
         }
-        Self::new(summary, cell_key, true)
+        Self { lacks_summaries: true, ..Self::new(summary, cell_key) }
     }
 
-    fn new(mut summary: Summary, cell_key: CellKey, lacks_summaries: bool) -> Self {
+    fn new(mut summary: Summary, cell_key: CellKey) -> Self {
+        // These are counted again while copying, because some blocks and heads may be lost.
         summary.header.sweeps.bytes = 0;
         summary.header.bytes_by_user = UserAmounts::default();
         summary.header.topics = 0;
-        Self { summary, cell_key, lacks_summaries, messages: 0, recent_topics: BTreeSet::new() }
+        Self { summary, cell_key, lacks_summaries: false, messages: 0, recent_topics: BTreeSet::new() }
     }
 
     /// The number of messages that were copied, including those whose commit was not stored yet.
@@ -96,9 +99,12 @@ impl SalvagedLog {
             if self.lacks_summaries {
                 self.restore_head(&record);
             }
-            // If its head may be archived, a later sweep decides.
-            let head = self.summary.heads.get(record.topic).cloned().flatten();
-            if head.map_or(!self.summary.directory.is_empty(), |head| record.offset > head.start) {
+            let is_kept = match self.summary.heads.get(record.topic).and_then(Option::as_ref) {
+                Some(head) => record.offset > head.start,
+                // If its head may be archived, a later sweep decides.
+                None => !self.summary.directory.is_empty(),
+            };
+            if is_kept {
                 let user = self.cell_key.cells(record.properties.user());
                 self.summary.header.bytes_by_user.add(user, record.share_bytes());
                 self.messages += 1;
@@ -119,10 +125,12 @@ impl SalvagedLog {
         }
     }
 
+    /// Brings the head and the last value of a topic up to date with one of its records.
     fn restore_head(&mut self, record: &Record<'_>) {
         let creator = self.cell_key.cells(record.properties.user());
-        let known = self.summary.heads.get(record.topic).cloned().flatten();
-        let mut head = known.unwrap_or(Head { creator, ..Head::default() });
+        let stored_head = self.summary.heads.get(record.topic).cloned().flatten();
+        let mut head = stored_head.unwrap_or(Head { creator, ..Head::default() });
+        // A summary that could be read already includes this record.
         if record.offset <= head.last {
             return;
         }
@@ -152,6 +160,7 @@ impl SalvagedLog {
     #[must_use]
     pub fn into_checkpoint(mut self, end: Offset) -> Summary {
         let header = &mut self.summary.header;
+        // The blocks are newer than the last readable summary, so its tail does not follow them.
         if end > header.commit {
             header.commit = end;
             header.tail.clear();
@@ -160,7 +169,10 @@ impl SalvagedLog {
         for (topic, head) in &self.summary.heads {
             head.iter().for_each(|head| count_head(header, topic, head));
         }
-        self.summary.trim(0, usize::MAX, Duration::ZERO);
+        // A salvage has no clock and no limits, so this only removes the markers of deleted entries.
+        let wall_ms = 0;
+        let numbers_max = usize::MAX;
+        self.summary.trim(wall_ms, numbers_max, Duration::ZERO);
         self.summary
     }
 }

@@ -1,4 +1,8 @@
 //! [`StoredLog`]: the part of a replica on disk that the store keeps in memory.
+//!
+//! The *tail* has the entries that are synced and not committed yet. A commit turns them into records in
+//! blocks, and updates the *head* of each topic, which names its last record. A *flush* moves those blocks to
+//! the file, together with a *summary* of what else has changed.
 
 use super::archive::{Archive, HeadBlock, HeadBlockId};
 use super::block::{Block, Blocks, Record, Run};
@@ -52,6 +56,15 @@ pub struct Flush {
     pub summary: Summary,
     pub head_blocks: BTreeMap<HeadBlockId, Arc<HeadBlock>>,
     pub replaced_head_blocks: Vec<HeadBlockId>,
+}
+
+/// Why the first messages of a topic are removed. Subscribers learn that as the reason of their gap.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Removal {
+    /// The time to live of all these messages has ended.
+    Expired,
+    /// Anything else, such as a limit of the class or a purge.
+    Evicted,
 }
 
 impl StoredLog {
@@ -174,9 +187,11 @@ impl StoredLog {
 
     /// Lets the next flush store a head block again, because one of its copies is damaged.
     pub fn repair_head_block(&mut self, id: HeadBlockId, block: Arc<HeadBlock>) {
+        // A move may have replaced the block since it was read. Nothing would ever remove it from the file
+        // again.
         if self.has_head_block(id) {
             self.archive.unflushed.insert(id, block);
-            self.changes();
+            self.mark_changed();
         }
     }
 
@@ -197,7 +212,13 @@ impl StoredLog {
         self.changes.is_some()
     }
 
-    pub(super) fn changes(&mut self) -> &mut Summary {
+    /// Makes the next flush store a summary of this replica, which includes its header.
+    pub(super) fn mark_changed(&mut self) {
+        self.changes_mut();
+    }
+
+    /// The summary that the next flush will store. It is created if there was none.
+    pub(super) fn changes_mut(&mut self) -> &mut Summary {
         self.changes.get_or_insert_default()
     }
 
@@ -206,13 +227,15 @@ impl StoredLog {
     /// # Panics
     /// If the change does not continue the replica, or is one that replaces it.
     pub fn apply(&mut self, change: &Change) {
-        self.changes();
+        self.mark_changed();
         match change {
             Change::Append(entries) => {
                 self.header.tail.extend(entries.iter().cloned());
                 self.header.is_copying = false;
             }
             Change::Open { epoch, after, entries } => {
+                // The shard records an OPEN only as it has applied it to its own copy of this log, so a
+                // mismatch is a bug in this node.
                 let kept = after.0.checked_sub(self.header.commit.0).expect("committed entries stay");
                 assert!(kept <= self.header.tail.len() as u64, "the tail would have a hole");
                 self.header.tail.truncate(kept as usize);
@@ -229,6 +252,7 @@ impl StoredLog {
             }
             Change::Snapshot(chunk) => self.apply_chunk(chunk),
             Change::Trim(trim) => {
+                // This replica is behind the trim, so its limits are kept apart from those of the own log.
                 self.header.trims.apply_age(trim, self.header.commit);
                 self.header.early_trim = Some(**trim);
             }
@@ -253,20 +277,25 @@ impl StoredLog {
             self.header.trims.apply(offset, trim);
         }
         if entry.is_only_trim() {
+            // The entry gets no record, but the blocks must still cover its offset.
             self.unflushed.open.to = offset;
             self.header.trims.last_run.push(offset);
             return;
         }
-        self.add_message(offset, Offset(0), &entry);
-        self.changes().numbers.push(StoredNumber::of(&entry, offset));
+        // The tail has no holes, so the head of the topic already names the message before this one.
+        let missed_prev = Offset(0);
+        self.add_message(offset, missed_prev, &entry);
+        self.changes_mut().numbers.push(StoredNumber::of(&entry, offset));
         if entry.properties.is_last_value {
             self.set_value(offset, &entry);
         }
     }
 
+    /// Applies a chunk of a snapshot, which commits its whole range of offsets.
     fn apply_chunk(&mut self, chunk: &SnapshotChunk) {
         let header = &mut self.header;
         assert_eq!(chunk.from, header.commit, "a chunk continues the committed messages");
+        // The chunk replaces the entries of the tail at its offsets, which may be from another leader.
         let replaced = usize::try_from(chunk.to.0 - chunk.from.0).unwrap_or(usize::MAX);
         header.tail.drain(..replaced.min(header.tail.len()));
         // The trims come before the messages, so that the heads save their totals at each change of the limits.
@@ -278,6 +307,7 @@ impl StoredLog {
             header.evicted_to = header.evicted_to.max(chunk.evicted_to);
         }
         if chunk.is_incomplete {
+            // The chunk gets blocks of its own, so that only its range is marked as incomplete below.
             header.incomplete_to = chunk.to;
             self.unflushed.seal();
         }
@@ -299,10 +329,11 @@ impl StoredLog {
         }
         self.header.time_ms = self.header.time_ms.max(chunk.time_ms);
         chunk.values.iter().for_each(|(offset, value)| self.set_value(*offset, value));
-        let changes = self.changes();
+        let changes = self.changes_mut();
         changes.numbers.extend(&chunk.numbers);
         changes.has_evicted_producers |= chunk.has_evicted_producers;
         if let Some(distances) = &chunk.kept_values {
+            // The chunk has each offset as the distance from the one before.
             let offsets = distances.iter().scan(0u64, |offset, distance| {
                 *offset = offset.saturating_add(*distance);
                 Some(Offset(*offset))
@@ -317,6 +348,8 @@ impl StoredLog {
         let last = self.header.evicted_to.min(Offset(offset.0 - 1));
         let mut head =
             self.heads.get(&entry.topic).cloned().unwrap_or(Head { last, start: last, ..Head::default() });
+        // The leader no longer had the message before this one. A topic has no holes, so all that this
+        // replica has of it counts as removed too.
         if prev > head.last.max(self.header.incomplete_to) {
             head = self.remove_up_to(&entry.topic, prev, entry.time_ms);
         }
@@ -334,6 +367,7 @@ impl StoredLog {
         let totals = record.totals;
         let bytes = self.unflushed.push(&record) as u64;
         let sweeps = &mut self.header.sweeps;
+        // Once a topic has reached its limits, each record displaces about as many bytes as it adds.
         let is_full = totals.exceed(self.header.trims.present.limits.retention);
         sweeps.bytes += bytes;
         sweeps.displaced_bytes += if is_full { bytes } else { 0 };
@@ -349,7 +383,7 @@ impl StoredLog {
 
     fn set_value(&mut self, offset: Offset, entry: &Entry) {
         // The copy has no unused capacity.
-        self.changes()
+        self.changes_mut()
             .values
             .insert(entry.topic.clone(), (offset, Arc::new(Entry { trim: None, ..entry.clone() })));
     }
@@ -358,6 +392,7 @@ impl StoredLog {
     pub(super) fn set_head(&mut self, topic: SmolStr, head: Head) {
         let before = self.heads.insert(topic.clone(), head.clone());
         self.matches.update(&topic, before.as_ref(), &head, self.header.evicted_to);
+        // The creator may differ from that of the former head, so the charge is moved and not kept.
         self.header.bytes_by_user.add(head.creator, Head::share_bytes(&topic));
         if let Some(before) = before {
             self.header.bytes_by_user.subtract(before.creator, Head::share_bytes(&topic));
@@ -365,7 +400,7 @@ impl StoredLog {
             self.header.topics += 1;
             self.head_bytes += head_bytes(&topic);
         }
-        self.changes().heads.insert(topic, Some(head));
+        self.changes_mut().heads.insert(topic, Some(head));
     }
 
     /// Brings the present head of a topic into memory, if it is archived.
@@ -375,14 +410,14 @@ impl StoredLog {
             self.head_bytes += head_bytes(&topic);
             self.heads.insert(topic.clone(), head.clone());
             // The next move of its block drops the archived copy.
-            self.changes().heads.insert(topic, Some(head));
+            self.changes_mut().heads.insert(topic, Some(head));
         }
     }
 
     /// Takes a head out of memory, for the archive.
     pub(super) fn unload_head(&mut self, topic: &SmolStr) -> Head {
         self.head_bytes -= head_bytes(topic);
-        self.changes().heads.insert(topic.clone(), None);
+        self.changes_mut().heads.insert(topic.clone(), None);
         self.heads.remove(topic).expect("only a move takes heads out of memory")
     }
 
@@ -395,18 +430,26 @@ impl StoredLog {
 
     /// Records that a topic retains no message up to an offset, as of the time `wall_ms`. Returns its head, which must not be archived.
     pub(super) fn remove_up_to(&mut self, topic: &str, to: Offset, wall_ms: u64) -> Head {
-        self.raise_start(topic, to, wall_ms, false)
+        self.raise_start(topic, to, wall_ms, Removal::Evicted)
     }
 
-    /// As [`StoredLog::remove_up_to`]. `has_expired` says that the time to live of all these messages has ended.
-    pub(super) fn raise_start(&mut self, topic: &str, to: Offset, wall_ms: u64, has_expired: bool) -> Head {
+    /// As [`StoredLog::remove_up_to`], with the reason for the removal.
+    pub(super) fn raise_start(&mut self, topic: &str, to: Offset, wall_ms: u64, removal: Removal) -> Head {
         let (name, mut head) = match self.heads.get_key_value(topic) {
             Some((name, head)) => (name.clone(), head.clone()),
             None => (topic.into(), Head { time_ms: wall_ms, ..Head::default() }),
         };
         if to > head.start {
-            head.time_ms = if to > head.last { head.time_ms.max(wall_ms) } else { head.time_ms };
-            let overflow_to = if has_expired { head.overflow_to() } else { to };
+            if to > head.last {
+                // This replica has never had the message at `to`, so its time is only known not to be later.
+                head.time_ms = head.time_ms.max(wall_ms);
+            }
+            // The head counts how many offsets before its start have only expired messages. An eviction ends
+            // such a series.
+            let overflow_to = match removal {
+                Removal::Expired => head.overflow_to(),
+                Removal::Evicted => to,
+            };
             head.expired_offsets = u32::try_from(to.0 - overflow_to.0).unwrap_or(u32::MAX);
             head.start = to;
             let last = head.last;
@@ -415,8 +458,7 @@ impl StoredLog {
             if to > last {
                 head.run = Run::default();
             }
-            let (highest, at_ms) = self.header.sweeps.removed;
-            self.header.sweeps.removed = (highest.max(to), at_ms.max(wall_ms));
+            self.header.sweeps.record_removal(to, wall_ms);
             self.set_head(name, head.clone());
         }
         head
@@ -433,7 +475,8 @@ impl StoredLog {
         }
     }
 
-    /// Takes what has changed since the last call. The blocks stay readable here until [`StoredLog::end_flush`].
+    /// Takes what has changed since the last call, or returns `None` if nothing has. The blocks stay readable
+    /// here until [`StoredLog::end_flush`], because the file does not have them before that.
     pub fn begin_flush(&mut self) -> Option<Flush> {
         let summary = Summary { header: self.header.clone(), ..self.changes.take()? };
         self.unflushed.seal();
@@ -445,7 +488,8 @@ impl StoredLog {
         })
     }
 
-    /// The result of [`StoredLog::begin_flush`] is stored.
+    /// Frees the blocks of a flush, once the result of [`StoredLog::begin_flush`] is stored. Those that were
+    /// added meanwhile stay.
     pub fn end_flush(&mut self, flush: &Flush) {
         self.archive.unflushed.retain(|id, _| !flush.head_blocks.contains_key(id));
         self.unflushed.sealed.drain(..flush.blocks.len());
@@ -453,6 +497,7 @@ impl StoredLog {
     }
 }
 
+/// The memory of the head of a topic, with its name.
 const fn head_bytes(topic: &str) -> usize {
     HEAD_BYTES + if topic.len() > INLINE_NAME_BYTES { topic.len() + NAME_OVERHEAD } else { 0 }
 }

@@ -11,7 +11,6 @@ use crate::broker::base::trim::{FormerLimits, Limits, Trim, Trims};
 use crate::broker::mail::replica_message::EntryId;
 use crate::broker::mail::replica_message::{SnapshotChunk, StoredNumber};
 use crate::broker::mail::store::{RestoredReplica, UserAmounts, UserCells};
-use crate::mutations::{self, Mutation};
 use multibeam_wire::{Generation, Offset};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -43,12 +42,14 @@ pub(super) struct Head {
 }
 
 impl Head {
+    /// Whether all messages of the topic are removed.
     pub(super) fn is_empty(&self) -> bool {
         self.last <= self.start
     }
 
     /// The totals of the topic before the entry that has replaced some former limits. `None` if those had displaced nothing.
     pub(super) fn totals_before(&self, replaced_at: Offset) -> Option<Totals> {
+        // The topic has had no message since, so its totals are still the same.
         if self.last < replaced_at {
             return Some(self.totals);
         }
@@ -136,6 +137,25 @@ pub(super) struct Sweeps {
     pub(super) is_unfinished: bool,
 }
 
+impl Sweeps {
+    /// The highest log start offset of all topics.
+    pub(super) const fn removed_to(&self) -> Offset {
+        let (to, _) = self.removed;
+        to
+    }
+
+    /// When the log start offset of any topic was last raised.
+    pub(super) const fn removed_ms(&self) -> u64 {
+        let (_, wall_ms) = self.removed;
+        wall_ms
+    }
+
+    /// Records that the log start offset of a topic was raised.
+    pub(super) fn record_removal(&mut self, to: Offset, wall_ms: u64) {
+        self.removed = (self.removed_to().max(to), self.removed_ms().max(wall_ms));
+    }
+}
+
 /// The state of a replica apart from its messages, or the changes of that state since the summary before.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Summary {
@@ -161,6 +181,7 @@ impl Summary {
     /// Applies the next summary.
     pub fn merge(&mut self, later: Self) {
         self.header = later.header;
+        // A checkpoint may have millions of heads, so its tree is taken over and not built again.
         if self.heads.is_empty() {
             self.heads = later.heads;
         } else {
@@ -180,6 +201,7 @@ impl Summary {
     pub fn trim(&mut self, wall_ms: u64, numbers_max: usize, window: Duration) {
         self.heads.retain(|_, head| head.is_some());
         self.directory.retain(|_, listing| listing.is_some());
+        // The time of the last trim is the same on all replicas, so one wrong clock deletes no value.
         let passed_ms = wall_ms.min(self.header.trims.present.time_ms);
         self.values.retain(|_, (_, value)| {
             let ttl_ms = value.properties.ttl_ms;
@@ -199,6 +221,7 @@ impl Summary {
     pub fn add_heads(&mut self, block: &HeadBlock) {
         for (topic, head) in block.heads() {
             let own = self.heads.entry(topic.into()).or_default();
+            // The offsets of a head only grow, so the higher ones are those of the later version.
             if own.as_ref().is_none_or(|own| (own.last, own.start) < (head.last, head.start)) {
                 *own = Some(head);
             }
@@ -220,11 +243,9 @@ impl Summary {
         let ReplicaState { generation, commit, tail_epoch, time_ms, last_entry, is_rebuilt, .. } =
             self.header;
         let values = self.take_values();
-        if mutations::on(Mutation::NumbersNotRestored) {
-            self.numbers.clear();
-        }
         let committed = SnapshotChunk {
             to: commit,
+            // The messages stay on disk, so for the logs in the shard's memory they are all evicted.
             evicted_to: commit,
             numbers: self.numbers,
             has_evicted_producers: self.has_evicted_producers,

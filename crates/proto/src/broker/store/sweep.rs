@@ -3,15 +3,18 @@
 //! A sweep goes through the blocks from the oldest on, a few at a time. One for age ends at the first message that is young enough. A
 //! complete one runs when about half of the records have been displaced by newer ones and may no longer be young, when about half have
 //! outlived their time to live, and once a week to find damaged blocks.
+//!
+//! What is retained follows from the *trims*, which the leader appends to the log. A record is *displaced*
+//! when later messages of its topic fill the limits, but stays as *surplus* while it is young, that is,
+//! within the time of a burst.
 
 use super::archive::{FetchedHeads, with_heads};
 use super::block::{Block, Blocks, Record};
 use super::expiry::Expiring;
 use super::reader::{BLOCK_OVERHEAD, LOOKUP_BYTES, Source};
-use super::stored_log::StoredLog;
+use super::stored_log::{Removal, StoredLog};
 use crate::broker::base::entry::WRONG_LEAD_MS;
 use crate::class::{BURST_BYTES_MAX, GROUP_KEY_PREFIX, is_internal, is_session_record};
-use crate::mutations::{self, Mutation};
 use multibeam_wire::Offset;
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,34 +75,48 @@ fn is_obsolete(record: &Record<'_>, wall_ms: u64) -> bool {
 }
 
 impl StoredLog {
+    /// Whether a sweep is in progress.
+    #[must_use]
+    pub const fn is_sweeping(&self) -> bool {
+        self.sweep.is_some()
+    }
+
     /// Begins a sweep if one is due at the time `wall_ms`. Returns whether one is in progress.
     ///
     /// The time only decides when a sweep pays. Which messages it removes follows from the trims.
-    pub fn needs_sweep(&mut self, wall_ms: u64, limits: &SweepLimits) -> bool {
+    pub fn begin_sweep_if_due(&mut self, wall_ms: u64, limits: &SweepLimits) -> bool {
         let flushed_to = self.unflushed.start();
         let trim = self.header.trims.present;
         let class_limits = self.header.early_trim.unwrap_or(trim).limits;
         let retention = class_limits.retention;
         let sweeps = &mut self.header.sweeps;
-        if self.sweep.is_some() || flushed_to == Offset(0) {
-            return self.sweep.is_some();
+        if self.sweep.is_some() {
+            return true;
         }
-        let (checked_ms, applied) = *sweeps.complete.get_or_insert((wall_ms, class_limits));
+        // Sweeps only rewrite blocks that are in the file.
+        if flushed_to == Offset(0) {
+            return false;
+        }
+        // A new replica has nothing to check, so its first interval begins now.
+        let (checked_ms, applied_limits) = *sweeps.complete.get_or_insert((wall_ms, class_limits));
         let interval = if sweeps.purged_to.is_some() { limits.purge_interval } else { limits.check_interval };
         let since_checked = Duration::from_millis(wall_ms.saturating_sub(checked_ms));
         // Displaced records stay while they are young, unless their topic has more than a burst may have.
-        let are_free = retention.burst.is_zero()
+        let may_remove_displaced = retention.burst.is_zero()
             || (since_checked >= retention.burst && trim.burst_to > sweeps.burst_to)
             || sweeps.displaced_bytes >= sweeps.surplus_bytes.max(BURST_BYTES_MAX.into());
         let displaced_bytes = sweeps.displaced_bytes + sweeps.surplus_bytes;
         let expired_bytes = self.header.expiring.expired_bytes(wall_ms.min(trim.time_ms));
         let have_expired = expired_bytes > sweeps.bytes / 2
             && (expired_bytes >= limits.displaced_bytes_min || since_checked >= EXPIRY_INTERVAL);
+        // A complete sweep reads all blocks, so for the sake of space it waits until it can free about half
+        // of them.
         let is_complete = have_expired
             || sweeps.is_unfinished
-            || (are_free && displaced_bytes >= limits.displaced_bytes_min.max(sweeps.bytes / 2))
-            || class_limits != applied
+            || (may_remove_displaced && displaced_bytes >= limits.displaced_bytes_min.max(sweeps.bytes / 2))
+            || class_limits != applied_limits
             || since_checked >= interval;
+        // A sweep for age is cheap, because it only reads the oldest blocks.
         let aged_to = trim.aged_to.min(flushed_to);
         let overdue_ms = retention.age.map_or(0, |age| (age + age / AGE_SLACK_PART).as_millis() as u64);
         let is_overdue = |time_ms: u64| time_ms.saturating_add(overdue_ms) <= wall_ms.max(trim.time_ms);
@@ -107,6 +124,7 @@ impl StoredLog {
         if is_complete {
             sweeps.complete = Some((wall_ms, class_limits));
             sweeps.burst_to = trim.burst_to;
+            // The estimates are reset here, so after a restart only this flag shows that work is left.
             sweeps.is_unfinished = true;
             sweeps.displaced_bytes = 0;
             sweeps.surplus_bytes = 0;
@@ -128,8 +146,16 @@ impl StoredLog {
         self.sweep.is_some()
     }
 
-    /// Marks the records of a block that are not retained as removed. Returns for each record whether it stays.
-    fn mark(&mut self, block: &Block, fetched: &FetchedHeads, horizon_ms: u64, wall_ms: u64) -> Vec<bool> {
+    /// Decides for each record of a block whether it stays. For the others, it raises the log start offset of
+    /// their topic, and frees the share of their user. It also counts the remaining records for the estimates
+    /// of a complete sweep.
+    fn remove_unretained(
+        &mut self,
+        block: &Block,
+        fetched: &FetchedHeads,
+        horizon_ms: u64,
+        wall_ms: u64,
+    ) -> Vec<bool> {
         // The rule is taken under the same lock as the heads, because the limits may be raised during a sweep.
         let rule = self.rule();
         let passed_ms = horizon_ms.min(rule.trims.present.time_ms);
@@ -137,10 +163,10 @@ impl StoredLog {
         for record in block.records() {
             let head = self.head(record.topic, fetched);
             let head = head.as_ref();
-            let is_displaced_by_tail = || self.header.tail.iter().any(|entry| entry.topic == record.topic);
-            let is_retained = head.is_some_and(|head| rule.retains(head, &record))
-                && !is_obsolete(&record, horizon_ms)
-                && !(mutations::on(Mutation::RetentionCountsTail) && is_displaced_by_tail());
+            // The head counts only committed messages. One in the tail displaces nothing, because a later leader may
+            // still discard it (D17). A topic without a head retains nothing.
+            let is_retained =
+                head.is_some_and(|head| rule.retains(head, &record)) && !is_obsolete(&record, horizon_ms);
             // Readers follow a topic from record to record, so only its first one can be removed.
             let is_expired = is_retained
                 && record.has_expired(passed_ms)
@@ -152,8 +178,10 @@ impl StoredLog {
                 self.header.bytes_by_user.subtract(user, record.share_bytes());
             }
             if !is_retained && let Some(head) = head.filter(|head| record.offset > head.start) {
+                // The head may be archived, and only one in memory can be changed.
                 self.load_head(record.topic, head.clone());
-                self.raise_start(record.topic, record.offset, wall_ms, is_expired);
+                let removal = if is_expired { Removal::Expired } else { Removal::Evicted };
+                self.raise_start(record.topic, record.offset, wall_ms, removal);
             }
             let is_complete = self.sweep.is_some_and(|sweep| sweep.complete_to.is_some());
             if is_complete && is_retained && !record.has_expired(passed_ms) {
@@ -162,6 +190,7 @@ impl StoredLog {
             if is_complete && is_retained && head.is_some_and(|head| !rule.fits(head, &record)) {
                 self.header.sweeps.surplus_bytes += record.share_bytes();
             }
+            // A search by time can no longer read the times of these records, so the last one is remembered.
             if record.offset <= rule.trims.present.aged_to {
                 self.header.sweeps.aged = (record.offset, record.time_ms).max(self.header.sweeps.aged);
             }
@@ -171,7 +200,7 @@ impl StoredLog {
     }
 }
 
-/// Does the next step of the sweep that [`StoredLog::needs_sweep`] has begun, and adds its result to `rewrite`. `horizon_ms` is the
+/// Does the next step of the sweep that [`StoredLog::begin_sweep_if_due`] has begun, and adds its result to `rewrite`. `horizon_ms` is the
 /// present time `wall_ms`, as far as the store believes it.
 ///
 /// # Errors
@@ -187,6 +216,7 @@ pub fn sweep<S: Source>(
     let Some(mut sweep) = sweep else { return Ok(()) };
     let end = sweep.complete_to.unwrap_or(flushed_to);
     let is_done = |sweep: &Sweep| {
+        // A sweep for age goes on to the first record that stays, whose time tells when the next one is due.
         let has_passed_old = sweep.reached >= sweep.aged_to && sweep.oldest_ms.is_some();
         sweep.reached >= end || (sweep.complete_to.is_none() && has_passed_old)
     };
@@ -199,13 +229,15 @@ pub fn sweep<S: Source>(
         let block = match source.block(Offset(sweep.reached.0 + 1)) {
             Ok(block) => block,
             Err(error) => {
+                // The heads already reflect the earlier blocks of this step, so their result is still stored
+                // below.
                 result = Err(error);
                 break;
             }
         };
         let stays = with_heads(source, block.records().map(|record| record.topic), |log, fetched| {
             read_bytes += LOOKUP_BYTES * fetched.len();
-            log.mark(&block, fetched, horizon_ms, wall_ms)
+            log.remove_unretained(&block, fetched, horizon_ms, wall_ms)
         })?;
         let records = block.records().zip(&stays).filter_map(|(record, stays)| stays.then_some(record));
         // A record from a clock that was ahead does not end a sweep for age. It goes once a later one is too old.
@@ -213,10 +245,13 @@ pub fn sweep<S: Source>(
         sweep.oldest_ms = sweep.oldest_ms.or_else(|| times.find(|ms| *ms <= wall_ms + WRONG_LEAD_MS));
         sweep.reached = block.to;
         read_bytes += BLOCK_OVERHEAD + block.bytes();
+        // A block that is less than half full is rewritten even if all its records stay, to merge it with its
+        // neighbours. An incomplete block is never merged.
         let is_unchanged =
             !stays.contains(&false) && (block.is_incomplete || block.bytes() >= limits.block_bytes / 2);
         if is_unchanged {
             kept.seal();
+            // The ranges of blocks must not overlap, so the next new one begins after the block that stays.
             kept.open = Block::at(block.to);
             continue;
         }
@@ -244,12 +279,13 @@ pub fn sweep<S: Source>(
         if is_done {
             header.sweeps.is_unfinished = false;
             header.sweeps.aged_to = sweep.aged_to;
+            // If no record has stayed, the oldest one is among the later ones, if there are any.
             header.sweeps.oldest_ms =
                 sweep.oldest_ms.or((header.commit > sweep.reached).then_some(header.time_ms));
         }
         log.sweep = (!is_done).then_some(sweep);
         if is_done || freed_bytes > 0 {
-            log.changes();
+            log.mark_changed();
         }
     })?;
     result

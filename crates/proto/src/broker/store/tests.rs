@@ -213,7 +213,7 @@ impl Disk {
     fn sweep(&mut self, wall_ms: u64) {
         let limits = self.sweep_limits();
         let mut rewrite = Rewrite::default();
-        self.log.needs_sweep(wall_ms, &limits);
+        self.log.begin_sweep_if_due(wall_ms, &limits);
         let Ok(()) = sweep(self, wall_ms, wall_ms, &limits, &mut rewrite);
         self.blocks.retain(|to, _| !rewrite.removed.contains(to));
         self.blocks.extend(rewrite.blocks.into_iter().map(|block| (block.to, block)));
@@ -278,7 +278,7 @@ impl Replicas {
         let NextTrim { trim, .. } = self.disk.next_trim(&self.classes, self.clock());
         let end = self.end();
         self.disk.log.header.trims.apply(end, &trim);
-        self.disk.log.changes();
+        self.disk.log.mark_changed();
     }
 
     fn apply(&mut self, events: &[Event]) {
@@ -406,7 +406,8 @@ impl Subscriber {
         }
         let mut last = cursor;
         for (offset, entry) in &page.messages {
-            assert!(last < *offset && *offset <= page.to, "{offset:?} is not in order");
+            assert!(last < *offset, "{offset:?} is not in order");
+            assert!(*offset <= page.to, "{offset:?} is after the end of its page");
             assert!(TopicFilter::selects(&self.request.name.text, &entry.topic));
             assert_eq!(**entry, *replicas.entry(*offset));
             let has_expired = entry.expires_at().is_some_and(|at| at <= replicas.now);
@@ -537,12 +538,13 @@ impl Comparison<'_> {
             has_lost_any |= is_evicted || has_expired;
             let outcomes = [memory.outcome(offset), disk.outcome(offset)];
             let is_skipped = outcomes.contains(&Outcome::Skipped);
-            prop_assert!(
-                !(is_skipped
-                    && self.is_requested(offset)
-                    && !(has_expired && matches!(self.case.start, Start::First))),
-                "{offset:?} is lost without a gap: {outcomes:?} in memory and on disk"
-            );
+            if is_skipped && self.is_requested(offset) {
+                let needs_no_gap = has_expired && matches!(self.case.start, Start::First);
+                prop_assert!(
+                    needs_no_gap,
+                    "{offset:?} is lost without a gap: {outcomes:?} in memory and on disk"
+                );
+            }
             // A gap says that messages may be lost, so it may cover evicted ones that the subscriber has not asked for.
             let is_gap_optional = is_evicted && is_skipped && outcomes.contains(&Outcome::InGap);
             let is_spent = has_expired && !outcomes.contains(&Outcome::Delivered);
@@ -555,7 +557,8 @@ impl Comparison<'_> {
                 "{offset:?} is {outcomes:?} in memory and on disk"
             );
         }
-        let has_gap = [memory, disk].map(|it| it.outcomes.values().any(|outcome| *outcome == Outcome::InGap));
+        let has_gap = [memory, disk]
+            .map(|subscriber| subscriber.outcomes.values().any(|outcome| *outcome == Outcome::InGap));
         prop_assert!(has_lost_any || has_gap == [false; 2], "nothing is lost, but gaps are {has_gap:?}");
         Ok(())
     }
@@ -641,7 +644,9 @@ prop_compose! {
         before_first_page in few_events(),
         after_first_page in few_events(),
     ) -> Case {
-        Case { retention, block_bytes, step, filter, start, before_start, before_first_page, after_first_page }
+        Case {
+            retention, block_bytes, step, filter, start, before_start, before_first_page, after_first_page
+        }
     }
 }
 
@@ -796,11 +801,12 @@ proptest! {
 
         let end = disk.log.commit();
         let after = Offset(end.0 * after_percent / 100);
-        let Ok((listed, _)) = matches::sorted(&mut disk, None, matches::SortKey::LastMessage, (after, end), 1000);
-        let mut expected: matches::Listed = last.iter().map(|(topic, offset)| (*offset, topic.into())).collect();
+        let Ok(sorted) = matches::sorted(&mut disk, None, matches::SortKey::LastMessage, (after, end), 1000);
+        let mut expected: matches::Listed =
+            last.iter().map(|(topic, offset)| (*offset, topic.into())).collect();
         expected.retain(|(offset, _)| *offset > after);
         expected.sort();
-        prop_assert_eq!(listed, expected);
+        prop_assert_eq!(sorted.topics, expected);
 
         let (mut salvaged, _) = super::SalvagedLog::complete(disk.summary, disk.log);
         salvaged.head_blocks().iter().for_each(|id| salvaged.count_heads(&disk.head_blocks[id]));

@@ -13,14 +13,16 @@ const TOPICS_MAX: usize = 32;
 /// The waypoints of a replica, which is enough for backlogs of 256 MiB with the default size of pages.
 const WAYPOINTS_MAX: usize = 4096;
 
-/// Offsets of records of the topics that were read last, oldest topic first.
 #[derive(Debug, Default)]
-pub(super) struct Waypoints(VecDeque<(SmolStr, BTreeSet<Offset>)>);
+pub(super) struct Waypoints {
+    /// Offsets of records of the topics that were read last, oldest topic first.
+    topics: VecDeque<(SmolStr, BTreeSet<Offset>)>,
+}
 
 impl Waypoints {
     /// The first waypoint of a topic after an offset.
     pub(super) fn next(&self, topic: &str, after: Offset) -> Option<Offset> {
-        let (_, offsets) = self.0.iter().find(|(known, _)| known == topic)?;
+        let (_, offsets) = self.topics.iter().find(|(name, _)| name == topic)?;
         offsets.range(Offset(after.0 + 1)..).next().copied()
     }
 
@@ -35,20 +37,24 @@ impl Waypoints {
             bytes += size;
             ends.extend((bytes >= page_bytes).then_some(*offset));
         }
+        // Following less than two pages again costs little, so it gets no entry that would displace a long
+        // backlog.
         if ends.len() < 2 {
             return;
         }
-        let known = self.0.iter().position(|(known, _)| known == topic).and_then(|at| self.0.remove(at));
-        let mut offsets = known.map(|(_, offsets)| offsets).unwrap_or_default();
+        // The topic moves to the back, so that it is the last one to be dropped.
+        let index = self.topics.iter().position(|(name, _)| name == topic);
+        let earlier = index.and_then(|index| self.topics.remove(index));
+        let mut offsets = earlier.map(|(_, offsets)| offsets).unwrap_or_default();
         if offsets.len() + ends.len() > WAYPOINTS_MAX {
             offsets.clear();
         }
         offsets.extend(ends);
-        self.0.push_back((topic.clone(), offsets));
-        while self.0.len() > TOPICS_MAX
-            || self.0.iter().map(|(_, it)| it.len()).sum::<usize>() > WAYPOINTS_MAX
+        self.topics.push_back((topic.clone(), offsets));
+        while self.topics.len() > TOPICS_MAX
+            || self.topics.iter().map(|(_, offsets)| offsets.len()).sum::<usize>() > WAYPOINTS_MAX
         {
-            self.0.pop_front();
+            self.topics.pop_front();
         }
     }
 }

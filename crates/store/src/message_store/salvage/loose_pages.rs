@@ -50,13 +50,13 @@ impl LoosePages {
     /// Reads the whole file.
     pub(super) fn find(disk: Arc<dyn Disk>) -> io::Result<Self> {
         let mut found = Self { disk, blocks: BTreeMap::new(), pieces: BTreeMap::new() };
-        let mut known_to = 0;
+        let mut blocks_end = 0;
         for start in (0..found.disk.len()?).step_by(READ_BYTES) {
             let bytes = found.read(&(start..start + READ_BYTES as u64))?;
             for (offset, page) in (start..).step_by(PAGE_BYTES).zip(bytes.chunks(PAGE_BYTES)) {
                 // A page inside a block has the body of a message, which a client may have made to look like a leaf.
-                if offset >= known_to {
-                    known_to = found.add_page(offset, page)?;
+                if offset >= blocks_end {
+                    blocks_end = found.add_page(offset, page)?;
                 }
             }
         }
@@ -79,6 +79,8 @@ impl LoosePages {
             let mut full = None;
             for place in places {
                 let piece = self.read(place)?;
+                // A shorter piece is the last one of some version, which the checksum then confirms or
+                // rejects.
                 if piece.len() == tables::PIECE_BYTES {
                     full.get_or_insert(piece);
                 } else {
@@ -88,11 +90,13 @@ impl LoosePages {
             let Some(full) = full else { return Ok(versions) };
             earlier.extend(full);
         }
+        // The last piece of a document may happen to be full.
         versions.extend(tables::decode(key, &earlier));
         Ok(versions)
     }
 
-    /// Returns where the last intact block of that leaf ends, or 0.
+    /// Records the blocks or pieces of documents in a page, if it is a leaf. Returns where the last intact
+    /// block of that leaf ends in the file, or 0 if it has none.
     fn add_page(&mut self, offset: u64, page: &[u8]) -> io::Result<u64> {
         let mut end = 0;
         for (key, place) in entries(offset, page, BLOCK_KEY_BYTES) {
@@ -101,6 +105,7 @@ impl LoosePages {
             end = place.end;
             self.blocks.insert((key.0, block.to, block.from), place);
         }
+        // A piece has no checksum of its own, so all candidates are kept until a document is assembled.
         if end == 0 {
             for (key, place) in entries(offset, page, PIECE_KEY_BYTES) {
                 let piece = key.last_chunk().copied().map_or(0, u32::from_le_bytes);

@@ -21,6 +21,12 @@ pub(super) struct Remains {
     loose: OnceCell<LoosePages>,
 }
 
+pub(super) struct FoundCatalog {
+    pub(super) catalog: Catalog,
+    /// False if it comes from a loose page, so that a later version may have been lost.
+    pub(super) is_latest: bool,
+}
+
 /// Turns damage into `None`.
 fn unless_damaged<T>(result: Result<T, StorageError>) -> Result<Option<T>, StorageError> {
     if let Err(StorageError::Damaged(_)) = result { Ok(None) } else { result.map(Some) }
@@ -35,10 +41,10 @@ impl Remains {
         Ok(Self { disk, tree: unless_damaged(tree)?, loose: OnceCell::new() })
     }
 
-    /// Returns the catalog, and whether it is certainly the latest one.
-    pub(super) fn catalog(&self) -> Result<(Catalog, bool), StorageError> {
+    /// Finds the latest catalog that is readable.
+    pub(super) fn catalog(&self) -> Result<FoundCatalog, StorageError> {
         if let Some(catalog) = self.in_tree(Catalog::read)? {
-            return Ok((catalog, true));
+            return Ok(FoundCatalog { catalog, is_latest: true });
         }
         let formats: Vec<u8> = self.loose()?.documents(catalog::FORMAT_KEY)?;
         if let Some(newer) = formats.into_iter().find(|format| *format > catalog::FORMAT) {
@@ -47,20 +53,21 @@ impl Remains {
         let versions: Vec<Catalog> = self.loose()?.documents(catalog::CATALOG_KEY)?;
         let latest = versions.into_iter().max_by_key(|catalog| catalog.flushes);
         latest
-            .map(|catalog| (catalog, false))
-            .ok_or_else(|| StorageError::damaged("its list of partitions is lost"))
+            .map(|catalog| FoundCatalog { catalog, is_latest: false })
+            .ok_or_else(|| StorageError::fatal_damage("its list of partitions is lost"))
     }
 
+    /// Reads a document. Returns `None` if no intact copy of it is left.
     pub(super) fn document<T: DeserializeOwned>(&self, key: Key) -> Result<Option<T>, StorageError> {
         match self.in_tree(|transaction| tables::read_document(transaction, key))? {
-            Some((document, _)) => Ok(Some(document)),
+            Some(document) => Ok(Some(document.value)),
             None => Ok(self.loose()?.documents(key)?.pop()),
         }
     }
 
     /// A head block that has been readable before.
     pub(super) fn head_block(&self, key: Key) -> Result<HeadBlock, StorageError> {
-        self.document(key)?.ok_or_else(|| StorageError::damaged("more of it has become unreadable"))
+        self.document(key)?.ok_or_else(|| StorageError::fatal_damage("more of it has become unreadable"))
     }
 
     /// The first readable block of a replica that ends after one offset and up to another.
@@ -78,12 +85,14 @@ impl Remains {
             let next = blocks.range((number, after.0 + 1)..(number + 1, 0))?.next().transpose()?;
             Ok(next.and_then(|(key, value)| tables::decode::<Block>(key.value(), value.value())))
         })?;
+        // If the tree has no intact block that continues at `after`, a loose page may still have one.
         match found.flatten().filter(|block| block.from <= after && block.to > after) {
             Some(block) => Ok(Some(block)),
             None => Ok(self.loose()?.block(number, after, to)?),
         }
     }
 
+    /// Reads through the tree of the file. Returns `None` if that meets damage.
     fn in_tree<T>(
         &self,
         read: impl FnOnce(&ReadTransaction) -> Result<T, StorageError>,
@@ -92,6 +101,7 @@ impl Remains {
         unless_damaged(catch_damage(|| read(transaction)))
     }
 
+    /// The values outside of the tree. The first call reads the whole file.
     fn loose(&self) -> Result<&LoosePages, StorageError> {
         if let Some(loose) = self.loose.get() {
             return Ok(loose);

@@ -17,7 +17,19 @@ pub type MissingHeads = BTreeMap<HeadBlockId, BTreeSet<SmolStr>>;
 
 /// The results of lookups. Each holds for as long as its block is not replaced.
 #[derive(Debug, Default)]
-pub struct FetchedHeads(BTreeMap<HeadBlockId, BTreeMap<SmolStr, Option<Head>>>);
+pub struct FetchedHeads {
+    /// The names that were looked up in each block. `None` means that the block does not have the name.
+    by_block: BTreeMap<HeadBlockId, BTreeMap<SmolStr, Option<Head>>>,
+}
+
+/// What can be said about the head of a topic without reading the file.
+enum HeadLookup {
+    Found(Head),
+    /// The topic has no head, neither in memory nor in the archive.
+    Absent,
+    /// This block may have the head, and has to be fetched first.
+    NeedsBlock(HeadBlockId),
+}
 
 impl FetchedHeads {
     /// Looks up the missing heads. `read` is as [`Source::head_block`].
@@ -30,19 +42,22 @@ impl FetchedHeads {
         mut read: impl FnMut(HeadBlockId) -> Result<Option<Arc<HeadBlock>>, E>,
     ) -> Result<(), E> {
         for (id, topics) in missing {
+            // A move has replaced the block. The caller's next lookup asks for its successor.
             let Some(block) = read(id)? else { continue };
+            // The block and the names are both sorted, so one pass finds all of them.
             let mut heads = block.heads().peekable();
             for topic in topics {
                 while heads.next_if(|(name, _)| *name < topic.as_str()).is_some() {}
                 let head = heads.next_if(|(name, _)| *name == topic.as_str()).map(|(_, head)| head);
-                self.0.entry(id).or_default().insert(topic, head);
+                self.by_block.entry(id).or_default().insert(topic, head);
             }
         }
         Ok(())
     }
 
+    /// The number of lookups, by which callers estimate their work.
     pub(in crate::broker::store) fn len(&self) -> usize {
-        self.0.values().map(BTreeMap::len).sum()
+        self.by_block.values().map(BTreeMap::len).sum()
     }
 }
 
@@ -57,6 +72,8 @@ impl StoredLog {
             Change::Append(entries) | Change::Open { entries, .. } => {
                 entries.iter().map(|entry| entry.topic.clone()).collect()
             }
+            // A restart leaves entries in the tail whose heads no append has loaded, and a move may have archived a head
+            // since its append.
             Change::Commit(_) => self.header.tail.iter().map(|entry| entry.topic.clone()).collect(),
             Change::Snapshot(chunk) => {
                 let retained = chunk.retained.iter().map(|retained| retained.entry.topic.clone());
@@ -66,35 +83,45 @@ impl StoredLog {
         };
         for topic in topics {
             match self.find_head(&topic, fetched) {
-                Ok(Some(head)) => self.load_head(&topic, head),
-                Ok(None) => {}
-                Err(id) => _ = missing.entry(id).or_default().insert(topic),
+                HeadLookup::Found(head) => self.load_head(&topic, head),
+                HeadLookup::Absent => {}
+                HeadLookup::NeedsBlock(id) => {
+                    missing.entry(id).or_default().insert(topic);
+                }
             }
         }
     }
 
     /// The head of one of the topics that were given to [`with_heads`].
     pub(in crate::broker::store) fn head(&self, topic: &str, fetched: &FetchedHeads) -> Option<Head> {
-        // Taking an archived head for a missing one would lose its messages.
-        self.find_head(topic, fetched).expect("the head was fetched")
+        match self.find_head(topic, fetched) {
+            HeadLookup::Found(head) => Some(head),
+            HeadLookup::Absent => None,
+            // Taking an archived head for a missing one would lose its messages.
+            HeadLookup::NeedsBlock(id) => unreachable!("the head was not fetched from {id:?}"),
+        }
     }
 
-    /// The head of a topic if it has one, or else the block that has to be read to tell.
-    fn find_head(&self, topic: &str, fetched: &FetchedHeads) -> Result<Option<Head>, HeadBlockId> {
+    /// Looks for the head of a topic in memory, and then in the blocks that may have it. The first one that
+    /// is found is the newest.
+    fn find_head(&self, topic: &str, fetched: &FetchedHeads) -> HeadLookup {
         if let Some(head) = self.heads.get(topic) {
-            return Ok(Some(head.clone()));
+            return HeadLookup::Found(head.clone());
         }
         for id in self.archive.blocks_of(topic, self.cell_key) {
-            let found = fetched.0.get(&id).and_then(|heads| heads.get(topic)).ok_or(id)?;
-            if found.is_some() {
-                return Ok(found.clone());
+            match fetched.by_block.get(&id).and_then(|heads| heads.get(topic)) {
+                None => return HeadLookup::NeedsBlock(id),
+                Some(Some(head)) => return HeadLookup::Found(head.clone()),
+                // The Bloom filter has passed a name that the block does not have.
+                Some(None) => {}
             }
         }
-        Ok(None)
+        HeadLookup::Absent
     }
 }
 
-/// As [`Source::with_log`], at a moment at which [`StoredLog::head`] knows the heads of these topics.
+/// As [`Source::with_log`], at a moment at which [`StoredLog::head`] knows the heads of these topics. `work`
+/// is called exactly once, unless the source fails.
 pub(in crate::broker::store) fn with_heads<'a, S: Source, T>(
     source: &mut S,
     topics: impl Iterator<Item = &'a str> + Clone,
@@ -106,7 +133,7 @@ pub(in crate::broker::store) fn with_heads<'a, S: Source, T>(
         let result = source.with_log(|log| {
             if !log.archive.is_empty() {
                 for topic in topics.clone() {
-                    if let Err(id) = log.find_head(topic, &fetched) {
+                    if let HeadLookup::NeedsBlock(id) = log.find_head(topic, &fetched) {
                         missing.entry(id).or_default().insert(topic.into());
                     }
                 }
@@ -120,6 +147,7 @@ pub(in crate::broker::store) fn with_heads<'a, S: Source, T>(
     }
 }
 
+/// The head of one topic, if it has one. An archived head is not brought into memory.
 pub(in crate::broker::store) fn read_head<S: Source>(
     source: &mut S,
     topic: &str,

@@ -2,6 +2,8 @@
 //!
 //! A *hand* goes round the names in order, as in the clock algorithm. It takes all idle heads in the range of one group at a time, and
 //! adds them to the recent block of that group. When that block is full, the group is *compacted*: all its heads go into new base blocks.
+//! A *group* is a range of names with several *base* blocks, and one *recent* block for later heads; see the
+//! parent module.
 
 use super::{Archive, DirectoryKey, HeadBlock, HeadBlockId, Level, Listing};
 use crate::broker::store::reader::{BLOCK_OVERHEAD, Source};
@@ -32,7 +34,8 @@ const GROUP_BLOCKS_MAX: usize = 10;
 
 /// One step of the hand.
 struct Move {
-    /// The blocks that it replaces, with the recent ones last. That is a single recent block, or else all blocks of neighbouring groups.
+    /// The blocks that it replaces. That is a single recent block, or else all blocks of neighbouring groups.
+    /// The recent ones come last, so that their heads overwrite the older ones of the base blocks.
     blocks: Vec<(DirectoryKey, HeadBlockId)>,
     /// The heads in memory that it takes. All are within the range of those blocks.
     topics: Vec<SmolStr>,
@@ -40,6 +43,7 @@ struct Move {
     sizes: Sizes,
 }
 
+/// The limits for the blocks and groups that a move writes.
 #[derive(Clone, Copy)]
 struct Sizes {
     heads_per_block_max: usize,
@@ -96,8 +100,11 @@ pub fn archive_heads<S: Source>(
 ) -> Result<usize, S::Error> {
     let overdue_ms = overdue_before_ms(retention, horizon_ms);
     let Some(step) = source.with_log(|log| log.plan_move(overdue_ms, block_bytes))? else {
+        // A step without work has a cost too, so that the caller's loop ends with its budget of bytes.
         return Ok(BLOCK_OVERHEAD);
     };
+    // The blocks are read without the lock. Writes may change heads meanwhile, but only a move changes the
+    // archive.
     let mut archived = BTreeMap::new();
     for (_, id) in &step.blocks {
         let block = source.head_block(*id)?.expect("only a move replaces a block");
@@ -127,6 +134,7 @@ impl Archive {
             let base = self.blocks(Level::Base).range::<SmolStr, _>(range).collect();
             let group = Group { first, end, recent, base };
             heads += group.base_heads() + recent.heads;
+            // A merged group is at most half full, so that the next moves do not have to split it again.
             if !groups.is_empty() && heads > sizes.blocks_per_group_max * sizes.heads_per_block_max / 2 {
                 break;
             }
@@ -143,8 +151,10 @@ impl StoredLog {
         self.archive.oldest_empty_ms.is_some_and(|time_ms| time_ms < overdue_before_ms(retention, horizon_ms))
     }
 
-    /// Advances the hand. Returns `None` if there is nothing to do in the range that it has passed.
+    /// Advances the hand, and decides what to do in the range that it has passed. Returns `None` if that is
+    /// nothing.
     fn plan_move(&mut self, overdue_ms: u64, block_bytes: usize) -> Option<Move> {
+        // A round begins. Adding blocks only ever lowers this time, so it is computed anew here.
         if self.archive.hand.is_empty() {
             self.archive.oldest_empty_ms =
                 self.archive.listings().filter_map(|listing| listing.oldest_empty_ms).min();
@@ -161,6 +171,7 @@ impl StoredLog {
             range.filter(|(_, head)| head.is_empty() || head.last.0 <= idle_to).map(|(topic, _)| topic);
         let topics: Vec<SmolStr> =
             idle.by_ref().take(NEW_BLOCKS_MAX * sizes.heads_per_block_max).cloned().collect();
+        // The hand stays in this group if it has more idle heads. After the last group, it begins again.
         let next_hand = idle.next().or(end).cloned().unwrap_or_default();
 
         let needs_cleanup =
@@ -178,8 +189,11 @@ impl StoredLog {
         (needs_cleanup || !topics.is_empty()).then_some(Move { blocks, topics, is_compaction, sizes })
     }
 
-    /// `heads` are those of the replaced blocks. Returns the space that the new blocks take.
+    /// Replaces the blocks of a move, and takes its topics out of memory. `heads` are those of the replaced
+    /// blocks. A compaction also deletes the heads without messages whose time is at most `deleted_to_ms`.
+    /// Returns the space that the new blocks take.
     fn apply_move(&mut self, step: Move, mut heads: BTreeMap<SmolStr, Head>, deleted_to_ms: u64) -> usize {
+        // A head in memory is at least as new as its archived copy, so that copy is dropped.
         heads.retain(|topic, _| !self.heads.contains_key(topic));
         for topic in step.topics {
             let head = self.unload_head(&topic);
@@ -199,14 +213,18 @@ impl StoredLog {
         let heads = Vec::from_iter(heads);
         let mut bytes = 0;
         for group in equal_parts(&heads, blocks_per_group_max * heads_per_block_max) {
-            bytes += self.add_head_block((group[0].0.clone(), Level::Recent), &[]);
+            // An empty recent block marks the beginning of each group in the directory.
+            let (first_of_group, _) = &group[0];
+            bytes += self.add_head_block((first_of_group.clone(), Level::Recent), &[]);
             for block in equal_parts(group, heads_per_block_max) {
-                bytes += self.add_head_block((block[0].0.clone(), Level::Base), block);
+                let (first_of_block, _) = &block[0];
+                bytes += self.add_head_block((first_of_block.clone(), Level::Base), block);
             }
         }
         bytes
     }
 
+    /// Takes a block out of the directory. The next flush removes it from the file.
     fn remove_head_block(&mut self, key: &DirectoryKey) {
         let (first, level) = key;
         let listing =
@@ -214,10 +232,11 @@ impl StoredLog {
         self.archive.file_bytes -= listing.file_bytes();
         self.archive.unflushed.remove(&listing.id);
         self.archive.replaced.push(listing.id);
-        self.changes().directory.insert(key.clone(), None);
+        self.changes_mut().directory.insert(key.clone(), None);
     }
 
-    /// Returns the space that the block takes.
+    /// Adds a block with a new id to the directory, for the next flush to store. Returns the space that it
+    /// takes.
     fn add_head_block(&mut self, key: DirectoryKey, heads: &[(SmolStr, Head)]) -> usize {
         self.header.last_head_block.0 += 1;
         let (_, level) = key;
@@ -225,8 +244,8 @@ impl StoredLog {
         let listing = Listing::new(self.header.last_head_block, heads, block.encoded.len(), self.cell_key);
         let file_bytes = listing.file_bytes();
         self.archive.unflushed.insert(listing.id, Arc::new(block));
-        self.archive.list(key.clone(), listing.clone());
-        self.changes().directory.insert(key, Some(listing));
+        self.archive.add_to_directory(key.clone(), listing.clone());
+        self.changes_mut().directory.insert(key, Some(listing));
         file_bytes as usize
     }
 }

@@ -109,10 +109,11 @@ impl Model {
 
     fn keeps(&self, offset: Offset) -> bool {
         let Retention { messages, bytes, burst, .. } = self.limits.retention;
-        let own = self.log[offset.0 as usize - 1..].iter().filter(|it| it.topic == self.entry(offset).topic);
-        let sizes: Vec<usize> = own.clone().map(|it| OVERHEAD_BYTES + it.content_bytes()).collect();
+        let own =
+            self.log[offset.0 as usize - 1..].iter().filter(|entry| entry.topic == self.entry(offset).topic);
+        let sizes: Vec<usize> = own.clone().map(|entry| OVERHEAD_BYTES + entry.content_bytes()).collect();
         let is_reliable = |entry: &Entry| !is_at_most_once(&entry.properties.headers);
-        let count = own.filter(|it| is_reliable(it) || !is_reliable(self.entry(offset))).count();
+        let count = own.filter(|entry| is_reliable(entry) || !is_reliable(self.entry(offset))).count();
         let fits = count <= messages as usize && sizes.iter().sum::<usize>() <= bytes as usize;
         fits || sizes.len() == 1 || (!burst.is_zero() && offset > self.burst_to)
     }
@@ -226,7 +227,8 @@ fn retained(disk: &mut Disk, wall_ms: u64) -> Vec<Offset> {
 fn any_event() -> impl Strategy<Value = Event> {
     let task = prop_oneof![Just(Task::Sweep), Just(Task::Archive), Just(Task::Restart)];
     prop_oneof![
-        30 => (0..3usize, 0..3usize, any::<bool>()).prop_map(|(topic, size, is_at_most_once)| Event::Publish { topic, size, is_at_most_once }),
+        30 => (0..3usize, 0..3usize, any::<bool>())
+            .prop_map(|(topic, size, is_at_most_once)| Event::Publish { topic, size, is_at_most_once }),
         6 => (1..8u64).prop_map(|ticks| Event::Wait { ticks }),
         4 => any_retention().prop_map(Event::Change),
         6 => any::<bool>().prop_map(|is_carried| Event::Check { is_carried }),
@@ -285,6 +287,6 @@ fn times_to_live_are_checked_again_while_a_sweep_counts_them() {
         Arc::new(Entry { topic: "a".into(), time_ms: START_MS, properties, ..Entry::default() }),
     );
     disk.flush();
-    assert!(disk.log.needs_sweep(START_MS, &disk.sweep_limits()));
+    assert!(disk.log.begin_sweep_if_due(START_MS, &disk.sweep_limits()));
     assert!(disk.next_trim(&classes, Clock { now: Time(0), wall_ms: START_MS }).next_ms.is_some());
 }
