@@ -7,6 +7,10 @@
 //! ```
 //!
 //! This thread itself never waits for the disk, so a slow sync delays no read and a slow read no sync.
+//!
+//! Each request of a shard gets one reply, for which the shard has reserved a slot in its mailbox. Besides
+//! that, all shards get the [`StoreStatus`] whenever it changes, which says whether the disk is full or
+//! stalled, and which blocks need a repair.
 
 mod files;
 
@@ -124,6 +128,15 @@ enum Done {
     Closed,
 }
 
+/// What the task does after a pass over its work.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Next {
+    /// Work is left that nothing would wake the task for.
+    Again,
+    /// The mailbox, a job or the timer will wake the task when there is work.
+    Sleep,
+}
+
 struct StoreTask<M> {
     storage: Storage,
     mailbox: M,
@@ -142,7 +155,7 @@ struct StoreTask<M> {
     /// When the running step of maintenance began.
     maintaining_since: Option<Time>,
     /// The status that each shard has got last.
-    told: Vec<Arc<StoreStatus>>,
+    sent_statuses: Vec<Arc<StoreStatus>>,
 }
 
 /// Runs the store thread until `stop` completes, and then closes the store as `process`.
@@ -160,7 +173,7 @@ pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
 ) -> Result<(), StorageError> {
     // The reply slots of the shards bound the number of jobs.
     let (done, mut results) = mpsc::unbounded_channel();
-    let told = vec![Arc::default(); shards];
+    let sent_statuses = vec![Arc::default(); shards];
     let mut task = StoreTask {
         storage,
         mailbox,
@@ -172,13 +185,13 @@ pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
         health: WriteHealth::default(),
         writing_since: None,
         maintaining_since: None,
-        told,
+        sent_statuses,
     };
     let mut timer = pin!(sleep_until(&thread, Time(0)));
     let mut timer_at = None;
     loop {
         let now = thread.now();
-        let can_wait = task.settle(now);
+        let can_wait = task.start_jobs(now) == Next::Sleep;
         let wake_at = Time::earliest(task.next_maintenance(), task.health.next_update());
         // Setting the timer costs two system calls, and each write has a deadline. So a timer that expires early enough is kept.
         if let Some(at) = wake_at.filter(|at| timer_at.is_none_or(|set| *at < set)) {
@@ -208,8 +221,8 @@ async fn sleep_until(thread: &impl LinkThread, at: Time) {
 }
 
 impl<M: RuntimeMailbox> StoreTask<M> {
-    /// Takes the requests of the shards, and starts the jobs that can start. Returns whether the thread may sleep.
-    fn settle(&mut self, now: Time) -> bool {
+    /// Takes the requests of the shards, starts the jobs that can start, and sends what is due to the shards.
+    fn start_jobs(&mut self, now: Time) -> Next {
         self.mailbox.disarm();
         while let Some((shard, StoreCommand::ToStore(request))) = self.mailbox.receive() {
             match *request {
@@ -218,6 +231,8 @@ impl<M: RuntimeMailbox> StoreTask<M> {
                     self.writes.push((shard, write));
                 }
                 StoreRequest::Read(number, read) => {
+                    // A read that hangs then keeps the shard from sending its writes, so it has to count as a
+                    // stalled write.
                     if self.reply_slots == 1 {
                         self.blocked_since.insert(shard, now);
                     }
@@ -230,12 +245,15 @@ impl<M: RuntimeMailbox> StoreTask<M> {
         }
         self.mailbox.drained();
         let has_backlog = || self.storage.store.has_backlog(self.writes.iter().map(|(_, write)| write));
+        // Only one batch is written at a time. The writes that arrive meanwhile share the next sync.
         if self.writing_since.is_none() && !self.writes.is_empty() && !has_backlog() {
             let (shards, writes) = self.writes.drain(..).unzip();
             self.waiting_since = None;
             self.writing_since = Some(now);
             self.storage.journal.run(self.job(move |store| {
                 store.write(writes)?;
+                // This comes before the reply, because a salvage needs the classes of each acknowledged
+                // message.
                 store.store_new_classes()?;
                 Ok(Done::Written(shards))
             }));
@@ -244,12 +262,15 @@ impl<M: RuntimeMailbox> StoreTask<M> {
             self.maintaining_since = Some(now);
             self.storage.messages.run(self.job(move |store| store.maintain(now).map(|()| Done::Maintained)));
         }
-        let has_told_all = self.tell_status(now);
+        let after_status = self.send_status(now);
         self.mailbox.flush();
+        // The doorbell is armed before the last check, so a request that arrives after that check rings it.
         self.mailbox.arm();
-        self.mailbox.is_empty() && has_told_all
+        if self.mailbox.is_empty() { after_status } else { Next::Again }
     }
 
+    /// Decides from the free space and the oldest waiting write whether the store has a fault. Also publishes
+    /// the result for other threads, and logs when a stall begins or ends.
     fn update_fault(&mut self, status: &StoreStatus, now: Time) -> Option<WriteFault> {
         let blocked_since = self.blocked_since.values().min().copied();
         let oldest = [self.writing_since, self.waiting_since, blocked_since].into_iter().flatten().min();
@@ -260,7 +281,8 @@ impl<M: RuntimeMailbox> StoreTask<M> {
         let mut was_stalled = self.storage.is_stalled.lock().unwrap_or_else(PoisonError::into_inner);
         match (std::mem::replace(&mut *was_stalled, is_stalled), is_stalled) {
             (false, true) => tracing::warn!(
-                "writes to the disk are stalled, so other replicas take over this node's partitions if they can; check the disk"
+                "writes to the disk are stalled, so other replicas take over this node's partitions if they \
+                 can; check the disk"
             ),
             (true, false) => tracing::info!("the disk completes writes again"),
             (false, false) | (true, true) => {}
@@ -268,10 +290,13 @@ impl<M: RuntimeMailbox> StoreTask<M> {
         fault
     }
 
+    /// When the next step of maintenance is due. Only one runs at a time, so this is `None` during a step.
     fn next_maintenance(&self) -> Option<Time> {
         self.storage.store.next_maintenance().filter(|_| self.maintaining_since.is_none())
     }
 
+    /// Wraps work on the store as a job for a thread that may wait for the disk. Its result comes back to
+    /// [`StoreTask::handle_done`].
     fn job(
         &self,
         work: impl FnOnce(&MessageStore) -> Result<Done, StorageError> + Send + 'static,
@@ -280,39 +305,48 @@ impl<M: RuntimeMailbox> StoreTask<M> {
         let done = self.done.clone();
         Box::new(move || {
             let result = work(&store);
+            // The end of the channel tells `serve` that the files are released, so the store has to go first.
             drop(store);
             // The task has ended if another job has failed.
             drop(done.send(result));
         })
     }
 
-    /// Sends the status to the shards that lack it. Returns false if that has to be tried again at once.
-    fn tell_status(&mut self, now: Time) -> bool {
+    /// Sends the present status to the shards that lack it. A status has no reserved slot, so it waits while
+    /// the ring of a shard is full.
+    fn send_status(&mut self, now: Time) -> Next {
         let mut status = self.storage.store.status();
-        let mut is_done = true;
+        let mut next = Next::Sleep;
+        // Only this thread knows how long writes have waited, so it adds the fault to the status of the
+        // store.
         if let Some(fault) = self.update_fault(&status, now) {
             Arc::make_mut(&mut status).fault = Some(fault);
         }
-        for (shard, told) in self.told.iter_mut().enumerate().filter(|(_, told)| **told != status) {
+        for (shard, sent) in self.sent_statuses.iter_mut().enumerate().filter(|(_, sent)| **sent != status) {
             if self.mailbox.free_capacity(shard) > 0 {
                 self.mailbox.send_to_shard(shard, ShardCommand::StoreStatus(Arc::clone(&status)));
-                *told = Arc::clone(&status);
-            } else {
-                is_done &= !self.mailbox.want_capacity(shard);
+                *sent = Arc::clone(&status);
+            } else if self.mailbox.want_capacity(shard) {
+                // A slot has become free just now, so no wake-up will follow.
+                next = Next::Again;
             }
         }
-        is_done
+        next
     }
 
+    /// Records the end of a job, and replies to the shards that wait for it.
     fn handle_done(&mut self, done: Done, now: Time) {
-        // A shard learns of a damaged block before it gets the result of the read that has found it.
-        self.tell_status(now);
+        // The status goes first, because the job may have added a damaged block to it. A shard that gets
+        // `ReadResult::Damaged` while its status lists no such block concludes that the block has been repaired
+        // meanwhile, and reads it again at once. With the status first, it waits for the repair instead. If a full
+        // ring delays the status, the shard only repeats its read, and `start_jobs` sends the status later.
+        self.send_status(now);
         let mut reply =
             |shard, reply| self.mailbox.send_to_shard(shard, ShardCommand::FromStore(Box::new(reply)));
         match done {
             Done::Written(shards) => {
                 shards.into_iter().for_each(|shard| reply(shard, StoreReply::Written));
-                let began = self.writing_since.take().unwrap_or(now);
+                let began = self.writing_since.take().expect("a batch was being written");
                 self.storage
                     .sync_times
                     .lock()

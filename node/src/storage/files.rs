@@ -21,20 +21,22 @@ pub(crate) fn check_files<P: Platform>(platform: &P, config: &NodeConfig) -> Res
     let has = |name| platform.has_disk(name).map_err(|error| error.to_string());
     if has(DAMAGE_FILE)? {
         return Err(format!(
-            "an earlier run found the message store damaged, as {directory}/{DAMAGE_FILE} says; {}. If the disk has only failed for a \
-             moment, delete that note instead",
+            "an earlier run found the message store damaged, as {directory}/{DAMAGE_FILE} says; {}. If the \
+             disk has only failed for a moment, delete that note instead",
             repair_advice(config)
         ));
     }
     match (has(CONSENSUS_FILE)?, has(JOURNAL_FILE)?, has(MESSAGES_FILE)?) {
+        // The journal is created after the file of messages, so that file was there and has been lost.
         (_, true, false) => Err(format!(
             "the file {MESSAGES_FILE} in {directory} is missing or empty; put it back, or {}",
             discard_advice(config)
         )),
         // A node of a cluster gets the metadata from the others.
         (false, _, true) if !config.cluster.is_configured() => Err(format!(
-            "the file {CONSENSUS_FILE} in {directory} is missing or empty; put it back, or save the messages with \
-             'multibeam salvage --backup FILE' and load them into an empty directory with 'multibeam restore FILE'"
+            "the file {CONSENSUS_FILE} in {directory} is missing or empty; put it back, or save the \
+             messages with 'multibeam salvage --backup FILE' and load them into an empty directory with \
+             'multibeam restore FILE'"
         )),
         _ => Ok(()),
     }
