@@ -9,6 +9,10 @@
 //! and a connection whose budget is used up stays queued for the next turn. `enqueue` decides whether a
 //! connection has work, `has_work` whether the loop has, and `Shard::wake` whether its shard has. A sleeping loop with pending work always has a
 //! registered wake-up source: an edge, the doorbell or a timer.
+//!
+//! An *edge* is an event that says that a socket has become readable or writable. It is reported only once,
+//! so the loop remembers it in the flags of the connection. The *doorbell* wakes the loop when another thread
+//! has sent it a command. A *slot* is the index of a connection, and is reused after that has closed.
 
 mod accepting;
 mod closing;
@@ -37,6 +41,7 @@ use crate::shard::lease::LeaseCell;
 use crate::shard::metrics::ShardMetrics;
 use crate::shard::refusal_log::RefusalLog;
 use accepting::LimitLog;
+use closing::CloseState;
 use connections::{Connections, Flags};
 use memory::Peaks;
 use multibeam_proto::mutations::{self, Mutation};
@@ -63,6 +68,12 @@ const BATCH_CACHE_LINES: usize = 3;
 
 /// Commands that are taken from the mailbox together, so that the memory which they need is loaded in parallel.
 const COMMANDS_AHEAD: usize = 32;
+
+/// Pending handshakes that a turn reads before the connected clients.
+const HANDSHAKES_FIRST: usize = 1;
+
+/// A loop that does not sleep publishes its metrics after this many turns.
+const STATS_INTERVAL_TURNS: u64 = 64;
 
 /// What the driver does after a turn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -163,13 +174,13 @@ impl<K: Kernel> Loop<K> {
         metrics: Arc<ShardMetrics>,
         lease: LeaseCell,
     ) -> Self {
-        assert!(
-            limits.read_budget > 0
-                && limits.read_chunk > 0
-                && limits.send_bytes > 0
-                && limits.stage_bytes > 0
-        );
-        assert!(limits.accept_budget > 0 && limits.send_budget > 0 && limits.command_budget > 0);
+        assert!(limits.read_budget > 0);
+        assert!(limits.read_chunk > 0);
+        assert!(limits.send_bytes > 0);
+        assert!(limits.stage_bytes > 0);
+        assert!(limits.accept_budget > 0);
+        assert!(limits.send_budget > 0);
+        assert!(limits.command_budget > 0);
         let limits = limits.within(sockets_max(&kernel));
         let threads = shard.threads();
         Self {
@@ -240,9 +251,10 @@ impl<K: Kernel> Loop<K> {
         self.shard.set_metadata_current_until(self.lease.metadata_current_until());
         self.shard.stats().add(Stat::Turns, 1);
         self.kernel.disarm();
+        // A push into a ring can't fail, so the shard must know in advance how many commands it may create.
         for to in self.others() {
-            let room = self.kernel.free_capacity(usize::from(to.0));
-            self.shard.set_quota(to, room);
+            let capacity = self.kernel.free_capacity(usize::from(to.0));
+            self.shard.set_quota(to, capacity);
         }
         self.shard.advance_sweeps(self.writers.capacity(&self.limits));
         self.take_events();
@@ -251,7 +263,9 @@ impl<K: Kernel> Loop<K> {
         self.apply_settings();
         self.accept(now);
         self.refresh_touched(now);
-        self.read_handshakes(1, now);
+        // One handshake goes first, so that new clients get in even while connected ones fill each turn. The others
+        // only get what is left of the turn, because they are expensive and need no credentials.
+        self.read_handshakes(HANDSHAKES_FIRST, now);
         self.read(now);
         self.read_handshakes(self.handshakes.len(), now);
         self.limit_handshakes(now);
@@ -272,7 +286,8 @@ impl<K: Kernel> Loop<K> {
         self.log_losses(now);
         self.adjust_loans();
         self.refresh_touched(now);
-        self.stop(now);
+        self.advance_stop(now);
+        // Sends and closes have caused further commands, and none may stay behind while the loop sleeps.
         self.send_commands();
         let next = self.next_turn(now);
         self.turns_awake = if next == Next::Again { self.turns_awake + 1 } else { 0 };
@@ -290,7 +305,8 @@ impl<K: Kernel> Loop<K> {
             tracing::warn!(
                 subscriptions = unprotected.count,
                 example = unprotected.topic.as_str(),
-                "unread messages of stored sessions or groups may be evicted; delete those that nobody needs, or store the class on disk"
+                "unread messages of stored sessions or groups may be evicted; delete those that nobody \
+                 needs, or store the class on disk"
             );
         }
         while let Some(Loss { client, mqtt_id, topic, reason, messages, .. }) = self.shard.poll_loss() {
@@ -310,6 +326,8 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
+    /// Records the edges of the driver's last wait in the flags of the connections, and queues those that
+    /// have work now.
     fn take_events(&mut self) {
         let mut events = std::mem::take(&mut self.events);
         self.kernel.events(&mut events);
@@ -319,6 +337,7 @@ impl<K: Kernel> Loop<K> {
                 // Each turn reads the mailbox anyway.
                 Event::Doorbell => {}
                 Event::Socket { token, readable, writable, ended } => match self.connections.find(token) {
+                    // The connection was closed after the kernel had reported the event.
                     None => self.shard.stats().add(Stat::StaleEvents, 1),
                     Some(slot) => {
                         if let Some(connection) = self.connections.at_mut(slot) {
@@ -340,6 +359,7 @@ impl<K: Kernel> Loop<K> {
         self.events = events;
     }
 
+    /// Handles commands of other threads, until their budget is used up or the turn is full.
     fn take_commands(&mut self, now: Time) {
         let mut popped = false;
         for left in (1..=self.limits.command_budget).rev() {
@@ -357,6 +377,7 @@ impl<K: Kernel> Loop<K> {
             self.shard.command(ShardId(from as u16), command, now);
         }
         if popped {
+            // The senders get their slots back once for all commands, since that writes to shared memory.
             self.kernel.drained();
         }
     }
@@ -365,6 +386,7 @@ impl<K: Kernel> Loop<K> {
     fn apply_settings(&mut self) {
         let is_newer = |reader: &&CurrentReader| Some(reader.version()) > self.settings_version;
         let Some(current) = self.settings.as_ref().filter(is_newer).map(CurrentReader::load) else { return };
+        tracing::debug!(shard = self.shard.id().0, version = current.version(), "applying settings");
         self.settings_version = Some(current.version());
         self.limits = current.config.limits.clone().within(sockets_max(&self.kernel));
         self.transports = current.transports.clone();
@@ -404,24 +426,25 @@ impl<K: Kernel> Loop<K> {
     fn send_commands(&mut self) {
         while let Some(first) = self.shard.poll_command() {
             let mut batches = SmallVec::<[usize; 32]>::from_elem(0, self.threads);
-            let mut lines = 0;
+            let mut cache_lines = 0;
             let mut next = Some(first);
             while let Some((to, command)) = next {
                 let to = usize::from(to.0);
-                lines += command.cache_lines();
+                cache_lines += command.cache_lines();
                 self.kernel.push(to, command);
                 batches[to] += 1;
                 let is_full = batches[to] >= self.shard.config().command_batch;
                 next = if is_full { None } else { self.shard.poll_command() };
             }
             self.kernel.flush();
+            // The rest only serves the statistics, which estimate the memory traffic between the threads.
             let commands = batches.iter().sum::<usize>();
-            let receivers = batches.iter().filter(|it| **it > 0).count();
-            lines += (commands * SLOT_BYTES).div_ceil(CACHE_LINE_BYTES) + receivers * BATCH_CACHE_LINES;
+            let receivers = batches.iter().filter(|commands| **commands > 0).count();
+            cache_lines += (commands * SLOT_BYTES).div_ceil(CACHE_LINE_BYTES) + receivers * BATCH_CACHE_LINES;
             let stats = self.shard.stats();
             stats.add(Stat::Commands, commands as u64);
             stats.add(Stat::CommandBatches, receivers as u64);
-            stats.add(Stat::CommandCacheLines, lines as u64);
+            stats.add(Stat::CommandCacheLines, cache_lines as u64);
         }
     }
 
@@ -430,6 +453,7 @@ impl<K: Kernel> Loop<K> {
     #[inline]
     fn enqueue(&mut self, slot: u32, needs: Needs) {
         let id = self.connections.id(slot);
+        // The shard may name a connection that has been closed since.
         let Some(connection) = self.connections.at_mut(slot) else { return };
         let has_whole_frame = connection.partial().is_some_and(|id| self.partial.is_ready(id));
         let readable = connection.flags.has(Flags::READABLE) && !connection.flags.has(Flags::ENDED);
@@ -438,6 +462,7 @@ impl<K: Kernel> Loop<K> {
             let is_broadcast = needs.wants_to_send && self.shard.has_only_broadcasts(id);
             self.writers.push(slot, &mut connection.flags, is_broadcast);
         }
+        // A stalled session takes no input. The shard reports it as touched when it can go on.
         if (readable || has_whole_frame) && !connection.flags.has(Flags::READ_QUEUED) && !needs.is_stalled {
             connection.flags.set(Flags::READ_QUEUED);
             // Behind a load balancer, the address is known after the PROXY header.
@@ -451,6 +476,8 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
+    /// Refreshes the connections that the shard reports as *touched*, which means that their sessions have
+    /// changed.
     fn refresh_touched(&mut self, now: Time) {
         while let Some(id) = self.shard.poll_touched() {
             self.refresh(id.slot, now);
@@ -460,7 +487,7 @@ impl<K: Kernel> Loop<K> {
     /// Updates queues, deadline and closing state of a connection whose session may have changed.
     fn refresh(&mut self, slot: u32, now: Time) {
         let needs = self.shard.needs(self.connections.id(slot));
-        if needs.is_ending && self.advance_close(slot, now) {
+        if needs.is_ending && self.advance_close(slot, now) == CloseState::Closed {
             return;
         }
         self.enqueue(slot, needs);
@@ -472,6 +499,8 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
+    /// Decides whether the loop may sleep, and until when. Before a sleep, it frees unused memory and arms
+    /// the doorbell.
     fn next_turn(&mut self, now: Time) -> Next {
         if self.stop_at.is_some() && self.connections.open() == 0 {
             assert_eq!(self.partial.reserved(), 0, "partial frames without a connection");
@@ -492,6 +521,7 @@ impl<K: Kernel> Loop<K> {
         if looked_first.unwrap_or_else(|| self.has_commands_or_capacity()) {
             return Next::Again;
         }
+        // A change of the lease wakes no shard, so publishes that wait for one need a timer.
         self.lease_at = self.shard.awaits_lease().then(|| now + self.limits.lease_retry);
         let own = [self.accept_at, self.stop_at, self.lease_at, self.peaks.next_trim()];
         let shard = [self.timers.next(), shard_timer];
@@ -511,10 +541,8 @@ impl<K: Kernel> Loop<K> {
     /// ring the doorbell.
     fn has_commands_or_capacity(&mut self) -> bool {
         for to in self.others() {
-            if self.shard.wants_ring(to)
-                && !mutations::on(Mutation::SpaceNotSignalled)
-                && self.kernel.want_capacity(usize::from(to.0))
-            {
+            // If the ring is still full, `want_capacity` requests the wake-up.
+            if self.shard.wants_ring(to) && self.kernel.want_capacity(usize::from(to.0)) {
                 return true;
             }
         }
@@ -527,9 +555,9 @@ impl<K: Kernel> Loop<K> {
         (0..self.threads as u16).map(ShardId).filter(move |to| *to != own)
     }
 
-    /// Publishes the metrics when the loop has slept, and at least every 64 turns.
+    /// Publishes the metrics when the loop is about to sleep, and at intervals while it stays awake.
     fn publish_stats(&mut self) {
-        if self.turns_awake.is_multiple_of(64) {
+        if self.turns_awake.is_multiple_of(STATS_INTERVAL_TURNS) {
             let partial = self.partial.reserved() as u64;
             let awake = self.turns_awake;
             let stats = self.shard.refresh_stats();

@@ -14,7 +14,9 @@ use std::sync::Arc;
 /// or when newer voters are known, other nodes must still wait until its original end, because a shard may not have
 /// seen the change.
 #[derive(Clone, Debug)]
-pub struct LeaseCell(Arc<Ends>);
+pub struct LeaseCell {
+    ends: Arc<Ends>,
+}
 
 #[derive(Debug)]
 struct Ends {
@@ -35,7 +37,7 @@ impl LeaseCell {
     }
 
     fn until_time(until: Time) -> Self {
-        let cell = Self(Arc::new(Ends { lease: Counter::new(), metadata: Counter::new() }));
+        let cell = Self { ends: Arc::new(Ends { lease: Counter::new(), metadata: Counter::new() }) };
         cell.set(until);
         cell.set_metadata_current_until(until);
         cell
@@ -43,25 +45,25 @@ impl LeaseCell {
 
     /// Only one thread may call this.
     pub fn set(&self, until: Time) {
-        self.0.lease.set(until.0);
+        self.ends.lease.set(until.0);
     }
 
     /// The first moment at which the lease does not hold.
     #[must_use]
     pub fn until(&self) -> Time {
-        Time(self.0.lease.load())
+        Time(self.ends.lease.load())
     }
 
     /// Only the thread that sets the lease may call this.
     pub fn set_metadata_current_until(&self, until: Time) {
-        self.0.metadata.set(until.0);
+        self.ends.metadata.set(until.0);
     }
 
     /// Until when the node accepts tokens (P13). A lease proves that the shards have the metadata of a majority of the voters, and so
     /// their revocations. The proof lasts until the node counts as isolated, so that clients do not notice a short interruption.
     #[must_use]
     pub fn metadata_current_until(&self) -> Time {
-        Time(self.0.metadata.load())
+        Time(self.ends.metadata.load())
     }
 
     #[must_use]
@@ -82,7 +84,8 @@ mod tests {
         };
         assert!(!reader.holds(Time(0)));
         writer.set(Time(10));
-        assert!(reader.holds(Time(9)) && !reader.holds(Time(10)));
+        assert!(reader.holds(Time(9)));
+        assert!(!reader.holds(Time(10)));
         writer.set(Time(0));
         assert!(!reader.holds(Time(0)));
         assert!(LeaseCell::unlimited().holds(Time(u64::MAX - 1)));

@@ -20,7 +20,9 @@ pub fn drive_epoll<M: Mailbox>(
     loop {
         let began = clock.now();
         event_loop.turn(began);
+        // The clock is read again, because the lease may have ended while the input was handled.
         let next = event_loop.release(clock.now());
+        // Trimming takes long, so it only runs when the shard has nothing else to do.
         if matches!(next, Next::Sleep(_)) && event_loop.should_trim_heap() {
             heap::trim();
         }

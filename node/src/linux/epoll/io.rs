@@ -177,6 +177,8 @@ impl Io for EpollIo {
         debug_assert!(batch.len() <= SEND_BATCH_MAX);
         for entry in batch {
             let mut done = send_one(entry.sock, &entry.bufs);
+            // Sockets are registered without write edges, so one has to be requested now that the socket is
+            // full.
             if done == Err(Errno::Again) {
                 // Also reports a socket that has become writable since the send.
                 let data = epoll::EventData::new_u64(entry.token.0);

@@ -30,6 +30,7 @@ impl Timer {
     /// # Errors
     /// The timer is broken.
     pub(crate) fn expire_by(&mut self, at_us: u64) -> std::io::Result<()> {
+        // An early wake-up only costs a turn, after which the timer is set again.
         if self.at_us.is_some_and(|set| set <= at_us) {
             return Ok(());
         }

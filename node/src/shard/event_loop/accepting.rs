@@ -5,11 +5,11 @@ use super::Loop;
 use super::connections::Flags;
 use crate::shard::close::CloseReason;
 use crate::shard::kernel::{Errno, Kernel};
-use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{ClientAddress, Stat, Time};
 use multibeam_wire::CloseCode;
 use std::net::IpAddr;
 use std::time::Duration;
+use tracing::debug;
 
 /// A limit counts as left when it was not reached for this long, so that a node at its limit does not log
 /// each connection that comes and goes.
@@ -26,26 +26,31 @@ pub(super) struct LimitLog {
 
 impl LimitLog {
     /// The limit was reached; returns whether to log it.
-    fn reached(&mut self, now: Time) -> bool {
+    fn record_reached(&mut self, now: Time) -> bool {
         self.reached_at.replace(now).is_none()
     }
 
     /// The limit was not reached this time; returns whether to log that it was left.
-    fn not_reached(&mut self, now: Time) -> bool {
+    fn record_not_reached(&mut self, now: Time) -> bool {
         self.reached_at.take_if(|at| now.since(*at) >= LIMIT_QUIET).is_some()
     }
 }
 
 impl<K: Kernel> Loop<K> {
+    /// Accepts pending connections within the budget of a turn. Whenever it stops before the listener is
+    /// empty, `acceptable` stays set, because no further edge would report those connections.
     pub(super) fn accept(&mut self, now: Time) {
         if self.stop_at.is_some() || !self.acceptable || self.accept_at.is_some_and(|at| now < at) {
             return;
         }
         self.accept_at = None;
         for _ in 0..self.limits.accept_budget {
+            // Even the sockets for refusals are used up. Without displacing some, silent connections could
+            // keep all others out.
             if self.connections.open() >= self.limits.connections_max + self.limits.refusals_max {
                 for _ in 0..self.limits.accept_budget.div_ceil(DISPLACED_PART) {
-                    self.displace_pending(None, now);
+                    let new_address = None;
+                    self.displace_pending(new_address, now);
                 }
                 if self.connections.open() < self.limits.connections_max + self.limits.refusals_max {
                     continue;
@@ -59,32 +64,30 @@ impl<K: Kernel> Loop<K> {
                 Err(Errno::Again) => {
                     self.acceptable = false;
                     // Linux reserves a descriptor before it checks for connections, so there is one.
-                    if self.descriptor_limit.not_reached(now) {
+                    if self.descriptor_limit.record_not_reached(now) {
                         tracing::info!(shard = self.shard.id().0, "file descriptors available again");
                     }
                     return;
                 }
                 Err(Errno::Interrupted) => self.shard.stats().add(Stat::Interrupted, 1),
+                // That connection has ended while it was waiting, and others may follow it.
                 Err(Errno::Aborted | Errno::Reset | Errno::Pipe) => {}
                 // Connections may be pending without a further edge: tried again after a close or the pause.
                 Err(Errno::OutOfDescriptors) => {
                     self.shard.stats().add(Stat::OutOfDescriptors, 1);
                     // `connections_max` leaves enough descriptors in the process, so the system has none.
-                    if self.descriptor_limit.reached(now) {
+                    if self.descriptor_limit.record_reached(now) {
                         tracing::warn!(
                             shard = self.shard.id().0,
                             "out of file descriptors, so new connections have to wait; raise the system's \
                              limit (sysctl fs.file-max)"
                         );
                     }
-                    if mutations::on(Mutation::OutOfDescriptorsAsEmpty) {
-                        self.acceptable = false;
-                    } else {
-                        self.accept_at = Some(now + self.limits.accept_retry);
-                    }
+                    self.accept_at = Some(now + self.limits.accept_retry);
                     return;
                 }
-                Err(Errno::OutOfBuffers | Errno::Other(_)) => {
+                Err(error @ (Errno::OutOfBuffers | Errno::Other(_))) => {
+                    debug!(shard = self.shard.id().0, ?error, "pausing after a failed accept");
                     self.accept_at = Some(now + self.limits.accept_retry);
                     return;
                 }
@@ -93,17 +96,16 @@ impl<K: Kernel> Loop<K> {
         self.shard.stats().add(Stat::AcceptsLimited, 1);
     }
 
+    /// Gives an accepted socket a slot and a session. At the limit of connections, it displaces one that is
+    /// not admitted yet, or else is marked as *surplus*, so that it gets REJECT.
     fn open(&mut self, sock: K::Sock, address: Option<IpAddr>, now: Time) {
         self.shard.stats().add(Stat::Accepted, 1);
         let token = self.connections.vacancy();
-        if self.kernel.register(&sock, token).is_err() {
+        if let Err(error) = self.kernel.register(&sock, token) {
+            debug!(shard = self.shard.id().0, ?address, ?error, "closing a socket that can't be registered");
             self.shard.stats().add(Stat::RegisterFailed, 1);
             self.closed[CloseReason::RegisterFailed.index()] += 1;
-            if mutations::on(Mutation::RegisterLeaks) {
-                drop(sock);
-            } else {
-                self.kernel.close(sock);
-            }
+            self.kernel.close(sock);
             return;
         }
         let full = self.connections.open() >= self.limits.connections_max;
@@ -132,6 +134,7 @@ impl<K: Kernel> Loop<K> {
         // Connections that are being refused go first, and have no slot to give.
         let mut displaced = std::iter::from_fn(|| self.displace_pending(Some(new_address), now));
         let is_surplus = full && !displaced.any(|code| code == CloseCode::HandshakesMax);
+        debug!(shard = self.shard.id().0, client = ?id, ?address, is_surplus, "accepted a connection");
         self.shard.opened(id, now);
         self.shard.set_address(id, client);
         if let Some(socket) = socket {
@@ -147,6 +150,12 @@ impl<K: Kernel> Loop<K> {
     /// Closes a connection that is not admitted; see [`multibeam_proto::Shard::displace_pending`]. Returns `None` if none has to give way.
     fn displace_pending(&mut self, new_address: Option<ClientAddress>, now: Time) -> Option<CloseCode> {
         let (id, code) = self.shard.displace_pending(new_address, now)?;
+        debug!(
+            shard = self.shard.id().0,
+            client = ?id,
+            ?code,
+            "displacing a connection that is not admitted"
+        );
         if let Some(connection) = self.connections.at_mut(id.slot) {
             connection.flags.set(Flags::DISPLACED);
             // Closing a socket with unread input would reset it, and its client might miss the close frame.
@@ -162,14 +171,14 @@ impl<K: Kernel> Loop<K> {
     fn log_connection_limit(&mut self, full: bool, now: Time) {
         let shard = self.shard.id().0;
         let connections_max = self.limits.connections_max;
-        if full && self.connection_limit.reached(now) {
+        if full && self.connection_limit.record_reached(now) {
             tracing::warn!(
                 shard,
                 connections_max,
                 "connection limit reached, rejecting connections; raise limits.connections_per_shard_max \
                  and the limit of open files, or add nodes"
             );
-        } else if !full && self.connection_limit.not_reached(now) {
+        } else if !full && self.connection_limit.record_not_reached(now) {
             tracing::info!(shard, connections_max, "below the connection limit again");
         }
     }
@@ -182,11 +191,13 @@ mod tests {
     #[test]
     fn limit_is_logged_once_when_reached_and_once_when_left() {
         let mut log = LimitLog::default();
-        assert!(!log.not_reached(Time(0)));
-        assert!(log.reached(Time(0)));
-        assert!(!log.not_reached(Time(9_000_000)) && !log.reached(Time(9_000_000)));
-        assert!(!log.not_reached(Time(18_999_999)));
-        assert!(log.not_reached(Time(19_000_000)) && !log.not_reached(Time(19_000_000)));
-        assert!(log.reached(Time(19_000_000)));
+        assert!(!log.record_not_reached(Time(0)));
+        assert!(log.record_reached(Time(0)));
+        assert!(!log.record_not_reached(Time(9_000_000)));
+        assert!(!log.record_reached(Time(9_000_000)));
+        assert!(!log.record_not_reached(Time(18_999_999)));
+        assert!(log.record_not_reached(Time(19_000_000)));
+        assert!(!log.record_not_reached(Time(19_000_000)));
+        assert!(log.record_reached(Time(19_000_000)));
     }
 }

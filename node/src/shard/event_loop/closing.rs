@@ -1,4 +1,8 @@
 //! Closes connections (BYE, shutdown, linger, close), and stops the loop.
+//!
+//! Closing a socket that has unread input resets it, which may destroy the BYE on its way to the client. So
+//! the loop sends BYE, shuts down its sending half, and then *lingers*: it discards input until the client
+//! has closed too, or until a deadline.
 
 use super::Loop;
 use super::connections::{Closing, Flags};
@@ -8,10 +12,30 @@ use multibeam_proto::Time;
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_wire::CloseCode;
 use std::time::Duration;
+use tracing::debug;
+
+/// The result of [`Loop::advance_close`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CloseState {
+    /// The connection still waits for its output to be sent, or for its client.
+    Open,
+    /// The slot is free.
+    Closed,
+}
+
+/// Whether a close may cut off output.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CloseMode {
+    /// All output is sent, or the socket can't send any more.
+    Regular,
+    /// The node waits no longer, because the time is over or it needs the resources. Unsent output is
+    /// dropped.
+    Forced,
+}
 
 impl<K: Kernel> Loop<K> {
-    /// Advances the close of a connection. Returns whether it is closed now.
-    pub(super) fn advance_close(&mut self, slot: u32, now: Time) -> bool {
+    /// Advances the close of a connection whose session or client has ended it.
+    pub(super) fn advance_close(&mut self, slot: u32, now: Time) -> CloseState {
         let id = self.connections.id(slot);
         let flushed = self.connections.tail(slot).is_empty();
         if let Some(code) = self.shard.closing(id) {
@@ -20,11 +44,13 @@ impl<K: Kernel> Loop<K> {
             let deadline = now + self.limits.linger.max(for_stop);
             self.discard_partial(slot);
             let bye_sent = flushed && self.shard.bye_sent(id);
-            let Some(connection) = self.connections.at_mut(slot) else { return true };
+            let Some(connection) = self.connections.at_mut(slot) else { return CloseState::Closed };
             if connection.closing().is_none() {
+                debug!(shard = self.shard.id().0, client = ?id, ?code, "beginning to close a connection");
                 // A connection that was refused can give its socket to one that waits to be accepted.
                 self.accept_at = None;
             }
+            // The deadline of the first call stays, so that a client can't extend it.
             let closing = *connection.closing_mut().get_or_insert(Closing { deadline, discarded: 0 });
             if bye_sent && !connection.flags.has(Flags::SHUT) {
                 connection.flags.set(Flags::SHUT);
@@ -33,6 +59,8 @@ impl<K: Kernel> Loop<K> {
                 }
             }
             let flags = self.connections.flags(slot);
+            // A displaced connection does not wait for its client, and only reads the input that has already
+            // arrived.
             let lingers = !flags.has(Flags::ENDED)
                 && (!flags.has(Flags::DISPLACED) || flags.has(Flags::READABLE))
                 && !mutations::on(Mutation::NoLinger);
@@ -48,59 +76,85 @@ impl<K: Kernel> Loop<K> {
                 && is_full
                 && self.shard.was_admitted(id)
                 && waits_for_client;
-            let has_no_room = self.shard.is_out_of_memory()
+            let is_out_of_memory = self.shard.is_out_of_memory()
                 && (code == CloseCode::UsersBytesMax || self.has_charged_buffers(slot));
-            let overdue = now >= closing.deadline
-                || has_no_room
+            let is_forced = now >= closing.deadline
+                || is_out_of_memory
                 || closing.discarded >= self.limits.linger_bytes_max
                 || is_costly
                 || is_in_the_way;
-            if overdue || (bye_sent && !lingers && !self.holds_many_bytes(slot)) {
-                self.close(slot, CloseReason::Numbered(code), overdue);
-                return true;
+            // A socket with much unacknowledged output stays open, because no user could be charged for its buffers after
+            // the close.
+            if is_forced || (bye_sent && !lingers && !self.holds_many_bytes(slot)) {
+                let mode = if is_forced { CloseMode::Forced } else { CloseMode::Regular };
+                self.close(slot, CloseReason::Numbered(code), mode);
+                return CloseState::Closed;
             }
             if waits_for_client {
                 self.shard.linger(id);
             }
         } else if flushed && self.shard.finished(id) && !self.holds_many_bytes(slot) {
-            self.close(slot, CloseReason::PeerEnded, false);
-            return true;
+            // The client has ended its input, and has got all its answers.
+            self.close(slot, CloseReason::PeerEnded, CloseMode::Regular);
+            return CloseState::Closed;
         }
-        false
+        CloseState::Open
     }
 
-    /// Closes at once. Unsent output is a bug unless `overdue`, which means that the time to send it is over,
-    /// or unless the reason allows it.
-    pub(super) fn close(&mut self, slot: u32, reason: CloseReason, overdue: bool) {
+    /// Closes at once, and frees the slot. Unsent output is a bug, unless the close is forced or the reason
+    /// allows it.
+    pub(super) fn close(&mut self, slot: u32, reason: CloseReason, mode: CloseMode) {
         let id = self.connections.id(slot);
-        let left = !self.connections.tail(slot).is_empty() || self.shard.wants_to_send(id);
-        assert!(!left || overdue || reason.may_lose_output(), "{} with unsent output", reason.label());
-        let is_reset = overdue && self.stop_at.is_none() && self.holds_many_bytes(slot);
+        let is_forced = mode == CloseMode::Forced;
+        let has_unsent = !self.connections.tail(slot).is_empty() || self.shard.wants_to_send(id);
+        assert!(
+            !has_unsent || is_forced || reason.may_lose_output(),
+            "{} with unsent output",
+            reason.label()
+        );
+        // After a plain close, the system would keep the buffers for a client that does not read, and no user
+        // could be charged for them. A node that stops leaves them to the system.
+        let is_reset = is_forced && self.stop_at.is_none() && self.holds_many_bytes(slot);
+        debug!(
+            shard = self.shard.id().0,
+            client = ?id,
+            reason = reason.label(),
+            ?mode,
+            has_unsent,
+            is_reset,
+            "closing a socket"
+        );
         self.discard_partial(slot);
         self.closed[reason.index()] += 1;
         self.timers.clear(slot);
         self.shard.closed(id);
         match self.connections.vacate(slot) {
             Some(sock) if is_reset => self.kernel.reset(sock),
-            Some(sock) if !mutations::on(Mutation::CloseLeaks) => self.kernel.close(sock),
-            sock => std::mem::forget(sock),
+            Some(sock) => self.kernel.close(sock),
+            None => {}
         }
         // A descriptor is free now, so end the pause.
         self.accept_at = None;
     }
 
     /// While the shard is stopping: closes the listener. At the deadline, the timers of all remaining connections expire.
-    pub(super) fn stop(&mut self, now: Time) {
+    pub(super) fn advance_stop(&mut self, now: Time) {
         if !self.shard.stopping() {
             return;
         }
         match self.stop_at {
             None => {
+                debug!(
+                    shard = self.shard.id().0,
+                    connections = self.connections.open(),
+                    "closing the listener"
+                );
                 self.kernel.stop_listening();
                 self.acceptable = false;
                 self.accept_at = None;
                 self.stop_at = Some(now + self.limits.stop_deadline);
             }
+            // Timers are handled within a budget, so a million closes do not block one turn.
             Some(at) if now >= at && self.due.is_empty() => self.due.extend(self.connections.slots()),
             Some(_) => {}
         }

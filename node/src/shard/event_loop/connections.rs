@@ -1,4 +1,7 @@
 //! Connection table of the event loop. Slots are reused; a generation in each token tells connections apart.
+//!
+//! The *tail* of a connection is output that counts as sent for its session, but that the socket has not
+//! accepted yet. A *partial frame* is input that the session has not handled yet.
 
 use super::partial_frames::{ENTRY_BYTES, PartialId};
 use super::socket_buffers::Buffered;
@@ -8,48 +11,50 @@ use multibeam_transport::Transport;
 
 /// State flags of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Flags(u16);
+pub(super) struct Flags {
+    bits: u16,
+}
 
 impl Flags {
     /// A read may return something. Cleared only by `Again` and by a drained read.
-    pub(super) const READABLE: Self = Self(1 << 1);
+    pub(super) const READABLE: Self = Self { bits: 1 << 1 };
     /// A send may make progress. Cleared only by `Again` and `OutOfBuffers`.
-    pub(super) const WRITABLE: Self = Self(1 << 2);
+    pub(super) const WRITABLE: Self = Self { bits: 1 << 2 };
     /// The end of the stream was read.
-    pub(super) const ENDED: Self = Self(1 << 3);
+    pub(super) const ENDED: Self = Self { bits: 1 << 3 };
     /// The slot is in `readers` or `handshakes`.
-    pub(super) const READ_QUEUED: Self = Self(1 << 4);
+    pub(super) const READ_QUEUED: Self = Self { bits: 1 << 4 };
     /// The slot is in the priority queue of `writers`.
-    pub(super) const WRITE_QUEUED: Self = Self(1 << 5);
+    pub(super) const WRITE_QUEUED: Self = Self { bits: 1 << 5 };
     /// The slot is in the queue of `writers` for broadcasts.
-    pub(super) const BROADCAST_QUEUED: Self = Self(1 << 13);
+    pub(super) const BROADCAST_QUEUED: Self = Self { bits: 1 << 13 };
     /// BYE was sent and the sending half closed.
-    pub(super) const SHUT: Self = Self(1 << 6);
+    pub(super) const SHUT: Self = Self { bits: 1 << 6 };
     /// An edge reported the end of the stream or an error. The loop must read up to it, as no other edge may
     /// follow.
-    pub(super) const ENDING: Self = Self(1 << 7);
+    pub(super) const ENDING: Self = Self { bits: 1 << 7 };
     /// The connection comes from a load balancer, whose PROXY header was not read yet.
-    pub(super) const PROXY_HEADER: Self = Self(1 << 8);
+    pub(super) const PROXY_HEADER: Self = Self { bits: 1 << 8 };
     /// A send has failed. The slot is in `due`, and the connection is closed with the timers, which are limited.
-    pub(super) const BROKEN: Self = Self(1 << 9);
+    pub(super) const BROKEN: Self = Self { bits: 1 << 9 };
     /// The first bytes, which tell the transport, have not arrived.
-    pub(super) const OPENING: Self = Self(1 << 10);
+    pub(super) const OPENING: Self = Self { bits: 1 << 10 };
     /// The connection has TLS or WebSocket.
-    pub(super) const TRANSPORT: Self = Self(1 << 11);
+    pub(super) const TRANSPORT: Self = Self { bits: 1 << 11 };
     /// The TLS handshake is not answered yet, or the HELLO not handled. Such connections are read round-robin by
     /// address.
-    pub(super) const HANDSHAKING: Self = Self(1 << 12);
+    pub(super) const HANDSHAKING: Self = Self { bits: 1 << 12 };
     /// The connection comes from a trusted proxy, whose HTTP request may name the client.
-    pub(super) const FORWARDED: Self = Self(1);
+    pub(super) const FORWARDED: Self = Self { bits: 1 };
     /// Another connection needs its slot or its socket, so it is closed as soon as BYE is sent and its input is read.
-    pub(super) const DISPLACED: Self = Self(1 << 15);
+    pub(super) const DISPLACED: Self = Self { bits: 1 << 15 };
 
     pub(super) const fn has(self, flag: Self) -> bool {
-        self.0 & flag.0 != 0
+        self.bits & flag.bits != 0
     }
 
     pub(super) const fn set(&mut self, flag: Self) {
-        self.0 |= flag.0;
+        self.bits |= flag.bits;
     }
 
     /// Clears the flag; returns whether it was set.
@@ -60,7 +65,7 @@ impl Flags {
     }
 
     pub(super) const fn clear(&mut self, flag: Self) {
-        self.0 &= !flag.0;
+        self.bits &= !flag.bits;
     }
 }
 
@@ -195,6 +200,7 @@ impl Connection {
     }
 
     pub(super) fn set_retry_at(&mut self, at: Option<Time>) {
+        // Clearing the time must not allocate the rare state.
         if at.is_some() || self.rare.is_some() {
             self.rare.get_or_insert_default().retry_at = at;
         }

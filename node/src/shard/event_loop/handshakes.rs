@@ -36,10 +36,12 @@ impl<K: Kernel> Loop<K> {
         while self.handshakes.len() > self.limits.handshakes_max
             && let Some(slot) = self.handshakes.shed()
         {
+            // The entry may be from a connection that has been closed, and the slot may have a new one.
             let Some(connection) = self.connections.at_mut(slot) else { continue };
             if connection.flags.has(Flags::HANDSHAKING) && connection.flags.take(Flags::READ_QUEUED) {
                 connection.flags.clear(Flags::HANDSHAKING);
                 self.refuse(slot, CloseCode::HandshakesMax, now);
+                // The refusal has to be sent, and the input is now discarded through the ordinary queue.
                 self.enqueue(slot, self.shard.needs(self.connections.id(slot)));
             }
         }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 /// The parts of the budgets that belong to no shard.
 #[derive(Clone, Debug)]
 pub struct Reserves {
+    /// The equal part of each budget for one shard, of which it lends some to the reserve.
     part: StoredBytes,
     messages: Arc<Reserve>,
     topics: Arc<Reserve>,
@@ -58,9 +59,11 @@ fn adjust_values(reserve: &Reserve, part: usize, used: usize, loan: &mut usize) 
     let own = part - StoredBytes::lent(part);
     let limit = adjust(reserve, part, used, loan);
     if limit < used.min(part) {
+        // The shard already uses more than it could borrow, so it takes the rest of its equal part.
         reserve.overdraw(part - limit);
         *loan += part - limit;
     } else if limit > used.max(part) {
+        // Another shard may have overdrawn the reserve, which unused loans make up for.
         let returned = reserve.overdraft().min(limit - used.max(part));
         if returned > 0 {
             reserve.give_back(returned);
@@ -79,6 +82,7 @@ impl<K: Kernel> Loop<K> {
         self
     }
 
+    /// Borrows or gives back according to what the shard stores now, and tells it the resulting limits.
     pub(super) fn adjust_loans(&mut self) {
         let Some(Loans { reserves, borrowed }) = &mut self.loans else { return };
         let part = reserves.part;

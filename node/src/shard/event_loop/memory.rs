@@ -82,6 +82,7 @@ impl<K: Kernel> Loop<K> {
     fn free_items(&mut self) {
         let left = self.shard.topics();
         let gone = self.peaks.items.saturating_sub(left);
+        // Shrinking is not worth its time for a few items, unless the shard is completely empty.
         if gone == 0 || (gone < self.limits.peak_items_min && left > 0) {
             return;
         }

@@ -18,6 +18,7 @@ impl<K: Kernel> Loop<K> {
         end: usize,
         now: Time,
     ) -> ControlFlow<Received, usize> {
+        // A trusted proxy may begin with a PROXY header, which is not part of the client's bytes.
         let mut header = 0;
         let flags = self.connections.flags(slot);
         if flags.has(Flags::PROXY_HEADER) {
@@ -46,11 +47,15 @@ impl<K: Kernel> Loop<K> {
         let required = self.limits.required_proofs.at(local);
         self.shard.set_required_proofs(self.connections.id(slot), required);
         match sniff(&self.scratch[header..end]) {
+            // The header was invalid, so the connection only gets its refusal.
             _ if self.shard.closing(self.connections.id(slot)).is_some() => {}
+            // The bytes so far do not tell the protocol.
             None => return ControlFlow::Break(Received { used: header, needed: end - header + 1 }),
             Some(Kind::Frames) if requires_tls => self.refuse(slot, CloseCode::TlsRequired, now),
             Some(Kind::Frames) => {}
             Some(Kind::Mqtt) if requires_tls => {
+                // The session is opened first, so that the refusal is in a form that an MQTT client
+                // understands.
                 self.connections.set_transport(slot, Transport::new(Kind::Mqtt, &self.transports));
                 self.shard.open_mqtt(self.connections.id(slot), &self.scratch[header..end]);
                 self.refuse(slot, CloseCode::TlsRequired, now);
@@ -91,11 +96,13 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
+    /// Logs a refusal, and makes the session close with this code.
     pub(super) fn refuse(&mut self, slot: u32, code: CloseCode, now: Time) {
         self.log_refusal(slot, code as u16, code.label(), code.sentence(), now);
         self.shard.close(self.connections.id(slot), code);
     }
 
+    /// Logs the refusals that the shard has decided by itself.
     pub(super) fn log_denials(&mut self, now: Time) {
         while let Some(Denial { connection, code, detail }) = self.shard.poll_denial() {
             let (number, reason) = code;
@@ -103,11 +110,23 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
+    /// Logs a refusal as a warning. Any client can cause one, so beyond a limit they only go to the debug
+    /// log.
     pub(super) fn log_refusal(&mut self, slot: u32, code: u16, reason: &str, detail: &str, now: Time) {
         if let Some(omitted) = self.refusals.count(now) {
             let shard = self.shard.id().0;
             let client = self.client_address(slot);
             tracing::warn!(shard, %client, code, reason, detail, omitted, "client refused");
+        } else {
+            let id = self.connections.id(slot);
+            tracing::debug!(
+                shard = self.shard.id().0,
+                client = ?id,
+                code,
+                reason,
+                detail,
+                "refusing a client"
+            );
         }
     }
 }

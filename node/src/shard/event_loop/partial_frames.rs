@@ -21,15 +21,15 @@ pub(super) struct PartialId(NonZeroU64);
 #[derive(Debug)]
 struct Input {
     bytes: Vec<u8>,
-    progress: Progress,
+    decode_state: DecodeState,
 }
 
 /// How far a partial frame has been decoded, and how many bytes it needs.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Progress {
+pub(super) struct DecodeState {
     /// Bytes at the end that the transport has not decoded. Those before them are for the session.
     pub(super) held: u32,
-    /// Length of the session's bytes at which it can make progress; 0 if it was stalled.
+    /// Length of the session's bytes at which it can go on; 0 if it was stalled.
     pub(super) needed: u32,
 }
 
@@ -61,35 +61,35 @@ impl PartialFrames {
         &self.inputs[&id].bytes
     }
 
-    pub(super) fn progress(&self, id: PartialId) -> Progress {
-        self.inputs[&id].progress
+    pub(super) fn decode_state(&self, id: PartialId) -> DecodeState {
+        self.inputs[&id].decode_state
     }
 
-    /// Whether the session can make progress.
+    /// Whether enough bytes have arrived for the session to go on.
     pub(super) fn is_ready(&self, id: PartialId) -> bool {
         let input = &self.inputs[&id];
-        input.bytes.len() >= (input.progress.held + input.progress.needed) as usize
+        input.bytes.len() >= (input.decode_state.held + input.decode_state.needed) as usize
     }
 
     /// Stores the first bytes of a frame.
-    pub(super) fn insert(&mut self, bytes: &[u8], progress: Progress) -> PartialId {
+    pub(super) fn insert(&mut self, bytes: &[u8], decode_state: DecodeState) -> PartialId {
         let id = self.next;
         self.next = PartialId(id.0.saturating_add(1));
-        let input = Input { bytes: bytes.to_vec(), progress };
+        let input = Input { bytes: bytes.to_vec(), decode_state };
         self.reserved += input.reserved();
         self.inputs.insert(id, input);
         id
     }
 
     /// Replaces the undecoded bytes of a partial frame with `more`.
-    pub(super) fn append(&mut self, id: PartialId, more: &[u8], progress: Progress) {
+    pub(super) fn append(&mut self, id: PartialId, more: &[u8], decode_state: DecodeState) {
         let Some(input) = self.inputs.get_mut(&id) else {
             unreachable!("{id:?} is not a stored partial frame")
         };
-        input.bytes.truncate(input.bytes.len() - input.progress.held as usize);
-        input.progress = progress;
+        input.bytes.truncate(input.bytes.len() - input.decode_state.held as usize);
+        input.decode_state = decode_state;
         // The length of what a transport holds is not known in advance.
-        let needed = if progress.held > 0 { usize::MAX } else { progress.needed as usize };
+        let needed = if decode_state.held > 0 { usize::MAX } else { decode_state.needed as usize };
         let before = input.reserved();
         let length = input.bytes.len() + more.len();
         if length > input.bytes.capacity() {
@@ -120,8 +120,8 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    const fn needing(needed: u32) -> Progress {
-        Progress { held: 0, needed }
+    const fn needing(needed: u32) -> DecodeState {
+        DecodeState { held: 0, needed }
     }
 
     #[test]
@@ -132,11 +132,13 @@ mod tests {
         for length in 2..1000 {
             partial.append(id, b"x", needing(1000));
             let buffer = partial.reserved() - ENTRY_BYTES;
-            assert!((length..=2 * length).contains(&buffer) && buffer <= 1000, "{buffer} for {length} bytes");
+            assert!((length..=2 * length).contains(&buffer), "{buffer} for {length} bytes");
+            assert!(buffer <= 1000, "{buffer} is more than the frame needs");
             capacities.insert(buffer);
         }
         assert!(capacities.len() <= 11, "copied {} times", capacities.len());
-        assert!(partial.bytes(id) == [b'x'; 999] && !partial.is_ready(id));
+        assert_eq!(partial.bytes(id), [b'x'; 999]);
+        assert!(!partial.is_ready(id));
         partial.append(id, b"x", needing(1000));
         assert!(partial.is_ready(id));
         partial.invariants();

@@ -1,21 +1,39 @@
 //! Reads sockets into a shared scratch buffer and passes the bytes to sessions. Partial frames are copied out of it.
+//!
+//! A *partial frame* is the input of a connection that its session has not handled yet. A read leaves a gap
+//! for it at the start of the scratch buffer, and it is copied there only once the session can go on. With a
+//! transport such as TLS, its last bytes may be *held*, which means that they are not decoded yet.
+//!
+//! ```text
+//!  scratch:  │ decoded part of the partial frame │ held bytes │ new bytes │
+//! ```
 
 use super::Loop;
+use super::closing::CloseMode;
 use super::connections::{Connection, Flags};
-use super::partial_frames::{PartialId, Progress};
+use super::partial_frames::{DecodeState, PartialId};
 use super::transporting;
 use crate::shard::close::CloseReason;
 use crate::shard::kernel::{Errno, Kernel, Read};
 use multibeam_proto::ClientAddress;
-use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{Received, Stat, Time};
 use multibeam_wire::mqtt;
 use std::ops::{ControlFlow, Range};
+use tracing::debug;
 
 /// Whether to go on reading from a connection in this turn.
 enum Visit {
     More,
     Over,
+}
+
+/// What a connection needs after it has been read in a turn.
+#[derive(PartialEq, Eq)]
+enum AfterRead {
+    /// Its queues and its deadline have to be updated. That also queues it again if input is left.
+    Refresh,
+    /// Handling its input has freed the slot.
+    Gone,
 }
 
 impl<K: Kernel> Loop<K> {
@@ -30,24 +48,28 @@ impl<K: Kernel> Loop<K> {
             };
             self.read_queued(slot, now);
         }
+        // The turn was full before the round ended. Serving the rest by user keeps a user with many
+        // connections from filling the next turns too.
         self.readers.sort_by_user(|slot| self.shard.user_key(slot));
     }
 
+    /// Reads from a connection that was taken from a queue, and charges the work to its user.
     pub(super) fn read_queued(&mut self, slot: u32, now: Time) {
         // Without the flag the entry belongs to an earlier connection in this slot.
         if self.connections.at_mut(slot).is_some_and(|connection| connection.flags.take(Flags::READ_QUEUED)) {
             let before = self.shard.turn_work();
-            let is_open = self.read_one(slot, now);
+            let after_read = self.read_one(slot, now);
             // This comes first, because the account of a user ends with its last connection.
             self.shard.record_work(slot, self.shard.turn_work() - before);
-            if is_open {
+            if after_read == AfterRead::Refresh {
                 self.refresh(slot, now);
             }
         }
     }
 
-    /// Returns false if the connection is gone.
-    fn read_one(&mut self, slot: u32, now: Time) -> bool {
+    /// Reads and handles the input of a connection, until there is no more, its session stalls, or its budget
+    /// for this turn is used up.
+    fn read_one(&mut self, slot: u32, now: Time) -> AfterRead {
         let mut budget = self.limits.read_budget;
         if self.connections.flags(slot).has(Flags::TRANSPORT) {
             budget = budget.min(transporting::READ_BYTES_MAX);
@@ -55,16 +77,20 @@ impl<K: Kernel> Loop<K> {
         let flags = self.connections.flags(slot);
         let waits_for_address = flags.has(Flags::HANDSHAKING) && flags.has(Flags::PROXY_HEADER);
         loop {
+            // Once the PROXY header has named the client, its handshake has to wait in the queue of that
+            // address.
             let knows_address = !self.connections.flags(slot).has(Flags::PROXY_HEADER);
             if (waits_for_address && knows_address) || self.shard.stalled(self.connections.id(slot)).is_some()
             {
                 break;
             }
+            // Input that a stalled session has left comes before any new bytes.
             if let Some(id) = self.connections.partial(slot).filter(|id| self.partial.is_ready(*id)) {
                 self.shard.add_input_work(self.partial.bytes(id).len());
-                self.hand_over(slot, 0, now);
+                let new_bytes = 0;
+                self.handle_input(slot, new_bytes, now);
                 if !self.connections.is_open(slot) {
-                    return false;
+                    return AfterRead::Gone;
                 }
                 continue;
             }
@@ -74,9 +100,8 @@ impl<K: Kernel> Loop<K> {
             }
             if budget == 0 {
                 self.shard.stats().add(Stat::ReadsLimited, 1);
-                if mutations::on(Mutation::NoRequeueAfterReadBudget) {
-                    return false;
-                }
+                // No further edge will report the remaining input. `READABLE` stays set, so the refresh queues the connection
+                // again.
                 break;
             }
             match self.read_chunk(slot, &mut budget, now) {
@@ -84,12 +109,13 @@ impl<K: Kernel> Loop<K> {
                 Visit::Over => break,
             }
             if !self.connections.is_open(slot) {
-                return false;
+                return AfterRead::Gone;
             }
         }
-        true
+        AfterRead::Refresh
     }
 
+    /// Reads from the socket once, subtracts the bytes from `budget`, and handles them.
     fn read_chunk(&mut self, slot: u32, budget: &mut usize, now: Time) -> Visit {
         let partial = self.connections.partial(slot).map_or(0, |id| self.partial.bytes(id).len());
         let chunk = self.limits.read_chunk.min(*budget);
@@ -107,7 +133,9 @@ impl<K: Kernel> Loop<K> {
             }
             Ok(Read { bytes, drained }) => {
                 *budget -= bytes;
-                let over = drained && (!flags.has(Flags::ENDING) || mutations::on(Mutation::DrainedHidesEnd));
+                // A drained socket saves the read that would return `Again`. But if an edge has already reported the end of
+                // the stream, no other will follow, so the loop has to read up to that end.
+                let over = drained && !flags.has(Flags::ENDING);
                 if over {
                     flags.clear(Flags::READABLE);
                 }
@@ -116,32 +144,36 @@ impl<K: Kernel> Loop<K> {
                 }
                 self.shard.stats().add(Stat::BytesIn, bytes as u64);
                 self.shard.add_input_work(bytes);
-                self.hand_over(slot, bytes, now);
+                self.handle_input(slot, bytes, now);
                 if over { Visit::Over } else { Visit::More }
             }
             Err(Errno::Again) => {
                 flags.clear(Flags::READABLE);
                 Visit::Over
             }
-            // Counts as a byte, so that repeated interruptions use up the budget.
+            // No edge follows an interruption, so the socket stays readable. It counts as a byte, so that repeated
+            // interruptions use up the budget.
             Err(Errno::Interrupted) => {
                 *budget -= 1;
-                if mutations::on(Mutation::InterruptedAsAgain) {
-                    flags.clear(Flags::READABLE);
-                }
                 self.shard.stats().add(Stat::Interrupted, 1);
                 Visit::More
             }
             // A stream is broken after any other error.
             Err(
-                Errno::Reset
+                error @ (Errno::Reset
                 | Errno::Pipe
                 | Errno::Aborted
                 | Errno::OutOfBuffers
                 | Errno::OutOfDescriptors
-                | Errno::Other(_),
+                | Errno::Other(_)),
             ) => {
-                self.close(slot, CloseReason::PeerReset, false);
+                debug!(
+                    shard = self.shard.id().0,
+                    client = ?self.connections.id(slot),
+                    ?error,
+                    "a read has failed"
+                );
+                self.close(slot, CloseReason::PeerReset, CloseMode::Regular);
                 Visit::Over
             }
         }
@@ -149,8 +181,10 @@ impl<K: Kernel> Loop<K> {
 
     /// Handles the partial frame and `count` new bytes. In the scratch buffer, the new bytes follow a gap for the
     /// partial frame.
-    fn hand_over(&mut self, slot: u32, mut count: usize, now: Time) {
+    fn handle_input(&mut self, slot: u32, mut count: usize, now: Time) {
         let Some(connection) = self.connections.at_mut(slot) else { return };
+        // The count limits how much a closing client can make the node read. `closing_mut` would allocate for
+        // an open connection, so it is called second.
         if connection.closing().is_some()
             && let Some(closing) = connection.closing_mut()
         {
@@ -158,17 +192,25 @@ impl<K: Kernel> Loop<K> {
         }
         let mut partial = connection.partial();
         let flags = connection.flags;
+        // The input of a closing connection is only read so that the close does not reset it.
         if self.shard.closing(self.connections.id(slot)).is_some() {
             return self.discard_partial(slot);
         }
         if flags.has(Flags::OPENING) {
-            let start = partial.map_or(&[][..], |id| self.partial.bytes(id));
-            self.scratch[..start.len()].copy_from_slice(start);
-            let start = start.len();
+            // The transport is chosen by the first bytes of the connection, so they are needed in one piece.
+            let earlier = partial.map_or(&[][..], |id| self.partial.bytes(id));
+            self.scratch[..earlier.len()].copy_from_slice(earlier);
+            let start = earlier.len();
             let end = start + count;
             match self.choose_transport(slot, end, now) {
-                ControlFlow::Break(received) => return self.keep(slot, partial, start..end, 0, received),
+                ControlFlow::Break(received) => {
+                    // There is no transport yet that could hold bytes.
+                    let held = 0;
+                    return self.keep_unused(slot, partial, start..end, held, received);
+                }
                 ControlFlow::Continue(header) => {
+                    // All bytes after the PROXY header count as new, since the transport has seen none of
+                    // them.
                     self.discard_partial(slot);
                     self.scratch.copy_within(header..end, 0);
                     partial = None;
@@ -181,8 +223,8 @@ impl<K: Kernel> Loop<K> {
 
     /// Passes input through the transport, if there is one, and to the session.
     fn receive(&mut self, slot: u32, partial: Option<PartialId>, count: usize, now: Time) {
-        let Progress { held, needed } =
-            partial.map_or_else(Progress::default, |id| self.partial.progress(id));
+        let DecodeState { held, needed } =
+            partial.map_or_else(DecodeState::default, |id| self.partial.decode_state(id));
         let mut held = held as usize;
         let needed = needed as usize;
         let start = partial.map_or(0, |id| self.partial.bytes(id).len()) - held;
@@ -200,6 +242,8 @@ impl<K: Kernel> Loop<K> {
                 held = decoded.held;
             }
         }
+        // While the frame is incomplete, its earlier bytes are not copied. Otherwise a frame that arrives in
+        // many small pieces would take quadratic time.
         let received = if end < needed {
             Received { used: 0, needed }
         } else {
@@ -208,6 +252,7 @@ impl<K: Kernel> Loop<K> {
             }
             let id = self.connections.id(slot);
             let input = &self.scratch[..end];
+            // Inside TLS or WebSocket, only the first decoded byte shows that the client speaks MQTT.
             if has_transport
                 && input.first().copied().is_some_and(mqtt::is_first_byte)
                 && self.shard.awaits_hello(id)
@@ -216,10 +261,7 @@ impl<K: Kernel> Loop<K> {
             }
             self.shard.received(id, input, now)
         };
-        if received.used < end && mutations::on(Mutation::HeldInputDropped) {
-            held = 0;
-        }
-        self.keep(slot, partial, start..end, held, received);
+        self.keep_unused(slot, partial, start..end, held, received);
         if has_transport {
             self.close_if_ended(slot);
         }
@@ -227,7 +269,7 @@ impl<K: Kernel> Loop<K> {
 
     /// Stores the unused bytes of the scratch buffer as a partial frame: those up to the end of `new`, and the `held`
     /// ones after them.
-    fn keep(
+    fn keep_unused(
         &mut self,
         slot: u32,
         partial: Option<PartialId>,
@@ -235,29 +277,32 @@ impl<K: Kernel> Loop<K> {
         held: usize,
         received: Received,
     ) {
-        // The session can't handle bytes that the transport has not decoded.
-        let needed = received.needed.max((received.used == new.end).into());
+        // The session can't handle bytes that the transport has not decoded. If only those are left, it needs at
+        // least one more byte, or else the partial frame would count as ready for ever.
+        let has_used_all = received.used == new.end;
+        let needed = received.needed.max(usize::from(has_used_all));
         let end = new.end + held;
-        let progress = Progress { held: held as u32, needed: needed as u32 };
+        let decode_state = DecodeState { held: held as u32, needed: needed as u32 };
         let before = self.partial.reserved();
         match partial {
+            // The stored bytes are all still needed, and may not have been copied to the scratch buffer.
             Some(id) if received.used == 0 && end > 0 => {
-                self.partial.append(id, &self.scratch[new.start..end], progress)
+                self.partial.append(id, &self.scratch[new.start..end], decode_state)
             }
-            Some(_) | None => self.store_partial(slot, received.used..end, progress),
+            Some(_) | None => self.store_partial(slot, received.used..end, decode_state),
         }
         self.charge_partial(slot, before);
     }
 
     /// Replaces the connection's partial frame with a range of the scratch buffer.
-    fn store_partial(&mut self, slot: u32, rest: Range<usize>, progress: Progress) {
+    fn store_partial(&mut self, slot: u32, rest: Range<usize>, decode_state: DecodeState) {
         let Some(connection) = self.connections.at_mut(slot) else { return };
         if let Some(id) = connection.take_partial() {
             self.partial.remove(id);
         }
         // An idle connection owns no buffer.
         if !rest.is_empty() {
-            connection.set_partial(self.partial.insert(&self.scratch[rest], progress));
+            connection.set_partial(self.partial.insert(&self.scratch[rest], decode_state));
         }
     }
 
@@ -285,16 +330,16 @@ impl<K: Kernel> Loop<K> {
         self.shard.address(self.connections.id(slot))
     }
 
+    /// Handles the end of the client's input. The connection stays open, because the client may still wait
+    /// for the answers to its requests.
     fn peer_ended(&mut self, slot: u32, now: Time) {
         let id = self.connections.id(slot);
         self.discard_partial(slot);
         self.shard.peer_ended(id, now);
-        let output = !self.connections.tail(slot).is_empty() || self.shard.wants_to_send(id);
-        if output {
+        let has_output = !self.connections.tail(slot).is_empty() || self.shard.wants_to_send(id);
+        debug!(shard = self.shard.id().0, client = ?id, has_output, "the client has ended its input");
+        if has_output {
             self.shard.stats().add(Stat::HalfClosed, 1);
-        }
-        if mutations::on(Mutation::EndCutsOutput) {
-            self.close(slot, CloseReason::PeerEnded, false);
         }
     }
 }

@@ -1,4 +1,8 @@
 //! Stages output for writable connections, sends it in batches, and commits what the sockets accepted.
+//!
+//! To *stage* output is to encode it without changing the session, and to *commit* it is to advance the
+//! session by what the socket has accepted. So a slow client needs no queue of bytes. Only the rest of a
+//! half-written frame is kept, as the *tail* of the connection.
 
 use super::connections::Flags;
 use super::{Loop, StagedSend};
@@ -8,6 +12,7 @@ use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{Scheduler, Stat, Time};
 use smallvec::SmallVec;
 use std::io::IoSlice;
+use tracing::debug;
 
 /// Ranges of a topic log up to this length are copied while they are in the CPU caches, from which the earlier sends of
 /// the batch would evict them.
@@ -80,13 +85,14 @@ impl<K: Kernel> Loop<K> {
         let bytes_max = self.limits.stage_bytes;
         if !self.writers.broadcasts.is_empty() {
             if !self.writers.are_broadcasts_starved {
-                let first = |budget: usize| budget - budget / BROADCAST_PART;
-                self.stage_queue(Queue::Priority, first(sends_max), first(bytes_max), now);
+                let priority_share = |budget: usize| budget - budget / BROADCAST_PART;
+                self.stage_queue(Queue::Priority, priority_share(sends_max), priority_share(bytes_max), now);
             }
             self.writers.are_broadcasts_starved =
                 self.sends.len() >= sends_max || self.staged_bytes.len() >= bytes_max;
             self.stage_queue(Queue::Broadcasts, sends_max, bytes_max, now);
         }
+        // The priority queue also gets whatever the broadcasts have left.
         self.stage_queue(Queue::Priority, sends_max, bytes_max, now);
         self.shard.stats().add(Stat::SendsLimited, u64::from(!self.writers.is_empty()));
     }
@@ -105,6 +111,7 @@ impl<K: Kernel> Loop<K> {
                 slots.begin_round(bytes, share);
             }
             let next = slots.next(bytes, |slot| self.shard.user_key(slot));
+            // When a round is over and budget is left, the next one begins.
             is_in_round = next.is_some();
             let before = self.sends.len();
             if let Some(slot) = next {
@@ -116,12 +123,16 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
+    /// Stages the output of one connection. `queued` is the flag of the queue from which its slot was taken.
     #[inline]
     fn stage_one(&mut self, slot: u32, queued: Flags, now: Time) {
         // Without the flag, the entry belongs to an earlier connection in this slot, or the other queue has served the connection.
-        let Some(connection) = self.connections.at_mut(slot).filter(|it| it.flags.has(queued)) else {
+        let Some(connection) =
+            self.connections.at_mut(slot).filter(|connection| connection.flags.has(queued))
+        else {
             return;
         };
+        // Clearing both flags voids the entry in the other queue, since a socket may be in a batch only once.
         connection.flags.clear(Flags::WRITE_QUEUED);
         connection.flags.clear(Flags::BROADCAST_QUEUED);
         if !connection.flags.has(Flags::WRITABLE) {
@@ -132,25 +143,25 @@ impl<K: Kernel> Loop<K> {
         if flags.has(Flags::TRANSPORT) || (flags.has(Flags::OPENING) && self.mute_if_silent(slot)) {
             return self.stage_encoded(slot, tail, now);
         }
-        let bytes = self.staged_bytes.len();
-        let frames = self.staged_frames.len();
+        let bytes_start = self.staged_bytes.len();
+        let frames_start = self.staged_frames.len();
         let mut range = None;
         if tail < self.limits.send_bytes {
-            let room = self.limits.send_bytes - tail;
+            let bytes_max = self.limits.send_bytes - tail;
             let id = self.connections.id(slot);
             // A send has two buffers: the tail and copied frames, or copied frames and a range of a topic
             // log.
             let direct = tail == 0;
             let out = &mut self.staged_bytes;
             let staged = &mut self.staged_frames;
-            range = self.shard.stage(id, room, direct, out, staged, now).range;
+            range = self.shard.stage(id, bytes_max, direct, out, staged, now).range;
             if let Some(short) = range.take_if(|range| range.bytes <= COPIED_BYTES_MAX) {
                 self.staged_bytes.extend_from_slice(self.shard.range_bytes(&short));
             }
         }
-        if tail > 0 || range.is_some() || self.staged_bytes.len() > bytes {
-            let bytes = bytes..self.staged_bytes.len();
-            let frames = frames..self.staged_frames.len();
+        if tail > 0 || range.is_some() || self.staged_bytes.len() > bytes_start {
+            let bytes = bytes_start..self.staged_bytes.len();
+            let frames = frames_start..self.staged_frames.len();
             self.sends.push(StagedSend { slot, bytes, range, frames });
         }
     }
@@ -176,15 +187,18 @@ impl<K: Kernel> Loop<K> {
                 entries.push(Send { token, sock, bufs, done: None });
             }
             self.kernel.send(&mut entries);
+            // The entries borrow the connections and the shard, so their results are copied before those are
+            // changed.
             let done = entries.iter().map(|entry| {
                 entry.done.unwrap_or_else(|| unreachable!("the kernel did not set the result of a send"))
             });
             let done: SmallVec<[Result<usize, Errno>; SEND_BATCH_MAX]> = done.collect();
             drop(entries);
             for (send, done) in batch.iter().zip(done) {
-                self.sent(send, done, now);
+                self.handle_send_result(send, done, now);
             }
         }
+        // This waits until after the sends, because a refresh may close a connection or queue it again.
         while let Some(slot) = self.unsent.pop() {
             self.refresh(slot, now);
         }
@@ -196,7 +210,8 @@ impl<K: Kernel> Loop<K> {
         self.staged_frames.clear();
     }
 
-    fn sent(&mut self, send: &StagedSend, done: Result<usize, Errno>, now: Time) {
+    /// Applies the result of one send, and queues the connection again if it has more to do.
+    fn handle_send_result(&mut self, send: &StagedSend, done: Result<usize, Errno>, now: Time) {
         let slot = send.slot;
         let Some(connection) = self.connections.at_mut(slot) else { return };
         let has_transport = connection.flags.has(Flags::TRANSPORT);
@@ -204,7 +219,7 @@ impl<K: Kernel> Loop<K> {
             Ok(count) => {
                 let range = send.range.map_or(0, |range| range.bytes);
                 let total = connection.tail().len() + send.bytes.len() + range;
-                assert!(0 < count && count <= total, "the kernel sent {count} of {total} bytes");
+                assert!((1..=total).contains(&count), "the kernel sent {count} of {total} bytes");
                 // What the socket has not accepted may wait in the tail.
                 if let Some(at) = connection.buffered.add(total, now) {
                     self.timers.set(slot, at);
@@ -218,30 +233,43 @@ impl<K: Kernel> Loop<K> {
                 }
             }
             Err(Errno::Again) => connection.flags.clear(Flags::WRITABLE),
-            // `refresh` queues it again.
-            Err(Errno::Interrupted) => {
-                if mutations::on(Mutation::InterruptedAsAgain) {
-                    connection.flags.clear(Flags::WRITABLE);
-                }
-                self.shard.stats().add(Stat::Interrupted, 1);
-            }
+            // No edge will follow, so the socket stays writable, and `refresh` queues it again.
+            Err(Errno::Interrupted) => self.shard.stats().add(Stat::Interrupted, 1),
             // No edge will follow, so a timer is set.
             Err(Errno::OutOfBuffers) => {
                 connection.flags.clear(Flags::WRITABLE);
-                if !mutations::on(Mutation::NoBuffersWaitsForEdge) {
-                    connection.set_retry_at(Some(now + self.limits.send_retry));
-                }
+                connection.set_retry_at(Some(now + self.limits.send_retry));
+                debug!(
+                    shard = self.shard.id().0,
+                    client = ?self.connections.id(slot),
+                    "delaying a send, because the system has no buffers"
+                );
                 self.shard.stats().add(Stat::OutOfBuffers, 1);
             }
-            Err(Errno::Reset | Errno::Pipe | Errno::Aborted | Errno::OutOfDescriptors | Errno::Other(_)) => {
+            // Many sockets can break at once, so they are closed with the timers, which have a budget.
+            Err(
+                error @ (Errno::Reset
+                | Errno::Pipe
+                | Errno::Aborted
+                | Errno::OutOfDescriptors
+                | Errno::Other(_)),
+            ) => {
                 connection.flags.clear(Flags::WRITABLE);
                 connection.flags.set(Flags::BROKEN);
                 self.due.push_back(slot);
+                debug!(
+                    shard = self.shard.id().0,
+                    client = ?self.connections.id(slot),
+                    ?error,
+                    "a send has failed"
+                );
                 return;
             }
         }
         if has_transport && done.is_err() {
-            self.advance_encoded(send, 0);
+            // Encoded bytes can't be staged again, so all of them move to the tail.
+            let accepted_bytes = 0;
+            self.advance_encoded(send, accepted_bytes);
         }
         self.refresh(slot, now);
     }
@@ -253,11 +281,14 @@ impl<K: Kernel> Loop<K> {
         let Some(connection) = self.connections.at_mut(send.slot) else { return };
         let of_tail = count.min(connection.tail().len());
         connection.tail_taken(of_tail);
+        // The socket has accepted nothing of the staged output, which will be staged again.
         if !connection.tail().is_empty() {
             return;
         }
         let taken = count - of_tail;
         let end = self.shard.commit(id, taken, &self.staged_frames[send.frames.clone()], now);
+        // The frame that was cut counts as sent, so its rest is copied before the staged bytes are reused. It
+        // may lie in the copied frames, in the range of the topic log, or in both.
         if end > taken {
             let fresh = &self.staged_bytes[send.bytes.clone()];
             let range = send.range.as_ref().map_or(&[][..], |range| self.shard.range_bytes(range));

@@ -39,6 +39,7 @@ impl Timers {
         }
         let tick = Self::tick(deadline);
         let stored = self.deadlines[slot];
+        // Ticks wrap around, so the sign of their difference tells which one is earlier.
         if stored == NEVER || tick.wrapping_sub(stored).cast_signed() < 0 {
             self.deadlines[slot] = tick;
             self.scan_at = Time::earliest(self.scan_at, Some(Time(deadline.0.div_ceil(TICK_US) * TICK_US)));
@@ -59,7 +60,7 @@ impl Timers {
         }
     }
 
-    /// When to call [`Timers::due`].
+    /// When to call [`Timers::take_expired`].
     pub(super) fn next(&self) -> Option<Time> {
         self.scan_at
     }
@@ -69,7 +70,7 @@ impl Timers {
     }
 
     /// Appends the slots whose deadline has expired to `due` and removes their deadlines.
-    pub(super) fn due(&mut self, now: Time, due: &mut impl Extend<u32>) {
+    pub(super) fn take_expired(&mut self, now: Time, due: &mut impl Extend<u32>) {
         if self.scan_at.is_none_or(|at| now < at) {
             return;
         }
@@ -104,16 +105,17 @@ mod tests {
         timers.set(3, Time(2_000_000));
         timers.set(1, Time(3_000_000));
         let mut due = Vec::new();
-        timers.due(Time(499_999), &mut due);
+        timers.take_expired(Time(499_999), &mut due);
         assert!(due.is_empty());
         let at = timers.next().unwrap();
-        assert!(at >= Time(500_000) && at.0 < 500_000 + TICK_US);
-        timers.due(at, &mut due);
+        assert!((500_000..500_000 + TICK_US).contains(&at.0), "{at:?}");
+        timers.take_expired(at, &mut due);
         assert_eq!(due, [3]);
-        assert!(!timers.is_set(3) && timers.is_set(1));
+        assert!(!timers.is_set(3));
+        assert!(timers.is_set(1));
         due.clear();
         let at = timers.next().unwrap();
-        timers.due(at, &mut due);
+        timers.take_expired(at, &mut due);
         assert_eq!((due.as_slice(), timers.next()), (&[1][..], None));
     }
 
@@ -123,10 +125,10 @@ mod tests {
         let late = Time((u64::from(u32::MAX) - 1) * TICK_US);
         timers.set(0, Time(late.0 + 5 * TICK_US));
         let mut due = Vec::new();
-        timers.due(late, &mut due);
-        timers.due(Time(late.0 + 4 * TICK_US), &mut due);
+        timers.take_expired(late, &mut due);
+        timers.take_expired(Time(late.0 + 4 * TICK_US), &mut due);
         assert!(due.is_empty());
-        timers.due(Time(late.0 + 5 * TICK_US), &mut due);
+        timers.take_expired(Time(late.0 + 5 * TICK_US), &mut due);
         assert_eq!(due, [0]);
     }
 }

@@ -6,7 +6,6 @@
 use super::connections::Flags;
 use super::{Loop, StagedSend};
 use crate::shard::kernel::Kernel;
-use multibeam_proto::mutations::{self, Mutation};
 use multibeam_proto::{Stat, StreamRules, Time};
 use multibeam_token::CertificateChain;
 use multibeam_transport::tls::ClientCertificate;
@@ -31,7 +30,8 @@ pub(super) struct TransportBuffers {
 }
 
 impl<K: Kernel> Loop<K> {
-    /// Decodes a range of the scratch buffer in place, and queues what the transport answers.
+    /// Decodes a range of the scratch buffer in place, and queues what the transport answers. It also tells
+    /// the shard what the transport has learned about the client, such as its address or certificate.
     pub(super) fn decode(&mut self, slot: u32, input: Range<usize>, now: Time) -> Decoded {
         let Some(transport) = self.connections.transport(slot) else { return Decoded::default() };
         let TransportBuffers { answers, scratch, .. } = &mut self.buffers;
@@ -44,6 +44,7 @@ impl<K: Kernel> Loop<K> {
                 connection.flags.clear(Flags::HANDSHAKING);
             }
         }
+        // Any client can send such a header, so it only counts if the connection is from a trusted proxy.
         if let Some(client) = decoded.forwarded_for
             && self.connections.flags(slot).has(Flags::FORWARDED)
         {
@@ -57,6 +58,8 @@ impl<K: Kernel> Loop<K> {
                 CertificateChain { authorities, serials, expires_s: validity.until.try_into().unwrap_or(0) };
             self.shard.set_certificate(self.connections.id(slot), name, chain);
         }
+        // A browser presents its certificate for any page, so a foreign page must not get the rights of its
+        // user.
         if decoded.is_from_foreign_page {
             self.shard.discard_certificate(self.connections.id(slot));
         }
@@ -95,24 +98,28 @@ impl<K: Kernel> Loop<K> {
     pub(super) fn stage_encoded(&mut self, slot: u32, tail: usize, now: Time) {
         let start = self.staged_bytes.len();
         let id = self.connections.id(slot);
-        let room = self.limits.send_bytes.min(STAGED_BYTES_MAX).saturating_sub(tail);
+        let bytes_max = self.limits.send_bytes.min(STAGED_BYTES_MAX).saturating_sub(tail);
         let mut uncopied = None;
-        if room > 0
+        if bytes_max > 0
             && self.shard.wants_to_send(id)
             && let Some(transport) = self.connections.transport(slot)
         {
             let TransportBuffers { frames, scratch, .. } = &mut self.buffers;
             frames.clear();
             let first = self.staged_frames.len();
-            let range = self.shard.stage(id, room, true, frames, &mut self.staged_frames, now).range;
+            let allows_range = true;
+            let range =
+                self.shard.stage(id, bytes_max, allows_range, frames, &mut self.staged_frames, now).range;
             let stored = range.as_ref().map_or(&[][..], |range| self.shard.range_bytes(range));
             let bytes = frames.len() + stored.len();
             let mut output = Output { bytes: &mut self.staged_bytes, scratch };
             if bytes > 0 {
-                // A send has two buffers, and a tail takes one.
-                uncopied =
-                    range.filter(|_| tail == 0 && transport.encode_start(frames, stored.len(), output.bytes));
-                if uncopied.is_none() {
+                // If the transport only puts a header before the frames, the range is sent without a copy. A send has two
+                // buffers, so that is not possible while a tail takes one.
+                if range.is_some() && tail == 0 && transport.encode_start(frames, stored.len(), output.bytes)
+                {
+                    uncopied = range;
+                } else {
                     transport.encode([frames, stored], &mut output);
                 }
                 self.shard.commit(id, bytes, &self.staged_frames[first..], now);
@@ -126,6 +133,7 @@ impl<K: Kernel> Loop<K> {
                 slot,
                 bytes: start..self.staged_bytes.len(),
                 range: uncopied,
+                // The frames are already committed.
                 frames: 0..0,
             });
         } else {
@@ -134,19 +142,18 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
-    /// Keeps what the socket did not accept of the tail and the encoded bytes.
+    /// Keeps what the socket did not accept of the tail and the encoded bytes, of which it has accepted
+    /// `count`.
     pub(super) fn advance_encoded(&mut self, send: &StagedSend, count: usize) {
         let Some(connection) = self.connections.at_mut(send.slot) else { return };
         debug_assert!(connection.flags.has(Flags::TRANSPORT));
         let of_tail = count.min(connection.tail().len());
         connection.tail_taken(of_tail);
-        if count > 0 || !mutations::on(Mutation::UnsentRecordsDropped) {
-            let encoded = &self.staged_bytes[send.bytes.clone()];
-            let taken = count - of_tail;
-            let range = send.range.as_ref().map_or(&[][..], |range| self.shard.range_bytes(range));
-            connection.extend_tail(encoded.get(taken..).unwrap_or_default());
-            connection.extend_tail(&range[taken.saturating_sub(encoded.len())..]);
-        }
+        let encoded = &self.staged_bytes[send.bytes.clone()];
+        let taken = count - of_tail;
+        let range = send.range.as_ref().map_or(&[][..], |range| self.shard.range_bytes(range));
+        connection.extend_tail(encoded.get(taken..).unwrap_or_default());
+        connection.extend_tail(&range[taken.saturating_sub(encoded.len())..]);
         if connection.tail().is_empty()
             && let Some(transport) = self.connections.transport(send.slot)
         {
