@@ -10,31 +10,33 @@ use crate::sync::{AtomicU64, Ordering};
 /// Only one thread may call [`add`](Self::add) and [`set`](Self::set); any thread may call
 /// [`load`](Self::load). With a second writer counts get lost, but memory stays safe.
 #[derive(Debug)]
-pub struct Counter(AtomicU64);
+pub struct Counter {
+    value: AtomicU64,
+}
 
 impl Counter {
     #[must_use]
     pub fn new() -> Self {
-        Self(AtomicU64::new(0))
+        Self { value: AtomicU64::new(0) }
     }
 
     /// Adds `n`, wrapping at the end of `u64`. Writer only.
     #[inline]
     pub fn add(&self, n: u64) {
         // Relaxed: the value orders nothing else. Not a read-modify-write: there is only one writer.
-        self.0.store(self.0.load(Ordering::Relaxed).wrapping_add(n), Ordering::Relaxed);
+        self.value.store(self.value.load(Ordering::Relaxed).wrapping_add(n), Ordering::Relaxed);
     }
 
     /// Replaces the value, for gauges. Writer only.
     #[inline]
     pub fn set(&self, n: u64) {
-        self.0.store(n, Ordering::Relaxed); // Relaxed: as in `add`.
+        self.value.store(n, Ordering::Relaxed); // Relaxed: as in `add`.
     }
 
     #[must_use]
     #[inline]
     pub fn load(&self) -> u64 {
-        self.0.load(Ordering::Relaxed) // Relaxed: as in `add`.
+        self.value.load(Ordering::Relaxed) // Relaxed: as in `add`.
     }
 }
 

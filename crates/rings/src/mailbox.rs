@@ -35,7 +35,10 @@ pub fn mesh<T, W: Wake>(quota: impl Fn(u16, u16) -> Quota, wakes: Vec<W>) -> Vec
     let mut inboxes = Vec::new();
     for (to, alarm) in (0..participants).zip(wakes.into_iter().map(alarm)) {
         let quotas: Vec<_> = (0..participants).map(|from| quota(from, to)).collect();
-        assert!(quotas.iter().all(|q| q.replies > 0), "a quota between two participants allows no reply");
+        assert!(
+            quotas.iter().all(|quota| quota.replies > 0),
+            "a quota between two participants allows no reply"
+        );
         let (producers, consumer) = ring(&quotas);
         for (outboxes, producer) in endpoints.iter_mut().zip(producers) {
             outboxes.push(Outbox::new(producer, Arc::clone(&alarm)));
@@ -234,6 +237,7 @@ impl<T, W: Wake> Endpoint<T, W> {
         self.collected -= outbox.items.len();
         outbox.producer.push_batch(&mut outbox.items);
         outbox.commands = 0;
+        // A thread that sends to itself is awake.
         if to != usize::from(self.index) {
             outbox.alarm.ring();
         }

@@ -48,8 +48,10 @@ pub const PRODUCERS_MAX: usize = 1024;
 /// Limit for the slots of one ring. Bounds what a wrong quota in the settings can allocate.
 pub const CAPACITY_MAX: usize = 1 << 22;
 
-// Positions never wrap. A range has 16 bits for its producer.
-const _: () = assert!(usize::BITS == 64 && PRODUCERS_MAX <= 1 << 16);
+// Positions never wrap.
+const _: () = assert!(usize::BITS == 64);
+// A range has 16 bits for its producer.
+const _: () = assert!(PRODUCERS_MAX <= 1 << 16);
 
 /// The part of its producer's quota that an entry uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,8 +81,10 @@ pub struct Quota {
 #[must_use]
 pub fn ring<T>(quotas: &[Quota]) -> (Vec<Producer<T>>, Consumer<T>) {
     assert!((1..=PRODUCERS_MAX).contains(&quotas.len()), "{} producers", quotas.len());
-    assert!(quotas.iter().all(|q| q.commands > 0), "a quota allows no command");
-    let sum = quotas.iter().fold(0_usize, |sum, q| sum.saturating_add(q.commands).saturating_add(q.replies));
+    assert!(quotas.iter().all(|quota| quota.commands > 0), "a quota allows no command");
+    let sum = quotas
+        .iter()
+        .fold(0_usize, |sum, quota| sum.saturating_add(quota.commands).saturating_add(quota.replies));
     assert!(sum <= CAPACITY_MAX, "ring quotas sum up to {sum}, more than {CAPACITY_MAX}");
     let shared = Arc::new(Shared::new(quotas.len(), sum.next_power_of_two()));
     let producers = quotas.iter().zip(0_u16..).map(|(&quota, index)| Producer {
@@ -277,7 +281,8 @@ impl<T> Producer<T> {
     fn reload_limit(&mut self) {
         let commands = released(&self.credit().commands) + self.quota.commands;
         let replies = released(&self.credit().replies) + self.quota.replies;
-        debug_assert!(commands >= self.limit.commands && replies >= self.limit.replies);
+        debug_assert!(commands >= self.limit.commands);
+        debug_assert!(replies >= self.limit.replies);
         self.limit = LaneCounts { commands, replies };
     }
 

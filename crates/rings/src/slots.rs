@@ -47,7 +47,8 @@ impl<T> Drop for Shared<T> {
         let tail = self.tail.load(Ordering::Relaxed);
         // SAFETY: no other reference is left.
         let head_at_drop = self.head_at_drop.with(|head_at_drop| unsafe { *head_at_drop });
-        debug_assert!(head_at_drop <= tail && tail - head_at_drop <= self.slots.len());
+        debug_assert!(head_at_drop <= tail);
+        debug_assert!(tail - head_at_drop <= self.slots.len());
         for position in head_at_drop..tail {
             // SAFETY: claimed positions are written before their producer can be dropped, and the consumer
             // popped only those before `head_at_drop`.
@@ -213,7 +214,7 @@ impl Range {
 
     #[inline]
     fn word(self) -> u64 {
-        debug_assert!(self.items > 0 && usize::from(self.items) <= Self::ITEMS_MAX);
+        debug_assert!((1..=Self::ITEMS_MAX).contains(&usize::from(self.items)));
         let lane = match self.lane {
             Lane::Command => 0,
             Lane::Reply => Self::REPLY,
@@ -251,8 +252,10 @@ mod tests {
         let slot = Slot::<u8>::new();
         let range = Range { producer: 0, lane: Lane::Command, items: 1 };
         slot.publish(3, range);
-        assert!(slot.has_published(3) && !slot.has_published(3 + 8));
+        assert!(slot.has_published(3));
+        assert!(!slot.has_published(3 + 8));
         slot.cover(3 + 8 - 1);
-        assert!(!slot.has_published(3 + 16) && slot.published(3 + (1 << 32)).is_none());
+        assert!(!slot.has_published(3 + 16));
+        assert!(slot.published(3 + (1 << 32)).is_none());
     }
 }

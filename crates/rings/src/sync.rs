@@ -51,22 +51,24 @@ pub(crate) const fn panicking() -> bool {
 /// A shared cell whose accesses the model checker can track.
 #[derive(Debug)]
 #[repr(transparent)]
-pub(crate) struct UnsafeCell<T>(std::cell::UnsafeCell<T>);
+pub(crate) struct UnsafeCell<T> {
+    cell: std::cell::UnsafeCell<T>,
+}
 
 impl<T> UnsafeCell<T> {
     pub(crate) const fn new(value: T) -> Self {
-        Self(std::cell::UnsafeCell::new(value))
+        Self { cell: std::cell::UnsafeCell::new(value) }
     }
 
     /// Read access. The caller ensures that no other thread writes meanwhile.
     #[inline(always)]
     pub(crate) fn with<R>(&self, read: impl FnOnce(*const T) -> R) -> R {
-        read(self.0.get())
+        read(self.cell.get())
     }
 
     /// Write access. The caller ensures that no other thread accesses the cell meanwhile.
     #[inline(always)]
     pub(crate) fn with_mut<R>(&self, write: impl FnOnce(*mut T) -> R) -> R {
-        write(self.0.get())
+        write(self.cell.get())
     }
 }
