@@ -189,6 +189,23 @@ fn slow_shard_holds_back_its_peer_and_no_other() {
 }
 
 #[test]
+fn malformed_message_ends_the_link() {
+    run(async {
+        let mut a = Node::start(1);
+        let mut b = Node::start(2);
+        let [_, end_at_b] = connect(&a, &b);
+        let link = a.next_link().await.unwrap();
+        b.next_link().await.unwrap();
+        a.push(messages(b.replica, link, b"malformed"));
+        let received = b.received().await;
+        b.push(LinksCommand::MalformedFromPeer(received));
+        assert_eq!(b.next_link().await, None);
+        let end = end_at_b.await.unwrap();
+        assert!(matches!(end, LinkEnd::MalformedMessage), "{end}");
+    });
+}
+
+#[test]
 fn newer_connection_replaces_the_earlier_one() {
     run(async {
         let mut a = Node::start(1);

@@ -66,6 +66,8 @@ pub enum LinkEnd {
     Replaced,
     #[error("the peer sent a message of {0} bytes; the limit is {PEER_MESSAGE_BYTES_MAX}")]
     MessageTooLong(u32),
+    #[error("the peer sent a message that cannot be decoded")]
+    MalformedMessage,
     #[error("this node is stopping")]
     Stopping,
 }
@@ -73,7 +75,7 @@ pub enum LinkEnd {
 impl LinkEnd {
     /// Whether the peer broke the protocol, as it would again.
     pub(crate) const fn is_violation(&self) -> bool {
-        matches!(self, Self::MessageTooLong(_))
+        matches!(self, Self::MessageTooLong(_) | Self::MalformedMessage)
     }
 }
 

@@ -107,6 +107,9 @@ impl<T: LinkThread> Connection<T> {
                 if port.is_closed.get() {
                     return LinkEnd::Replaced;
                 }
+                if port.has_malformed_input.get() {
+                    return LinkEnd::MalformedMessage;
+                }
                 if let Err(end) = moved {
                     return end;
                 }

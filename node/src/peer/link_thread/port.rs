@@ -37,6 +37,8 @@ pub(super) struct Port {
     pub(super) received: RefCell<Vec<(ShardId, Box<PeerMessages>)>>,
     /// The router has ended the link; the task closes the connection.
     pub(super) is_closed: Cell<bool>,
+    /// Set by the router if a shard has found a malformed message. The connection then ends itself.
+    pub(super) has_malformed_input: Cell<bool>,
     /// The connection has ended.
     pub(super) has_ended: Cell<bool>,
     /// Wakes the task.
@@ -53,6 +55,7 @@ impl Port {
             sent: RefCell::default(),
             received: RefCell::default(),
             is_closed: Cell::new(false),
+            has_malformed_input: Cell::new(false),
             has_ended: Cell::new(false),
             changed: Notify::new(),
             is_listed: Cell::new(false),

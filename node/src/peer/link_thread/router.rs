@@ -131,7 +131,21 @@ impl<M: Mailbox> Router<M> {
         match command {
             LinksCommand::SendToPeer(messages) => self.send_to_peer(from, messages),
             LinksCommand::HandledFromPeer(messages) => self.handle_reply(from, messages),
+            LinksCommand::MalformedFromPeer(messages) => {
+                // The link may have been replaced since the shard got the messages.
+                if let Some(port) = self.port_of(&messages) {
+                    port.has_malformed_input.set(true);
+                    port.changed.notify_one();
+                }
+                self.handle_reply(from, messages);
+            }
         }
+    }
+
+    /// The port of the link that the messages belong to; `None` if that link has ended.
+    fn port_of(&self, messages: &PeerMessages) -> Option<&Rc<Port>> {
+        let port = self.peers.get(&messages.peer.node)?.port.as_ref();
+        port.filter(|port| (port.number, port.peer) == (messages.link, messages.peer))
     }
 
     /// Queues the messages of a shard for their connection, or drops them if that has ended. In either case the
@@ -144,11 +158,9 @@ impl<M: Mailbox> Router<M> {
         }
         // A shard learns of a new link a moment after this thread. What it has sent meanwhile continues the
         // earlier link, whose last messages may be lost, so it must not go out on the new one.
-        let port = self.peers.get(&messages.peer.node).and_then(|peer| peer.port.as_ref());
-        let Some(port) = port.filter(|port| (port.number, port.peer) == (messages.link, messages.peer))
-        else {
+        let Some(port) = self.port_of(&messages) else {
             let PeerMessages { peer, link, .. } = *messages;
-            debug!(peer = ?peer.node, link,  "dropping messages for a link that has ended");
+            debug!(peer = %peer.node, link, "dropping messages for a link that has ended");
             return self.return_sent(from, messages);
         };
         port.to_send.borrow_mut().push_back(Outgoing::Messages(from, messages));
@@ -201,7 +213,7 @@ impl<M: Mailbox> Router<M> {
         port.is_closed.set(true);
         port.changed.notify_one();
         debug!(
-            peer = ?port.peer.node,
+            peer = %port.peer.node,
             link = port.number,
             unsent_buffers = port.to_send.borrow().len(),
             unhandled_buffers = port.received.borrow().len(),

@@ -153,7 +153,7 @@ pub enum ShardCommand {
     /// reused.
     SentToPeer(Box<PeerMessages>),
     /// Link thread → shard: messages of a node for partitions of this home shard. Answered by
-    /// [`LinksCommand::HandledFromPeer`].
+    /// [`LinksCommand::HandledFromPeer`] or [`LinksCommand::MalformedFromPeer`].
     FromPeer(Box<PeerMessages>),
     /// Link thread → shard: the link to a node is up and replaces any earlier one, or it is down. This command is ordered with
     /// [`ShardCommand::FromPeer`].
@@ -219,6 +219,8 @@ pub enum LinksCommand {
     /// Shard → link thread: the messages were handled. Returned so that the memory can be reused, with the same
     /// `peer`.
     HandledFromPeer(Box<PeerMessages>),
+    /// Shard → link thread: the reply in place of `HandledFromPeer` if one of the messages is malformed. The link has to end.
+    MalformedFromPeer(Box<PeerMessages>),
 }
 
 /// A command for the admin thread.
@@ -264,7 +266,7 @@ impl Command {
             Self::Links(LinksCommand::SendToPeer(messages)) => {
                 cache_lines(&[size_of::<PeerMessages>(), messages.bytes.len()])
             }
-            Self::Links(LinksCommand::HandledFromPeer(_))
+            Self::Links(LinksCommand::HandledFromPeer(_) | LinksCommand::MalformedFromPeer(_))
             | Self::Runtime(_)
             | Self::Admin(_)
             | Self::Store(_) => 0,
@@ -277,7 +279,7 @@ impl Command {
         match self {
             Self::Shard(command) => command.is_reply(),
             Self::Runtime(command) => command.is_reply(),
-            Self::Links(LinksCommand::HandledFromPeer(_)) => true,
+            Self::Links(LinksCommand::HandledFromPeer(_) | LinksCommand::MalformedFromPeer(_)) => true,
             Self::Links(LinksCommand::SendToPeer(_))
             | Self::Admin(AdminCommand::CallResult(..))
             | Self::Store(StoreCommand::ToStore(_)) => false,
@@ -290,7 +292,9 @@ impl Command {
         match self {
             Self::Shard(command) => command.is_request(),
             Self::Links(LinksCommand::SendToPeer(_)) | Self::Store(StoreCommand::ToStore(_)) => true,
-            Self::Links(LinksCommand::HandledFromPeer(_)) | Self::Runtime(_) | Self::Admin(_) => false,
+            Self::Links(LinksCommand::HandledFromPeer(_) | LinksCommand::MalformedFromPeer(_))
+            | Self::Runtime(_)
+            | Self::Admin(_) => false,
         }
     }
 }

@@ -25,6 +25,8 @@ pub(crate) struct Peer {
     replica: Replica,
     /// The number of the link, which tells it from earlier ones to the same node.
     link: u64,
+    /// A malformed message has arrived on the link, which the link thread is about to end.
+    is_broken: bool,
     /// Buffers that the link thread has not returned.
     buffers_in_flight: usize,
     bytes_sent: u64,
@@ -101,6 +103,7 @@ impl Outbox {
         self.peers.extend(link.map(|link| Peer {
             replica,
             link,
+            is_broken: false,
             buffers_in_flight: 0,
             bytes_sent: 0,
             partitions: partitions.iter().copied().collect(),
@@ -115,7 +118,16 @@ impl Outbox {
 
     /// Whether the messages belong to a link that is still up.
     pub(crate) fn is_current(&self, messages: &PeerMessages) -> bool {
-        self.peers.iter().any(|peer| peer.is_link_of(messages))
+        self.peers.iter().any(|peer| peer.is_link_of(messages) && !peer.is_broken)
+    }
+
+    /// Returns a buffer with a malformed message to the link thread, which ends its link. Replication relies on getting every message
+    /// of a link, so it must not skip one, and later buffers of that link are dropped.
+    pub(crate) fn reject_malformed(&mut self, messages: Box<PeerMessages>) {
+        if let Some(peer) = self.peers.iter_mut().find(|peer| peer.is_link_of(&messages)) {
+            peer.is_broken = true;
+        }
+        self.send_to_links(LinksCommand::MalformedFromPeer(messages));
     }
 
     /// The number of answers that wait for the link to a node.

@@ -22,6 +22,16 @@ use tracing::debug;
 /// One part in this many of a turn's work is for readers on other nodes, even if clients have used up the turn.
 const DELIVERIES_SHARE: u64 = 8;
 
+/// How far a shard has got with a buffer of messages.
+enum Handled {
+    /// All messages were handled, or dropped as stale.
+    All,
+    /// The others wait for a later turn.
+    Partly,
+    /// The next message can't be decoded, which no correct peer causes.
+    Malformed,
+}
+
 impl Shard {
     /// Handles a new link to a node, or the end of one.
     pub(super) fn handle_link(&mut self, peer: Replica, link: Option<u64>, now: Time) {
@@ -42,24 +52,25 @@ impl Shard {
     pub(super) fn handle_peer_input(&mut self, now: Time) {
         for mut input in self.inbox.take() {
             match self.handle_buffer(&mut input, now) {
-                Step::Finished => self.outbox.send_to_links(LinksCommand::HandledFromPeer(input.messages)),
-                Step::Unfinished => self.inbox.push(input),
+                Handled::All => self.outbox.send_to_links(LinksCommand::HandledFromPeer(input.messages)),
+                Handled::Partly => self.inbox.push(input),
+                Handled::Malformed => self.outbox.reject_malformed(input.messages),
             }
         }
     }
 
     /// Handles the messages of one buffer in order, until one of them has to wait for the next turn or for newer classes.
-    fn handle_buffer(&mut self, input: &mut PeerInput, now: Time) -> Step {
+    fn handle_buffer(&mut self, input: &mut PeerInput, now: Time) -> Handled {
         let peer = input.messages.peer.node;
         // Replication starts anew on each link. A late OPEN of an earlier one could replace entries that this
         // replica has acknowledged since.
         if !self.outbox.is_current(&input.messages) {
             debug!(%peer, link = input.messages.link, "dropping the messages of an earlier link");
-            return Step::Finished;
+            return Handled::All;
         }
         // The messages of one link have to stay in order.
         if self.inbox.has_earlier(&input.messages) {
-            return Step::Unfinished;
+            return Handled::Partly;
         }
         while let Some((number, bytes, rest)) = split_first(&input.messages.bytes[input.handled..]) {
             let partition = PartitionId::from_number(number);
@@ -67,7 +78,7 @@ impl Shard {
             // The other node may have newer classes. Its message waits for them, because replication does not
             // repeat what is dropped while the link is up.
             if self.turn.routes().classes.is_none() || classes.is_later(partition.class) {
-                return Step::Unfinished;
+                return Handled::Partly;
             }
             if classes.contains(partition) {
                 // The message builds on what the earlier ones have committed, so that is applied first.
@@ -75,31 +86,34 @@ impl Shard {
                     || self.commit_partition(partition, WITHOUT_LEASE, now) == Step::Unfinished
                 {
                     self.inbox.cut();
-                    return Step::Unfinished;
+                    return Handled::Partly;
                 }
-                self.decode_and_handle(&input.messages, partition, bytes, now);
+                let Some(message) = PeerMessage::decode(bytes, now, self.outbox.entries()) else {
+                    return Handled::Malformed;
+                };
+                self.check_and_handle(&input.messages, partition, message, now);
             } else {
                 debug!(%partition, %peer, "ignoring a message for a partition that does not exist");
             }
             self.turn.work += work::FRAME + work::of_bytes(bytes.len());
             input.handled = input.messages.bytes.len() - rest.len();
         }
-        Step::Finished
+        Handled::All
     }
 
-    /// Handles one encoded message, and queues its partition for what the message has made possible.
-    fn decode_and_handle(&mut self, from: &PeerMessages, partition: PartitionId, bytes: &[u8], now: Time) {
-        let Some(message) = PeerMessage::decode(bytes, now, self.outbox.entries()) else {
-            debug!(%partition, peer = %from.peer.node, "ignoring a message that cannot be decoded");
-            return;
-        };
+    /// Handles one message unless it is stale, and queues its partition for what the message has made possible.
+    fn check_and_handle(
+        &mut self,
+        from: &PeerMessages,
+        partition: PartitionId,
+        message: PeerMessage,
+        now: Time,
+    ) {
         if self.partitions().open_for(partition, from, &message, now) == Routing::Misrouted {
             return;
         }
         if self.feeds().accepts(partition, from.peer.node, &message) {
             self.handle_peer_message(from, partition, message, now);
-        } else {
-            debug!(%partition, peer = %from.peer.node, "ignoring a message that is stale or invalid");
         }
         // A subscription that started before the logs are relabelled would take old messages for new ones.
         self.apply_relabel(partition);

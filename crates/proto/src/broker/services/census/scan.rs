@@ -103,7 +103,10 @@ impl Scan {
                 if self.failures <= FAILURES_MAX {
                     return Scanned::Unavailable;
                 }
-                debug!(partition = self.partitions.last().map(tracing::field::display), "census skips a partition that is unavailable");
+                debug!(
+                    partition = self.partitions.last().map(tracing::field::display),
+                    "census skips a partition that is unavailable"
+                );
                 self.is_complete = false;
                 self.next_partition(turn.now);
             }

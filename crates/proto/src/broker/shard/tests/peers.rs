@@ -1,4 +1,4 @@
-//! Messages of other nodes while the topic classes change.
+//! Messages of other nodes that are malformed, or arrive while the topic classes change.
 
 use super::*;
 use crate::broker::mail::command::Attempt;
@@ -76,4 +76,40 @@ fn refused_publish_in_the_tail_has_an_unknown_outcome() {
     assert!(sent(vec![from_peer(2, partition, &publish)]).iter().any(is_entry));
     let result = ForwardResult::Refused { code: ErrorCode::Offline as u16, is_not_stored: false };
     assert_eq!(sent(vec![later_classes().1]), [PeerMessage::Published { number: 7, result }]);
+}
+
+#[test]
+fn malformed_message_ends_its_link_and_later_messages_are_dropped() {
+    let partition = partition().0;
+    let routes = routes(1, 1, [(partition, PartitionInfo::of_two([1, 2].map(replica)))]);
+    let mut shard = shard(config(), Arc::clone(&routes));
+    let publish = PeerMessage::Publish(ForwardedPublish {
+        number: 7,
+        attempt: Attempt::default(),
+        entry: Arc::new(entry(&topic(), 1)),
+    });
+    let mut malformed = from_peer(2, partition, &publish);
+    let ShardCommand::FromPeer(messages) = &mut malformed.1 else { unreachable!() };
+    messages.bytes[crate::broker::PEER_PREFIX_BYTES..].fill(0xFF);
+    let commands = vec![
+        (RUNTIME, ShardCommand::Routes(routes)),
+        (LINKS, ShardCommand::PeerLink { peer: replica(2), link: Some(1) }),
+        malformed,
+        from_peer(2, partition, &publish),
+    ];
+    let (mut rejected, mut entries_sent) = (0, 0);
+    for (_, command) in turn(&mut shard, commands, 100, NOW) {
+        if let Command::Links(LinksCommand::SendToPeer(messages)) = &command {
+            for message in decode(messages) {
+                if let PeerMessage::Replica(
+                    ReplicaMessage::Open { entries, .. } | ReplicaMessage::Entries { entries, .. },
+                ) = message
+                {
+                    entries_sent += entries.len();
+                }
+            }
+        }
+        rejected += usize::from(matches!(command, Command::Links(LinksCommand::MalformedFromPeer(_))));
+    }
+    assert_eq!((rejected, entries_sent), (1, 0));
 }
