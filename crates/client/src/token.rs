@@ -1,12 +1,13 @@
 //! Token source: the token of a client, or the function of the application that returns one.
 
+use crate::error::ConnectionError;
 use std::fmt::{self, Debug, Display};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 
-/// A call of the application's function. The error is the text of the function's error.
-pub(crate) type TokenFuture = Pin<Box<dyn Future<Output = Result<String, String>> + Send>>;
+/// A call of the application's function. Its error is [`ConnectionError::TokenUnavailable`].
+pub(crate) type TokenFuture = Pin<Box<dyn Future<Output = Result<String, ConnectionError>> + Send>>;
 
 /// Where a client gets its token; see [`Config::token`](crate::Config::token). `Debug` does not show the token.
 #[derive(Clone)]
@@ -40,7 +41,9 @@ impl TokenSource {
     {
         Self(Source::Function(Arc::new(move || {
             let call = function();
-            Box::pin(async move { call.await.map_err(|error| error.to_string()) })
+            Box::pin(async move {
+                call.await.map_err(|error| ConnectionError::TokenUnavailable { detail: error.to_string() })
+            })
         })))
     }
 }

@@ -7,7 +7,7 @@ mod outcomes;
 
 use line::Line;
 use multibeam_client::session::{AckId, NextEvent, Notice, PublishId};
-use multibeam_client::{Config, Event, Publish, Session, Start, TokenSource};
+use multibeam_client::{Config, ConnectionError, Event, Publish, Session, Start, TokenSource};
 use multibeam_wire::SubscriptionId;
 use network::Network;
 use std::collections::{BTreeMap, VecDeque};
@@ -292,9 +292,10 @@ fn token_source(line: &Line) -> Option<TokenSource> {
 }
 
 /// The result of a token function.
-fn fetched(line: &Line) -> Result<String, String> {
+fn fetched(line: &Line) -> Result<String, ConnectionError> {
     let token = line.field("value").map_or_else(|| "x".repeat(line.number_or("size", 0)), str::to_owned);
-    line.field("error").map_or(Ok(token), |error| Err(error.to_owned()))
+    line.field("error")
+        .map_or(Ok(token), |error| Err(ConnectionError::TokenUnavailable { detail: error.to_owned() }))
 }
 
 /// Parses `N..M`, or `N` for `N..N`.

@@ -69,38 +69,19 @@ fn cursor_text_is_parsed_strictly() {
     assert_eq!(Cursor::of_filter(many), Err(CursorError::TooManyPartitions));
 }
 
-/// Directory of one test, removed if the test succeeds.
-struct TestDirectory(PathBuf);
-
-impl TestDirectory {
-    fn new(test: &str) -> Self {
-        let path = std::env::temp_dir().join(format!("multibeam-client-{test}-{}", std::process::id()));
-        let _ = fs::remove_dir_all(&path);
-        Self(path)
-    }
-}
-
-impl Drop for TestDirectory {
-    fn drop(&mut self) {
-        if !std::thread::panicking() {
-            let _ = fs::remove_dir_all(&self.0);
-        }
-    }
-}
-
 fn saved(offset: u64) -> SavedCursor {
     SavedCursor { topic: "alarm.>".to_owned(), cursor: format!("0/3=1:{offset},0/4=1:7").parse().unwrap() }
 }
 
 #[tokio::test]
 async fn store_keeps_last_cursor_of_each_name() {
-    let directory = TestDirectory::new("names");
-    let (file, memory) = (FileCursorStore::open(&directory.0).unwrap(), MemoryCursorStore::new());
+    let directory = tempfile::tempdir().unwrap();
+    let (file, memory) = (FileCursorStore::open(directory.path()).unwrap(), MemoryCursorStore::new());
     check_store(&file).await;
     check_store(&memory).await;
     // Another process finds the same cursors.
-    assert_eq!(FileCursorStore::open(&directory.0).unwrap().load("a").await, Ok(Some(saved(3))));
-    assert_eq!(fs::read_dir(&directory.0).unwrap().count(), 2, "no other files remain");
+    assert_eq!(FileCursorStore::open(directory.path()).unwrap().load("a").await, Ok(Some(saved(3))));
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 2, "no other files remain");
 }
 
 async fn check_store(store: &impl CursorStore) {
@@ -118,10 +99,10 @@ async fn check_store(store: &impl CursorStore) {
 /// A crash before the rename leaves a partial temporary file.
 #[tokio::test]
 async fn interrupted_save_keeps_old_cursor() {
-    let directory = TestDirectory::new("interrupted");
-    let store = FileCursorStore::open(&directory.0).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let store = FileCursorStore::open(directory.path()).unwrap();
     store.save("a", &saved(1)).await.unwrap();
-    fs::write(directory.0.join("a.cursor.new"), "multibeam-cur").unwrap();
+    fs::write(directory.path().join("a.cursor.new"), "multibeam-cur").unwrap();
     assert_eq!(store.load("a").await, Ok(Some(saved(1))));
     store.save("a", &saved(2)).await.unwrap();
     assert_eq!(store.load("a").await, Ok(Some(saved(2))));
@@ -131,8 +112,8 @@ async fn interrupted_save_keeps_old_cursor() {
 #[cfg(unix)]
 #[tokio::test]
 async fn save_replaces_file_instead_of_overwriting_it() {
-    let directory = TestDirectory::new("replaced");
-    let store = FileCursorStore::open(&directory.0).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let store = FileCursorStore::open(directory.path()).unwrap();
     store.save("a", &saved(1)).await.unwrap();
     let before = fs::read(store.path("a").unwrap()).unwrap();
     let mut opened = fs::File::open(store.path("a").unwrap()).unwrap();
@@ -144,8 +125,8 @@ async fn save_replaces_file_instead_of_overwriting_it() {
 
 #[tokio::test]
 async fn damaged_file_is_an_error() {
-    let directory = TestDirectory::new("damaged");
-    let store = FileCursorStore::open(&directory.0).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let store = FileCursorStore::open(directory.path()).unwrap();
     store.save("a", &saved(1)).await.unwrap();
     let path = store.path("a").unwrap();
     let whole = fs::read(&path).unwrap();
@@ -168,8 +149,8 @@ async fn damaged_file_is_an_error() {
 
 #[tokio::test]
 async fn file_in_unknown_format_is_an_error() {
-    let directory = TestDirectory::new("unknown-format");
-    let store = FileCursorStore::open(&directory.0).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let store = FileCursorStore::open(directory.path()).unwrap();
     let later = "multibeam-cursor 2\nanything\n".to_owned();
     for text in ["1:42\n".to_owned(), later, "x".repeat(1 << 20)] {
         fs::write(store.path("a").unwrap(), text).unwrap();
@@ -180,8 +161,8 @@ async fn file_in_unknown_format_is_an_error() {
 
 #[tokio::test]
 async fn invalid_names_and_directories_are_rejected() {
-    let directory = TestDirectory::new("bad-names");
-    let store = FileCursorStore::open(&directory.0).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let store = FileCursorStore::open(directory.path()).unwrap();
     let long = "n".repeat(101);
     for name in ["", ".", "..", ".hidden", "a/b", "a b", "ä", long.as_str()] {
         let error = store.save(name, &saved(1)).await.unwrap_err();
@@ -190,11 +171,11 @@ async fn invalid_names_and_directories_are_rejected() {
     }
     let here = FileCursorStore::open("").unwrap();
     assert_eq!(here.path("a").unwrap(), PathBuf::from("./a.cursor"));
-    fs::write(directory.0.join("file"), "").unwrap();
-    let error = FileCursorStore::open(directory.0.join("file")).unwrap_err();
+    fs::write(directory.path().join("file"), "").unwrap();
+    let error = FileCursorStore::open(directory.path().join("file")).unwrap_err();
     assert!(matches!(error, CursorStoreError::Io { .. }) && error.is_retryable(), "{error}");
     // The directory is removed after the store was opened.
-    let gone = FileCursorStore::open(directory.0.join("gone")).unwrap();
-    fs::remove_dir(directory.0.join("gone")).unwrap();
+    let gone = FileCursorStore::open(directory.path().join("gone")).unwrap();
+    fs::remove_dir(directory.path().join("gone")).unwrap();
     assert!(matches!(gone.save("a", &saved(1)).await, Err(CursorStoreError::Io { .. })));
 }

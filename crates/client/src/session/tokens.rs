@@ -24,13 +24,12 @@ impl Session {
         self.state.credentials.is_fetching()
     }
 
-    /// The token function has returned a token, or an error with this text. Ignored if the session no longer
+    /// The token function has returned a token, or has failed. Ignored if the session no longer
     /// wants the result.
-    pub fn handle_token(&mut self, fetched: Result<String, String>, now_ms: u64) {
+    pub fn handle_token(&mut self, fetched: Result<String, ConnectionError>, now_ms: u64) {
         if !self.is_fetching_token() {
             return;
         }
-        let fetched = fetched.map_err(|detail| ConnectionError::TokenUnavailable { detail });
         let previous = self.state.credentials.token_refresh();
         let had_failed = self.state.credentials.has_failed();
         match self.state.credentials.handle_fetched(fetched, now_ms, &mut self.state.random) {
@@ -91,10 +90,9 @@ impl Session {
     pub fn handle_subscription_token(
         &mut self,
         id: SubscriptionId,
-        fetched: Result<String, String>,
+        fetched: Result<String, ConnectionError>,
         now_ms: u64,
     ) {
-        let fetched = fetched.map_err(|detail| ConnectionError::TokenUnavailable { detail });
         if let Err(error) = self.state.handle_subscription_token(id, fetched, now_ms) {
             self.report_token_failure(error);
         }

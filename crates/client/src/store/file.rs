@@ -148,18 +148,7 @@ fn sync_directory(_path: &Path) -> io::Result<()> {
 }
 
 fn checksum(text: &str) -> String {
-    format!("{:08x}", crc32(text.as_bytes()))
-}
-
-fn crc32(bytes: &[u8]) -> u32 {
-    let mut sum = u32::MAX;
-    for byte in bytes {
-        sum ^= u32::from(*byte);
-        for _ in 0..8 {
-            sum = (sum >> 1) ^ (0xEDB8_8320 & (sum & 1).wrapping_neg());
-        }
-    }
-    !sum
+    format!("{:08x}", crc32fast::hash(text.as_bytes()))
 }
 
 #[cfg(test)]
@@ -167,8 +156,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn crc32_matches_reference_values() {
-        assert_eq!(crc32(b"123456789"), 0xCBF4_3926);
-        assert_eq!(crc32(b""), 0);
+    fn checksum_matches_the_reference_values_of_crc32() {
+        assert_eq!(checksum("123456789"), "cbf43926");
+        assert_eq!(checksum(""), "00000000");
     }
 }
