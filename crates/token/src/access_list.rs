@@ -11,9 +11,9 @@
 
 use crate::passwords::{LineError, lines};
 use crate::rights::{Action, covers, overlap_by};
-use multibeam_wire::TopicFilter;
 use multibeam_wire::limits::TOPIC_BYTES_MAX;
 use multibeam_wire::mqtt::names;
+use multibeam_wire::{FilterError, TopicFilter};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
@@ -51,6 +51,20 @@ enum Access {
     Write,
     ReadWrite,
     Deny,
+}
+
+/// Why a line with `topic` or `pattern` is refused.
+#[derive(Debug, thiserror::Error)]
+enum RuleError {
+    #[error("the limit is {RULES_MAX} rules for each user, and as many patterns; use wildcards")]
+    TooMany,
+    #[error("{0:?} is not an access type; expected read, write, readwrite or deny")]
+    UnknownAccess(String),
+    #[error("{0:?} is not a topic filter; + and # must each be a whole level")]
+    MisplacedWildcard(String),
+    /// The filter is valid in MQTT, but its native spelling is not.
+    #[error("{written:?} is not a topic filter: {error}")]
+    InvalidFilter { written: String, error: FilterError },
 }
 
 /// What a list says about a topic or filter.
@@ -95,11 +109,11 @@ impl AccessList {
                 }
                 _ => return Err(error("expected a line that begins with user, topic or pattern")),
             };
-            let rule = Rule::parse(rest).map_err(|detail| error(&detail))?;
+            let rule = Rule::parse(rest).map_err(|cause| error(&cause.to_string()))?;
             if keyword == "pattern" && user.is_some() && rule.allows_the_same_to_all() {
                 list.misplaced_pattern.get_or_insert(line);
             }
-            rules.push(rule).map_err(|detail| error(&detail))?;
+            rules.push(rule).map_err(|cause| error(&cause.to_string()))?;
         }
         Ok(list)
     }
@@ -131,11 +145,9 @@ impl AccessList {
 }
 
 impl Rules {
-    fn push(&mut self, rule: Rule) -> Result<(), String> {
+    fn push(&mut self, rule: Rule) -> Result<(), RuleError> {
         if self.rules.len() == RULES_MAX {
-            return Err(format!(
-                "the limit is {RULES_MAX} rules for each user, and as many patterns; use wildcards"
-            ));
+            return Err(RuleError::TooMany);
         }
         self.bytes += rule.filter.len();
         self.rules.push(rule);
@@ -162,26 +174,23 @@ impl Rules {
 }
 
 impl Rule {
-    fn parse(text: &str) -> Result<Self, String> {
+    fn parse(text: &str) -> Result<Self, RuleError> {
         let (access, written) = text.split_once(char::is_whitespace).unwrap_or(("readwrite", text));
         let access = match access {
             "read" => Access::Read,
             "write" => Access::Write,
             "readwrite" => Access::ReadWrite,
             "deny" => Access::Deny,
-            _ => {
-                return Err(format!(
-                    "{access:?} is not an access type; expected read, write, readwrite or deny"
-                ));
-            }
+            _ => return Err(RuleError::UnknownAccess(access.to_owned())),
         };
         let written = written.trim_start();
         if !names::is_filter(written) {
-            return Err(format!("{written:?} is not a topic filter; + and # must each be a whole level"));
+            return Err(RuleError::MisplacedWildcard(written.to_owned()));
         }
         let mut filter = String::new();
         names::to_native(written, &mut filter);
-        TopicFilter::check(&filter).map_err(|error| format!("{written:?} is not a topic filter: {error}"))?;
+        TopicFilter::check(&filter)
+            .map_err(|error| RuleError::InvalidFilter { written: written.to_owned(), error })?;
         Ok(Self { access, filter })
     }
 
