@@ -78,7 +78,9 @@ pub fn websocket(bytes: &[u8]) {
         // A request that is incomplete at the shutdown gets no response.
         Ok(()) if first & 1 == 1 && whole.2.is_empty() => {}
         Ok(()) => assert!(client.close_status.is_some(), "no close frame"),
-        Err(response) => assert!(first & 1 == 1 && response.starts_with("HTTP/1.1 "), "{response}"),
+        Err(response) => {
+            assert!(first & 1 == 1 && response.to_string().starts_with("HTTP/1.1 "), "{response}")
+        }
     }
 }
 

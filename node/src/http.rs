@@ -30,6 +30,7 @@ mod timeseries;
 mod top;
 mod topics;
 mod trace;
+pub mod types;
 mod verified_tokens;
 mod watchdog;
 mod why;
@@ -68,6 +69,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
+use types::{ErrorResponse, HealthReport, Readiness, ShardProbe, sorted_json};
 use verified_tokens::VerifiedTokens;
 
 const INDEX: &str = "Multibeam node
@@ -76,7 +78,8 @@ const INDEX: &str = "Multibeam node
 /multibeam.min.js   the JavaScript SDK, as a module that any page may import
 /v1/openapi.json    the HTTP API: publish, history, purge, presence, and the revocation of tokens
 /healthz            200 if all shards respond and none is stuck, otherwise 503; JSON gives the reason
-/readyz             200 if the node accepts clients and delivers messages, otherwise 503; JSON gives the reason
+/readyz             200 if the node accepts clients and delivers messages, otherwise 503; \
+    JSON gives the reason
 /metrics            metrics for Prometheus
 /cluster            cluster status as known to this node, as JSON
 /why                ?client=…&topic=…: what became of the last messages for a client, like 'multibeam why'
@@ -93,12 +96,15 @@ const INDEX: &str = "Multibeam node
 /reload             POST: read the settings again, like 'multibeam reload'
 /cluster/bootstrap  POST: bootstrap the cluster, like 'multibeam cluster bootstrap'
 /cluster/remove     POST {\"node\": \"ID or address\"}: remove a node, like 'multibeam cluster remove'
-/cluster/drain      POST {\"node\": \"ID or address\"}: let a node drain and stop, like 'multibeam cluster drain'
+/cluster/drain      POST {\"node\": \"ID or address\"}: let a node drain and stop, like \
+    'multibeam cluster drain'
 /cluster/drain-progress
                     ?node=…: the state of a node's drain, and the replicas and bytes that it still has
-/cluster/may-stop   ?node=…: whether the cluster keeps serving without a node, like 'multibeam cluster may-stop'
+/cluster/may-stop   ?node=…: whether the cluster keeps serving without a node, like \
+    'multibeam cluster may-stop'
 /cluster/abandon    POST: give up the replicas of offline partitions, like 'multibeam cluster abandon'
-/cluster/recover    POST {\"dry_run\": true}: continue after most voters are lost, like 'multibeam cluster recover'
+/cluster/recover    POST {\"dry_run\": true}: continue after most voters are lost, like \
+    'multibeam cluster recover'
 /cluster/backup     POST: returns topic classes and revocations, like 'multibeam backup --metadata-only'
 /cluster/restore    POST such a backup: load it, like 'multibeam restore'
 /backup             POST: begins a backup with the messages on disk; use 'multibeam backup'
@@ -110,7 +116,8 @@ const INDEX: &str = "Multibeam node
                     DELETE ?group=…&topic=…: delete the progress of one, like 'multibeam groups delete'
 /sessions           GET ?prefix=…&after=…: the persistent MQTT sessions, like 'multibeam sessions';
                     DELETE ?session=…: delete one by its name or id, like 'multibeam sessions delete'
-/publish            POST {\"topic\": \"$notice.news\", \"text\": \"...\"}: notify all clients, like 'multibeam notice'
+/publish            POST {\"topic\": \"$notice.news\", \"text\": \"...\"}: notify all clients, \
+    like 'multibeam notice'
 ";
 
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -370,6 +377,7 @@ fn router(admin: Admin) -> Router {
         .with_state(admin)
 }
 
+/// Answers 404 for any other path, with a hint where to look.
 async fn not_found(uri: axum::http::Uri) -> Response {
     let error = if uri.path() == "/v1/subscribe" {
         "server-sent events are served on the client port (7400 by default), not on this one"
@@ -402,12 +410,18 @@ fn json(status: StatusCode, body: &impl serde::Serialize) -> Response {
     (status, [(header::CONTENT_TYPE, JSON)], body).into_response()
 }
 
+/// Answers with status 200 and a body of [`types`].
+fn ok(body: &impl serde::Serialize) -> Response {
+    json(StatusCode::OK, &sorted_json(body))
+}
+
+/// Answers with an error that has no code. A failure of the node itself is also logged.
 fn failed(status: StatusCode, error: impl Into<String>) -> Response {
     let error = error.into();
     if status.is_server_error() {
         tracing::warn!(error, "admin command failed");
     }
-    json(status, &serde_json::json!({ "error": error }))
+    json(status, &ErrorResponse { error })
 }
 
 /// Waits for the body of a request. Fails with status 408 if it is late.
@@ -430,43 +444,43 @@ fn no_answer() -> Problem {
 
 /// The cluster task did not answer.
 fn unanswered(why: ControlError) -> Response {
-    json(StatusCode::SERVICE_UNAVAILABLE, &serde_json::json!({ "error": why.to_string() }))
+    json(StatusCode::SERVICE_UNAVAILABLE, &ErrorResponse { error: why.to_string() })
 }
 
 const fn ok_if(ok: bool) -> StatusCode {
     if ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
 }
 
+/// `GET /healthz`: answers 200 if all shards respond or the node is drained, and 503 if it is stuck or stopping or a shard is silent.
 async fn healthz(State(admin): State<Admin>) -> Response {
     if let Some(reason) = lock(&admin.stuck).clone() {
-        return json(
-            StatusCode::SERVICE_UNAVAILABLE,
-            &serde_json::json!({ "status": "stuck", "detail": reason }),
-        );
+        let report = HealthReport { status: "stuck".to_owned(), detail: Some(reason), probe: None };
+        return json(StatusCode::SERVICE_UNAVAILABLE, &sorted_json(&report));
     }
     let health = admin.health().await;
+    let is_good = health.as_ref().is_some_and(Health::is_good);
     // A drained node has stopped its shards. A restart would let it join again.
-    if !health.as_ref().is_some_and(Health::is_good)
-        && admin.cluster.ask(Request::LeaseStatus).await.is_ok_and(|it| it.drained)
-    {
-        return json(StatusCode::OK, &serde_json::json!({ "status": "drained" }));
+    if !is_good && admin.cluster.ask(Request::LeaseStatus).await.is_ok_and(|lease| lease.drained) {
+        return ok(&HealthReport { status: "drained".to_owned(), detail: None, probe: None });
     }
-    json(ok_if(health.as_ref().is_some_and(Health::is_good)), &health_json(health.as_ref()))
+    json(ok_if(is_good), &sorted_json(&health_report(health.as_ref())))
 }
 
-fn health_json(health: Option<&Health>) -> serde_json::Value {
+fn health_report(health: Option<&Health>) -> HealthReport {
     let Some(health) = health else {
-        return serde_json::json!({
-            "status": "unknown",
-            "detail": "the node is stopping",
-        });
+        let detail = Some("the node is stopping".to_owned());
+        return HealthReport { status: "unknown".to_owned(), detail, probe: None };
     };
-    serde_json::json!({
-        "status": health_trouble(health).unwrap_or("ok"),
-        "shards": health.shards,
-        "silent_shards": health.silent,
-        "probe_timeout_ms": u64::try_from(PROBE_TIMEOUT.as_millis()).unwrap_or(u64::MAX),
-    })
+    let probe = ShardProbe {
+        shards: health.shards,
+        silent_shards: health.silent.clone(),
+        probe_timeout_ms: u64::try_from(PROBE_TIMEOUT.as_millis()).unwrap_or(u64::MAX),
+    };
+    HealthReport {
+        status: health_trouble(health).unwrap_or("ok").to_owned(),
+        detail: None,
+        probe: Some(probe),
+    }
 }
 
 fn health_trouble(health: &Health) -> Option<&'static str> {
@@ -477,6 +491,7 @@ fn health_trouble(health: &Health) -> Option<&'static str> {
     }
 }
 
+/// `GET /readyz`: answers 200 if the node accepts clients and a probe message is delivered, and otherwise 503 with the reason.
 async fn readyz(State(admin): State<Admin>) -> Response {
     let health = admin.health().await;
     let mut lease = admin.cluster.ask(Request::LeaseStatus).await.ok();
@@ -487,13 +502,13 @@ async fn readyz(State(admin): State<Admin>) -> Response {
         lease = admin.cluster.ask(Request::LeaseStatus).await.ok();
         trouble = unready(health.as_ref(), lease.as_ref()).or_else(|| undelivered(probed).map(str::to_owned));
     }
-    let body = serde_json::json!({
-        "ready": trouble.is_none(),
-        "why": trouble.clone().unwrap_or_default(),
-        "lease_ms": lease.map(|lease| u64::try_from(lease.remaining.as_millis()).unwrap_or(u64::MAX)),
-        "isolated": lease.map(|lease| lease.isolated),
-    });
-    json(ok_if(trouble.is_none()), &body)
+    let readiness = Readiness {
+        ready: trouble.is_none(),
+        why: trouble.unwrap_or_default(),
+        lease_ms: lease.map(|lease| u64::try_from(lease.remaining.as_millis()).unwrap_or(u64::MAX)),
+        isolated: lease.map(|lease| lease.isolated),
+    };
+    json(ok_if(readiness.ready), &sorted_json(&readiness))
 }
 
 /// Why the node does not accept clients; `None` if it does. A stopping node and shards that do not respond
@@ -518,6 +533,7 @@ const fn undelivered(probed: Option<Probed>) -> Option<&'static str> {
     }
 }
 
+/// `GET /metrics`: answers with the metrics as OpenMetrics if the caller accepts that, and otherwise in the text format of Prometheus.
 async fn metrics(State(admin): State<Admin>, headers: HeaderMap) -> Response {
     // Without an answer of the cluster task, the metrics of the shards are still returned.
     let cluster = admin.cluster.ask(Request::Metrics).await.ok();
@@ -536,6 +552,7 @@ async fn metrics(State(admin): State<Admin>, headers: HeaderMap) -> Response {
     ([(header::CONTENT_TYPE, if is_open_metrics { OPENMETRICS } else { PROMETHEUS })], text).into_response()
 }
 
+/// `GET /classes`: answers with the topic classes of the cluster, or with 503 until the node has joined one.
 async fn classes(State(admin): State<Admin>) -> Response {
     let Some(classes) = admin.control.classes() else {
         return failed(
@@ -546,6 +563,7 @@ async fn classes(State(admin): State<Admin>) -> Response {
     json(StatusCode::OK, &classes.iter().map(|(_, class)| class).collect::<Vec<&Class>>())
 }
 
+/// `GET /cluster`: answers with the status of the cluster as this node sees it.
 async fn status(State(admin): State<Admin>) -> Response {
     admin.cluster.ask(Request::Status).await.map_or_else(unanswered, |status| json(StatusCode::OK, &status))
 }
@@ -557,11 +575,11 @@ mod tests {
     #[test]
     fn healthz_lists_shards_that_do_not_respond() {
         let health = Health { silent: vec![1, 3], shards: 4, stopping: false, ..Health::default() };
-        let body = health_json(Some(&health));
+        let body = sorted_json(&health_report(Some(&health)));
         assert_eq!(body["status"], "shards not responding");
         assert_eq!(body["silent_shards"], serde_json::json!([1, 3]));
         let health = Health { silent: vec![], shards: 4, stopping: true, ..Health::default() };
-        assert_eq!(health_json(Some(&health))["status"], "stopping");
+        assert_eq!(health_report(Some(&health)).status, "stopping");
     }
 
     #[test]

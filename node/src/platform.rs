@@ -4,7 +4,7 @@
 //! ([`crate::linux::os::OsPlatform`]) and in the network simulator. The simulator does not test
 //! [`crate::linux::os::OsPlatform`], so implementations stay thin: no decisions, no retries, no policy.
 
-use crate::config::Backend;
+use crate::config::{Backend, BackendError, BackendResponse};
 use crate::linux::monitor::{Monitor, MonitorSetup, Usage};
 use crate::shard::event_loop::Loop;
 use crate::shard::kernel::{Kernel, Mailbox};
@@ -122,12 +122,25 @@ pub trait HttpListener: axum::serve::Listener<Addr = SocketAddr> + Sized {
     fn peek(stream: &mut Self::Io, bytes: &mut [u8]) -> impl Future<Output = io::Result<usize>>;
 }
 
+/// Why the shards have ended although they should not have.
+#[derive(Debug, thiserror::Error)]
+pub enum ShardError {
+    #[error("shard {index} failed: {error}")]
+    Failed { index: usize, error: io::Error },
+    #[error("shard {index} panicked: {message}")]
+    Panicked { index: usize, message: String },
+    #[error("a shard ended without a result")]
+    NoResult,
+    #[error("all shards ended without a stop request")]
+    NotAskedToStop,
+}
+
 /// Everything a node uses outside its own memory.
 pub trait Platform: Clone + 'static {
     type Kernel: Kernel + 'static;
     type RuntimeMailbox: RuntimeMailbox + 'static;
     /// Completes when the shards have ended. The error names the failed shard and the cause.
-    type Ended: Future<Output = Result<(), String>> + 'static;
+    type Ended: Future<Output = Result<(), ShardError>> + 'static;
     /// A durable random-access file.
     type Disk: Disk;
     /// A connection between two nodes.
@@ -229,14 +242,17 @@ pub trait Platform: Clone + 'static {
     fn dial(&self, address: SocketAddr) -> impl Future<Output = io::Result<Self::LinkStream>>;
 
     /// Creates the client for a back end. The error says what is wrong with its settings.
-    fn backend_client(&self, backend: &Backend) -> impl Future<Output = Result<Self::BackendClient, String>>;
+    fn backend_client(
+        &self,
+        backend: &Backend,
+    ) -> impl Future<Output = Result<Self::BackendClient, BackendError>>;
 
     /// Posts JSON to the back end. Returns the status and the body of its response, or why there is none after a few seconds.
     fn post_to_backend(
         &self,
         client: &Self::BackendClient,
         request: String,
-    ) -> impl Future<Output = Result<(u16, Vec<u8>), String>>;
+    ) -> impl Future<Output = Result<BackendResponse, BackendError>>;
 
     /// The wall clock for the validity of certificates and TLS sessions.
     fn certificate_clock(&self) -> Arc<dyn TimeProvider>;

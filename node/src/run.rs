@@ -8,18 +8,18 @@
 //!
 //! All I/O goes through [`Platform`]. Nothing here handles clients, topics or messages.
 
-use crate::config::{Current, CurrentReaders, NodeConfig};
-use crate::control::certificates::Certificates;
+use crate::config::{AuthError, Current, CurrentReaders, NodeConfig};
+use crate::control::certificates::{Certificates, UnusableCertificate};
 use crate::control::runtime::{self, Control};
 use crate::control::{self, Addresses, Cluster, ClusterError, IdentityError, Opened, OtherThreads};
 use crate::http::{self, AdminState, Calls, Console, Exposition, WatchdogTask};
 use crate::linux::monitor::MonitorSetup;
 use crate::peer::link_thread::{self, DataLinks, LinkSetup};
-use crate::platform::{Platform, ShardsSetup, Started};
+use crate::platform::{Platform, ShardError, ShardsSetup, Started};
 use crate::shard::event_loop::{Loop, Reserves};
 use crate::shard::lease::LeaseCell;
 use crate::shard::metrics::ShardMetrics;
-use crate::storage::{self, JOURNAL_FILE, MESSAGES_FILE, Storage};
+use crate::storage::{self, FilesError, JOURNAL_FILE, MESSAGES_FILE, Storage};
 use axum::serve::Listener;
 use multibeam_proto::store::Restored;
 use multibeam_proto::{Access, Replica, Routes, Shard, ShardId, ShardSetup, Stat};
@@ -82,12 +82,16 @@ pub enum RunError {
     /// The admin address can't be bound.
     #[error("{0}")]
     Admin(io::Error),
-    /// A certificate or a key for tokens can't be used.
     #[error("{0}")]
-    Keys(String),
+    Files(FilesError),
+    #[error("{0}")]
+    Certificate(UnusableCertificate),
+    /// A key for tokens or a file with users can't be used.
+    #[error("{0}")]
+    Keys(AuthError),
     /// A shard ended without a stop request. Its topics have no other home shard, so the node ends.
     #[error("{0}; the node stops because no other shard can take over its topics")]
-    Shard(String),
+    Shard(ShardError),
     /// The node can't join its cluster or remain in it.
     #[error("{0}")]
     Cluster(String),
@@ -115,7 +119,8 @@ pub async fn run<P: Platform>(
 ) -> Result<(), RunError> {
     // Before anything else, so that no shutdown request is missed.
     let mut shutdown = pin!(platform.shutdown());
-    let certificates = Certificates::load(&config, platform.certificate_clock()).map_err(RunError::Keys)?;
+    let certificates =
+        Certificates::load(&config, platform.certificate_clock()).map_err(RunError::Certificate)?;
     let policy = certificates.complete(config.auth.load().map_err(RunError::Keys)?);
     config.shard.access = Access::new(policy, platform.wall_ms(), platform.now());
     let (current, settings) = Current::cell(config.clone(), certificates.transports(&config));
@@ -425,7 +430,7 @@ fn open_files<P: Platform>(
     platform: &P,
     config: &NodeConfig,
 ) -> Result<(Opened, Storage, Restored), RunError> {
-    storage::check_files(platform, config).map_err(RunError::Storage)?;
+    storage::check_files(platform, config).map_err(RunError::Files)?;
     let opened = control::open(platform, &config.cluster).map_err(|error| open_error(config, error))?;
     // The store is created before the cluster, and no other node has the messages of this one.
     let needs_store = opened.has_cluster() && !config.cluster.is_configured() && !config.cluster.discards;
@@ -499,15 +504,15 @@ fn open_error(config: &NodeConfig, error: IdentityError) -> RunError {
     }
 }
 
-fn unexpected_end(end: Result<(), String>) -> RunError {
-    RunError::Shard(end.err().unwrap_or_else(|| "all shards ended without a stop request".to_owned()))
+fn unexpected_end(end: Result<(), ShardError>) -> RunError {
+    RunError::Shard(end.err().unwrap_or(ShardError::NotAskedToStop))
 }
 
 async fn stop<P: Platform>(
     platform: &P,
     config: &NodeConfig,
     control: &Control,
-    ended: impl Future<Output = Result<(), String>>,
+    ended: impl Future<Output = Result<(), ShardError>>,
 ) -> Result<(), RunError> {
     control.stop();
     let timeout = config.limits.stop_deadline + STOP_GRACE;

@@ -10,6 +10,7 @@
 
 mod files;
 
+pub use files::FilesError;
 pub use files::{CONSENSUS_FILE, DAMAGE_FILE, JOURNAL_FILE, MESSAGES_FILE};
 pub(crate) use files::{check_files, stop_reason};
 

@@ -469,13 +469,11 @@ fn certificate_needs_key_usages_for_both_directions() {
 
 #[test]
 fn errors_name_the_file() {
-    let dir = std::env::temp_dir().join(format!("multibeam-link-tls-{}", std::process::id()));
-    let _ = std::fs::remove_dir_all(&dir);
-    std::fs::create_dir_all(&dir).unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let cluster = Cluster::new();
     let clock = ManualClock::at(NOW);
     let node = cluster.node(&["node-a"]);
-    let path = |name: &str| dir.join(name);
+    let path = |name: &str| dir.path().join(name);
     let files = LinkTlsFiles { ca: path("ca.pem"), certificate: path("a.pem"), key: path("a.key") };
     let good = [(&files.ca, &cluster.ca), (&files.certificate, &node.certificate), (&files.key, &node.key)];
     for (path, content) in good {
@@ -496,7 +494,6 @@ fn errors_name_the_file() {
         assert!(text.contains(&expected) && text.contains(&format!("{setting} in [cluster.tls]")), "{text}");
         std::fs::write(path, content).unwrap();
     }
-    std::fs::remove_dir_all(&dir).unwrap();
 }
 
 #[test]

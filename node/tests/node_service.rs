@@ -10,7 +10,7 @@ use multibeam_proto::monitoring::WatchdogSettings;
 use multibeam_wire::{CloseCode, Generation};
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::{Arc, Barrier, mpsc};
 use std::thread::JoinHandle;
 use std::time::Duration;
@@ -98,12 +98,6 @@ impl Node {
     }
 }
 
-fn scratch(name: &str) -> PathBuf {
-    let path = std::env::temp_dir().join(format!("multibeam-service-{name}-{}", std::process::id()));
-    let _ = std::fs::remove_dir_all(&path);
-    path
-}
-
 fn block_on<T>(future: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let bounded = async { tokio::time::timeout(PATIENCE, future).await };
@@ -129,8 +123,8 @@ fn message(event: Option<Event>) -> (Position, Vec<u8>) {
 fn messages_cross_shards_in_order() {
     const CLIENTS: u64 = 32;
     const MESSAGES: u64 = 50;
-    let dir = scratch("shards");
-    let node = Node::start(&dir, 4);
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path(), 4);
     block_on(async {
         let clients: Vec<Client> = (1..=CLIENTS).map(|_| node.client()).collect();
         let mut all = Vec::new();
@@ -158,15 +152,14 @@ fn messages_cross_shards_in_order() {
         }
     });
     node.stop();
-    std::fs::remove_dir_all(&dir).unwrap();
 }
 
 #[test]
 fn resuming_after_a_restart_reports_a_new_generation() {
-    let dir = scratch("restart");
+    let dir = tempfile::tempdir().unwrap();
     let mut before = Generation(0);
     for incarnation in 1..=3 {
-        let node = Node::start(&dir, 2);
+        let node = Node::start(dir.path(), 2);
         let generation = node.generation();
         assert!(generation > before, "{generation:?} after {before:?}");
         block_on(async {
@@ -188,13 +181,12 @@ fn resuming_after_a_restart_reports_a_new_generation() {
         before = generation;
         node.stop();
     }
-    std::fs::remove_dir_all(&dir).unwrap();
 }
 
 #[test]
 fn stopping_node_sends_bye_to_all_clients() {
-    let dir = scratch("stop");
-    let node = Node::start(&dir, 2);
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path(), 2);
     block_on(async {
         let clients: Vec<Client> = (1..=8).map(|_| node.client()).collect();
         for client in &clients {
@@ -213,14 +205,13 @@ fn stopping_node_sends_bye_to_all_clients() {
         }
         stopped.await.unwrap();
     });
-    std::fs::remove_dir_all(&dir).unwrap();
 }
 
 #[test]
 fn one_message_reaches_a_thousand_connections() {
     const CONNECTIONS: u64 = 1000;
-    let dir = scratch("thousand");
-    let node = Node::start(&dir, 2);
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path(), 2);
     block_on(async {
         let clients: Vec<Client> = (1..=CONNECTIONS).map(|_| node.client()).collect();
         let mut news = Vec::new();
@@ -235,13 +226,12 @@ fn one_message_reaches_a_thousand_connections() {
         }
     });
     node.stop();
-    std::fs::remove_dir_all(&dir).unwrap();
 }
 
 #[test]
 fn admin_server_reports_health_and_metrics() {
-    let dir = scratch("admin");
-    let node = Node::start(&dir, 3);
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path(), 3);
     let (status, body) = node.get("/healthz");
     let body: serde_json::Value = serde_json::from_str(&body).unwrap();
     assert_eq!((status, &body["status"], &body["shards"]), (200, &"ok".into(), &3.into()));
@@ -260,26 +250,24 @@ fn admin_server_reports_health_and_metrics() {
     // An idle connection does not delay the stop.
     let _idle = TcpStream::connect(node.ready.admin).unwrap();
     node.stop();
-    std::fs::remove_dir_all(&dir).unwrap();
 }
 
 #[test]
 fn health_is_answered_beside_silent_admin_connections() {
-    let dir = scratch("silent-admin");
-    let node = Node::start(&dir, 1);
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path(), 1);
     let mut silent = Vec::new();
     for _ in 0..3 {
         silent.extend((0..40).map(|_| TcpStream::connect(node.ready.admin).unwrap()));
         assert_eq!(node.get("/healthz").0, 200);
     }
     node.stop();
-    std::fs::remove_dir_all(&dir).unwrap();
 }
 
 #[test]
 fn notice_reaches_all_connected_clients() {
-    let dir = scratch("notice");
-    let node = Node::start(&dir, 4);
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::start(dir.path(), 4);
     block_on(async {
         let clients: Vec<Client> = (1..=8).map(|_| node.client()).collect();
         let mut notices: Vec<_> = clients.iter().map(|client| client.subscribe_system().unwrap()).collect();
@@ -302,7 +290,6 @@ fn notice_reaches_all_connected_clients() {
     let (status, answer) = node.post("/publish", r#"{"topic": "alarm.fire", "text": "x"}"#);
     assert!(status == 400 && answer.contains("match $notice."), "{status} {answer}");
     node.stop();
-    std::fs::remove_dir_all(&dir).unwrap();
 }
 
 /// A node that starts with `config`, and whose reloads read the settings that `change` makes of it.
@@ -319,8 +306,8 @@ fn reloading_node(mut config: NodeConfig, change: impl Fn(&mut NodeConfig) + Sen
 
 #[test]
 fn reload_reaches_sleeping_shards_and_the_admin_server() {
-    let dir = scratch("reload-rights");
-    let mut config = NodeConfig { shards: 4, ..NodeConfig::with_data_dir(dir.clone()) };
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = NodeConfig { shards: 4, ..NodeConfig::with_data_dir(dir.path().to_owned()) };
     // Neither a heartbeat nor a query of the tracker wakes a shard during the test.
     config.shard.heartbeat_interval = Duration::from_secs(600);
     config.monitor.trouble_after = None;
@@ -341,13 +328,12 @@ fn reload_reaches_sleeping_shards_and_the_admin_server() {
     });
     assert_eq!(node.get("/cluster").0, 401);
     node.stop();
-    std::fs::remove_dir_all(&dir).unwrap();
 }
 
 #[test]
 fn reload_reaches_the_tracker_and_the_sampler() {
-    let dir = scratch("reload-monitor");
-    let node = reloading_node(NodeConfig::with_data_dir(dir.clone()), |config| {
+    let dir = tempfile::tempdir().unwrap();
+    let node = reloading_node(NodeConfig::with_data_dir(dir.path().to_owned()), |config| {
         config.monitor.trouble_after = None;
         config.monitor.sample_interval = None;
     });
@@ -365,15 +351,14 @@ fn reload_reaches_the_tracker_and_the_sampler() {
     assert_eq!(node.post("/reload", "{}").0, 200);
     wait_until_off(true);
     node.stop();
-    std::fs::remove_dir_all(&dir).unwrap();
 }
 
 #[test]
 fn node_answers_while_a_reload_waits_for_the_file_system() {
-    let dir = scratch("reload-slow");
+    let dir = tempfile::tempdir().unwrap();
     let barrier = Arc::new(Barrier::new(2));
     let reading = Arc::clone(&barrier);
-    let node = reloading_node(NodeConfig::with_data_dir(dir.clone()), move |_| {
+    let node = reloading_node(NodeConfig::with_data_dir(dir.path().to_owned()), move |_| {
         reading.wait();
         reading.wait();
     });
@@ -385,13 +370,12 @@ fn node_answers_while_a_reload_waits_for_the_file_system() {
         assert_eq!(reload.join().unwrap(), 200);
     });
     node.stop();
-    std::fs::remove_dir_all(&dir).unwrap();
 }
 
 #[test]
 fn healthz_fails_with_the_reason_once_the_watchdog_finds_the_node_stuck() {
-    let dir = scratch("stuck");
-    let mut config = NodeConfig::with_data_dir(dir.to_path_buf());
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = NodeConfig::with_data_dir(dir.path().to_owned());
     // No check can pass within this limit.
     config.watchdog = WatchdogSettings { interval: Duration::from_millis(10), limit_min: Duration::ZERO };
     let node = Node::with_config(config);

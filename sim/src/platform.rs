@@ -36,10 +36,10 @@ pub use world::{Phase, World};
 use crate::heap::Account;
 use crate::random::Random;
 
-use multibeam_node::config::Backend;
+use multibeam_node::config::{Backend, BackendError, BackendResponse};
 use multibeam_node::linux::monitor::Usage;
 use multibeam_node::platform::{
-    Background, LinkThread, MonotonicClock, Platform, ShardsSetup, Started, Supervisor,
+    Background, LinkThread, MonotonicClock, Platform, ShardError, ShardsSetup, Started, Supervisor,
 };
 use multibeam_node::shard::event_loop::Loop;
 use multibeam_node::shard::lease::LeaseCell;
@@ -245,7 +245,7 @@ impl MonotonicClock for crate::plan::HostKnobs {
 impl Platform for SimPlatform {
     type Kernel = ModelKernel;
     type RuntimeMailbox = SimMailbox;
-    type Ended = Pin<Box<dyn Future<Output = Result<(), String>>>>;
+    type Ended = Pin<Box<dyn Future<Output = Result<(), ShardError>>>>;
     type Disk = OpenMemoryDisk;
     type LinkStream = SimLink;
     type LinkThread = Self;
@@ -340,14 +340,16 @@ impl Platform for SimPlatform {
         Arc::new(AtOnce)
     }
 
-    async fn backend_client(&self, _: &Backend) -> Result<(), String> {
+    async fn backend_client(&self, _: &Backend) -> Result<(), BackendError> {
         Ok(())
     }
 
-    async fn post_to_backend(&self, (): &(), request: String) -> Result<(u16, Vec<u8>), String> {
+    async fn post_to_backend(&self, (): &(), request: String) -> Result<BackendResponse, BackendError> {
         let delay_ms = self.random.borrow_mut().pick(BACKEND_DELAYS_MS);
         Platform::sleep(self, Duration::from_millis(delay_ms)).await;
-        backend::answer_login(&request)
+        let (status, body) =
+            backend::answer_login(&request).map_err(|error| BackendError::Call(error.into()))?;
+        Ok(BackendResponse { status, body })
     }
 
     fn certificate_clock(&self) -> Arc<dyn TimeProvider> {
@@ -452,7 +454,7 @@ impl Platform for SimPlatform {
         let shards = setup.shards;
         let ended: Self::Ended = Box::pin(async move {
             for _ in 0..shards {
-                all_ended.recv().await.ok_or("a shard vanished")?;
+                all_ended.recv().await.ok_or(ShardError::NoResult)?;
             }
             Ok(())
         });

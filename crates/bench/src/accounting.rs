@@ -1,5 +1,6 @@
 //! CPU time, memory and descriptors of a process, from `/proc`.
 
+use anyhow::{Context as _, Result, anyhow};
 use rustix::process::{Pid, setpriority_process};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -22,7 +23,7 @@ pub(crate) struct Accounts {
 ///
 /// # Errors
 /// One has ended.
-pub(crate) fn cpu_ns_of(processes: &[Accounts]) -> Result<u64, String> {
+pub(crate) fn cpu_ns_of(processes: &[Accounts]) -> Result<u64> {
     processes.iter().map(Accounts::cpu_ns).sum()
 }
 
@@ -36,8 +37,8 @@ impl Accounts {
     ///
     /// # Errors
     /// The process has ended.
-    pub(crate) fn cpu_ns(&self) -> Result<u64, String> {
-        let gone = |error: std::io::Error| format!("can't read the CPU time of the server: {error}");
+    pub(crate) fn cpu_ns(&self) -> Result<u64> {
+        let gone = |error: std::io::Error| anyhow!("can't read the CPU time of the server: {error}");
         let tasks = std::fs::read_dir(self.proc.join("task")).map_err(gone)?;
         // The time of a thread that ends meanwhile is lost; no thread of a node does.
         let times = tasks.filter_map(Result::ok).map(|task| thread_ns(&task.path()));
@@ -48,7 +49,7 @@ impl Accounts {
     ///
     /// # Errors
     /// The process has ended.
-    pub(crate) fn settled_cpu_ns(&self) -> Result<u64, String> {
+    pub(crate) fn settled_cpu_ns(&self) -> Result<u64> {
         let mut last = self.cpu_ns()?;
         for _ in 0..QUIET_TRIES {
             std::thread::sleep(QUIET);
@@ -85,9 +86,9 @@ impl Accounts {
     ///
     /// # Errors
     /// The process has ended.
-    pub(crate) fn descriptors(&self) -> Result<usize, String> {
-        let entries = std::fs::read_dir(self.proc.join("fd"))
-            .map_err(|error| format!("can't count the descriptors of the server: {error}"))?;
+    pub(crate) fn descriptors(&self) -> Result<usize> {
+        let entries =
+            std::fs::read_dir(self.proc.join("fd")).context("can't count the descriptors of the server")?;
         Ok(entries.count())
     }
 
@@ -95,9 +96,9 @@ impl Accounts {
     ///
     /// # Errors
     /// The process has ended.
-    pub(crate) fn resident_bytes(&self) -> Result<u64, String> {
+    pub(crate) fn resident_bytes(&self) -> Result<u64> {
         let text = std::fs::read_to_string(self.proc.join("status"))
-            .map_err(|error| format!("can't read the memory of the server: {error}"))?;
+            .context("can't read the memory of the server")?;
         Ok(kibibytes(&text, "RssAnon:") + kibibytes(&text, "RssShmem:"))
     }
 }

@@ -8,6 +8,7 @@ use crate::processes::{Server, piped, this_program};
 use crate::progress::Progress;
 use crate::protocol::{Arrivals, ServerKind};
 use crate::report::{CaseReport, Comparison};
+use anyhow::Result;
 use multibeam::load::{Amount, Pattern, Stopwatch};
 use multibeam::local_cluster::IN_MEMORY;
 use std::path::Path;
@@ -185,7 +186,7 @@ pub(crate) fn node_name(shards: usize) -> String {
     format!("{shards} shard{}", if shards == 1 { "" } else { "s" })
 }
 
-pub(crate) fn run(case: &Case, setting: &Setting<'_>) -> Result<CaseReport, String> {
+pub(crate) fn run(case: &Case, setting: &Setting<'_>) -> Result<CaseReport> {
     let watch = Stopwatch::start();
     let effort = Effort {
         rounds: setting.rounds.unwrap_or_else(|| case.rounds()),
@@ -242,18 +243,13 @@ fn comparisons(case: &Case, samples: &Samples, shards: usize, peers: &[Program])
     if all.is_empty() { samples.alone(quantity, &of).into_iter().collect() } else { all }
 }
 
-fn start_node(
-    command: Command,
-    shards: usize,
-    limits: &str,
-    setting: &Setting<'_>,
-) -> Result<Server, String> {
+fn start_node(command: Command, shards: usize, limits: &str, setting: &Setting<'_>) -> Result<Server> {
     let settings = format!("{limits}{}", if setting.is_on_disk { "" } else { IN_MEMORY });
     let start = if setting.is_web { Server::web_node } else { Server::node_with_disk };
     start(command, setting.cores, shards, &settings)
 }
 
-fn contenders(case: &Case, setting: &Setting<'_>) -> Result<Vec<Contender>, String> {
+fn contenders(case: &Case, setting: &Setting<'_>) -> Result<Vec<Contender>> {
     let cores = setting.cores;
     let first = setting.shards[0];
     let mut nodes = Vec::new();

@@ -12,6 +12,7 @@ use crate::protocol::{Arrivals, Order, Reply, ServerKind, Setup};
 use crate::report::{Comparison, ContenderReport, Series, Shared};
 use crate::statistics::Summary;
 use crate::web::Credentials;
+use anyhow::{Context as _, Result, bail};
 use multibeam::load::{Amount, Latencies, Pattern, Plan, RunReport};
 use multibeam_proto::ShardConfig;
 
@@ -59,7 +60,7 @@ impl Contender {
         kind: ServerKind,
         pattern: Pattern,
         cores: &Cores,
-    ) -> Result<Self, String> {
+    ) -> Result<Self> {
         let (topic, subscribers) = match pattern {
             Pattern::Fanout { subscribers, .. } => (FANOUT_TOPIC, subscribers),
             Pattern::PingPong => ("bench.ping", 1),
@@ -99,13 +100,13 @@ impl Contender {
     ///
     /// # Errors
     /// The generator's error after the contender's name.
-    pub(crate) fn order(&mut self, order: Order, progress: impl FnMut(u64)) -> Result<Reply, String> {
-        self.generator.order(order, progress).map_err(|error| format!("{}: {error}", self.name))
+    pub(crate) fn order(&mut self, order: Order, progress: impl FnMut(u64)) -> Result<Reply> {
+        self.generator.order(order, progress).with_context(|| format!("{}", self.name))
     }
 
     /// Runs until the record of deliveries is full, and topic logs evict as much as they get. Their buffers hold up to twice
     /// the retained messages, and each page costs a fault when it is first written.
-    fn warm_up(&mut self, rounds: usize) -> Result<(), String> {
+    fn warm_up(&mut self, rounds: usize) -> Result<()> {
         let needed = match self.pattern {
             Pattern::Unicast { users, outstanding } | Pattern::Requests { users, outstanding } => {
                 (users * RETAINED * 2).div_ceil(outstanding)
@@ -121,12 +122,12 @@ impl Contender {
     }
 
     /// The metrics [`SHARED`].
-    fn shared(&self) -> Result<[u64; 4], String> {
+    fn shared(&self) -> Result<[u64; 4]> {
         self.server.metrics(SHARED)
     }
 
     /// Runs a few rounds to fill the caches, then those that count.
-    fn turn(&mut self, rounds: usize, sample: &mut Sample) -> Result<(), String> {
+    fn turn(&mut self, rounds: usize, sample: &mut Sample) -> Result<()> {
         self.run(rounds.div_ceil(WARM_UP_SHARE))?;
         let before_ns = self.accounts.settled_cpu_ns()?;
         sample.turn.add(&self.run(rounds)?);
@@ -136,30 +137,26 @@ impl Contender {
     }
 
     /// Runs rounds, and pauses the clients until the next ones.
-    fn run(&mut self, rounds: usize) -> Result<RunReport, String> {
+    fn run(&mut self, rounds: usize) -> Result<RunReport> {
         self.run_as(rounds, Amount { is_continued: true, ..self.amount })
     }
 
     /// A round without messages is one client, which connects, subscribes and, with all others, disconnects.
-    fn run_as(&mut self, rounds: usize, amount: Amount) -> Result<RunReport, String> {
+    fn run_as(&mut self, rounds: usize, amount: Amount) -> Result<RunReport> {
         if self.pattern == Pattern::Idle {
             let order = Order::ConnectAndLeave { clients: rounds, arrivals: self.arrivals };
             return self.order(order, |_| {}).map(|_| RunReport::default());
         }
         let amount = Amount { messages: (rounds * self.pattern.outstanding()) as u64, ..amount };
         let Reply::Ran(report) = self.order(Order::Run(amount), |_| {})? else {
-            return Err(format!("{}: the load generator sent an unexpected reply", self.name));
+            bail!("{}: the load generator sent an unexpected reply", self.name);
         };
         Ok(report)
     }
 }
 
 /// Connects all clients, and warms the servers up.
-pub(crate) fn prepare(
-    contenders: &mut [Contender],
-    effort: Effort,
-    progress: &Progress,
-) -> Result<(), String> {
+pub(crate) fn prepare(contenders: &mut [Contender], effort: Effort, progress: &Progress) -> Result<()> {
     let most = contenders.iter().map(|contender| contender.subscribers).max().unwrap_or(0);
     for step in 0..most.div_ceil(CONNECT_STEP) {
         progress.connecting("the servers", (step * CONNECT_STEP) as u64, most);
@@ -242,7 +239,7 @@ pub(crate) struct Samples(Vec<(String, Vec<Sample>)>);
 
 impl Samples {
     /// Lets the contenders take the turns of a pair. Each pair has the same ones, in the same order.
-    pub(crate) fn add_pair(&mut self, contenders: &mut [Contender], effort: Effort) -> Result<(), String> {
+    pub(crate) fn add_pair(&mut self, contenders: &mut [Contender], effort: Effort) -> Result<()> {
         if self.0.is_empty() {
             self.0.extend(contenders.iter().map(|contender| (contender.name.clone(), Vec::new())));
         }

@@ -5,8 +5,8 @@
 
 use crate::report::print;
 use crate::sdk_load::{Load, Served, Topics};
+use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
-use multibeam::Failure;
 use multibeam::admin_client::{Asking, Question};
 use multibeam::load::{Stopwatch, reserve_descriptors};
 use serde::Serialize;
@@ -104,23 +104,23 @@ impl Accepts {
     }
 }
 
-pub(crate) fn during(args: &DuringArgs) -> Result<(), String> {
+pub(crate) fn during(args: &DuringArgs) -> Result<()> {
     reserve_descriptors(args.clients as usize)?;
     let runtime = crate::runtime()?;
     let report = LocalSet::new().block_on(&runtime, measure(args));
-    let report = report.map_err(|(Failure::Failed(error) | Failure::Usage(error))| error)?;
+    let report = report?;
     print(&report, args.json, &report.text())?;
     if report.is_met {
         Ok(())
     } else {
-        Err("messages were not all delivered once, or clients came too fast".to_owned())
+        Err(anyhow!("messages were not all delivered once, or clients came too fast"))
     }
 }
 
-async fn measure(args: &DuringArgs) -> Result<Report, Failure> {
+async fn measure(args: &DuringArgs) -> Result<Report> {
     let load = timeout(CONNECTED_MAX, Load::start(&args.server, args.clients as usize, Topics::Own)).await;
     let load =
-        load.map_err(|_| "the clients did not connect; check --server and MULTIBEAM_TOKEN".to_owned())??;
+        load.map_err(|_| anyhow!("the clients did not connect; check --server and MULTIBEAM_TOKEN"))??;
     sleep(STEADY).await;
     let mut nodes = Vec::new();
     for admin in &args.admin {
@@ -131,7 +131,7 @@ async fn measure(args: &DuringArgs) -> Result<Report, Failure> {
         nodes.push(accepts);
     }
     let child = Command::new(&args.command[0]).args(&args.command[1..]).stdout(std::io::stderr()).spawn();
-    succeeded(child.map_err(|error| format!("can't start {}: {error}", args.command[0]))?).await?;
+    succeeded(child.with_context(|| format!("can't start {}", args.command[0]))?).await?;
     sleep(STEADY).await;
     let longest_wait_ms = load.longest_wait().as_millis();
     let served = load.finish().await;
@@ -142,12 +142,12 @@ async fn measure(args: &DuringArgs) -> Result<Report, Failure> {
     Ok(Report { clients, served, longest_wait_ms, accepts, accepts_peak, accepts_max, is_met })
 }
 
-async fn succeeded(mut child: Child) -> Result<(), String> {
+async fn succeeded(mut child: Child) -> Result<()> {
     let watch = Stopwatch::start();
     loop {
-        match child.try_wait().map_err(|error| format!("can't wait for the command: {error}"))? {
+        match child.try_wait().context("can't wait for the command")? {
             Some(status) if status.success() => return Ok(()),
-            Some(status) => return Err(format!("the command failed: {status}")),
+            Some(status) => bail!("the command failed: {status}"),
             None if watch.elapsed() > COMMAND_MAX => drop(child.kill()),
             None => {}
         }
@@ -168,16 +168,16 @@ async fn follow(admin: SocketAddr, accepts: Rc<RefCell<Accepts>>) {
 }
 
 /// Start time of the node, and the connections that it has accepted since.
-async fn read_counter(admin: SocketAddr) -> Result<(u64, u64), String> {
+async fn read_counter(admin: SocketAddr) -> Result<(u64, u64)> {
     let ask = async { Asking::open(admin).await?.ask(&Question::Look("/metrics")).await?.good(admin) };
-    let metrics = timeout(LOOK_MAX, ask).await.map_err(|_| format!("{admin} does not answer"))??;
+    let metrics = timeout(LOOK_MAX, ask).await.map_err(|_| anyhow!("{admin} does not answer"))??;
     let sum = |name: &str| {
         let lines = metrics.lines().filter(|line| line.starts_with(name));
         let values = lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
         values
             .map(|value| value as u64)
             .reduce(u64::saturating_add)
-            .ok_or_else(|| format!("{admin} has no metric {name}"))
+            .with_context(|| format!("{admin} has no metric {name}"))
     };
     Ok((sum("multibeam_start_time_seconds")?, sum("multibeam_accepted_total")?))
 }

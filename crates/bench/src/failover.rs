@@ -18,8 +18,8 @@ use crate::progress::Progress;
 use crate::replication::Jetstream;
 use crate::report::print;
 use crate::sdk_load::{Load, Recovery, Served, Topics, connect, partition_of, servers_of};
+use anyhow::{Context as _, Result, bail};
 use clap::{Args, ValueEnum};
-use multibeam::Failure;
 use multibeam::admin_client::Question;
 use multibeam::load::Stopwatch;
 use multibeam::local_cluster::{FEW_SHARDS, LINKS_BRIDGE, Layout, Nodes, begin};
@@ -114,7 +114,7 @@ struct Measured {
     runs: Vec<Observed>,
 }
 
-pub(crate) fn failover(args: &FailoverArgs) -> Result<(), String> {
+pub(crate) fn failover(args: &FailoverArgs) -> Result<()> {
     let layout = Layout::prepare(NODES, FEW_SHARDS, 7400, None)?.in_memory()?.on_hosts(SETTINGS)?;
     let measured = crate::hosts::measure(&layout, async |nodes| measure_all(args, &layout, nodes).await)?;
     let nats = args.nats.as_deref().map_or(Ok(Vec::new()), |program| measure_nats(args, program))?;
@@ -123,7 +123,7 @@ pub(crate) fn failover(args: &FailoverArgs) -> Result<(), String> {
 }
 
 /// For each fault, the times until a publish at a surviving server was acknowledged.
-fn measure_nats(args: &FailoverArgs, program: &Path) -> Result<Vec<(Fault, Vec<Duration>)>, String> {
+fn measure_nats(args: &FailoverArgs, program: &Path) -> Result<Vec<(Fault, Vec<Duration>)>> {
     let progress = Progress::new();
     let runs = usize::from(args.runs);
     let folder = std::env::temp_dir().join(format!("multibeam-bench-nats-{}", std::process::id()));
@@ -142,15 +142,11 @@ fn measure_nats(args: &FailoverArgs, program: &Path) -> Result<Vec<(Fault, Vec<D
     faults
         .into_iter()
         .filter(|(fault, _)| args.fault.is_empty() || args.fault.contains(fault))
-        .map::<Result<_, String>, _>(measure)
+        .map::<Result<_>, _>(measure)
         .collect()
 }
 
-async fn measure_all(
-    args: &FailoverArgs,
-    layout: &Layout,
-    nodes: &mut Nodes<'_>,
-) -> Result<Vec<Measured>, Failure> {
+async fn measure_all(args: &FailoverArgs, layout: &Layout, nodes: &mut Nodes<'_>) -> Result<Vec<Measured>> {
     let progress = Progress::new();
     begin(layout, nodes, STEP_TIMEOUT).await?;
     let partitions = partitions(layout).await?;
@@ -179,7 +175,7 @@ async fn measure_all(
 }
 
 /// Partition of each topic, as the status names it.
-async fn partitions(layout: &Layout) -> Result<BTreeMap<String, String>, Failure> {
+async fn partitions(layout: &Layout) -> Result<BTreeMap<String, String>> {
     let client = connect(servers_of(&layout.places));
     let mut partitions = BTreeMap::new();
     for topic in (0..TOPICS).map(|number| format!("failover.{number}")) {
@@ -196,11 +192,11 @@ async fn choose(
     nodes: &mut Nodes<'_>,
     partitions: &BTreeMap<String, String>,
     victim: Victim,
-) -> Result<(usize, String), Failure> {
+) -> Result<(usize, String)> {
     let watch = Stopwatch::start();
     loop {
         if let Some(ended) = nodes.ended() {
-            return Err(ended.into());
+            bail!(ended);
         }
         if let Some(status) = healthy(layout).await {
             let leads = |record: &str| {
@@ -221,7 +217,7 @@ async fn choose(
             let seconds = STEP_TIMEOUT.as_secs();
             let folder = layout.folder.display();
             let error = format!("the cluster did not recover within {seconds} s; {folder} has the logs");
-            return Err(error.into());
+            bail!(error);
         }
         tokio::time::sleep(LOOK_EACH).await;
     }
@@ -257,13 +253,13 @@ async fn fail(
     fault: Fault,
     index: usize,
     topic: &str,
-) -> Result<Observed, Failure> {
+) -> Result<Observed> {
     let servers = servers_of(&layout.places);
     let load = Load::start(&servers, servers.len() * CLIENTS_EACH, Topics::Shared(topic.to_owned())).await?;
     tokio::time::sleep(BEFORE).await;
     let bridges = [LINKS_BRIDGE, "clients"];
     let name = layout.places[index].name.as_str();
-    let network = layout.network.as_ref().ok_or_else(|| "the nodes have no network".to_owned())?;
+    let network = layout.network.as_ref().context("the nodes have no network")?;
     let fail = || {
         match fault {
             Fault::Kill => nodes.kill(index),

@@ -1,6 +1,7 @@
 //! Fills the budgets of a node with the messages and topics of others, as a week of service does.
 
 use crate::processes::Server;
+use anyhow::{Context as _, Result, bail};
 use multibeam_client::{Client, Config, TcpConnector};
 
 /// The budgets of a machine with 2 GiB, which fill within seconds.
@@ -23,7 +24,7 @@ pub(crate) fn limits() -> String {
 }
 
 /// Fills a node that has been started with [`limits`].
-pub(crate) fn fill(server: &Server) -> Result<(), String> {
+pub(crate) fn fill(server: &Server) -> Result<()> {
     crate::runtime()?.block_on(async {
         let client = Client::connect(Config::new(server.address().to_string()), TcpConnector);
         let replies = (0..ONE_TIME_TOPICS).map(|number| (format!("reply.{number}"), 100));
@@ -34,15 +35,15 @@ pub(crate) fn fill(server: &Server) -> Result<(), String> {
             let results: Vec<_> =
                 batch.iter().map(|(topic, bytes)| client.publish(topic, vec![0; *bytes])).collect();
             for result in results {
-                result.await.map_err(|error| format!("can't fill the node: {error}"))?;
+                result.await.context("can't fill the node")?;
             }
         }
-        Ok::<_, String>(())
+        anyhow::Ok(())
     })?;
     let [messages, topics] =
         server.metrics(["multibeam_evicted_by_budget_total", "multibeam_topics_evicted_total"])?;
     if messages == 0 || topics == 0 {
-        return Err(format!("the node is not full: it has evicted {messages} messages and {topics} topics"));
+        bail!("the node is not full: it has evicted {messages} messages and {topics} topics");
     }
     Ok(())
 }

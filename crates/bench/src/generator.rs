@@ -3,6 +3,7 @@
 //! Between orders the clients stay connected: they read, acknowledge and send heartbeats, unless their run is paused.
 
 use crate::protocol::{Order, Reply, ServerKind, Setup};
+use anyhow::{Context as _, Result, bail};
 use multibeam::load::LoadGenerator;
 use rustix::io::Errno;
 use rustix::process::{Signal, set_parent_process_death_signal};
@@ -13,16 +14,15 @@ use std::os::fd::AsFd;
 ///
 /// # Errors
 /// The reply can't be written.
-pub(crate) fn generate() -> Result<(), String> {
+pub(crate) fn generate() -> Result<()> {
     // The standard input is not read during a run. Where this fails, the run ends by itself.
     let _ = set_parent_process_death_signal(Some(Signal::KILL));
-    process_orders().or_else(|error| reply(&Reply::Failed(error)))
+    process_orders().or_else(|error| reply(&Reply::Failed(format!("{error:#}"))))
 }
 
-fn process_orders() -> Result<(), String> {
+fn process_orders() -> Result<()> {
     let Some(line) = next_line()? else { return Ok(()) };
-    let Setup { plan, server, web } =
-        serde_json::from_slice(&line).map_err(|error| format!("invalid setup: {error}"))?;
+    let Setup { plan, server, web } = serde_json::from_slice(&line).context("invalid setup")?;
     let dialect = match server {
         ServerKind::Node => None,
         ServerKind::Peer(peer) => Some(peer.dialect()),
@@ -37,7 +37,7 @@ fn process_orders() -> Result<(), String> {
             load.idle(std::io::stdin().as_fd())?;
         }
         let Some(line) = load.pause(next_line)? else { return Ok(()) };
-        let order = serde_json::from_slice(&line).map_err(|error| format!("invalid order: {error}"))?;
+        let order = serde_json::from_slice(&line).context("invalid order")?;
         is_paused = matches!(order, Order::Run(amount) if amount.is_continued);
         // A reply that can't be written shows at the next one.
         let progress = |count| drop(reply(&Reply::Progress(count)));
@@ -66,18 +66,16 @@ fn process_orders() -> Result<(), String> {
     }
 }
 
-fn reply(reply: &Reply) -> Result<(), String> {
-    let mut line = serde_json::to_string(reply).map_err(|error| error.to_string())?;
+fn reply(reply: &Reply) -> Result<()> {
+    let mut line = serde_json::to_string(reply)?;
     line.push('\n');
     let mut out = std::io::stdout().lock();
-    out.write_all(line.as_bytes())
-        .and_then(|()| out.flush())
-        .map_err(|error| format!("can't write a reply: {error}"))
+    out.write_all(line.as_bytes()).and_then(|()| out.flush()).context("can't write a reply")
 }
 
 /// The next line of the standard input; `None` at its end. Reads no byte after the line: what is left in the pipe wakes
 /// [`LoadGenerator::idle`].
-fn next_line() -> Result<Option<Vec<u8>>, String> {
+fn next_line() -> Result<Option<Vec<u8>>> {
     let mut line = Vec::new();
     let mut byte = [0];
     loop {
@@ -86,7 +84,7 @@ fn next_line() -> Result<Option<Vec<u8>>, String> {
             Ok(_) if byte == *b"\n" => return Ok(Some(line)),
             Ok(_) => line.extend_from_slice(&byte),
             Err(Errno::INTR) => {}
-            Err(error) => return Err(format!("can't read orders: {}", std::io::Error::from(error))),
+            Err(error) => bail!("can't read orders: {}", std::io::Error::from(error)),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Runs a measurement beside a cluster, whose nodes may have hosts of their own.
 
-use multibeam::Failure;
+use anyhow::{Result, anyhow, bail};
 use multibeam::admin_client::Question;
 use multibeam::load::Stopwatch;
 use multibeam::local_cluster::{Layout, Nodes};
@@ -17,25 +17,22 @@ const SETTLED_MAX: Duration = Duration::from_secs(180);
 /// Starts the nodes, measures where the clients are, and stops the nodes.
 pub(crate) fn measure<T: Send>(
     layout: &Layout,
-    measure: impl AsyncFnOnce(&mut Nodes<'_>) -> Result<T, Failure> + Send,
-) -> Result<T, String> {
+    measure: impl AsyncFnOnce(&mut Nodes<'_>) -> Result<T> + Send,
+) -> Result<T> {
     let measured = layout.on_clients(|| {
         let runtime = crate::runtime()?;
         tokio::task::LocalSet::new().block_on(&runtime, run(layout, measure))
     });
     layout.tidy();
-    measured.map_err(|(Failure::Usage(error) | Failure::Failed(error))| error)
+    measured
 }
 
-async fn run<T>(
-    layout: &Layout,
-    measure: impl AsyncFnOnce(&mut Nodes<'_>) -> Result<T, Failure>,
-) -> Result<T, Failure> {
+async fn run<T>(layout: &Layout, measure: impl AsyncFnOnce(&mut Nodes<'_>) -> Result<T>) -> Result<T> {
     let mut stopper = Stopper::new(None)?;
     let mut nodes = Nodes::start(layout, false)?;
     let measured = tokio::select! {
         biased;
-        stop = stopper.stopped() => Err(format!("{stop}; the nodes are stopped").into()),
+        stop = stopper.stopped() => Err(anyhow!("{stop}; the nodes are stopped")),
         measured = measure(&mut nodes) => measured,
     };
     nodes.stop(&mut stopper).await;
@@ -43,23 +40,19 @@ async fn run<T>(
 }
 
 /// The cluster as the node of that place sees it.
-pub(crate) async fn status(layout: &Layout, index: usize) -> Result<ClusterStatus, String> {
+pub(crate) async fn status(layout: &Layout, index: usize) -> Result<ClusterStatus> {
     let place = &layout.places[index];
     layout.ask(place, &Question::Look("/cluster")).await?.json(place.admin)
 }
 
 /// Waits until the cluster has that many members, and each partition the replicas and the leader that it should have.
-pub(crate) async fn settled(
-    layout: &Layout,
-    nodes: &mut Nodes<'_>,
-    members: usize,
-) -> Result<ClusterStatus, Failure> {
+pub(crate) async fn settled(layout: &Layout, nodes: &mut Nodes<'_>, members: usize) -> Result<ClusterStatus> {
     let is_placed =
         |record: &PartitionStatus| record.state == "served" && record.placed.first() == Some(&record.leader);
     let watch = Stopwatch::start();
     while watch.elapsed() < SETTLED_MAX {
         if let Some(ended) = nodes.ended() {
-            return Err(ended.into());
+            bail!(ended);
         }
         let status = status(layout, 0).await?;
         if status.members.len() == members && status.records.iter().all(is_placed) {
@@ -70,6 +63,5 @@ pub(crate) async fn settled(
     layout.keep();
     let seconds = SETTLED_MAX.as_secs();
     let folder = layout.folder.display();
-    Err(format!("a cluster of {members} nodes did not settle within {seconds} s; {folder} has the logs")
-        .into())
+    Err(anyhow!("a cluster of {members} nodes did not settle within {seconds} s; {folder} has the logs"))
 }

@@ -10,6 +10,7 @@ use crate::processes::Server;
 use crate::protocol::{Order, Reply, ServerKind};
 use crate::report::{CaseReport, Comparison, Memory, Series};
 use crate::statistics::Summary;
+use anyhow::{Result, bail};
 use multibeam::load::{Pattern, Stopwatch};
 use std::time::Duration;
 
@@ -55,7 +56,7 @@ impl IdleCase {
 }
 
 /// Measures memory, then heartbeats. With other brokers, it measures only memory.
-pub(crate) fn run(case: &IdleCase, setting: &Setting<'_>) -> Result<CaseReport, String> {
+pub(crate) fn run(case: &IdleCase, setting: &Setting<'_>) -> Result<CaseReport> {
     let watch = Stopwatch::start();
     let name = format!("idle: {} clients", case.clients);
     setting.progress.case(&name, case.estimate(setting.shards.len()));
@@ -100,7 +101,7 @@ fn memory_of(
     server: Server,
     kind: ServerKind,
     setting: &Setting<'_>,
-) -> Result<Memory, String> {
+) -> Result<Memory> {
     let mut node = Contender::new(&name, server, kind, Pattern::Idle, setting.cores)?;
     node.order(Order::Connect { subscribers: WARM_UP_CLIENTS.min(case.clients) }, |_| {})?;
     node.order(Order::Disconnect, |_| {})?;
@@ -129,7 +130,7 @@ fn memory_of(
     Ok(Memory { name, few, many, rest_bytes, few_bytes, many_bytes, left_bytes, slope_bytes })
 }
 
-fn settled_bytes(node: &Contender) -> Result<u64, String> {
+fn settled_bytes(node: &Contender) -> Result<u64> {
     let mut last = node.accounts().resident_bytes()?;
     let mut stable = 0;
     for _ in 0..CHECKS_MAX {
@@ -175,7 +176,7 @@ fn compare_memory(name: &str, runs: &[Memory]) -> Vec<Comparison> {
 }
 
 /// CPU time for each heartbeat that clients sent.
-fn heartbeats(case: &IdleCase, shards: usize, setting: &Setting<'_>) -> Result<Option<Comparison>, String> {
+fn heartbeats(case: &IdleCase, shards: usize, setting: &Setting<'_>) -> Result<Option<Comparison>> {
     let name = node_name(shards);
     let limits = [("heartbeat_interval_ms", HEARTBEAT_INTERVAL_MS.into())];
     let server = Server::node(setting.cores, shards, &limits)?;
@@ -203,9 +204,9 @@ struct Count {
     heartbeats: u64,
 }
 
-fn count(node: &mut Contender) -> Result<Count, String> {
+fn count(node: &mut Contender) -> Result<Count> {
     let Reply::Counted(tally) = node.order(Order::Count, |_| {})? else {
-        return Err("the load generator sent an unexpected reply".to_owned());
+        bail!("the load generator sent an unexpected reply");
     };
     Ok(Count { cpu_ns: node.accounts().cpu_ns()?, heartbeats: tally.heartbeats_sent })
 }

@@ -6,6 +6,7 @@ use crate::cores::Cores;
 use crate::processes::{Server, this_program};
 use crate::report::print;
 use crate::store::{evict_from_cache, summary};
+use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
 use multibeam::load::{Stopwatch, machine_ns, reserve_descriptors};
 use multibeam_client::{Client, Config, Event, Publish, Start, Subscription, TcpConnector};
@@ -55,7 +56,7 @@ struct InboxesReport {
     during_catch_up_ms: [f64; 3],
 }
 
-pub(crate) fn inboxes(args: &InboxesArgs) -> Result<(), String> {
+pub(crate) fn inboxes(args: &InboxesArgs) -> Result<()> {
     let cores = Cores::choose();
     let runtime = crate::runtime()?;
     reserve_descriptors(args.readers as usize + LIVE_USERS)?;
@@ -63,8 +64,8 @@ pub(crate) fn inboxes(args: &InboxesArgs) -> Result<(), String> {
         format!("[limits]\nmessages_bytes_max = {}\n", (args.inboxes as usize * BODY_BYTES).max(32 << 20));
     let server = Server::node_with_disk(this_program()?, &cores, SHARDS, &settings)?;
     let stored_per_second = runtime.block_on(fill(&server, args))?;
-    let data_dir = server.kill().ok_or("the node has no data directory")?;
-    evict_from_cache(&data_dir).map_err(|error| error.to_string())?;
+    let data_dir = server.kill().context("the node has no data directory")?;
+    evict_from_cache(&data_dir)?;
     let watch = Stopwatch::start();
     let server = Server::node_in(this_program()?, &cores, SHARDS, data_dir)?;
     runtime.block_on(async { publish(&connect(&server), vec![args.inboxes]).await })?;
@@ -79,7 +80,7 @@ pub(crate) fn inboxes(args: &InboxesArgs) -> Result<(), String> {
         let readers = scope.spawn(|| crate::runtime()?.block_on(catch_up(&server, args.readers, connected)));
         let _ = have_connected.recv();
         let latencies = runtime.block_on(live.measure(|| readers.is_finished()))?;
-        Ok::<_, String>((readers.join().map_err(|_| "the readers have panicked")??, latencies))
+        anyhow::Ok((readers.join().map_err(|_| anyhow!("the readers have panicked"))??, latencies))
     })?;
     let resident_bytes = server.accounts().resident_bytes()?;
     let text = format!(
@@ -108,7 +109,7 @@ fn connect(server: &Server) -> Client {
 }
 
 /// Fills the inboxes, and returns the messages per second.
-async fn fill(server: &Server, args: &InboxesArgs) -> Result<f64, String> {
+async fn fill(server: &Server, args: &InboxesArgs) -> Result<f64> {
     let client = connect(server);
     let watch = Stopwatch::start();
     let users = (0..args.inboxes).collect::<Vec<_>>();
@@ -123,25 +124,20 @@ async fn fill(server: &Server, args: &InboxesArgs) -> Result<f64, String> {
 }
 
 /// Lets the first users read their whole inboxes, and returns the seconds that this took.
-async fn catch_up(
-    server: &Server,
-    readers: u32,
-    connected: std::sync::mpsc::Sender<()>,
-) -> Result<f64, String> {
+async fn catch_up(server: &Server, readers: u32, connected: std::sync::mpsc::Sender<()>) -> Result<f64> {
     let mut clients = Vec::new();
     for _ in 0..readers {
         let client = connect(server);
-        client.wait_connected().await.map_err(|error| error.to_string())?;
+        client.wait_connected().await?;
         clients.push(client);
     }
     let _ = connected.send(());
     let read = |(user, client): (usize, Client)| async move {
-        let mut inbox =
-            client.subscribe(&format!("user.{user}.msg"), Start::First).map_err(|error| error.to_string())?;
+        let mut inbox = client.subscribe(&format!("user.{user}.msg"), Start::First)?;
         for _ in 0..ROUNDS * (1 + EXTRA_PER_ROUND) {
             next_body(&mut inbox).await?;
         }
-        Ok::<_, String>(())
+        anyhow::Ok(())
     };
     let watch = Stopwatch::start();
     let tasks = clients.into_iter().enumerate().map(read).collect::<JoinSet<_>>();
@@ -149,12 +145,12 @@ async fn catch_up(
 }
 
 /// The body of the next message. A gap is an error.
-async fn next_body(subscription: &mut Subscription) -> Result<Vec<u8>, String> {
+async fn next_body(subscription: &mut Subscription) -> Result<Vec<u8>> {
     loop {
         match subscription.next().await {
             Some(Event::Message(message)) => return Ok(message.body.to_vec()),
             Some(Event::Subscribed { .. }) => {}
-            other => return Err(format!("a subscriber of {} got {other:?}", subscription.topic())),
+            other => bail!("a subscriber of {} got {other:?}", subscription.topic()),
         }
     }
 }
@@ -163,21 +159,19 @@ async fn next_body(subscription: &mut Subscription) -> Result<Vec<u8>, String> {
 struct Live {
     publisher: Client,
     _clients: Vec<Client>,
-    latencies_ms: tokio::sync::mpsc::UnboundedReceiver<Result<f64, String>>,
+    latencies_ms: tokio::sync::mpsc::UnboundedReceiver<Result<f64>>,
     _tasks: JoinSet<()>,
 }
 
 impl Live {
-    async fn connect(server: &Server) -> Result<Self, String> {
+    async fn connect(server: &Server) -> Result<Self> {
         let mut clients = Vec::new();
         let mut tasks = JoinSet::new();
         let (sender, latencies_ms) = tokio::sync::mpsc::unbounded_channel();
         for user in 0..LIVE_USERS {
             let client = connect(server);
             let sender = sender.clone();
-            let mut inbox = client
-                .subscribe(&format!("user.live{user}.msg"), Start::New)
-                .map_err(|error| error.to_string())?;
+            let mut inbox = client.subscribe(&format!("user.live{user}.msg"), Start::New)?;
             inbox.next().await;
             let age_ms = |body: Vec<u8>| {
                 (machine_ns() - body.first_chunk().copied().map_or(0, u64::from_le_bytes)) as f64 / 1e6
@@ -189,7 +183,7 @@ impl Live {
     }
 
     /// Publishes at a steady rate without waiting for receipts, and returns the [`summary`] of the latencies.
-    async fn measure(&mut self, is_over: impl Fn() -> bool) -> Result<[f64; 3], String> {
+    async fn measure(&mut self, is_over: impl Fn() -> bool) -> Result<[f64; 3]> {
         let mut receipts = Vec::new();
         let mut latencies_ms = Vec::new();
         while !is_over() {
@@ -198,15 +192,15 @@ impl Live {
             tokio::time::sleep(LIVE_PAUSE).await;
         }
         for receipt in receipts {
-            receipt.await.map_err(|error| format!("a publish failed: {error}"))?;
-            latencies_ms.push(self.latencies_ms.recv().await.ok_or("the subscribers have ended")??);
+            receipt.await.context("a publish failed")?;
+            latencies_ms.push(self.latencies_ms.recv().await.context("the subscribers have ended")??);
         }
         Ok(summary(latencies_ms))
     }
 }
 
 /// Publishes a message to the inbox of each user.
-async fn publish(client: &Client, users: Vec<u32>) -> Result<(), String> {
+async fn publish(client: &Client, users: Vec<u32>) -> Result<()> {
     for round in users.chunks(OUTSTANDING * KEYS_MAX) {
         let mut receipts = Vec::new();
         for users in round.chunks(KEYS_MAX) {
@@ -214,7 +208,7 @@ async fn publish(client: &Client, users: Vec<u32>) -> Result<(), String> {
             receipts.push(client.publish_with(Publish::to_each("user.*.msg", keys, [0; BODY_BYTES])));
         }
         for receipt in receipts {
-            receipt.await.map_err(|error| format!("a publish failed: {error}"))?;
+            receipt.await.context("a publish failed")?;
         }
     }
     Ok(())

@@ -6,6 +6,7 @@
 use crate::BODY_BYTES;
 use crate::processes::this_program;
 use crate::report::print;
+use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
 use multibeam_proto::{ClassSet, ConnectionId, Replica, Routes, Shard, ShardConfig, ShardId, ShardSetup};
 use multibeam_proto::{Staged, Time, catch_all};
@@ -58,7 +59,7 @@ struct Report {
 }
 
 /// Fails if the count has risen, or has fallen so far that a later rise would go unnoticed.
-pub(crate) fn instructions(args: &InstructionsArgs) -> Result<(), String> {
+pub(crate) fn instructions(args: &InstructionsArgs) -> Result<()> {
     let temporary = std::env::temp_dir().join(format!("multibeam-bench-{}.callgrind", std::process::id()));
     let file = args.profile.as_ref().unwrap_or(&temporary);
     let status = Command::new("valgrind")
@@ -67,28 +68,26 @@ pub(crate) fn instructions(args: &InstructionsArgs) -> Result<(), String> {
         .arg(this_program()?.get_program())
         .arg("core")
         .status()
-        .map_err(|error| format!("can't run valgrind: {error}; install the package valgrind"))?;
+        .map_err(|error| anyhow!("can't run valgrind: {error}; install the package valgrind"))?;
     let profile = std::fs::read_to_string(file).unwrap_or_default();
     let _ = std::fs::remove_file(&temporary);
     let total = profile.lines().find_map(|line| line.strip_prefix("summary: ")?.parse::<u64>().ok());
     let total = total.filter(|total| status.success() && *total > 0);
-    let count = total.ok_or("valgrind has counted nothing")? / (COUNTED_ROUNDS * ROUND_MESSAGES) as u64;
+    let count = total.context("valgrind has counted nothing")? / (COUNTED_ROUNDS * ROUND_MESSAGES) as u64;
     let text =
         format!("a message to one of {USERS} users takes {count} instructions; expected: {EXPECTED}\n");
     print(&Report { instructions_per_message: count, expected: EXPECTED }, args.json, &text)?;
     if count * 100 > EXPECTED * (100 + TOLERANCE_PERCENT) {
-        return Err("the path of a message has become longer; find out where with --profile".to_owned());
+        bail!("the path of a message has become longer; find out where with --profile");
     }
     if count * 100 < EXPECTED * (100 - 2 * TOLERANCE_PERCENT) {
-        return Err(
-            "the path of a message has become shorter; lower `EXPECTED` in instructions.rs".to_owned()
-        );
+        bail!("the path of a message has become shorter; lower `EXPECTED` in instructions.rs");
     }
     Ok(())
 }
 
 /// The child process.
-pub(crate) fn core() -> Result<(), String> {
+pub(crate) fn core() -> Result<()> {
     let mut node = Node::new();
     let mut clients: Vec<Client> = (0..PUBLISHERS + USERS).map(Client::new).collect();
     for index in 0..clients.len() {
@@ -110,7 +109,7 @@ pub(crate) fn core() -> Result<(), String> {
     let delivered: usize = clients.iter().map(|client| client.deliveries).sum();
     let published = (WARM_UP_ROUNDS + COUNTED_ROUNDS) * ROUND_MESSAGES;
     if delivered != published {
-        return Err(format!("{delivered} of {published} messages were delivered"));
+        bail!("{delivered} of {published} messages were delivered");
     }
     Ok(())
 }
@@ -150,7 +149,7 @@ impl Node {
     }
 
     /// Runs turns until all input is handled and all output is sent, and lets the clients read that.
-    fn run(&mut self, clients: &mut [Client], turn: fn(&mut Self, &mut [Client])) -> Result<(), String> {
+    fn run(&mut self, clients: &mut [Client], turn: fn(&mut Self, &mut [Client])) -> Result<()> {
         self.now = self.now + ROUND_TIME;
         self.readable.extend((0..clients.len()).filter(|index| !clients[*index].unsent.is_empty()));
         while !self.readable.is_empty() || self.shard.wake().is_due(self.now) {
@@ -270,12 +269,10 @@ impl Client {
         self.encoder.encode(payload, self.sent, self.received, window, &mut self.unsent);
     }
 
-    fn read(&mut self) -> Result<(), String> {
+    fn read(&mut self) -> Result<()> {
         let bytes = std::mem::take(&mut self.unread);
         let mut used = 0;
-        while let Step::Frame(frame, count) =
-            self.decoder.step(&bytes[used..]).map_err(|error| error.to_string())?
-        {
+        while let Step::Frame(frame, count) = self.decoder.step(&bytes[used..])? {
             self.decoder.advance(&frame.header);
             self.received = frame.header.seq;
             self.deliveries += usize::from(matches!(frame.payload, Payload::Delivery(_)));

@@ -36,6 +36,7 @@ mod store;
 mod storm;
 mod web;
 
+use anyhow::{Context as _, Result, bail};
 use cases::{Case, Setting};
 use clap::{Args, Parser, Subcommand};
 use cores::Cores;
@@ -199,9 +200,9 @@ enum Job {
 }
 
 /// A runtime on the calling thread.
-fn runtime() -> Result<tokio::runtime::Runtime, String> {
+fn runtime() -> Result<tokio::runtime::Runtime> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.map_err(|error| format!("can't start: {error}"))
+    runtime.context("can't start")
 }
 
 fn main() -> ExitCode {
@@ -212,13 +213,13 @@ fn main() -> ExitCode {
     match bench(Bench::parse()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("multibeam-bench: {error}");
+            eprintln!("multibeam-bench: {error:#}");
             ExitCode::FAILURE
         }
     }
 }
 
-fn bench(bench: Bench) -> Result<(), String> {
+fn bench(bench: Bench) -> Result<()> {
     match bench {
         Bench::Failover(args) => failover::failover(&args),
         Bench::Instructions(args) => instructions::instructions(&args),
@@ -272,7 +273,7 @@ impl LoadArgs {
         (subscribers, self.outstanding.map_or(outstanding, usize::from))
     }
 
-    fn fanout(&self) -> Result<Vec<Job>, String> {
+    fn fanout(&self) -> Result<Vec<Job>> {
         if self.subscribers.is_none() && self.outstanding.is_none() && !self.web {
             return Ok(fanouts());
         }
@@ -280,7 +281,7 @@ impl LoadArgs {
         if !self.web {
             return Ok(vec![Job::Load(Case::of(Pattern::Fanout { subscribers, outstanding }))]);
         } else if outstanding > 1 {
-            return Err("HTTP has no order between requests, so a broadcast needs --outstanding 1".to_owned());
+            bail!("HTTP has no order between requests, so a broadcast needs --outstanding 1");
         }
         Ok(vec![Job::Web(Case::of(Pattern::Fanout { subscribers, outstanding }))])
     }
@@ -301,13 +302,13 @@ impl IdleArgs {
     }
 }
 
-fn run(options: &Options, jobs: &[Job], rounds: Option<u32>, shards: &[usize]) -> Result<(), String> {
+fn run(options: &Options, jobs: &[Job], rounds: Option<u32>, shards: &[usize]) -> Result<()> {
     let rounds = rounds.map(|rounds| rounds as usize);
     // Clients are one process, and so is their server.
     reserve_descriptors(jobs.iter().map(|job| job.clients(rounds)).max().unwrap_or(0))?;
     let is_web = matches!(jobs, [Job::Web(_)]);
     if options.peer.iter().any(|program| (program.peer == peer::Peer::Nchan) != is_web) {
-        return Err("--web goes with the peer nginx, and with no other".to_owned());
+        bail!("--web goes with the peer nginx, and with no other");
     }
     let given: Vec<usize> = options.shards.iter().copied().map(usize::from).collect();
     let shards = if given.is_empty() { shards } else { &given };
@@ -364,7 +365,7 @@ impl Job {
         }
     }
 
-    fn run(&self, setting: &Setting<'_>) -> Result<report::CaseReport, String> {
+    fn run(&self, setting: &Setting<'_>) -> Result<report::CaseReport> {
         match self {
             Self::Load(case) | Self::Web(case) => cases::run(case, setting),
             Self::Idle(case) => idle::run(case, setting),

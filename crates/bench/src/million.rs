@@ -21,9 +21,9 @@ use crate::processes::Generator;
 use crate::progress::Progress;
 use crate::protocol::{Order, Reply, ServerKind, Setup};
 use crate::report::{Machine, print};
+use anyhow::{Result, bail};
 use clap::Args;
 use displaced::Displaced;
-use multibeam::Failure;
 use multibeam::admin_client::Question;
 use multibeam::load::{Amount, Latencies, Pattern, Plan, Stopwatch, machine_ns, reserve_descriptors};
 use multibeam::local_cluster::{Layout, Nodes, begin};
@@ -92,7 +92,7 @@ pub(super) struct MillionArgs {
     json: bool,
 }
 
-pub(crate) fn million(args: &MillionArgs) -> Result<(), String> {
+pub(crate) fn million(args: &MillionArgs) -> Result<()> {
     if args.one_node {
         return one_node::one_node(args);
     }
@@ -125,7 +125,7 @@ fn timing(patience: u32) -> String {
 }
 
 /// Nodes that still hold this many clients, and the publishers, when one of them has failed.
-fn cluster_size(connections: usize) -> Result<usize, String> {
+fn cluster_size(connections: usize) -> Result<usize> {
     let mut config = NodeConfig { shards: 1, ..NodeConfig::with_data_dir(".".into()) };
     config.cluster.listen = Some(LISTEN_DEFAULT);
     let files_max = raise_descriptor_limit();
@@ -134,10 +134,10 @@ fn cluster_size(connections: usize) -> Result<usize, String> {
         .max(VOTERS)
         + 1;
     if size > MEMBERS_MAX {
-        return Err(format!(
+        bail!(
             "{connections} clients need {size} nodes with {files_max} open files each, and a cluster has at most \
              {MEMBERS_MAX}: raise the limit (ulimit -Hn) or start fewer clients"
-        ));
+        );
     }
     Ok(size)
 }
@@ -161,11 +161,7 @@ struct Begun {
 }
 
 impl<'a> Run<'a> {
-    async fn start(
-        args: &'a MillionArgs,
-        layout: &'a Layout,
-        nodes: &mut Nodes<'_>,
-    ) -> Result<Self, Failure> {
+    async fn start(args: &'a MillionArgs, layout: &'a Layout, nodes: &mut Nodes<'_>) -> Result<Self> {
         let progress = Progress::new();
         let size = layout.places.len();
         let estimate = f64::from(args.connections) / 6000.0 + 2.0 * f64::from(args.seconds) + size as f64;
@@ -197,7 +193,7 @@ impl<'a> Run<'a> {
         Ok(Self { args, layout, progress, nodes, generators, users, phases: Vec::new() })
     }
 
-    async fn all(mut self, nodes: &mut Nodes<'_>, patience: u32) -> Result<MillionReport, Failure> {
+    async fn all(mut self, nodes: &mut Nodes<'_>, patience: u32) -> Result<MillionReport> {
         let size = self.nodes.len();
         let connections = u64::from(self.args.connections);
         let rest_bytes = self.resident_bytes()?;
@@ -232,7 +228,7 @@ impl<'a> Run<'a> {
         })
     }
 
-    async fn connect(&mut self) -> Result<Displaced, String> {
+    async fn connect(&mut self) -> Result<Displaced> {
         let begun = self.begin("connecting").await?;
         let count = self.generators.len();
         for first in (0..count).step_by(CONNECTING_MAX) {
@@ -251,7 +247,7 @@ impl<'a> Run<'a> {
         Ok(displaced)
     }
 
-    async fn hold(&mut self) -> Result<(), String> {
+    async fn hold(&mut self) -> Result<()> {
         self.order(0..self.generators.len(), Order::Count).await?;
         let begun = self.begin("holding the connections").await?;
         tokio::time::sleep(Duration::from_secs(self.args.seconds.into())).await;
@@ -262,7 +258,7 @@ impl<'a> Run<'a> {
         self.end("idle", begun, heartbeats.sum(), &Latencies::default()).await
     }
 
-    async fn broadcast(&mut self, displaced: &mut Displaced) -> Result<(), String> {
+    async fn broadcast(&mut self, displaced: &mut Displaced) -> Result<()> {
         let begun = self.begin("one broadcast to all").await?;
         let place = &self.layout.places[0];
         let notice = json!({ "topic": "$notice.bench", "text": format!("{:0BODY_BYTES$}", machine_ns()) });
@@ -278,7 +274,7 @@ impl<'a> Run<'a> {
         self.end("broadcast", begun, latencies.count(), &latencies).await
     }
 
-    async fn unicast(&mut self) -> Result<(), String> {
+    async fn unicast(&mut self) -> Result<()> {
         let begun = self.begin("unicast").await?;
         let count = self.generators.len();
         let rate = f64::from(self.args.rate) / count as f64;
@@ -298,11 +294,7 @@ impl<'a> Run<'a> {
     }
 
     /// Gives an order to some generators, and waits for their replies.
-    async fn order(
-        &mut self,
-        generators: std::ops::Range<usize>,
-        order: Order,
-    ) -> Result<Vec<Reply>, String> {
+    async fn order(&mut self, generators: std::ops::Range<usize>, order: Order) -> Result<Vec<Reply>> {
         let generators = &mut self.generators[generators];
         generators.iter_mut().try_for_each(|generator| generator.give(order))?;
         let mut replies = Vec::new();
@@ -312,7 +304,7 @@ impl<'a> Run<'a> {
                 Some(Reply::Progress(_)) => watch = Stopwatch::start(),
                 Some(reply) => replies.push(reply),
                 None if watch.elapsed() > STEP_MAX => {
-                    return Err(format!("a load generator did not reply within {} s", STEP_MAX.as_secs()));
+                    bail!("a load generator did not reply within {} s", STEP_MAX.as_secs());
                 }
                 None => tokio::time::sleep(LOOK_EACH).await,
             }
@@ -320,18 +312,18 @@ impl<'a> Run<'a> {
         Ok(replies)
     }
 
-    fn resident_bytes(&self) -> Result<u64, String> {
+    fn resident_bytes(&self) -> Result<u64> {
         self.nodes.iter().map(Accounts::resident_bytes).sum()
     }
 
     /// Of the nodes, and of their clients.
-    fn cpu_ns(&self) -> Result<[u64; 2], String> {
+    fn cpu_ns(&self) -> Result<[u64; 2]> {
         let clients =
             self.generators.iter().map(Generator::accounts).chain([Accounts::of(std::process::id())]);
         Ok([cpu_ns_of(&self.nodes)?, cpu_ns_of(&clients.collect::<Vec<_>>())?])
     }
 
-    async fn begin(&self, what: &str) -> Result<Begun, String> {
+    async fn begin(&self, what: &str) -> Result<Begun> {
         self.progress.say(what);
         let epoch = status(self.layout, 0).await?.epoch;
         Ok(Begun { cpu_ns: self.cpu_ns()?, watch: Stopwatch::start(), epoch })
@@ -343,7 +335,7 @@ impl<'a> Run<'a> {
         begun: Begun,
         count: u64,
         latencies: &Latencies,
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         let seconds = begun.watch.elapsed().as_secs_f64();
         let cpu_ns = self.cpu_ns()?;
         let [nodes_cpu_ns, clients_cpu_ns] = [0, 1].map(|at| cpu_ns[at].saturating_sub(begun.cpu_ns[at]));

@@ -6,6 +6,7 @@ mod nats;
 mod redis;
 mod uwebsockets;
 
+use anyhow::{Result, bail};
 use multibeam::load::Dialect;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
@@ -31,16 +32,14 @@ pub(crate) struct Program {
 
 impl Program {
     /// Recognises a peer by the name of its file.
-    pub(crate) fn parse(path: &str) -> Result<Self, String> {
+    pub(crate) fn parse(path: &str) -> Result<Self> {
         let peer = match Path::new(path).file_name().and_then(|name| name.to_str()) {
             Some("uwebsockets") => Peer::UWebSockets,
             Some("nats-server") => Peer::Nats,
             Some("redis-server") => Peer::Redis,
             Some("nginx") => Peer::Nchan,
             Some(_) | None => {
-                return Err(
-                    "the file must be named uwebsockets, nats-server, redis-server or nginx".to_owned()
-                );
+                bail!("the file must be named uwebsockets, nats-server, redis-server or nginx");
             }
         };
         Ok(Self { peer, path: path.into() })

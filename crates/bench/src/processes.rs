@@ -7,6 +7,7 @@ use crate::cores::{Cores, Side};
 use crate::peer::{Peer, Program};
 use crate::protocol::{Order, Reply, Setup};
 use crate::web;
+use anyhow::{Context as _, Result, anyhow, bail};
 use multibeam::admin_client::{Asking, Question};
 use multibeam::load::Stopwatch;
 use multibeam::local_cluster::IN_MEMORY;
@@ -25,8 +26,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Replies that wait to be read.
 const REPLIES_MAX: usize = 256;
 
-pub(crate) fn this_program() -> Result<Command, String> {
-    let program = std::env::current_exe().map_err(|error| format!("can't find this program: {error}"))?;
+pub(crate) fn this_program() -> Result<Command> {
+    let program = std::env::current_exe().context("can't find this program")?;
     Ok(piped(&program))
 }
 
@@ -52,23 +53,18 @@ impl Server {
     ///
     /// # Errors
     /// The node ends before it accepts clients.
-    pub(crate) fn node(cores: &Cores, shards: usize, limits: &[(&str, u64)]) -> Result<Self, String> {
+    pub(crate) fn node(cores: &Cores, shards: usize, limits: &[(&str, u64)]) -> Result<Self> {
         let lines: String = limits.iter().map(|(key, value)| format!("{key} = {value}\n")).collect();
         Self::configured_node(cores, shards, &format!("[limits]\n{lines}"))
     }
 
     /// As [`Server::node`], with the text of a configuration file.
-    pub(crate) fn configured_node(cores: &Cores, shards: usize, settings: &str) -> Result<Self, String> {
+    pub(crate) fn configured_node(cores: &Cores, shards: usize, settings: &str) -> Result<Self> {
         Self::node_of(this_program()?, cores, shards, settings)
     }
 
     /// As [`Server::configured_node`], with any program. All classes are in memory.
-    pub(crate) fn node_of(
-        command: Command,
-        cores: &Cores,
-        shards: usize,
-        settings: &str,
-    ) -> Result<Self, String> {
+    pub(crate) fn node_of(command: Command, cores: &Cores, shards: usize, settings: &str) -> Result<Self> {
         Self::node_with_disk(command, cores, shards, &format!("{settings}{IN_MEMORY}"))
     }
 
@@ -78,19 +74,14 @@ impl Server {
         cores: &Cores,
         shards: usize,
         settings: &str,
-    ) -> Result<Self, String> {
+    ) -> Result<Self> {
         let data_dir = new_folder()?;
         write(&data_dir.join("node.toml"), settings)?;
         Self::node_in(command, cores, shards, data_dir)
     }
 
     /// As [`Server::node_with_disk`], for the [path of a web application](crate::web).
-    pub(crate) fn web_node(
-        command: Command,
-        cores: &Cores,
-        shards: usize,
-        settings: &str,
-    ) -> Result<Self, String> {
+    pub(crate) fn web_node(command: Command, cores: &Cores, shards: usize, settings: &str) -> Result<Self> {
         let data_dir = new_folder()?;
         write(&data_dir.join("node.toml"), &(web::node_settings(&data_dir)? + settings))?;
         let mut server = Self::node_in(command, cores, shards, data_dir)?;
@@ -104,7 +95,7 @@ impl Server {
         cores: &Cores,
         shards: usize,
         data_dir: PathBuf,
-    ) -> Result<Self, String> {
+    ) -> Result<Self> {
         command.args(["serve", "--with-parent", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]);
         command
             .args(["--log-level", "warn", "--shards", &shards.to_string()])
@@ -120,8 +111,8 @@ impl Server {
     }
 
     /// Starts another broker, and waits until it accepts clients.
-    pub(crate) fn peer(cores: &Cores, Program { peer, path }: &Program) -> Result<Self, String> {
-        let failed = |error| format!("can't start {}: {error}", path.display());
+    pub(crate) fn peer(cores: &Cores, Program { peer, path }: &Program) -> Result<Self> {
+        let failed = |error| anyhow!("can't start {}: {error}", path.display());
         let listen = || TcpListener::bind("127.0.0.1:0").map_err(failed);
         let [address, second_address] = [listen()?, listen()?].map(|free| free.local_addr().map_err(failed));
         let address = address?;
@@ -140,26 +131,26 @@ impl Server {
         let watch = Stopwatch::start();
         while TcpStream::connect(address).is_err() {
             if watch.elapsed() > REPLY_TIMEOUT {
-                return Err(format!("{} does not listen on {address}", path.display()));
+                bail!("{} does not listen on {address}", path.display());
             }
             if let Some(status) = server.child.try_wait().map_err(failed)? {
-                return Err(format!("{} ended before it accepted clients: {status}", path.display()));
+                bail!("{} ended before it accepted clients: {status}", path.display());
             }
             std::thread::sleep(Duration::from_millis(10));
         }
         Ok(server)
     }
 
-    fn start(cores: &Cores, mut command: Command, data_dir: Option<PathBuf>) -> Result<Self, String> {
+    fn start(cores: &Cores, mut command: Command, data_dir: Option<PathBuf>) -> Result<Self> {
         let child = cores.spawn(Side::Server, &mut command);
-        let mut child = child.map_err(|error| format!("can't start a server: {error}"))?;
+        let mut child = child.context("can't start a server")?;
         let lines = child.stdout.take().map(|out| BufReader::new(out).lines());
         // From here on, an error drops the server, which cleans up.
         let mut server =
             Self { child, address: SocketAddr::from(([0, 0, 0, 0], 0)), admin: None, api: None, data_dir };
         let mut lines = lines.into_iter().flatten().map_while(Result::ok);
         server.address =
-            find_address(&mut lines, "clients ").ok_or("a server ended before it accepted clients")?;
+            find_address(&mut lines, "clients ").context("a server ended before it accepted clients")?;
         server.admin = server.data_dir.as_ref().and_then(|_| find_address(&mut lines, "admin    http://"));
         // A server must not find its output closed.
         std::thread::spawn(move || lines.for_each(drop));
@@ -184,7 +175,7 @@ impl Server {
     }
 
     /// Metrics of shards, summed over all of them; 0 for those that the server does not have.
-    pub(crate) fn metrics<const N: usize>(&self, names: [&str; N]) -> Result<[u64; N], String> {
+    pub(crate) fn metrics<const N: usize>(&self, names: [&str; N]) -> Result<[u64; N]> {
         let Some(admin) = self.admin else { return Ok([0; N]) };
         let ask = async { Asking::open(admin).await?.ask(&Question::Look("/metrics")).await?.good(admin) };
         let text = crate::runtime()?.block_on(ask)?;
@@ -196,17 +187,16 @@ impl Server {
 }
 
 /// Creates a folder for the files of one server.
-fn new_folder() -> Result<PathBuf, String> {
+fn new_folder() -> Result<PathBuf> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
     let folder = std::env::temp_dir().join(format!("multibeam-bench-{}-{number}", std::process::id()));
-    std::fs::create_dir_all(&folder)
-        .map_err(|error| format!("can't create {}: {error}", folder.display()))?;
+    std::fs::create_dir_all(&folder).with_context(|| format!("can't create {}", folder.display()))?;
     Ok(folder)
 }
 
-fn write(file: &Path, text: &str) -> Result<(), String> {
-    std::fs::write(file, text).map_err(|error| format!("can't write {}: {error}", file.display()))
+fn write(file: &Path, text: &str) -> Result<()> {
+    std::fs::write(file, text).with_context(|| format!("can't write {}", file.display()))
 }
 
 /// The address that a server prints after `label`.
@@ -231,13 +221,13 @@ pub(crate) struct Generator {
 }
 
 impl Generator {
-    pub(crate) fn start(cores: &Cores, setup: &Setup) -> Result<Self, String> {
+    pub(crate) fn start(cores: &Cores, setup: &Setup) -> Result<Self> {
         let mut command = this_program()?;
         command.arg("generate");
         let child = cores.spawn(Side::Generator, &mut command);
-        let mut child = child.map_err(|error| format!("can't start a load generator: {error}"))?;
+        let mut child = child.context("can't start a load generator")?;
         let (Some(orders), Some(out)) = (child.stdin.take(), child.stdout.take()) else {
-            return Err("a load generator has no pipes".to_owned());
+            bail!("a load generator has no pipes");
         };
         let (reply_in, replies) = mpsc::sync_channel(REPLIES_MAX);
         std::thread::spawn(move || {
@@ -258,33 +248,30 @@ impl Generator {
     ///
     /// # Errors
     /// The error that the generator reports, or it does not reply in time.
-    pub(crate) fn order(&mut self, order: Order, mut progress: impl FnMut(u64)) -> Result<Reply, String> {
+    pub(crate) fn order(&mut self, order: Order, mut progress: impl FnMut(u64)) -> Result<Reply> {
         self.give(order)?;
         loop {
             match self.reply(REPLY_TIMEOUT)? {
                 Some(Reply::Progress(count)) => progress(count),
                 Some(reply) => return Ok(reply),
                 None => {
-                    return Err(format!(
-                        "the load generator did not reply within {} s",
-                        REPLY_TIMEOUT.as_secs()
-                    ));
+                    bail!("the load generator did not reply within {} s", REPLY_TIMEOUT.as_secs());
                 }
             }
         }
     }
 
-    pub(crate) fn give(&mut self, order: Order) -> Result<(), String> {
+    pub(crate) fn give(&mut self, order: Order) -> Result<()> {
         self.write(&order)
     }
 
     /// The next reply, if it comes within `timeout`.
-    pub(crate) fn reply(&self, timeout: Duration) -> Result<Option<Reply>, String> {
+    pub(crate) fn reply(&self, timeout: Duration) -> Result<Option<Reply>> {
         match self.replies.recv_timeout(timeout) {
-            Ok(Reply::Failed(error)) => Err(error),
+            Ok(Reply::Failed(error)) => Err(anyhow!(error)),
             Ok(reply) => Ok(Some(reply)),
             Err(RecvTimeoutError::Timeout) => Ok(None),
-            Err(RecvTimeoutError::Disconnected) => Err("the load generator ended early".to_owned()),
+            Err(RecvTimeoutError::Disconnected) => Err(anyhow!("the load generator ended early")),
         }
     }
 
@@ -292,8 +279,8 @@ impl Generator {
         Accounts::of(self.child.id())
     }
 
-    fn write(&mut self, line: &impl Serialize) -> Result<(), String> {
-        let mut line = serde_json::to_string(line).map_err(|error| error.to_string())?;
+    fn write(&mut self, line: &impl Serialize) -> Result<()> {
+        let mut line = serde_json::to_string(line)?;
         line.push('\n');
         // A generator that has ended has sent its error, which is read next.
         let _ = self.orders.write_all(line.as_bytes());

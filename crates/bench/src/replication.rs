@@ -18,8 +18,8 @@ use crate::comparison::turn_of;
 use crate::cores::Cores;
 use crate::progress::Progress;
 use crate::report::print;
+use anyhow::{Result, anyhow};
 use clap::Args;
-use multibeam::Failure;
 use multibeam::local_cluster::{BASE_PORTS, Layout, Nodes, begin};
 use multibeam::stop::Stopper;
 pub(crate) use nats::Jetstream;
@@ -80,8 +80,8 @@ struct Contender {
 }
 
 impl Contender {
-    fn turn(&mut self, args: &ReplicationArgs) -> Result<Sample, String> {
-        let failed = |error| format!("{}: {error}", self.name);
+    fn turn(&mut self, args: &ReplicationArgs) -> Result<Sample> {
+        let failed = |error| anyhow!("{}: {error:#}", self.name);
         // Fills the caches.
         let full = Load::Outstanding(args.outstanding.into());
         self.publishers.run(u64::from(args.publishes) / 20 + 1, full).map_err(failed)?;
@@ -94,7 +94,7 @@ impl Contender {
     }
 }
 
-pub(crate) fn replication(args: &ReplicationArgs) -> Result<(), String> {
+pub(crate) fn replication(args: &ReplicationArgs) -> Result<()> {
     let cores = Cores::choose();
     let classes = if args.disk { "[[class]]\npattern = \"bench.>\"\nstorage = \"disk\"\n" } else { "" };
     let layout = Layout::prepare(NODES, args.shards.into(), args.base_port, None)?
@@ -103,16 +103,16 @@ pub(crate) fn replication(args: &ReplicationArgs) -> Result<(), String> {
     let runtime = crate::runtime()?;
     let report = runtime.block_on(run(args, &layout, cores));
     layout.tidy();
-    let report = report.map_err(|(Failure::Usage(error) | Failure::Failed(error))| error)?;
+    let report = report?;
     print(&report, args.json, &report.text())
 }
 
-async fn run(args: &ReplicationArgs, layout: &Layout, cores: Cores) -> Result<ReplicationReport, Failure> {
+async fn run(args: &ReplicationArgs, layout: &Layout, cores: Cores) -> Result<ReplicationReport> {
     let mut stopper = Stopper::new(None)?;
     let mut nodes = cores.on_server(|| Nodes::start(layout, false))?;
     let measured = tokio::select! {
         biased;
-        stop = stopper.stopped() => Err(format!("{stop}; the nodes are stopped").into()),
+        stop = stopper.stopped() => Err(anyhow!("{stop}; the nodes are stopped")),
         measured = measure(args, layout, cores, &mut nodes) => measured,
     };
     nodes.stop(&mut stopper).await;
@@ -124,7 +124,7 @@ async fn measure(
     layout: &Layout,
     cores: Cores,
     nodes: &mut Nodes<'_>,
-) -> Result<ReplicationReport, Failure> {
+) -> Result<ReplicationReport> {
     let progress = Progress::new();
     let pairs = usize::from(args.pairs);
     progress.case("replication: 3 nodes", 8.0 + 4.0 * pairs as f64);

@@ -2,6 +2,7 @@
 
 use crate::cores::Cores;
 use crate::statistics::Summary;
+use anyhow::{Context as _, Result};
 use multibeam::load::Percentiles;
 use serde::Serialize;
 use std::fmt::Write;
@@ -189,12 +190,10 @@ impl Report {
 }
 
 /// Prints a report as one JSON document, or its `text`.
-pub(crate) fn print(report: &impl Serialize, is_json: bool, text: &str) -> Result<(), String> {
-    let json =
-        serde_json::to_string_pretty(report).map_err(|error| format!("can't write JSON: {error}"))? + "\n";
+pub(crate) fn print(report: &impl Serialize, is_json: bool, text: &str) -> Result<()> {
+    let json = serde_json::to_string_pretty(report).context("can't write JSON")? + "\n";
     let bytes = if is_json { json.as_bytes() } else { text.as_bytes() };
-    std::io::Write::write_all(&mut std::io::stdout(), bytes)
-        .map_err(|error| format!("can't print the report: {error}"))
+    std::io::Write::write_all(&mut std::io::stdout(), bytes).context("can't print the report")
 }
 
 fn contender_rows(contenders: &[ContenderReport]) -> Vec<Vec<String>> {

@@ -1,7 +1,7 @@
 //! Load of SDK clients that publish and subscribe while nodes fail, restart or join. It measures how long they are without
 //! service, and counts messages that are lost or repeated.
 
-use multibeam::Failure;
+use anyhow::{Context as _, Result, anyhow, bail};
 use multibeam::load::Stopwatch;
 use multibeam::local_cluster::Place;
 use multibeam_client::{Client, Config, Event, Start, Subscription, TcpConnector, TokenSource};
@@ -157,23 +157,23 @@ pub(crate) fn connect(servers: Vec<String>) -> Client {
 }
 
 /// Publishes an empty message, and returns its partition as the status of a cluster names it.
-pub(crate) async fn partition_of(client: &Client, topic: &str) -> Result<String, String> {
-    let published = client.publish(topic, "").await.map_err(|error| format!("{topic}: {error}"))?;
-    let receipt = published.receipts.first().ok_or("a publish has no receipt")?;
+pub(crate) async fn partition_of(client: &Client, topic: &str) -> Result<String> {
+    let published = client.publish(topic, "").await.with_context(|| format!("{topic}"))?;
+    let receipt = published.receipts.first().context("a publish has no receipt")?;
     Ok(receipt.partition.to_string())
 }
 
-pub(crate) async fn subscribe(client: &Client, topic: &str, start: Start) -> Result<Subscription, Failure> {
-    let mut subscription = client.subscribe(topic, start).map_err(|error| error.to_string())?;
+pub(crate) async fn subscribe(client: &Client, topic: &str, start: Start) -> Result<Subscription> {
+    let mut subscription = client.subscribe(topic, start)?;
     match subscription.next().await {
         Some(Event::Subscribed { .. }) => Ok(subscription),
-        other => Err(format!("a client could not subscribe to {topic}: {other:?}").into()),
+        other => Err(anyhow!("a client could not subscribe to {topic}: {other:?}")),
     }
 }
 
 impl Load {
     /// Connects the clients, as many to each server, and lets them publish once all are subscribed.
-    pub(crate) async fn start(servers: &[String], count: usize, topics: Topics) -> Result<Self, Failure> {
+    pub(crate) async fn start(servers: &[String], count: usize, topics: Topics) -> Result<Self> {
         let clients = (0..count).map(|index| {
             let mut rotated = servers.to_vec();
             rotated.rotate_left(index % servers.len());
@@ -213,9 +213,9 @@ impl Load {
     pub(crate) async fn recovery_from(
         &self,
         server: &str,
-        fail: impl FnOnce() -> Result<(), String>,
+        fail: impl FnOnce() -> Result<()>,
         within: Duration,
-    ) -> Result<[Recovery; 2], String> {
+    ) -> Result<[Recovery; 2]> {
         let is_affected = |client: &Client| client.status().server.as_deref() == Some(server);
         let affected: Vec<bool> = self.clients.iter().map(is_affected).collect();
         let Shared { logs, watch, .. } = &*self.shared;
@@ -225,7 +225,7 @@ impl Load {
         let is_waiting = |log: &Log| log.answers.after_fault.and(log.deliveries.after_fault).is_none();
         while logs.borrow().iter().any(is_waiting) {
             if watch.elapsed() > failed_at + within {
-                return Err(format!("some clients were not served again within {} s", within.as_secs()));
+                bail!("some clients were not served again within {} s", within.as_secs());
             }
             tokio::time::sleep(LOOK_EACH).await;
         }

@@ -2,6 +2,7 @@
 
 use crate::report::print;
 use crate::statistics::quantile;
+use anyhow::{Context as _, Result, anyhow};
 use clap::Args;
 use multibeam_node::linux::clock::Clock as Monotonic;
 use multibeam_node::linux::os::DataDir;
@@ -57,12 +58,12 @@ struct StoreReport {
     cold_read_ms: [f64; 3],
 }
 
-pub(crate) fn store(args: &StoreArgs) -> Result<(), String> {
+pub(crate) fn store(args: &StoreArgs) -> Result<()> {
     std::fs::create_dir(&args.data_dir)
-        .map_err(|error| format!("can't create {}: {error}", args.data_dir.display()))?;
-    let report = measure(args).map_err(|error| error.to_string());
+        .with_context(|| format!("can't create {}", args.data_dir.display()))?;
+    let report = measure(args).map_err(|error| anyhow!("{error}"));
     std::fs::remove_dir_all(&args.data_dir)
-        .map_err(|error| format!("can't remove {}: {error}", args.data_dir.display()))?;
+        .with_context(|| format!("can't remove {}", args.data_dir.display()))?;
     let report = report?;
     let StoreReport { messages, message_bytes, file_bytes, sync_ms, flush_ms, cold_start_ms, cold_read_ms } =
         report;

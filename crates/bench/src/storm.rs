@@ -4,12 +4,12 @@
 //! survives, so that the round trips show the storm and not the takeover.
 
 use crate::cores::Cores;
+use anyhow::{Result, anyhow, bail};
 
 use crate::hosts::{measure, settled};
 use crate::report::{Machine, print};
 use crate::sdk_load::{fresh_seed, partition_of};
 use clap::Args;
-use multibeam::Failure;
 use multibeam::load::{Stopwatch, reserve_descriptors};
 use multibeam::local_cluster::{BASE_PORTS, FEW_SHARDS, Layout, Nodes, begin};
 use multibeam_client::{Client, Config, Connector, Event, Start, State, TcpConnector};
@@ -75,7 +75,7 @@ impl Connector for Counting {
     }
 }
 
-pub(crate) fn storm(args: &StormArgs) -> Result<(), String> {
+pub(crate) fn storm(args: &StormArgs) -> Result<()> {
     reserve_descriptors(args.clients as usize)?;
     let more = format!(
         "redirect_rate = 1\n[limits]\nadmissions_per_second = {}\n\
@@ -87,7 +87,7 @@ pub(crate) fn storm(args: &StormArgs) -> Result<(), String> {
     print(&report, args.json, &report.text())
 }
 
-async fn kill_one(args: &StormArgs, layout: &Layout, nodes: &mut Nodes<'_>) -> Result<StormReport, Failure> {
+async fn kill_one(args: &StormArgs, layout: &Layout, nodes: &mut Nodes<'_>) -> Result<StormReport> {
     let progress = crate::progress::Progress::new();
     begin(layout, nodes, STEP_MAX).await?;
     let status = settled(layout, nodes, 3).await?;
@@ -119,7 +119,7 @@ async fn kill_one(args: &StormArgs, layout: &Layout, nodes: &mut Nodes<'_>) -> R
     all_connected(&clients, 2).await?;
     let back_s = watch.elapsed().as_secs_f64();
     drop(stop);
-    let mut round_trips = pings.join().map_err(|_| "a client that stays has failed".to_owned())??;
+    let mut round_trips = pings.join().map_err(|_| anyhow!("a client that stays has failed"))??;
     round_trips.sort_unstable();
     let p99_ms =
         round_trips.get(round_trips.len() * 99 / 100).map_or(f64::MAX, |time| time.as_secs_f64() * 1000.0);
@@ -142,16 +142,12 @@ async fn kill_one(args: &StormArgs, layout: &Layout, nodes: &mut Nodes<'_>) -> R
 }
 
 /// Waits until each client has been welcomed this many times.
-async fn all_connected<T>(clients: &[(Client, T)], times: u64) -> Result<(), String> {
+async fn all_connected<T>(clients: &[(Client, T)], times: u64) -> Result<()> {
     let watch = Stopwatch::start();
     for (client, _) in clients {
         while client.stats().connects < times || client.state() != State::Connected {
             if watch.elapsed() > STEP_MAX {
-                return Err(format!(
-                    "a client is not connected after {} s: {:?}",
-                    STEP_MAX.as_secs(),
-                    client.status()
-                ));
+                bail!("a client is not connected after {} s: {:?}", STEP_MAX.as_secs(), client.status());
             }
             tokio::time::sleep(LOOK_EACH / 5).await;
         }
@@ -160,11 +156,7 @@ async fn all_connected<T>(clients: &[(Client, T)], times: u64) -> Result<(), Str
 }
 
 /// A server, and a topic whose partition the victim does not lead.
-async fn staying_client(
-    server: &str,
-    victim: &str,
-    status: &ClusterStatus,
-) -> Result<(String, String), String> {
+async fn staying_client(server: &str, victim: &str, status: &ClusterStatus) -> Result<(String, String)> {
     let victim = status.members.iter().find(|member| member.clients == victim).map(|member| &member.node);
     let client = Client::connect(Config::new(server), TcpConnector);
     for topic in (0..100).map(|number| format!("stay.{number}-{}", fresh_seed())) {
@@ -174,14 +166,14 @@ async fn staying_client(
             return Ok((server.to_owned(), topic));
         }
     }
-    Err("no topic has its leader at a node that survives".to_owned())
+    Err(anyhow!("no topic has its leader at a node that survives"))
 }
 
 /// Round trips from the time at which each message was due, until `stopped` ends.
-fn ping(clients: [(String, String); 2], stopped: &mpsc::Receiver<()>) -> Result<Vec<Duration>, String> {
+fn ping(clients: [(String, String); 2], stopped: &mpsc::Receiver<()>) -> Result<Vec<Duration>> {
     let one = async |(server, topic): (String, String)| {
         let client = Client::connect(Config::new(server), TcpConnector);
-        let mut subscription = client.subscribe(&topic, Start::New).map_err(|error| error.to_string())?;
+        let mut subscription = client.subscribe(&topic, Start::New)?;
         subscription.next().await;
         let watch = Stopwatch::start();
         let mut ticks = tokio::time::interval(PING_EACH);
@@ -192,13 +184,13 @@ fn ping(clients: [(String, String); 2], stopped: &mpsc::Receiver<()>) -> Result<
                 biased;
                 event = subscription.next() => match event {
                     Some(Event::Message(_)) => round_trips.push(watch.elapsed().saturating_sub(PING_EACH * round_trips.len() as u32)),
-                    other => return Err(format!("a client that stays got {other:?}")),
+                    other => bail!("a client that stays got {other:?}"),
                 },
                 _ = ticks.tick() => if stopped.try_recv() == Err(mpsc::TryRecvError::Empty) {
                     tokio::spawn(client.publish(&*topic, ""));
                     sent += 1;
                 } else if watch.elapsed() > STEP_MAX {
-                    return Err("a message of a client that stays has not arrived".to_owned());
+                    bail!("a message of a client that stays has not arrived");
                 },
             }
         }

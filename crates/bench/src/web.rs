@@ -3,6 +3,7 @@
 //! The peer for this path is nginx with nchan. It keeps 1,000 messages for each topic too, but does not check the token.
 
 use crate::protocol::ServerKind;
+use anyhow::{Context as _, Result};
 use multibeam::load::{Tunnel, Web};
 use multibeam_token::{Claims, Manage, SigningKey};
 use multibeam_transport::client;
@@ -37,7 +38,7 @@ pub(crate) struct Credentials {
 }
 
 impl Credentials {
-    pub(crate) fn new() -> Result<Self, String> {
+    pub(crate) fn new() -> Result<Self> {
         let now_s = rustix::time::clock_gettime(rustix::time::ClockId::Realtime).tv_sec.cast_unsigned();
         let claims = Claims {
             sub: "bench".to_owned(),
@@ -48,24 +49,24 @@ impl Credentials {
             manage: vec![Manage::Backend],
             ..Claims::default()
         };
-        let key = SigningKey::parse(SECRET.as_bytes()).map_err(|error| error.to_string())?;
+        let key = SigningKey::parse(SECRET.as_bytes())?;
         Ok(Self { token: key.sign(None, &claims), certificate: PEM[0].clone() })
     }
 }
 
 /// Writes the certificate, its key, and the key for tokens.
-fn write_keys(folder: &Path) -> Result<(), String> {
+fn write_keys(folder: &Path) -> Result<()> {
     for (name, text) in [("certificate.pem", &*PEM[0]), ("key.pem", &*PEM[1]), ("secret.key", SECRET)] {
         let file =
             OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(folder.join(name));
         file.and_then(|mut file| file.write_all(text.as_bytes()))
-            .map_err(|error| format!("can't write {name}: {error}"))?;
+            .with_context(|| format!("can't write {name}"))?;
     }
     Ok(())
 }
 
 /// The sections of a node's configuration for this path. The files that they name are written to `folder`.
-pub(crate) fn node_settings(folder: &Path) -> Result<String, String> {
+pub(crate) fn node_settings(folder: &Path) -> Result<String> {
     write_keys(folder)?;
     let folder = folder.display();
     Ok(format!(
@@ -79,7 +80,7 @@ pub(crate) fn nginx_settings(
     folder: &Path,
     subscribers: SocketAddr,
     publishers: SocketAddr,
-) -> Result<String, String> {
+) -> Result<String> {
     write_keys(folder)?;
     Ok(format!(
         "load_module {NCHAN_MODULE};
@@ -104,11 +105,11 @@ pub(crate) fn nginx_settings(
 }
 
 /// The path for the clients of one server.
-pub(crate) fn path(credentials: Credentials, server: ServerKind) -> Result<Web, String> {
+pub(crate) fn path(credentials: Credentials, server: ServerKind) -> Result<Web> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(CertificateDer::from_pem_slice(credentials.certificate.as_bytes()));
     let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
-    let builder = builder.with_safe_default_protocol_versions().map_err(|error| error.to_string())?;
+    let builder = builder.with_safe_default_protocol_versions()?;
     let config = Arc::new(builder.with_root_certificates(roots).with_no_client_auth());
     // The dialect of a peer has its own WebSocket, whose request names the topic.
     let has_websocket = server == ServerKind::Node;
@@ -126,8 +127,8 @@ impl Tunnel for Browser {
         self.0.send(bytes, 0x1234_5678);
     }
 
-    fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<(), String> {
-        self.0.receive(bytes, out)
+    fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<()> {
+        Ok(self.0.receive(bytes, out)?)
     }
 
     fn unsent(&mut self) -> &mut Vec<u8> {

@@ -2,8 +2,11 @@
 //!
 //! Each request has a time-out; each error names the address. A node that refuses a request gives the reason in the
 //! field `error` of its JSON response.
+//!
+//! Commands send the requests of [`multibeam_node::http::types`] with [`ask`], whose [`Reply`] has the matching type of response.
 
-use super::{Failure, values};
+use super::{output, values};
+use anyhow::{Context as _, Result, anyhow, bail};
 use axum::body::{Body, to_bytes};
 use clap::Args;
 use hyper::client::conn::http1;
@@ -11,9 +14,11 @@ use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use multibeam_client::{Connector, TcpConnector, TlsConnector};
+use multibeam_node::http::types::{self, Binary, Endpoint, ErrorResponse, sorted_json};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::io::ErrorKind;
+use std::marker::PhantomData;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -45,23 +50,28 @@ impl AdminArgs {
         self.admin.is_some()
     }
 
-    /// See [`request`].
-    pub(super) async fn request(&self, question: &Question) -> Result<Answer, String> {
-        request(self.address(), self.tls_ca.as_ref(), self.timeout, question).await
+    /// Sends a request, and returns the response whatever its status is. See [`request`].
+    pub(super) async fn request(&self, endpoint: &impl Endpoint) -> Result<Answer> {
+        request(self.address(), self.tls_ca.as_ref(), self.timeout, &Question::of(endpoint)).await
+    }
+
+    /// As [`ask`], for a command that has a runtime.
+    pub(super) async fn ask<E: Endpoint>(&self, endpoint: &E) -> Result<Reply<E::Response>> {
+        self.request(endpoint).await?.reply(self.address())
     }
 }
 
-/// A request to the admin server.
+/// A request to the admin server, without the type of its response. [`Question::of`] makes one of a typed request.
 #[derive(Clone, Debug)]
 pub enum Question {
     /// GET this path.
     Look(&'static str),
-    /// GET this path with these parameters.
-    Query(&'static str, Vec<(&'static str, String)>),
+    /// GET this path with the fields of this object as parameters.
+    Query(&'static str, Value),
     /// POST this JSON to this path.
     Change(&'static str, Value),
-    /// DELETE this path with these parameters.
-    Delete(&'static str, Vec<(&'static str, String)>),
+    /// DELETE this path with the fields of this object as parameters.
+    Delete(&'static str, Value),
 }
 
 /// The response of a node.
@@ -81,26 +91,32 @@ impl Answer {
         self.status == StatusCode::SERVICE_UNAVAILABLE
     }
 
-    /// A string field of the body.
+    /// The body whatever the status is, or `None` if it has another form.
+    pub(super) fn body<T: DeserializeOwned>(&self) -> Option<T> {
+        serde_json::from_slice(&self.body).ok()
+    }
+
+    /// A string field of the body, for programs that do not have its type.
     pub fn word(&self, key: &str) -> Option<String> {
-        let body: Value = serde_json::from_slice(&self.body).ok()?;
-        body[key].as_str().map(str::to_owned)
+        self.body::<Value>()?[key].as_str().map(str::to_owned)
     }
 
     /// The decoded body of a successful response.
-    pub fn json<T: DeserializeOwned>(self, node: SocketAddr) -> Result<T, String> {
-        let body = self.good(node)?;
-        serde_json::from_str(&body).map_err(|error| {
-            format!("can't understand the response of {node} ({error}); use the same version of multibeam as the node")
-        })
+    pub fn json<T: DeserializeOwned>(self, node: SocketAddr) -> Result<T> {
+        self.reply(node)?.decode()
+    }
+
+    /// A successful response whose body is expected to be a `T`.
+    pub(super) fn reply<T>(self, node: SocketAddr) -> Result<Reply<T>> {
+        Ok(Reply { node, json: self.good(node)?, response: PhantomData })
     }
 
     /// Returns the body of a successful response, or else the reason that the node gives.
-    pub fn good(self, node: SocketAddr) -> Result<String, String> {
+    pub fn good(self, node: SocketAddr) -> Result<String> {
         self.bytes(node).map(|body| String::from_utf8_lossy(&body).into_owned())
     }
 
-    fn bytes(self, node: SocketAddr) -> Result<Vec<u8>, String> {
+    fn bytes(self, node: SocketAddr) -> Result<Vec<u8>> {
         if self.is_good() {
             return Ok(self.body);
         }
@@ -109,31 +125,76 @@ impl Answer {
         } else {
             ""
         };
-        let message = self.word("error").map(|message| message + advice);
-        Err(message.unwrap_or_else(|| {
-            format!("{node} answered {}; check that --admin IP:PORT is the admin server of a node (port 7480 by default)", self.status)
-        }))
+        match self.body() {
+            Some(ErrorResponse { error }) => bail!("{error}{advice}"),
+            None => bail!(
+                "{node} answered {}; check that --admin IP:PORT is the admin server of a node \
+                 (port 7480 by default)",
+                self.status
+            ),
+        }
     }
 }
 
-/// Sends one request and returns the body of a successful response.
-pub(super) fn ask(args: &AdminArgs, question: &Question) -> Result<String, Failure> {
-    Ok(String::from_utf8_lossy(&ask_for_bytes(args, question)?).into_owned())
+/// A successful response. It is decoded only on demand, so that `--json` prints it unchanged even if the node has another version.
+#[derive(Debug)]
+pub(super) struct Reply<T> {
+    node: SocketAddr,
+    json: String,
+    response: PhantomData<T>,
 }
 
-/// As [`ask`], for a body that is not text.
-pub(super) fn ask_for_bytes(args: &AdminArgs, question: &Question) -> Result<Vec<u8>, String> {
+impl<T> Reply<T> {
+    /// The body as the node has sent it.
+    pub(super) fn json(&self) -> &str {
+        &self.json
+    }
+}
+
+impl<T: DeserializeOwned> Reply<T> {
+    /// As [`Reply::decode`], for a command that has its own words for the error.
+    pub(super) fn parse(&self) -> serde_json::Result<T> {
+        serde_json::from_str(&self.json)
+    }
+
+    pub(super) fn decode(&self) -> Result<T> {
+        let node = self.node;
+        self.parse().map_err(|error| {
+            anyhow!(
+                "can't understand the response of {node} ({error}); use the same version of \
+                 multibeam as the node"
+            )
+        })
+    }
+
+    /// Prints the response as JSON or as text.
+    pub(super) fn print(&self, is_json: bool, in_words: impl FnOnce(T) -> String) -> Result<()> {
+        if is_json {
+            output::print(&self.json);
+        } else {
+            output::print(&in_words(self.decode()?));
+        }
+        Ok(())
+    }
+}
+
+/// Sends one request, and blocks until it is answered. Fails with the reason that the node gives, unless the request has succeeded.
+pub(super) fn ask<E: Endpoint>(args: &AdminArgs, endpoint: &E) -> Result<Reply<E::Response>> {
+    block_on(args.ask(endpoint))
+}
+
+/// As [`ask`], for a body that is not JSON.
+pub(super) fn ask_for_bytes(
+    args: &AdminArgs,
+    endpoint: &impl Endpoint<Response = Binary>,
+) -> Result<Vec<u8>> {
+    block_on(args.request(endpoint))?.bytes(args.address())
+}
+
+/// Runs a request on a runtime of its own.
+pub(super) fn block_on<T>(request: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| format!("can't start: {error}"))?;
-    runtime.block_on(args.request(question))?.bytes(args.address())
-}
-
-/// Prints a response as JSON or as text.
-pub(super) fn print_answer(answer: &str, is_json: bool, in_words: impl FnOnce(&Value) -> String) {
-    let text =
-        if is_json { answer.to_owned() } else { in_words(&serde_json::from_str(answer).unwrap_or_default()) };
-    // Ignore the error if standard output is closed.
-    let _ = std::io::Write::write_all(&mut std::io::stdout(), text.as_bytes());
+    runtime.context("can't start")?.block_on(request)
 }
 
 /// Sends one request on a new connection.
@@ -145,7 +206,7 @@ pub(super) async fn request(
     tls: Option<&TlsConnector<TcpConnector>>,
     timeout: Duration,
     question: &Question,
-) -> Result<Answer, String> {
+) -> Result<Answer> {
     let seconds = timeout.as_secs_f64();
     let exchange = async {
         let mut asking = match tls {
@@ -155,8 +216,9 @@ pub(super) async fn request(
         asking.ask(question).await
     };
     tokio::time::timeout(timeout, exchange).await.unwrap_or_else(|_| {
-        Err(format!(
-            "{node} did not answer within {seconds} s; check that --admin IP:PORT is the admin server of a node (port 7480 by default)"
+        Err(anyhow!(
+            "{node} did not answer within {seconds} s; check that --admin IP:PORT is the admin server of a \
+             node (port 7480 by default)"
         ))
     })
 }
@@ -173,26 +235,27 @@ pub struct Asking {
 }
 
 impl Asking {
+    /// Connects without TLS.
     ///
     /// # Errors
     /// Nothing listens there, or it is not an admin server.
-    pub async fn open(node: SocketAddr) -> Result<Self, String> {
+    pub async fn open(node: SocketAddr) -> Result<Self> {
         Self::open_by(&TcpConnector, node).await
     }
 
-    async fn open_by(connector: &impl Connector, node: SocketAddr) -> Result<Self, String> {
+    async fn open_by(connector: &impl Connector, node: SocketAddr) -> Result<Self> {
         let stream = connector.connect(&node.to_string()).await.map_err(|error| {
             let advice = "start a node with 'multibeam serve', or choose another one with --admin IP:PORT";
             if error.kind() == ErrorKind::ConnectionRefused {
-                format!("nothing listens at {node}; {advice}")
+                anyhow!("nothing listens at {node}; {advice}")
             } else if error.kind() == ErrorKind::InvalidData {
                 // This is the kind of all errors of TLS.
-                format!(
-                    "can't connect to {node} with TLS: {error}; check that the node uses TLS, that its certificate names \
-                     this IP address, and that --tls-ca is the CA that issued it"
+                anyhow!(
+                    "can't connect to {node} with TLS: {error}; check that the node uses TLS, that its \
+                     certificate names this IP address, and that --tls-ca is the CA that issued it"
                 )
             } else {
-                format!("can't connect to {node}: {error}; {advice}")
+                anyhow!("can't connect to {node}: {error}; {advice}")
             }
         })?;
         let handshake = http1::handshake(TokioIo::new(Box::new(stream) as Box<dyn Stream>)).await;
@@ -208,7 +271,7 @@ impl Asking {
     ///
     /// # Errors
     /// The connection is unusable afterwards.
-    pub async fn ask(&mut self, question: &Question) -> Result<Answer, String> {
+    pub async fn ask(&mut self, question: &Question) -> Result<Answer> {
         let Self { node, sender, connection } = self;
         let answer = async {
             sender.ready().await.map_err(|error| strange(*node, &error))?;
@@ -228,22 +291,39 @@ impl Asking {
     }
 }
 
-fn strange(node: SocketAddr, error: &dyn std::fmt::Display) -> String {
-    format!(
-        "{node} is not the admin server of a node ({error}); choose the admin address with --admin IP:PORT (port 7480 by default)"
+fn strange(node: SocketAddr, error: &dyn std::fmt::Display) -> anyhow::Error {
+    anyhow!(
+        "{node} is not the admin server of a node ({error}); choose the admin address with --admin IP:PORT \
+         (port 7480 by default)"
     )
 }
 
-fn with_query(path: &str, pairs: &[(&str, String)]) -> String {
-    format!("{path}?{}", form_urlencoded::Serializer::new(String::new()).extend_pairs(pairs).finish())
+/// Appends the fields of an object to a path as its query. Those that are `null` are left out.
+fn with_query(path: &str, parameters: &Value) -> String {
+    let mut query = form_urlencoded::Serializer::new(String::new());
+    for (name, value) in parameters.as_object().into_iter().flatten().filter(|(_, value)| !value.is_null()) {
+        // A string must not get the quotes of JSON.
+        query.append_pair(name, &value.as_str().map_or_else(|| value.to_string(), str::to_owned));
+    }
+    let query = query.finish();
+    if query.is_empty() { path.to_owned() } else { format!("{path}?{query}") }
 }
 
 impl Question {
+    pub fn of<E: Endpoint>(endpoint: &E) -> Self {
+        let fields = sorted_json(endpoint);
+        match E::METHOD {
+            types::Method::Get => Self::Query(endpoint.path(), fields),
+            types::Method::Post => Self::Change(endpoint.path(), fields),
+            types::Method::Delete => Self::Delete(endpoint.path(), fields),
+        }
+    }
+
     fn request(&self, node: SocketAddr) -> Request<Body> {
         let (method, path, body) = match self {
             Self::Look(path) => (Method::GET, path.to_string(), Body::empty()),
-            Self::Query(path, pairs) => (Method::GET, with_query(path, pairs), Body::empty()),
-            Self::Delete(path, pairs) => (Method::DELETE, with_query(path, pairs), Body::empty()),
+            Self::Query(path, parameters) => (Method::GET, with_query(path, parameters), Body::empty()),
+            Self::Delete(path, parameters) => (Method::DELETE, with_query(path, parameters), Body::empty()),
             Self::Change(path, body) => (Method::POST, path.to_string(), Body::from(body.to_string())),
         };
         let mut request = Request::new(body);

@@ -2,14 +2,15 @@
 
 mod metadata;
 
-use super::Failure;
-use super::admin_client::{AdminArgs, Question, ask_for_bytes, print_answer};
+use super::admin_client::{AdminArgs, ask_for_bytes};
 use super::load::Stopwatch;
+use crate::output::print_result;
+use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use indicatif::HumanBytes;
+use multibeam_node::http::types::{Binary, Endpoint, ManifestRequest, PrepareBackupRequest};
 use multibeam_store::backup::{Counts, Cursor, MAGIC, Manifest, Page, Section, read_frame};
 use serde::de::DeserializeOwned;
-use serde_json::json;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -49,37 +50,40 @@ pub(super) struct BackupArgs {
     json: bool,
 }
 
-pub(super) fn backup(args: &BackupArgs) -> Result<(), Failure> {
+pub(super) fn backup(args: &BackupArgs) -> Result<()> {
     if args.metadata_only {
         return metadata::backup(args);
     }
     let file = args.file.display().to_string();
-    let failed = |error| format!("can't back up to {file}: {error}");
+    let failed = || format!("can't back up to {file}");
     if file == STANDARD {
-        let counts = download(&args.admin, &mut io::stdout()).map_err(failed)?;
+        let counts = download(&args.admin, &mut io::stdout()).with_context(failed)?;
         eprintln!("multibeam: saved {counts}");
         return check_complete(counts);
     } else if args.file.is_file() {
-        return Err(format!("{file} exists; choose another name, or delete it").into());
+        bail!("{file} exists; choose another name, or delete it");
     }
-    let counts = save(&args.file, |output| download(&args.admin, output)).map_err(failed)?;
-    print_answer(&format!("{}\n", json!(counts)), args.json, |_| format!("saved {counts}\n"));
+    let counts = save(&args.file, |output| download(&args.admin, output)).with_context(failed)?;
+    print_result(&counts, args.json, || format!("saved {counts}\n"));
     check_complete(counts)
 }
 
 /// A backup without some partitions is better than none, but a script must not take it for a complete one.
-pub(super) fn check_complete(counts: Counts) -> Result<(), Failure> {
+pub(super) fn check_complete(counts: Counts) -> Result<()> {
     if counts.is_partial() {
         let missing = counts.cluster_partitions - counts.partitions;
-        return Err(format!("the backup lacks {missing} partitions, of which no replica was available; see 'multibeam cluster status'").into());
+        bail!(
+            "the backup lacks {missing} partitions, of which no replica was available; see \
+             'multibeam cluster status'"
+        );
     }
     Ok(())
 }
 
 /// Copies the frames of a backup from the node to `output`, and returns what they contain.
-fn download(admin: &AdminArgs, output: &mut impl Write) -> io::Result<Counts> {
-    ask_for_bytes(admin, &Question::Change("/backup/prepare", json!({}))).map_err(io::Error::other)?;
-    let (manifest, frame): (Manifest, _) = request(admin, &Question::Change("/backup", json!({})))?;
+fn download(admin: &AdminArgs, output: &mut impl Write) -> Result<Counts> {
+    ask_for_bytes(admin, &PrepareBackupRequest {})?;
+    let (manifest, frame): (Manifest, _) = request(admin, &ManifestRequest {})?;
     output.write_all(&[MAGIC, &frame].concat())?;
     let mut counts = Counts::new(&manifest.classes, manifest.partitions.len());
     let mut bytes = 0;
@@ -92,7 +96,8 @@ fn download(admin: &AdminArgs, output: &mut impl Write) -> io::Result<Counts> {
                 let Counts { messages, partitions, .. } = counts;
                 let place = describe(&cursor);
                 eprintln!(
-                    "multibeam: {} with {messages} messages so far; {place} of partition {number} of {partitions}",
+                    "multibeam: {} with {messages} messages so far; {place} of partition \
+                     {number} of {partitions}",
                     HumanBytes(bytes)
                 );
             }
@@ -114,26 +119,28 @@ fn describe(cursor: &Cursor) -> String {
     }
 }
 
-fn request_page(admin: &AdminArgs, cursor: &Cursor) -> io::Result<(Page, Vec<u8>)> {
+fn request_page(admin: &AdminArgs, cursor: &Cursor) -> Result<(Page, Vec<u8>)> {
     let began = Stopwatch::start();
-    let question = Question::Change("/backup/page", json!(cursor));
-    let mut result = request(admin, &question);
+    let mut result = request(admin, cursor);
     while result.is_err() && began.elapsed() < RETRY_FOR {
         std::thread::sleep(RETRY_PAUSE);
         // The first error names the cause. The node may have stopped because of it since.
-        result = request(admin, &question).or(result);
+        result = request(admin, cursor).or(result);
     }
     result
 }
 
 /// Returns the value in the frame that the node answers with, and the frame itself.
-fn request<T: DeserializeOwned>(admin: &AdminArgs, question: &Question) -> io::Result<(T, Vec<u8>)> {
-    let frame = ask_for_bytes(admin, question).map_err(io::Error::other)?;
+fn request<T: DeserializeOwned>(
+    admin: &AdminArgs,
+    endpoint: &impl Endpoint<Response = Binary>,
+) -> Result<(T, Vec<u8>)> {
+    let frame = ask_for_bytes(admin, endpoint)?;
     Ok((read_frame(&mut &frame[..])?, frame))
 }
 
 /// Writes a file that appears only once it is complete. Only the owner may read it.
-pub(super) fn save<T>(path: &Path, write: impl FnOnce(&mut File) -> io::Result<T>) -> io::Result<T> {
+pub(super) fn save<T>(path: &Path, write: impl FnOnce(&mut File) -> Result<T>) -> Result<T> {
     let mut options = OpenOptions::new();
     if path.metadata().is_ok_and(|present| !present.is_file()) {
         // A device or a pipe must not be replaced.
@@ -144,7 +151,8 @@ pub(super) fn save<T>(path: &Path, write: impl FnOnce(&mut File) -> io::Result<T
     let mut file = options.write(true).create_new(true).mode(0o600).open(&partial)?;
     let saved = write(&mut file).and_then(|result| {
         file.sync_all()?;
-        std::fs::rename(&partial, path).map(|()| result)
+        std::fs::rename(&partial, path)?;
+        Ok(result)
     });
     let result = saved.inspect_err(|_| drop(std::fs::remove_file(&partial)))?;
     File::open(std::path::absolute(path)?.with_file_name("."))?.sync_all()?;

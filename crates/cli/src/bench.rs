@@ -3,8 +3,9 @@
 mod report;
 
 use super::load::{Amount, BODY_BYTES_MIN, LoadGenerator, Pattern, Plan, reserve_descriptors};
-use super::progress::Progress;
-use super::{Failure, values};
+use super::progress::ProgressBar;
+use super::values;
+use anyhow::{Context as _, Result, anyhow};
 use clap::{Args, Subcommand};
 use multibeam_wire::limits::BODY_BYTES_MAX;
 use multibeam_wire::mqtt::Qos;
@@ -50,10 +51,21 @@ enum Bench {
 #[derive(Debug, Args)]
 struct LoadArgs {
     /// Address of a node's client port. With several addresses, separated by commas, the clients are spread evenly.
-    #[arg(long, value_name = "HOST:PORT,…", default_value = "127.0.0.1:7400", value_delimiter = ',', value_parser = values::server)]
+    #[arg(
+        long,
+        value_name = "HOST:PORT,…",
+        default_value = "127.0.0.1:7400",
+        value_delimiter = ',',
+        value_parser = values::server
+    )]
     server: Vec<String>,
     /// Number of subscribers, each with its own connection.
-    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1000,
+        value_parser = clap::value_parser!(u32).range(1..=1_000_000)
+    )]
     subscribers: u32,
     /// Number of messages to publish [default: 10000, or as many as --duration allows].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
@@ -62,7 +74,12 @@ struct LoadArgs {
     #[arg(long, value_name = "TIME", value_parser = values::span)]
     duration: Option<Duration>,
     /// Size of a message in bytes.
-    #[arg(long, value_name = "BYTES", default_value_t = 128, value_parser = clap::value_parser!(u32).range(BODY_BYTES_MIN as i64..=BODY_BYTES_MAX as i64))]
+    #[arg(
+        long,
+        value_name = "BYTES",
+        default_value_t = 128,
+        value_parser = clap::value_parser!(u32).range(BODY_BYTES_MIN as i64..=BODY_BYTES_MAX as i64)
+    )]
     size: u32,
     /// Messages published per second [default: as fast as they are delivered].
     #[arg(long, value_name = "R", value_parser = values::rate)]
@@ -75,7 +92,7 @@ struct LoadArgs {
     json: bool,
 }
 
-pub(super) fn bench(args: &BenchArgs) -> Result<(), Failure> {
+pub(super) fn bench(args: &BenchArgs) -> Result<()> {
     let (name, args, pattern) = match &args.bench {
         Bench::Fanout(args) => {
             let subscribers = args.subscribers as usize;
@@ -90,10 +107,10 @@ pub(super) fn bench(args: &BenchArgs) -> Result<(), Failure> {
     let text = if args.json { report.json()? } else { report.text() };
     // Ignore a closed output: it does not mean that the servers failed.
     let _ = std::io::stdout().write_all(text.as_bytes());
-    Ok(report.check()?)
+    report.check()
 }
 
-fn run(name: &'static str, args: &LoadArgs, pattern: Pattern) -> Result<Report, String> {
+fn run(name: &'static str, args: &LoadArgs, pattern: Pattern) -> Result<Report> {
     let subscribers = args.subscribers as usize;
     let clients = pattern.clients(subscribers);
     reserve_descriptors(clients)?;
@@ -101,7 +118,7 @@ fn run(name: &'static str, args: &LoadArgs, pattern: Pattern) -> Result<Report, 
     let mut seed = [0; 8];
     // Without random numbers, two runs at the same time would use the same topics.
     rustix::rand::getrandom(&mut seed[..], rustix::rand::GetRandomFlags::empty())
-        .map_err(|error| format!("can't get random numbers: {}", std::io::Error::from(error)))?;
+        .map_err(|error| anyhow!("can't get random numbers: {}", std::io::Error::from(error)))?;
     let seed = u64::from_le_bytes(seed);
     let topic = match pattern {
         Pattern::Unicast { .. } | Pattern::Requests { .. } => format!("bench.{seed:x}.*"),
@@ -122,10 +139,10 @@ fn run(name: &'static str, args: &LoadArgs, pattern: Pattern) -> Result<Report, 
         load.use_mqtt(qos);
     }
 
-    let progress = Progress::new(true, Some(clients as u64));
-    progress.above(&format!("{name}: connecting {clients} clients to {}", args.server.join(", ")));
-    let connected = load.connect(subscribers, |ready| progress.at(ready as u64));
-    progress.end();
+    let progress = ProgressBar::new(Some(clients as u64));
+    progress.print_above(&format!("{name}: connecting {clients} clients to {}", args.server.join(", ")));
+    let connected = load.connect(subscribers, |ready| progress.set_position(ready as u64));
+    progress.clear();
     connected?;
 
     let default = if args.duration.is_some() { u64::MAX } else { MESSAGES_DEFAULT };
@@ -135,16 +152,16 @@ fn run(name: &'static str, args: &LoadArgs, pattern: Pattern) -> Result<Report, 
         rate: args.rate,
         ..Amount::default()
     };
-    let progress = Progress::new(true, Some(amount.messages).filter(|&messages| messages < u64::MAX));
-    progress.above(&format!("{name}: publishing"));
-    let turn = load.run(amount, |published| progress.at(published));
-    progress.end();
+    let progress = ProgressBar::new(Some(amount.messages).filter(|&messages| messages < u64::MAX));
+    progress.print_above(&format!("{name}: publishing"));
+    let turn = load.run(amount, |published| progress.set_position(published));
+    progress.clear();
     Ok(Report::new(name, args, turn?))
 }
 
 /// The first address of a server that accepts a connection.
-fn resolve(server: &str) -> Result<SocketAddr, String> {
-    let addresses = server.to_socket_addrs().map_err(|error| format!("can't resolve {server}: {error}"))?;
+fn resolve(server: &str) -> Result<SocketAddr> {
+    let addresses = server.to_socket_addrs().with_context(|| format!("can't resolve {server}"))?;
     let mut last = "it has no address".to_owned();
     for address in addresses {
         match TcpStream::connect_timeout(&address, CONNECT_TIMEOUT) {
@@ -152,7 +169,8 @@ fn resolve(server: &str) -> Result<SocketAddr, String> {
             Err(error) => last = error.to_string(),
         }
     }
-    Err(format!(
-        "can't connect to {server}: {last}; start a node with 'multibeam serve', or choose another one with --server HOST:PORT"
+    Err(anyhow!(
+        "can't connect to {server}: {last}; start a node with 'multibeam serve', or choose another one \
+         with --server HOST:PORT"
     ))
 }

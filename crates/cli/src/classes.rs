@@ -2,9 +2,9 @@
 
 pub(crate) mod apply;
 
-use super::Failure;
 use super::table::table;
 use super::values::topic;
+use anyhow::Result;
 use clap::{Args, Subcommand};
 use multibeam_node::config::{NodeConfig, Overrides, overflow_word};
 use multibeam_proto::{Class, ClassSet, built_in_with_disk};
@@ -14,14 +14,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-const EXAMPLES: &str = "A topic class holds the settings of all topics that match its pattern, such as how many messages they retain.
+const EXAMPLES: &str =
+    "A topic class holds the settings of all topics that match its pattern, such as how many \
+     messages they retain.
 Only 'apply' contacts a node. Otherwise the command reads the configuration file.
 
 Examples:
   multibeam classes                          # Show the built-in classes
   multibeam classes --config multibeam.toml  # Show the classes of a configuration file
   multibeam classes user.42.msg alarm.fire   # Show the class and partition of two topics
-  multibeam classes apply multibeam.toml     # Replace the classes of the running cluster with those of a file";
+  multibeam classes apply multibeam.toml     # Replace the classes of the running cluster \
+    with those of a file";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES, args_conflicts_with_subcommands = true)]
@@ -45,12 +48,12 @@ enum ClassesCommand {
     Apply(apply::ApplyArgs),
 }
 
-fn load(file: Option<&Path>) -> Result<Arc<ClassSet>, Failure> {
+fn load(file: Option<&Path>) -> Result<Arc<ClassSet>> {
     let config = NodeConfig::load(file, Overrides::default(), |name| std::env::var_os(name));
-    Ok(config.map_err(|error| error.to_string())?.shard.classes)
+    Ok(config?.shard.classes)
 }
 
-pub(super) fn classes(args: &ClassesArgs) -> Result<(), Failure> {
+pub(super) fn classes(args: &ClassesArgs) -> Result<()> {
     if let Some(ClassesCommand::Apply(args)) = &args.command {
         return apply::apply(args);
     }

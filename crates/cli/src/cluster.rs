@@ -11,7 +11,7 @@ mod status;
 
 pub(super) use init_ca::issue_certificates;
 
-use super::Failure;
+use anyhow::Result;
 use clap::{Args, Subcommand};
 
 #[derive(Debug, Args)]
@@ -41,7 +41,7 @@ enum ClusterCommand {
     InitCa(init_ca::InitCaArgs),
 }
 
-pub(super) fn cluster(args: &ClusterArgs) -> Result<(), Failure> {
+pub(super) fn cluster(args: &ClusterArgs) -> Result<()> {
     match &args.command {
         ClusterCommand::Bootstrap(args) => bootstrap::bootstrap(args),
         ClusterCommand::Status(args) => status::status(args),

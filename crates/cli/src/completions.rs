@@ -1,6 +1,6 @@
 //! `multibeam completions`: prints the completion script for a shell.
 
-use super::Failure;
+use anyhow::{Context as _, Result};
 use clap::Args;
 use clap_complete::{Shell, generate};
 use std::io::Write;
@@ -16,9 +16,9 @@ pub(super) struct CompletionsArgs {
     shell: Shell,
 }
 
-pub(super) fn completions(args: &CompletionsArgs) -> Result<(), Failure> {
+pub(super) fn completions(args: &CompletionsArgs) -> Result<()> {
     // `generate` panics if a write fails.
     let mut script = Vec::new();
     generate(args.shell, &mut super::command(), "multibeam", &mut script);
-    Ok(std::io::stdout().write_all(&script).map_err(|error| format!("can't print the script: {error}"))?)
+    Ok(std::io::stdout().write_all(&script).context("can't print the script")?)
 }

@@ -1,12 +1,12 @@
 //! `multibeam connections`: the client connections of one node, as its kernel and its shards see them.
 
-use super::Failure;
-use super::admin_client::{AdminArgs, Question, ask, print_answer};
+use super::admin_client::{AdminArgs, ask};
 use super::table::table;
 use super::values::{span, topic};
-use super::why::{items, millis, text};
+use crate::output::{cell, escaped, millis};
+use anyhow::Result;
 use clap::Args;
-use serde_json::Value;
+use multibeam_node::http::types::{Connection, ConnectionList, ConnectionsRequest};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -49,18 +49,17 @@ pub(super) struct ConnectionsArgs {
     json: bool,
 }
 
-pub(super) fn connections(args: &ConnectionsArgs) -> Result<(), Failure> {
-    let query = [
-        ("state", args.state.clone()),
-        ("client", args.client.clone()),
-        ("address", args.address.map(|address| address.to_string())),
-        ("topic", args.topic.clone()),
-        ("unread_min", args.unread.map(|bytes| bytes.to_string())),
-        ("round_trip_us_min", args.round_trip.map(|time| time.as_micros().min(u32::MAX.into()).to_string())),
-        ("limit", Some(args.limit.to_string())),
-    ];
-    let query = query.into_iter().filter_map(|(key, value)| Some((key, value?))).collect();
-    print_answer(&ask(&args.admin, &Question::Query("/connections", query))?, args.json, |answer| {
+pub(super) fn connections(args: &ConnectionsArgs) -> Result<()> {
+    let request = ConnectionsRequest {
+        state: args.state.clone(),
+        client: args.client.clone(),
+        address: args.address,
+        topic: args.topic.clone(),
+        unread_min: args.unread,
+        round_trip_us_min: args.round_trip.map(|time| time.as_micros().try_into().unwrap_or(u32::MAX)),
+        limit: Some(args.limit),
+    };
+    ask(&args.admin, &request)?.print(args.json, |ConnectionList { tracking, count, connections }| {
         let head = [
             "client",
             "sub",
@@ -74,31 +73,28 @@ pub(super) fn connections(args: &ConnectionsArgs) -> Result<(), Failure> {
             "subscriptions",
         ];
         let mut rows = vec![head.map(str::to_owned)];
-        rows.extend(items(&answer["connections"]).iter().map(row));
-        let count = &answer["count"];
-        let listed = rows.len() - 1;
-        let tracking = text(&answer["tracking"]);
+        rows.extend(connections.iter().map(row));
+        let listed = connections.len();
+        let tracking = escaped(&tracking);
         format!(
             "{}{listed} of {count} connections; tracking: {tracking}\n",
             if listed > 0 { table(&rows) } else { String::new() }
         )
-    });
-    Ok(())
+    })
 }
 
-fn row(connection: &Value) -> [String; 10] {
-    let trouble = connection["trouble"].as_str();
-    let number = |value: &Value| value.as_u64().map_or(String::new(), |number| number.to_string());
+fn row(connection: &Connection) -> [String; 10] {
+    let trouble = connection.trouble.as_ref().map_or(String::new(), |trouble| format!(", {trouble}"));
     [
-        text(&connection["client"]),
-        text(&connection["sub"]),
-        text(&connection["peer"]),
-        text(&connection["state"]) + &trouble.map_or(String::new(), |trouble| format!(", {trouble}")),
-        connection["age_ms"].as_u64().map_or(String::new(), |ms| format!("{} s", ms / 1000)),
-        number(&connection["unread_by_node_bytes"]),
-        number(&connection["unsent_bytes"]),
-        millis(&connection["round_trip_us"]),
-        number(&connection["retransmits"]),
-        number(&connection["subscriptions"]),
+        cell(connection.client.as_ref()),
+        cell(connection.sub.as_ref()),
+        connection.peer.to_string(),
+        escaped(&connection.state) + &trouble,
+        cell(connection.age_ms.map(|ms| format!("{} s", ms / 1000))),
+        connection.unread_by_node_bytes.to_string(),
+        connection.unsent_bytes.to_string(),
+        millis(connection.round_trip_us.into()),
+        connection.retransmits.to_string(),
+        cell(connection.subscriptions),
     ]
 }

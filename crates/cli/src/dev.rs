@@ -7,10 +7,11 @@ use super::local_cluster::{BASE_PORTS, FEW_SHARDS, Layout, NODES, Nodes, POLL_IN
 use super::serve::command_name;
 use super::stop::{Stop, Stopper};
 use super::table::table;
-use super::{Failure, run_client, values};
+use super::{run_client, values};
+use crate::output::print;
+use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
 use multibeam_node::config::ADMIN_DEFAULT;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -30,7 +31,12 @@ pub(super) struct DevArgs {
     ///
     /// That node uses port P + 1 for links to other nodes and P + 80 for its admin server. The ports of each further node are
     /// 10 higher.
-    #[arg(long, value_name = "P", default_value_t = 7400, value_parser = clap::value_parser!(u16).range(BASE_PORTS))]
+    #[arg(
+        long,
+        value_name = "P",
+        default_value_t = 7400,
+        value_parser = clap::value_parser!(u16).range(BASE_PORTS)
+    )]
     base_port: u16,
     /// Directory for configurations, data and logs. Use it again to restart the same cluster [default: a temporary one].
     #[arg(long, value_name = "DIR")]
@@ -51,11 +57,11 @@ pub(super) struct DevArgs {
     timeout: Duration,
 }
 
-fn nodes_value(text: &str) -> Result<u16, String> {
-    text.parse().ok().filter(|nodes| NODES.contains(nodes)).ok_or_else(|| "expected 1, 3 or 5".to_owned())
+fn nodes_value(text: &str) -> Result<u16> {
+    text.parse().ok().filter(|nodes| NODES.contains(nodes)).context("expected 1, 3 or 5")
 }
 
-pub(super) fn dev(args: &DevArgs) -> Result<(), Failure> {
+pub(super) fn dev(args: &DevArgs) -> Result<()> {
     let settings = own_settings(args)?;
     let layout = Layout::prepare(args.nodes, FEW_SHARDS, args.base_port, args.data_dir.as_deref())?
         .with_own_settings(settings)?;
@@ -65,8 +71,8 @@ pub(super) fn dev(args: &DevArgs) -> Result<(), Failure> {
 }
 
 /// The settings that the options `--config` and `--token-key` add to each configuration.
-fn own_settings(args: &DevArgs) -> Result<String, String> {
-    let unreadable = |path: &Path, error| format!("can't read {}: {error}", path.display());
+fn own_settings(args: &DevArgs) -> Result<String> {
+    let unreadable = |path: &Path, error| anyhow!("can't read {}: {error}", path.display());
     let mut text = match &args.config {
         Some(path) => std::fs::read_to_string(path).map_err(|error| unreadable(path, error))?,
         None => String::new(),
@@ -80,7 +86,7 @@ fn own_settings(args: &DevArgs) -> Result<String, String> {
     Ok(text)
 }
 
-async fn run(args: &DevArgs, layout: &Layout) -> Result<(), Failure> {
+async fn run(args: &DevArgs, layout: &Layout) -> Result<()> {
     let mut stopper = Stopper::new(None)?;
     let mut nodes = Nodes::start(layout, args.restart)?;
     let begun = tokio::select! {
@@ -99,12 +105,12 @@ async fn run(args: &DevArgs, layout: &Layout) -> Result<(), Failure> {
     result
 }
 
-fn stopped(stop: Stop) -> Failure {
-    Failure::Failed(format!("{stop} before the cluster was ready; its nodes are stopped"))
+fn stopped(stop: Stop) -> anyhow::Error {
+    anyhow!("{stop} before the cluster was ready; its nodes are stopped")
 }
 
 /// Reports nodes that exit or restart, until a signal.
-async fn watch(stopper: &mut Stopper, nodes: &mut Nodes<'_>) -> Result<(), Failure> {
+async fn watch(stopper: &mut Stopper, nodes: &mut Nodes<'_>) -> Result<()> {
     loop {
         tokio::select! {
             biased;
@@ -115,14 +121,9 @@ async fn watch(stopper: &mut Stopper, nodes: &mut Nodes<'_>) -> Result<(), Failu
             print(&format!("{line}\n"));
         }
         if nodes.all_ended() {
-            return Err(Failure::Failed("all nodes have exited".to_owned()));
+            bail!("all nodes have exited");
         }
     }
-}
-
-fn print(text: &str) {
-    // Ignore the error if standard output is closed.
-    let _ = std::io::stdout().write_all(text.as_bytes());
 }
 
 fn announcement(layout: &Layout, nodes: &Nodes<'_>, cluster: &str) -> String {

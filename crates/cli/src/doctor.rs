@@ -8,9 +8,9 @@ mod checks;
 mod limits;
 mod machine;
 
-use super::Failure;
 use super::serve::ServeArgs;
 use super::table::table;
+use anyhow::{Context as _, Result, anyhow};
 use clap::Args;
 use limits::Limit;
 use machine::Machine;
@@ -22,7 +22,8 @@ const EXAMPLES: &str = "Examples:
   multibeam doctor
   multibeam doctor --config /etc/multibeam/multibeam.toml --json
 
-Run it in the same environment as the node, because the limits depend on the user, the systemd unit and the container.
+Run it in the same environment as the node, because the limits depend on the user, the systemd \
+    unit and the container.
 The exit code is 1 if the node would not work here; warnings do not change it.";
 
 #[derive(Debug, Args)]
@@ -77,11 +78,11 @@ impl Level {
     }
 }
 
-pub(super) fn doctor(args: &DoctorArgs) -> Result<(), Failure> {
+pub(super) fn doctor(args: &DoctorArgs) -> Result<()> {
     let config = args.node.settings()?;
     let report = judge(&Machine::read(&config), &config);
     let text = if args.json {
-        serde_json::to_string(&report).map_err(|error| format!("can't write JSON: {error}"))? + "\n"
+        serde_json::to_string(&report).context("can't write JSON")? + "\n"
     } else {
         report.text()
     };
@@ -89,7 +90,7 @@ pub(super) fn doctor(args: &DoctorArgs) -> Result<(), Failure> {
     let _ = std::io::stdout().write_all(text.as_bytes());
     match report.findings.iter().find(|finding| finding.level == Level::Error) {
         Some(Finding { name, fact, remedy, .. }) => {
-            Err(format!("{name}: {fact}; {}", remedy.as_deref().unwrap_or_default()).into())
+            Err(anyhow!("{name}: {fact}; {}", remedy.as_deref().unwrap_or_default()))
         }
         None => Ok(()),
     }

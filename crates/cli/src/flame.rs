@@ -1,10 +1,10 @@
 //! `multibeam flame`: writes the flame graph of the slowest turns of a node.
 
-use super::Failure;
-use super::admin_client::{AdminArgs, Question, ask, print_answer};
-use super::why::text;
+use super::admin_client::{AdminArgs, ask};
+use crate::output::escaped;
+use anyhow::{Context as _, Result};
 use clap::Args;
-use serde_json::Value;
+use multibeam_node::http::types::FlameRequest;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -20,7 +20,12 @@ pub(super) struct FlameArgs {
     #[arg(long)]
     all: bool,
     /// Number of seconds of samples to include.
-    #[arg(long, value_name = "N", default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..=60))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 60,
+        value_parser = clap::value_parser!(u64).range(1..=60)
+    )]
     seconds: u64,
     /// Also sample waits for locks, disks and the processor. Sampling then starts now, instead of using past samples.
     #[arg(long)]
@@ -38,34 +43,28 @@ pub(super) struct FlameArgs {
     json: bool,
 }
 
-pub(super) fn flame(args: &FlameArgs) -> Result<(), Failure> {
-    let seconds = args.seconds.to_string();
+pub(super) fn flame(args: &FlameArgs) -> Result<()> {
+    let seconds = args.seconds;
     if args.off_cpu {
-        ask(
-            &args.admin,
-            &Question::Query(
-                "/flame",
-                vec![("seconds", "0".to_owned()), ("off_cpu_seconds", seconds.clone())],
-            ),
-        )?;
+        ask(&args.admin, &FlameRequest { all: false, seconds: Some(0), off_cpu_seconds: Some(seconds) })?;
         eprintln!("sampling for {seconds} s");
-        std::thread::sleep(Duration::from_secs(args.seconds));
+        std::thread::sleep(Duration::from_secs(seconds));
     }
-    let answer = ask(
-        &args.admin,
-        &Question::Query("/flame", vec![("all", args.all.to_string()), ("seconds", seconds)]),
-    )?;
-    let graph: Value = serde_json::from_str(&answer).unwrap_or_default();
-    for note in ["note", "warning"].into_iter().filter_map(|key| graph[key].as_str()) {
+    let reply =
+        ask(&args.admin, &FlameRequest { all: args.all, seconds: Some(seconds), off_cpu_seconds: None })?;
+    let graph = reply.decode()?;
+    for note in graph.note.iter().chain(&graph.warning) {
         eprintln!("multibeam: {note}");
     }
     if !args.folded && !args.json {
-        let written = std::fs::write(&args.out, graph["svg"].as_str().unwrap_or_default());
-        written.map_err(|error| format!("can't write {}: {error}", args.out.display()))?;
+        std::fs::write(&args.out, &graph.svg)
+            .with_context(|| format!("can't write {}", args.out.display()))?;
     }
-    print_answer(&answer, args.json, |graph| match graph["stacks_us"].as_object().filter(|_| args.folded) {
-        Some(stacks) => stacks.iter().map(|(stack, us)| format!("{stack} {us}\n")).collect(),
-        None => format!("{}\nwritten to {}\n", text(&graph["title"]), args.out.display()),
-    });
-    Ok(())
+    reply.print(args.json, |graph| {
+        if args.folded {
+            graph.stacks_us.iter().map(|(stack, us)| format!("{stack} {us}\n")).collect()
+        } else {
+            format!("{}\nwritten to {}\n", escaped(&graph.title), args.out.display())
+        }
+    })
 }

@@ -1,6 +1,6 @@
 //! Parts of the client commands: several subscriptions as one stream, output of lines, and reports of lost connections.
 
-use super::Failure;
+use anyhow::{Result, anyhow};
 use multibeam_client::{
     Client, ConnectionError, CursorStoreError, Event, State, StoredSubscription, Subscription,
 };
@@ -25,7 +25,7 @@ pub(super) enum Stream {
 }
 
 impl Followed {
-    async fn next(&mut self) -> Result<Option<Event>, Failure> {
+    async fn next(&mut self) -> Result<Option<Event>> {
         match &mut self.stream {
             Stream::Plain(subscription) => Ok(subscription.next().await),
             Stream::Stored(stored) => stored.next().await.map_err(unsaved),
@@ -33,7 +33,7 @@ impl Followed {
     }
 
     /// Ends the subscription; all messages taken count as handled.
-    pub(super) async fn close(self) -> Result<(), Failure> {
+    pub(super) async fn close(self) -> Result<()> {
         match self.stream {
             Stream::Plain(_) => Ok(()),
             Stream::Stored(stored) => stored.close().await.map_err(unsaved),
@@ -41,12 +41,12 @@ impl Followed {
     }
 }
 
-fn unsaved(error: CursorStoreError) -> Failure {
-    Failure::Failed(format!("can't save the cursor: {error}"))
+fn unsaved(error: CursorStoreError) -> anyhow::Error {
+    anyhow!("can't save the cursor: {error}")
 }
 
 /// The next event and the index of its subscription, round-robin. Cancel safe.
-pub(super) async fn next(all: &mut [Followed], turn: &mut usize) -> (usize, Result<Option<Event>, Failure>) {
+pub(super) async fn next(all: &mut [Followed], turn: &mut usize) -> (usize, Result<Option<Event>>) {
     std::future::poll_fn(|context| {
         for step in 0..all.len() {
             let at = (*turn + step) % all.len();
@@ -61,12 +61,12 @@ pub(super) async fn next(all: &mut [Followed], turn: &mut usize) -> (usize, Resu
 }
 
 /// Prints and flushes a line. Returns false once the reader has closed the pipe.
-pub(super) fn print(line: &str) -> Result<bool, Failure> {
+pub(super) fn print(line: &str) -> Result<bool> {
     let mut out = io::stdout().lock();
     match writeln!(out, "{line}").and_then(|()| out.flush()) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
-        Err(error) => Err(Failure::Failed(format!("can't write to standard output: {error}"))),
+        Err(error) => Err(anyhow!("can't write to standard output: {error}")),
     }
 }
 

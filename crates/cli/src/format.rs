@@ -53,7 +53,8 @@ impl Gap<'_> {
             });
         }
         format!(
-            "--- gap in {topic}: messages after {from} up to {to} were not delivered, because {cause} ({reason}) ---"
+            "--- gap in {topic}: messages after {from} up to {to} were not delivered, because \
+             {cause} ({reason}) ---"
         )
     }
 }
@@ -160,7 +161,8 @@ mod tests {
             ),
             (
                 vec![part(9, 3, true)],
-                "subscribed to x, starting after 1:4, newest message at 1:9; replaying 3 retained messages; earlier messages are no longer retained",
+                "subscribed to x, starting after 1:4, newest message at 1:9; replaying 3 retained messages; \
+                 earlier messages are no longer retained",
             ),
             (
                 vec![part(9, 3, false), part(4, 0, false)],

@@ -1,16 +1,17 @@
 //! `multibeam groups`: lists and deletes consumer groups through the admin server of a node.
 
-use super::Failure;
-use super::admin_client::{AdminArgs, Question, ask, print_answer};
+use super::admin_client::{AdminArgs, ask};
 use super::table::table;
 use super::values::filter;
-use super::why::{items, silent, text};
+use crate::output::{cell, escaped, silent};
+use anyhow::Result;
 use clap::{Args, Subcommand};
-use serde_json::Value;
+use multibeam_node::http::types::{DeleteGroupRequest, GroupMember, Groups, GroupsRequest};
 
 const LIST_EXAMPLES: &str =
     "The lag is the number of messages that a group has not acknowledged. A lag with '<=' is an upper bound,
-because it may also count messages of other topics, and some that were acknowledged. This is the case for a group without members.
+because it may also count messages of other topics, and some that were acknowledged. This is the case for a \
+    group without members.
 
 Examples:
   multibeam groups
@@ -59,33 +60,33 @@ struct DeleteArgs {
     json: bool,
 }
 
-pub(super) fn groups(args: &GroupsArgs) -> Result<(), Failure> {
+pub(super) fn groups(args: &GroupsArgs) -> Result<()> {
     let Some(GroupsCommand::Delete(DeleteArgs { name, topic, admin, json })) = &args.command else {
-        let query = args.name.iter().map(|name| ("group", name.clone())).collect();
-        let answer = ask(&args.admin, &Question::Query("/groups", query))?;
-        print_answer(&answer, args.json, |answer| describe(answer, args.name.is_some()));
-        return Ok(());
+        let reply = ask(&args.admin, &GroupsRequest { group: args.name.as_deref().map(Into::into) })?;
+        return reply.print(args.json, |answer| describe(&answer, args.name.is_some()));
     };
-    let query = vec![("group", name.clone()), ("topic", topic.clone())];
-    print_answer(&ask(admin, &Question::Delete("/groups", query))?, *json, |_| {
-        format!("deleted the progress of group {name} for {topic}\n")
-    });
-    Ok(())
+    let reply = ask(admin, &DeleteGroupRequest { group: name.clone(), topic: topic.clone() })?;
+    reply.print(*json, |_| format!("deleted the progress of group {name} for {topic}\n"))
 }
 
-fn describe(answer: &Value, lists_members: bool) -> String {
+fn describe(answer: &Groups, lists_members: bool) -> String {
     let mut groups = vec![["group", "topic", "order", "members", "lag"].map(str::to_owned)];
     let mut members = vec![["client", "sub", "address", "node", "lanes", "topic"].map(str::to_owned)];
-    for group in items(&answer["groups"]) {
-        let topic = text(&group["topic"]);
-        let own = items(&group["members"]);
-        let lag = format!("{}{}", if group["lag_is_upper_bound"] == true { "<= " } else { "" }, group["lag"]);
-        let order = if group["unordered"] == true { "none" } else { "by key" };
-        groups.push([text(&group["group"]), topic.clone(), order.to_owned(), own.len().to_string(), lag]);
-        members.extend(own.iter().map(|member| {
-            let [client, sub, address, node] =
-                ["client", "sub", "address", "node"].map(|key| text(&member[key]));
-            [client, sub, address, node, member["lanes"].to_string(), topic.clone()]
+    for group in &answer.groups {
+        let topic = escaped(&group.topic);
+        let lag = format!("{}{}", if group.lag_is_upper_bound { "<= " } else { "" }, group.lag);
+        let order = if group.unordered { "none" } else { "by key" };
+        groups.push([
+            escaped(&group.group),
+            topic.clone(),
+            order.to_owned(),
+            group.members.len().to_string(),
+            lag,
+        ]);
+        members.extend(group.members.iter().map(|GroupMember { identity, node, lanes }| {
+            let [client, address, node] =
+                [&identity.client, &identity.address, node].map(|name| escaped(name));
+            [client, cell(identity.sub.as_ref()), address, node, lanes.to_string(), topic.clone()]
         }));
     }
     let none =
@@ -94,8 +95,8 @@ fn describe(answer: &Value, lists_members: bool) -> String {
     if lists_members && members.len() > 1 {
         out += &format!("\n{}", table(&members));
     }
-    if answer["truncated"] == true {
+    if answer.truncated {
         out += "there are more groups; select one with --name\n";
     }
-    out + &silent(answer)
+    out + &silent(&answer.silent_nodes)
 }

@@ -2,7 +2,9 @@
 
 use super::format::{self, Gap};
 use super::stop::Stopper;
-use super::{ClientArgs, Failure, client, connected, follow, run_client, values};
+use super::{ClientArgs, client, connected, follow, run_client, values};
+use crate::usage_error;
+use anyhow::{Result, anyhow, bail};
 use clap::Args;
 use multibeam_client::{Client, Cursor, Event, HistoryError, HistoryPage, HistoryRange};
 use multibeam_wire::limits::RECENT_MAX;
@@ -41,10 +43,9 @@ pub(super) struct HistoryArgs {
     client: ClientArgs,
 }
 
-pub(super) fn history(args: &HistoryArgs) -> Result<(), Failure> {
+pub(super) fn history(args: &HistoryArgs) -> Result<()> {
     if let Some(cursor) = &args.before {
-        values::check_cursor(&args.topic, cursor)
-            .map_err(|why| Failure::Usage(format!("--before: {why}")))?;
+        values::check_cursor(&args.topic, cursor).map_err(|why| usage_error(format!("--before: {why}")))?;
     }
     run_client(async {
         let mut stopper = Stopper::new(args.client.timeout)?;
@@ -59,7 +60,7 @@ pub(super) fn history(args: &HistoryArgs) -> Result<(), Failure> {
         };
         let result = tokio::select! {
             biased;
-            stop = stopper.stopped() => Err(Failure::Failed(format!("{stop} before the whole history was read"))),
+            stop = stopper.stopped() => Err(anyhow!("{stop} before the whole history was read")),
             result = read => result,
         };
         client.close().await;
@@ -75,7 +76,7 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    async fn run(mut self) -> Result<(), Failure> {
+    async fn run(mut self) -> Result<()> {
         let HistoryArgs { topic, last, before, since, .. } = self.args;
         match *last {
             Some(count) => self.backwards(usize::try_from(count).unwrap_or(usize::MAX)).await?,
@@ -89,7 +90,7 @@ impl Reader<'_> {
     }
 
     /// Ends with the page that passes the message that was newest at the start, so fast publishers can't keep it going.
-    async fn forwards(&mut self) -> Result<(), Failure> {
+    async fn forwards(&mut self) -> Result<()> {
         let end = newest_time(&self.page(HistoryRange::Newest, 1).await?);
         let mut range = self.args.since.map_or(HistoryRange::Oldest, HistoryRange::Since);
         loop {
@@ -103,7 +104,7 @@ impl Reader<'_> {
     }
 
     /// Collects all pages before it prints, because the oldest one arrives last.
-    async fn backwards(&mut self, mut count: usize) -> Result<(), Failure> {
+    async fn backwards(&mut self, mut count: usize) -> Result<()> {
         let mut before = self.args.before.clone();
         let mut pages = Vec::new();
         loop {
@@ -124,21 +125,21 @@ impl Reader<'_> {
         Ok(())
     }
 
-    async fn page(&self, range: HistoryRange, limit: usize) -> Result<HistoryPage, Failure> {
+    async fn page(&self, range: HistoryRange, limit: usize) -> Result<HistoryPage> {
         let topic = &self.args.topic;
         let mut retries = 0;
         loop {
             match self.client.history(topic, range.clone(), limit).await {
                 Ok(page) => return Ok(page),
                 Err(HistoryError::Unreachable) if retries < RETRIES_MAX => retries += 1,
-                Err(error) => return Err(Failure::Failed(format!("can't read {topic}: {error}"))),
+                Err(error) => bail!("can't read {topic}: {error}"),
             }
             tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
 
     /// Returns false once the reader has closed the output.
-    fn print<'e>(&mut self, events: impl IntoIterator<Item = &'e Event>) -> Result<bool, Failure> {
+    fn print<'e>(&mut self, events: impl IntoIterator<Item = &'e Event>) -> Result<bool> {
         let name = &self.args.topic;
         let json = self.args.client.json;
         for event in events {

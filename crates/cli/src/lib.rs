@@ -21,6 +21,7 @@ pub mod local_cluster;
 mod log;
 mod mark_restored;
 mod notice;
+mod output;
 mod progress;
 mod publish;
 mod purge;
@@ -38,6 +39,7 @@ mod top;
 mod values;
 mod why;
 
+use anyhow::{Context as _, Result, anyhow};
 use clap::error::ErrorKind;
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use multibeam_client::{Client, Config, ConnectionError, TcpConnector, TlsConnector, TokenSource};
@@ -138,7 +140,13 @@ enum Command {
 #[derive(Debug, Args)]
 struct ClientArgs {
     /// Address of a node's client port. Several addresses, separated by commas, are tried in order.
-    #[arg(long, value_name = "HOST:PORT,…", default_value = "127.0.0.1:7400", value_delimiter = ',', value_parser = values::server)]
+    #[arg(
+        long,
+        value_name = "HOST:PORT,…",
+        default_value = "127.0.0.1:7400",
+        value_delimiter = ',',
+        value_parser = values::server
+    )]
     server: Vec<String>,
     /// Connect with TLS, and trust the CA certificates in this PEM file, such as /etc/ssl/certs/ca-certificates.crt.
     #[arg(long, value_name = "FILE", value_parser = values::tls_roots)]
@@ -151,18 +159,15 @@ struct ClientArgs {
     json: bool,
 }
 
-/// Why a command failed, in one line.
-#[derive(Debug)]
-pub enum Failure {
-    /// The arguments contradict each other.
-    Usage(String),
-    Failed(String),
+/// The arguments contradict each other. This is the only error of a command that has its own exit code.
+#[derive(Debug, thiserror::Error)]
+#[error("{sentence}")]
+struct UsageError {
+    sentence: String,
 }
 
-impl From<String> for Failure {
-    fn from(sentence: String) -> Self {
-        Self::Failed(sentence)
-    }
+fn usage_error(sentence: impl Into<String>) -> anyhow::Error {
+    UsageError { sentence: sentence.into() }.into()
 }
 
 /// The command line; tests compare documents with it.
@@ -178,8 +183,8 @@ pub fn run() -> ExitCode {
         Err(error) => return usage(&error),
     };
     let result = match cli.command {
-        None => serve::serve(cli.serve).map_err(Failure::Failed),
-        Some(Command::Serve(args)) => serve::serve(args).map_err(Failure::Failed),
+        None => serve::serve(cli.serve),
+        Some(Command::Serve(args)) => serve::serve(args),
         Some(Command::Pub(args)) => publish::publish(&args),
         Some(Command::Sub(args)) => subscribe::subscribe(&args),
         Some(Command::History(args)) => history::history(&args),
@@ -209,11 +214,11 @@ pub fn run() -> ExitCode {
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(Failure::Failed(sentence)) => {
-            eprintln!("multibeam: {sentence}");
+        Err(error) if error.is::<UsageError>() => usage_failure(&format!("{error:#}")),
+        Err(error) => {
+            eprintln!("multibeam: {error:#}");
             ExitCode::from(EXIT_FAILED)
         }
-        Err(Failure::Usage(sentence)) => usage_failure(&sentence),
     }
 }
 
@@ -247,9 +252,9 @@ fn usage_failure(sentence: &str) -> ExitCode {
 
 /// Runs a client command. The client has its own thread, so that it keeps its connection while the
 /// command blocks on a slow reader of its output.
-fn run_client<T>(command: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+fn run_client<T>(command: impl Future<Output = Result<T>>) -> Result<T> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-    let runtime = runtime.map_err(|error| format!("can't start: {error}"))?;
+    let runtime = runtime.context("can't start")?;
     let result = runtime.block_on(command);
     // A task that reads standard input may never return.
     runtime.shutdown_background();
@@ -277,18 +282,21 @@ fn config(args: &ClientArgs) -> Config {
     config
 }
 
-async fn connected(client: &Client) -> Result<(), String> {
+async fn connected(client: &Client) -> Result<()> {
     tokio::select! {
         biased;
         never = follow::report_status(client) => match never {},
-        connected = client.wait_connected() => connected.map_err(|error| format!("{error}; {}", advice(&error))),
+        connected = client.wait_connected() => {
+            connected.map_err(|error| anyhow!("{error}; {}", advice(&error)))
+        }
     }
 }
 
 const fn advice(error: &ConnectionError) -> &'static str {
     // `InvalidData` is the kind of all errors of TLS.
     if matches!(error, ConnectionError::Unreachable { kind: std::io::ErrorKind::InvalidData, .. }) {
-        "check that the node uses TLS, that its certificate names this host, and that --tls-ca is the CA that issued it"
+        "check that the node uses TLS, that its certificate names this host, and that --tls-ca is \
+         the CA that issued it"
     } else if matches!(error, ConnectionError::Bye { number, .. } if *number == CloseCode::TlsRequired as u16)
     {
         "add --tls-ca FILE to connect with TLS"

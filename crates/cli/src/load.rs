@@ -20,6 +20,7 @@ pub use counts::{Latencies, Percentiles, RunReport, Tally};
 pub use traffic::{Amount, Message, Pattern};
 pub use verifier::BODY_BYTES_MIN;
 
+use anyhow::{Result, anyhow, bail};
 use client::{Client, Context};
 use multibeam_node::linux::os::raise_descriptor_limit;
 use multibeam_wire::ProducerId;
@@ -110,7 +111,7 @@ pub trait Tunnel {
     ///
     /// # Errors
     /// The server has refused a handshake, or has sent something invalid.
-    fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<(), String>;
+    fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<()>;
 
     /// The wrapped bytes that the socket has not accepted yet.
     fn unsent(&mut self) -> &mut Vec<u8>;
@@ -132,18 +133,20 @@ pub fn machine_ns() -> u64 {
 
 /// The clock of a load: time since it was started.
 #[derive(Clone, Copy, Debug)]
-pub struct Stopwatch(Instant);
+pub struct Stopwatch {
+    started_at: Instant,
+}
 
 impl Stopwatch {
     #[expect(clippy::disallowed_methods, reason = "a measurement, outside any node")]
     #[must_use]
     pub fn start() -> Self {
-        Self(Instant::now())
+        Self { started_at: Instant::now() }
     }
 
     #[must_use]
     pub fn elapsed(&self) -> Duration {
-        self.0.elapsed()
+        self.started_at.elapsed()
     }
 
     /// Wraps after 584 years.
@@ -156,13 +159,13 @@ impl Stopwatch {
 ///
 /// # Errors
 /// The limit is too low.
-pub fn reserve_descriptors(clients: usize) -> Result<(), String> {
+pub fn reserve_descriptors(clients: usize) -> Result<()> {
     let limit = raise_descriptor_limit();
     if clients + DESCRIPTORS_RESERVED > limit {
-        return Err(format!(
+        bail!(
             "{clients} clients need as many file descriptors, and the limit is {limit}: \
              raise it (ulimit -Hn) or start fewer clients"
-        ));
+        );
     }
     Ok(())
 }
@@ -182,9 +185,9 @@ impl LoadGenerator {
     ///
     /// # Errors
     /// The system has no epoll instance left.
-    pub fn new(plan: Plan, dialect: Option<Dialect>) -> Result<Self, String> {
+    pub fn new(plan: Plan, dialect: Option<Dialect>) -> Result<Self> {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC)
-            .map_err(|error| format!("can't create an epoll instance: {}", std::io::Error::from(error)))?;
+            .map_err(|error| anyhow!("can't create an epoll instance: {}", std::io::Error::from(error)))?;
         let context = Context {
             watch: Stopwatch::start(),
             now_ms: 0,
@@ -219,7 +222,7 @@ impl LoadGenerator {
     ///
     /// # Errors
     /// A client can't connect, or a server refuses it.
-    pub fn connect(&mut self, subscribers: usize, progress: impl FnMut(usize)) -> Result<(), String> {
+    pub fn connect(&mut self, subscribers: usize, progress: impl FnMut(usize)) -> Result<()> {
         self.connect_at_most(OPENING_MAX, subscribers, progress)
     }
 
@@ -232,7 +235,7 @@ impl LoadGenerator {
         opening: usize,
         subscribers: usize,
         mut progress: impl FnMut(usize),
-    ) -> Result<(), String> {
+    ) -> Result<()> {
         self.context.traffic.grow(subscribers);
         let goal = self.plan.pattern.clients(subscribers);
         let sources = goal.div_ceil(CLIENTS_PER_SOURCE_MAX).max(SOURCES_MIN);
@@ -251,15 +254,14 @@ impl LoadGenerator {
             }
             while self.clients.len() < goal.min(ready + opening) {
                 let index = self.clients.len();
-                self.open(sources)
-                    .map_err(|error| self.failure(index, &format!("can't connect: {error}")))?;
+                self.open(sources).map_err(|error| self.failure(index, anyhow!("can't connect: {error}")))?;
             }
             if self.context.watch.now_ns() >= stalled_ns {
-                let error = format!(
+                let error = anyhow!(
                     "the server did not answer within {} s; check that --server is the client port of a node",
                     STALLED_NS / 1_000_000_000
                 );
-                return Err(self.failure(ready, &error));
+                return Err(self.failure(ready, error));
             }
             self.turn(Some(stalled_ns))?;
         }
@@ -275,8 +277,9 @@ impl LoadGenerator {
         own.unwrap_or(self.plan.servers[client % self.plan.servers.len()])
     }
 
-    fn failure(&self, client: usize, error: &str) -> String {
-        format!("client {client} of {}: {error}", self.server_of(client))
+    /// Adds to an error which client it has happened to.
+    fn failure(&self, client: usize, error: anyhow::Error) -> anyhow::Error {
+        error.context(format!("client {client} of {}", self.server_of(client)))
     }
 
     fn open(&mut self, sources: usize) -> std::io::Result<()> {
@@ -302,7 +305,7 @@ impl LoadGenerator {
     /// # Errors
     /// A server closes a connection, refuses a request or breaks the protocol. Deliveries that are missing, repeated
     /// or damaged are no error here but counted.
-    pub fn run(&mut self, amount: Amount, mut progress: impl FnMut(u64)) -> Result<RunReport, String> {
+    pub fn run(&mut self, amount: Amount, mut progress: impl FnMut(u64)) -> Result<RunReport> {
         let watch = self.context.watch;
         self.context.tally = Tally::default();
         self.context.latencies = Latencies::default();
@@ -343,10 +346,10 @@ impl LoadGenerator {
     }
 
     /// Acknowledges all deliveries, and continues to read for a moment.
-    fn settle(&mut self) -> Result<(), String> {
+    fn settle(&mut self) -> Result<()> {
         for index in 0..self.clients.len() {
             let done = self.clients[index].acknowledge(&mut self.context);
-            done.map_err(|error| self.failure(index, &error))?;
+            done.map_err(|error| self.failure(index, error))?;
         }
         let settled_ns = self.context.watch.now_ns() + SETTLE_NS;
         while self.context.watch.now_ns() < settled_ns {
@@ -359,7 +362,7 @@ impl LoadGenerator {
     pub fn pause<T>(&mut self, wait: impl FnOnce() -> T) -> T {
         let pause = Stopwatch::start();
         let result = wait();
-        self.context.watch.0 += pause.elapsed();
+        self.context.watch.started_at += pause.elapsed();
         result
     }
 
@@ -367,14 +370,14 @@ impl LoadGenerator {
     ///
     /// # Errors
     /// As those of [`Self::run`], or not all have it after `timeout`.
-    pub fn await_notice(&mut self, timeout: Duration) -> Result<Latencies, String> {
+    pub fn await_notice(&mut self, timeout: Duration) -> Result<Latencies> {
         let subscribers = (self.clients.len() - self.plan.pattern.publishers()) as u64;
         let end_ns = self.context.watch.now_ns() + timeout.as_nanos() as u64;
         while self.context.notices.count() < subscribers {
             if self.context.watch.now_ns() >= end_ns {
                 let count = self.context.notices.count();
                 let seconds = timeout.as_secs();
-                return Err(format!("{count} of {subscribers} clients have the broadcast after {seconds} s"));
+                bail!("{count} of {subscribers} clients have the broadcast after {seconds} s");
             }
             self.turn(Some(end_ns))?;
         }
@@ -387,7 +390,7 @@ impl LoadGenerator {
     }
 
     /// Sends the publishes that are due. Returns true if the run is over.
-    fn publish(&mut self) -> Result<bool, String> {
+    fn publish(&mut self) -> Result<bool> {
         let is_answered = self.is_answered();
         let Self { clients, context, plan, .. } = self;
         if context.traffic.release(context.watch.now_ns(), is_answered) {
@@ -401,17 +404,17 @@ impl LoadGenerator {
         }
         for index in 0..plan.pattern.publishers() {
             let done = self.clients[index].flush();
-            done.map_err(|error| self.failure(index, &error))?;
+            done.map_err(|error| self.failure(index, error))?;
         }
         Ok(false)
     }
 
     /// Counts what is missing as lost.
-    fn give_up(&mut self) -> Result<(), String> {
+    fn give_up(&mut self) -> Result<()> {
         let Context { traffic, tally, .. } = &mut self.context;
         if traffic.awaited() == 0 {
-            let error = format!("a publish was not acknowledged within {} s", STALLED_NS / 1_000_000_000);
-            return Err(self.failure(0, &error));
+            let error = anyhow!("a publish was not acknowledged within {} s", STALLED_NS / 1_000_000_000);
+            return Err(self.failure(0, error));
         }
         self.clients.iter().for_each(|client| client.count_missing(traffic, tally));
         Ok(())
@@ -436,14 +439,14 @@ impl LoadGenerator {
     ///
     /// # Errors
     /// As those of [`Self::run`].
-    pub fn idle(&mut self, input: BorrowedFd<'_>) -> Result<(), String> {
+    pub fn idle(&mut self, input: BorrowedFd<'_>) -> Result<()> {
         loop {
             let timeout = self.timeout(None);
             let mut ready =
                 [PollFd::from_borrowed_fd(input, PollFlags::IN), PollFd::new(&self.epoll, PollFlags::IN)];
             match poll(&mut ready, timeout.as_ref()) {
                 Ok(_) | Err(Errno::INTR) => {}
-                Err(error) => return Err(format!("can't wait: {}", std::io::Error::from(error))),
+                Err(error) => bail!("can't wait: {}", std::io::Error::from(error)),
             }
             if !ready[0].revents().is_empty() {
                 return Ok(());
@@ -461,12 +464,12 @@ impl LoadGenerator {
     }
 
     /// Waits for sockets and timers, at most until `end_ns`, and handles their events.
-    fn turn(&mut self, end_ns: Option<u64>) -> Result<(), String> {
+    fn turn(&mut self, end_ns: Option<u64>) -> Result<()> {
         let timeout = self.timeout(end_ns);
         self.events.clear();
         match epoll::wait(&self.epoll, spare_capacity(&mut self.events), timeout.as_ref()) {
             Ok(_) | Err(Errno::INTR) => {}
-            Err(error) => return Err(format!("can't wait: {}", std::io::Error::from(error))),
+            Err(error) => bail!("can't wait: {}", std::io::Error::from(error)),
         }
         self.context.now_ms = self.context.watch.now_ns() / 1_000_000;
         self.context.is_drained = self.events.len() < EVENTS_MAX;
@@ -475,7 +478,7 @@ impl LoadGenerator {
             let flags = self.events[at].flags;
             let data = self.events[at].data;
             let index = data.u64() as usize;
-            self.event(index, flags).map_err(|error| self.failure(index, &error))?;
+            self.event(index, flags).map_err(|error| self.failure(index, error))?;
         }
         while let Some(due) = self.context.timers.pop(self.context.now_ms) {
             let (Due::Ack(index) | Due::Heartbeat(index)) = due;
@@ -484,12 +487,12 @@ impl LoadGenerator {
                 Due::Ack(_) => client.ack_timer(&mut self.context),
                 Due::Heartbeat(_) => client.heartbeat_timer(&mut self.context),
             }
-            .map_err(|error| self.failure(index as usize, &error))?;
+            .map_err(|error| self.failure(index as usize, error))?;
         }
         Ok(())
     }
 
-    fn event(&mut self, index: usize, flags: epoll::EventFlags) -> Result<(), String> {
+    fn event(&mut self, index: usize, flags: epoll::EventFlags) -> Result<()> {
         use epoll::EventFlags as Flags;
         // It may have disconnected since the event was fetched.
         let Some(client) = self.clients.get_mut(index) else { return Ok(()) };

@@ -13,11 +13,11 @@ pub use layout::{BASE_PORTS, FEW_SHARDS, IN_MEMORY, LINKS_BRIDGE, Layout, NODES,
 pub use network::Network;
 pub use nodes::Nodes;
 
-use super::Failure;
 use super::admin_client::Question;
+use anyhow::{Result, anyhow, bail};
+use multibeam_node::http::types::{BootstrapRequest, Readiness, ReadinessRequest, StatusRequest};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use serde_json::json;
 use std::time::Duration;
 
 /// Interval at which the nodes are polled.
@@ -27,16 +27,16 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 ///
 /// # Errors
 /// A node has exited, or the nodes take longer than `timeout`. The folder is then kept for its logs.
-pub async fn begin(layout: &Layout, nodes: &mut Nodes<'_>, timeout: Duration) -> Result<String, Failure> {
+pub async fn begin(layout: &Layout, nodes: &mut Nodes<'_>, timeout: Duration) -> Result<String> {
     let mut last = String::new();
     let begun = tokio::time::timeout(timeout, async {
         loop {
             if let Some(ended) = nodes.ended() {
-                return Err(ended);
+                bail!(ended);
             }
             match attempt(layout).await {
                 Ok(cluster) => return Ok(cluster),
-                Err(why) => last = why,
+                Err(why) => last = format!("{why:#}"),
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
@@ -46,12 +46,12 @@ pub async fn begin(layout: &Layout, nodes: &mut Nodes<'_>, timeout: Duration) ->
         layout.keep();
         let seconds = timeout.as_secs_f64();
         let folder = layout.folder.display();
-        Err(format!("the cluster was not ready after {seconds} s ({last}); see the logs in {folder}"))
+        Err(anyhow!("the cluster was not ready after {seconds} s ({last}); see the logs in {folder}"))
     };
-    Ok(begun.unwrap_or_else(|_| late())?)
+    begun.unwrap_or_else(|_| late())
 }
 
-/// The fields of `GET /cluster` that are needed here.
+/// The fields of `GET /cluster` that are needed here. The nodes may run another build, whose other fields differ.
 #[derive(Deserialize)]
 struct Joined {
     cluster: String,
@@ -59,24 +59,24 @@ struct Joined {
 }
 
 /// Returns the id of the cluster if all nodes have joined it and are ready, or else what is missing.
-async fn attempt(layout: &Layout) -> Result<String, String> {
+async fn attempt(layout: &Layout) -> Result<String> {
     let place = &layout.places[0];
     let first = layout.places[0].admin;
-    let begin = Question::Change("/cluster/bootstrap", json!({}));
+    let begin = Question::of(&BootstrapRequest {});
     let cluster = layout.ask(place, &begin).await?.good(first)?;
     for place in layout.initial() {
-        let answer = layout.ask(place, &Question::Look("/readyz")).await?;
+        let answer = layout.ask(place, &Question::of(&ReadinessRequest {})).await?;
         if !answer.is_good() {
-            let why = answer.word("why").unwrap_or_default();
-            return Err(format!("node {} is not ready: {why}", place.links));
+            let why = answer.body().map(|readiness: Readiness| readiness.why).unwrap_or_default();
+            bail!("node {} is not ready: {why}", place.links);
         }
     }
-    let status = layout.ask(place, &Question::Look("/cluster")).await?;
+    let status = layout.ask(place, &Question::of(&StatusRequest {})).await?;
     let status: Joined = status.json(first)?;
     let joined = status.members.len();
     let all = layout.initial().len();
     if joined < all {
-        return Err(format!("{joined} of {all} nodes have joined"));
+        bail!("{joined} of {all} nodes have joined");
     }
     debug_assert!(cluster.contains(&status.cluster), "{cluster}");
     Ok(status.cluster)

@@ -1,16 +1,19 @@
 //! `multibeam mark-restored`: the step that makes it safe to restore all nodes from snapshots of their volumes.
 
-use super::Failure;
-use super::admin_client::print_answer;
+use crate::output::print_result;
+use anyhow::{Result, anyhow};
 use clap::Args;
 use multibeam_node::config::{NodeConfig, Overrides};
 use multibeam_node::linux::os::OsPlatform;
 use multibeam_node::restore;
-use serde_json::json;
+use serde::Serialize;
 use std::path::PathBuf;
 
-const EXAMPLES: &str = "Without this step, a restored cluster gives the positions of lost messages to new ones, and subscribers miss those without a gap.
-With it, each partition on disk keeps its messages in a new generation. Subscribers get a gap, and go on from their
+const EXAMPLES: &str =
+    "Without this step, a restored cluster gives the positions of lost messages to new ones, and subscribers \
+     miss those without a gap.
+With it, each partition on disk keeps its messages in a new generation. Subscribers get a gap, \
+    and go on from their
 cursors.
 
 Examples:
@@ -31,18 +34,25 @@ pub(super) struct MarkRestoredArgs {
     json: bool,
 }
 
-pub(super) fn mark_restored(args: &MarkRestoredArgs) -> Result<(), Failure> {
+/// The output of `--json`.
+#[derive(Serialize)]
+struct Marked {
+    /// The number of partitions of which the directory has messages.
+    partitions: usize,
+}
+
+pub(super) fn mark_restored(args: &MarkRestoredArgs) -> Result<()> {
     let mut overrides = Overrides::default();
     if let Some(path) = &args.data_dir {
         overrides.set("--data-dir", "data_dir", path)?;
     }
-    let config = NodeConfig::load(args.config.as_deref(), overrides, |name| std::env::var_os(name))
-        .map_err(|error| error.to_string())?;
-    let platform = OsPlatform::open(&config.data_dir).map_err(|error| error.to_string())?;
-    let partitions = restore::mark_restored(&platform, &config).map_err(|error| error.to_string())?;
-    print_answer(&format!("{}\n", json!({ "partitions": partitions })), args.json, |_| {
+    let config = NodeConfig::load(args.config.as_deref(), overrides, |name| std::env::var_os(name))?;
+    let platform = OsPlatform::open(&config.data_dir)?;
+    let partitions = restore::mark_restored(&platform, &config).map_err(|error| anyhow!("{error}"))?;
+    print_result(&Marked { partitions }, args.json, || {
         format!(
-            "marked {} as restored; it has messages of {partitions} partitions\nMark all other nodes too before you start any of them.\n",
+            "marked {} as restored; it has messages of {partitions} partitions\nMark all other nodes too \
+             before you start any of them.\n",
             config.data_dir.display()
         )
     });

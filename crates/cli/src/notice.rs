@@ -1,10 +1,10 @@
 //! `multibeam notice`: sends a message to all clients of a node, through its admin server.
 
-use super::Failure;
-use super::admin_client::{AdminArgs, Question, ask, print_answer};
+use super::admin_client::{AdminArgs, ask};
 use super::values::topic;
+use anyhow::Result;
 use clap::Args;
-use serde_json::json;
+use multibeam_node::http::types::NoticeRequest;
 
 const EXAMPLES: &str = "Examples:
   multibeam notice '$notice.news' 'maintenance at 22:00'
@@ -25,11 +25,8 @@ pub(super) struct NoticeArgs {
     json: bool,
 }
 
-pub(super) fn notice(args: &NoticeArgs) -> Result<(), Failure> {
+pub(super) fn notice(args: &NoticeArgs) -> Result<()> {
     let NoticeArgs { topic, text, admin, json } = args;
-    let answer = ask(admin, &Question::Change("/publish", json!({ "topic": topic, "text": text })))?;
-    print_answer(&answer, *json, |receipt| {
-        format!("stored in {topic} at {}\n", receipt["position"].as_str().unwrap_or_default())
-    });
-    Ok(())
+    let reply = ask(admin, &NoticeRequest { topic: topic.clone(), text: text.clone() })?;
+    reply.print(*json, |receipt| format!("stored in {topic} at {}\n", receipt.position))
 }

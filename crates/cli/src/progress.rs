@@ -1,6 +1,6 @@
 //! Progress bar on stderr, if that is a terminal.
 
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressState, ProgressStyle};
+use indicatif::{ProgressDrawTarget, ProgressState, ProgressStyle};
 use std::fmt::Write;
 use std::io::{IsTerminal, stderr};
 
@@ -8,19 +8,24 @@ const DRAWS_PER_SECOND: u8 = 5;
 
 /// A progress bar; hidden without a terminal.
 #[derive(Debug)]
-pub(super) struct Progress {
-    bar: Option<ProgressBar>,
+pub(super) struct ProgressBar {
+    bar: Option<indicatif::ProgressBar>,
 }
 
-impl Progress {
-    /// `len`: number of steps, if known.
-    pub(super) fn new(wanted: bool, len: Option<u64>) -> Self {
-        let long = len.is_none_or(|len| len > 1);
-        if !wanted || !long || !stderr().is_terminal() {
-            return Self { bar: None };
+impl ProgressBar {
+    /// A bar that is never drawn.
+    pub(super) const fn hidden() -> Self {
+        Self { bar: None }
+    }
+
+    /// `len` is the number of steps. Without it, a spinner takes the place of the bar.
+    pub(super) fn new(len: Option<u64>) -> Self {
+        let is_long = len.is_none_or(|len| len > 1);
+        if !is_long || !stderr().is_terminal() {
+            return Self::hidden();
         }
         let target = ProgressDrawTarget::stderr_with_hz(DRAWS_PER_SECOND);
-        let bar = ProgressBar::with_draw_target(len, target);
+        let bar = indicatif::ProgressBar::with_draw_target(len, target);
         let template = match len {
             Some(_) => "{bar:30} {pos}/{len}, {rate}, {eta} left",
             None => "{spinner} {pos}, {rate}",
@@ -34,21 +39,21 @@ impl Progress {
         Self { bar: Some(bar) }
     }
 
-    pub(super) fn at(&self, done: u64) {
+    pub(super) fn set_position(&self, done: u64) {
         if let Some(bar) = &self.bar {
             bar.set_position(done);
         }
     }
 
     /// Prints a permanent line above the progress bar.
-    pub(super) fn above(&self, line: &str) {
+    pub(super) fn print_above(&self, line: &str) {
         match &self.bar {
             Some(bar) => bar.suspend(|| eprintln!("{line}")),
             None => eprintln!("{line}"),
         }
     }
 
-    pub(super) fn end(&self) {
+    pub(super) fn clear(&self) {
         if let Some(bar) = &self.bar {
             bar.finish_and_clear();
         }

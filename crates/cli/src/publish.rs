@@ -5,7 +5,9 @@ mod report;
 mod source;
 
 use super::stop::{Stop, Stopper};
-use super::{ClientArgs, Failure, config, connected, follow, run_client, values};
+use super::{ClientArgs, config, connected, follow, run_client, values};
+use crate::usage_error;
+use anyhow::{Result, bail};
 use clap::{ArgGroup, Args};
 use multibeam_client::{Client, Publish, PublishError, Published, Publishing, State};
 use multibeam_wire::limits::{KEY_BYTES_MAX, KEYS_MAX};
@@ -35,7 +37,8 @@ const EXAMPLES: &str = "Examples:
   tail -f web1.log | multibeam pub log.web1 -
   multibeam pub chat.7.text --file old.txt --json --quiet
 
-With --json, one line is printed for each message and topic, in order: a receipt or an error, in the same form as in the
+With --json, one line is printed for each message and topic, in order: a receipt or an error, in \
+    the same form as in the
 HTTP API. The exit code is 0 only if every message is stored.";
 
 #[derive(Debug, Args)]
@@ -57,7 +60,12 @@ pub(super) struct PublishArgs {
     #[arg(long, value_name = "FILE", group = "messages")]
     file: Option<PathBuf>,
     /// Publish BODY N times.
-    #[arg(long, value_name = "N", conflicts_with_all = ["stdin", "file"], value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(
+        long,
+        value_name = "N",
+        conflicts_with_all = ["stdin", "file"],
+        value_parser = clap::value_parser!(u64).range(1..)
+    )]
     count: Option<u64>,
     /// Publish at most R messages per second.
     #[arg(long, value_name = "R", value_parser = values::rate)]
@@ -95,7 +103,7 @@ struct Target {
 
 impl Target {
     /// Validates topic, keys and headers.
-    fn new(args: &PublishArgs) -> Result<Self, Failure> {
+    fn new(args: &PublishArgs) -> Result<Self> {
         let PublishArgs { topic, keys, ttl, headers, last_value, .. } = args;
         if keys.is_empty() {
             let advice = if topic.contains('*') {
@@ -104,10 +112,10 @@ impl Target {
                 ""
             };
             values::topic(topic)
-                .map_err(|error| Failure::Usage(format!("invalid topic {topic:?}: {error}{advice}")))?;
+                .map_err(|error| usage_error(format!("invalid topic {topic:?}: {error}{advice}")))?;
         }
         if keys.len() > KEYS_MAX {
-            return Err(Failure::Usage(format!(
+            return Err(usage_error(format!(
                 "--keys allows at most {KEYS_MAX} keys, but {} were given",
                 keys.len()
             )));
@@ -115,16 +123,16 @@ impl Target {
         let mut filled = String::new();
         for key in keys {
             if key.len() > KEY_BYTES_MAX {
-                return Err(Failure::Usage(format!(
+                return Err(usage_error(format!(
                     "the key {key:?} is too long; the limit is {KEY_BYTES_MAX} bytes"
                 )));
             }
             fill_template(topic, key, &mut filled)
-                .map_err(|error| Failure::Usage(format!("topic {topic:?} with the key {key:?}: {error}")))?;
+                .map_err(|error| usage_error(format!("topic {topic:?} with the key {key:?}: {error}")))?;
         }
         Headers::encode(headers.iter().map(|(name, value)| (name.as_str(), value.as_str())), &mut Vec::new())
             .check()
-            .map_err(|error| Failure::Usage(format!("--header: {error}")))?;
+            .map_err(|error| usage_error(format!("--header: {error}")))?;
         Ok(Self {
             topic: topic.clone(),
             keys: keys.clone(),
@@ -165,7 +173,7 @@ impl Target {
     }
 }
 
-pub(super) fn publish(args: &PublishArgs) -> Result<(), Failure> {
+pub(super) fn publish(args: &PublishArgs) -> Result<()> {
     let target = Target::new(args)?;
     run_client(async {
         let stopper = Stopper::new(args.client.timeout)?;
@@ -181,12 +189,12 @@ pub(super) fn publish(args: &PublishArgs) -> Result<(), Failure> {
     })
 }
 
-fn source(args: &PublishArgs) -> Result<Source, Failure> {
+fn source(args: &PublishArgs) -> Result<Source> {
     match (&args.body, &args.file) {
         (_, Some(file)) => Source::file(file),
         (Some(body), None) if body != "-" => Ok(Source::repeated(body, args.count.unwrap_or(1))),
         (Some(_) | None, None) if args.count.is_some() => {
-            Err(Failure::Usage("--count needs a BODY; it can't be used with standard input".to_owned()))
+            Err(usage_error("--count needs a BODY; it can't be used with standard input"))
         }
         (Some(_) | None, None) => Ok(Source::stdin()),
     }
@@ -226,10 +234,10 @@ enum Next {
 }
 
 impl Sender<'_> {
-    async fn run(mut self, mut source: Source, mut stopper: Stopper) -> Result<(), Failure> {
+    async fn run(mut self, mut source: Source, mut stopper: Stopper) -> Result<()> {
         tokio::select! {
             biased;
-            stop = stopper.stopped() => return Err(Failure::Failed(format!("{stop} before the node had answered"))),
+            stop = stopper.stopped() => bail!("{stop} before the node had answered"),
             connected = connected(&self.client) => connected?,
         }
         let losses = self.client.clone();

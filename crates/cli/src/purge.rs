@@ -1,10 +1,10 @@
 //! `multibeam purge`: removes the retained messages and the last value of a topic.
 
-use super::Failure;
-use super::admin_client::{AdminArgs, Question, ask, print_answer};
+use super::admin_client::{AdminArgs, ask};
 use super::values::topic;
+use anyhow::Result;
 use clap::Args;
-use serde_json::json;
+use multibeam_node::http::types::PurgeRequest;
 
 const EXAMPLES: &str = "Examples:
   multibeam purge user.42.msg
@@ -23,14 +23,8 @@ pub(super) struct PurgeArgs {
     json: bool,
 }
 
-pub(super) fn purge(args: &PurgeArgs) -> Result<(), Failure> {
+pub(super) fn purge(args: &PurgeArgs) -> Result<()> {
     let PurgeArgs { topic, admin, json } = args;
-    let answer = ask(admin, &Question::Change("/v1/purge", json!({ "topic": topic })))?;
-    print_answer(&answer, *json, |receipt| {
-        format!(
-            "purged the messages of {topic} before {}\n",
-            receipt["position"].as_str().unwrap_or_default()
-        )
-    });
-    Ok(())
+    let reply = ask(admin, &PurgeRequest { topic: topic.clone() })?;
+    reply.print(*json, |receipt| format!("purged the messages of {topic} before {}\n", receipt.position))
 }

@@ -1,8 +1,10 @@
 //! `multibeam ready`: the readiness check as a command, for containers without `curl`.
 
-use super::admin_client::{AdminArgs, Question};
-use super::{Failure, run_client, values};
+use super::admin_client::AdminArgs;
+use super::{run_client, values};
+use anyhow::{Result, anyhow};
 use clap::Args;
+use multibeam_node::http::types::{Readiness, ReadinessRequest};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -22,23 +24,23 @@ pub(super) struct ReadyArgs {
     admin: AdminArgs,
 }
 
-pub(super) fn ready(args: &ReadyArgs) -> Result<(), Failure> {
+pub(super) fn ready(args: &ReadyArgs) -> Result<()> {
     run_client(async {
         let deadline = Instant::now() + args.wait.unwrap_or_default();
         loop {
             match check(&args.admin).await {
                 Err(_) if Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
-                result => return Ok(result?),
+                result => return result,
             }
         }
     })
 }
 
-async fn check(admin: &AdminArgs) -> Result<(), String> {
+async fn check(admin: &AdminArgs) -> Result<()> {
     let node = admin.address();
-    let answer = admin.request(&Question::Look("/readyz")).await?;
-    match answer.word("why") {
-        Some(why) if !answer.is_good() => Err(format!("{node} is not ready: {why}")),
+    let answer = admin.request(&ReadinessRequest {}).await?;
+    match answer.body() {
+        Some(Readiness { why, .. }) if !answer.is_good() => Err(anyhow!("{node} is not ready: {why}")),
         Some(_) | None => answer.good(node).map(drop),
     }
 }

@@ -1,21 +1,26 @@
 //! `multibeam restore`: checks a backup of either kind, or starts a cluster from it.
 
-use super::Failure;
-use super::admin_client::{AdminArgs, Question, ask, print_answer};
+use super::admin_client::{AdminArgs, ask};
 use super::backup::{STANDARD, check_complete};
 use super::classes::apply::confirm_discarding;
-use super::progress::Progress;
+use super::progress::ProgressBar;
+use crate::output::print_result;
+use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
 use multibeam_node::config::{NodeConfig, Overrides};
+use multibeam_node::control::RestoreReport;
+use multibeam_node::http::types::StatusRequest;
 use multibeam_node::linux::os::OsPlatform;
 use multibeam_node::restore::{self, BackupFile};
 use multibeam_proto::cluster::metadata::Backup;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::path::{Path, PathBuf};
 
-const EXAMPLES: &str = "A backup with messages is loaded into the empty data directory of a stopped node. One that was written with
+const EXAMPLES: &str =
+    "A backup with messages is loaded into the empty data directory of a stopped node. One \
+     that was written with
 --metadata-only is loaded into a running node.
 
 Examples:
@@ -50,11 +55,24 @@ pub(super) struct RestoreArgs {
     json: bool,
 }
 
-pub(super) fn restore(args: &RestoreArgs) -> Result<(), Failure> {
+/// The one field that the backups of all versions have. It is read first, so that a newer backup is not reported as malformed.
+#[derive(Deserialize)]
+struct Versioned {
+    format: u32,
+}
+
+/// The output of `--check --json` for a backup without messages.
+#[derive(Serialize)]
+struct MetadataCounts {
+    classes: usize,
+    revocations: usize,
+}
+
+pub(super) fn restore(args: &RestoreArgs) -> Result<()> {
     let mut backups = Vec::new();
     for path in &args.files {
         let file = path.display().to_string();
-        let failed = |error| format!("can't restore {file}: {error}");
+        let failed = |error| anyhow!("can't restore {file}: {error}");
         let mut input = open(path).map_err(failed)?;
         if input.fill_buf().map_err(failed)?.starts_with(b"{") {
             restore_metadata(args, &file, input)?;
@@ -77,38 +95,37 @@ fn open(path: &Path) -> io::Result<Input> {
     Ok(Box::new(BufReader::new(File::open(path)?)))
 }
 
-fn check_messages(args: &RestoreArgs, file: &str, backup: BackupFile<Input>) -> Result<(), Failure> {
-    let progress = Progress::new(true, None);
-    let checked = backup.check(|messages| progress.at(messages));
-    progress.end();
-    let counts = checked.map_err(|error| error.to_string())?;
-    print_answer(&format!("{}\n", json!(counts)), args.json, |_| {
-        format!("{file} is intact, and has {counts}\n")
-    });
+fn check_messages(args: &RestoreArgs, file: &str, backup: BackupFile<Input>) -> Result<()> {
+    let progress = ProgressBar::new(None);
+    let checked = backup.check(|messages| progress.set_position(messages));
+    progress.clear();
+    let counts = checked.map_err(|error| anyhow!("{error}"))?;
+    print_result(&counts, args.json, || format!("{file} is intact, and has {counts}\n"));
     check_complete(counts)
 }
 
-fn restore_messages(args: &RestoreArgs, backups: Vec<BackupFile<Input>>) -> Result<(), Failure> {
+fn restore_messages(args: &RestoreArgs, backups: Vec<BackupFile<Input>>) -> Result<()> {
     if args.admin.names_node() {
-        return Err("a backup with messages can't be loaded into a running node; stop the node, and name its empty data directory \
-            with --config or --data-dir instead of --admin"
-            .to_owned().into());
+        bail!(
+            "a backup with messages can't be loaded into a running node; stop the node, and name its empty \
+             data directory with --config or --data-dir instead of --admin"
+        );
     }
     let mut overrides = Overrides::default();
     if let Some(path) = &args.data_dir {
         overrides.set("--data-dir", "data_dir", path)?;
     }
-    let config = NodeConfig::load(args.config.as_deref(), overrides, |name| std::env::var_os(name))
-        .map_err(|error| error.to_string())?;
-    let platform = OsPlatform::open(&config.data_dir).map_err(|error| error.to_string())?;
-    let progress = Progress::new(true, None);
-    let restored = restore::restore(&platform, &config, backups, |messages| progress.at(messages));
-    progress.end();
-    let counts = restored.map_err(|error| error.to_string())?;
-    print_answer(&format!("{}\n", json!(counts)), args.json, |_| {
+    let config = NodeConfig::load(args.config.as_deref(), overrides, |name| std::env::var_os(name))?;
+    let platform = OsPlatform::open(&config.data_dir)?;
+    let progress = ProgressBar::new(None);
+    let restored = restore::restore(&platform, &config, backups, |messages| progress.set_position(messages));
+    progress.clear();
+    let counts = restored.map_err(|error| anyhow!("{error}"))?;
+    print_result(&counts, args.json, || {
         let warning = "The other partitions are in none of the backups, and begin empty.\n";
         format!(
-            "restored {counts} into {}\n{}Start this node, and then any other nodes with empty data directories. Do not restore on those too.\n",
+            "restored {counts} into {}\n{}Start this node, and then any other nodes with empty data \
+             directories. Do not restore on those too.\n",
             config.data_dir.display(),
             if counts.is_partial() { warning } else { "" }
         )
@@ -117,43 +134,38 @@ fn restore_messages(args: &RestoreArgs, backups: Vec<BackupFile<Input>>) -> Resu
 }
 
 /// Checks a backup of the topic classes and revocations, and loads it into a running node unless the check is all that is wanted.
-fn restore_metadata(args: &RestoreArgs, file: &str, input: Input) -> Result<(), Failure> {
-    let text = io::read_to_string(input).map_err(|error| format!("can't read {file}: {error}"))?;
-    let fields: Value = serde_json::from_str(&text).unwrap_or_default();
-    if let Some(format) = fields["format"].as_u64().and_then(|format| format.try_into().ok()) {
-        Backup::check_format(format).map_err(|error| format!("can't restore {file}: {error}"))?;
+fn restore_metadata(args: &RestoreArgs, file: &str, input: Input) -> Result<()> {
+    let text = io::read_to_string(input).with_context(|| format!("can't read {file}"))?;
+    if let Ok(Versioned { format }) = serde_json::from_str(&text) {
+        Backup::check_format(format).with_context(|| format!("can't restore {file}"))?;
     }
     let backup: Backup = serde_json::from_str(&text).map_err(|error| {
-        format!("{file} is not a backup ({error}); 'multibeam backup --metadata-only' writes one")
+        anyhow!("{file} is not a backup ({error}); 'multibeam backup --metadata-only' writes one")
     })?;
-    backup.verify().map_err(|error| format!("can't restore {file}: {error}"))?;
+    backup.verify().map_err(|error| anyhow!("can't restore {file}: {error}"))?;
     if args.check {
-        let counts = json!({ "classes": backup.classes.len(), "revocations": backup.revocations.len() });
-        print_answer(&format!("{counts}\n"), args.json, |_| {
-            format!(
-                "{file} is intact, and has {} topic classes and {} revocations\n",
-                counts["classes"], counts["revocations"]
-            )
+        let classes = backup.classes.len();
+        let revocations = backup.revocations.len();
+        print_result(&MetadataCounts { classes, revocations }, args.json, || {
+            format!("{file} is intact, and has {classes} topic classes and {revocations} revocations\n")
         });
         return Ok(());
     }
     if args.files.len() > 1 || args.config.is_some() || args.data_dir.is_some() {
-        return Err(format!("{file} has no messages, so it is restored alone and into a running node; name that node with --admin").into());
+        bail!(
+            "{file} has no messages, so it is restored alone and into a running node; name \
+             that node with --admin"
+        );
     }
-    let status: Value =
-        serde_json::from_str(&ask(&args.admin, &Question::Look("/cluster"))?).unwrap_or_default();
-    if !args.yes && status["cluster"] != "" {
+    let status = ask(&args.admin, &StatusRequest {})?;
+    if !args.yes && !status.decode()?.cluster.is_empty() {
         confirm_discarding(&args.admin, &backup.classes)?;
     }
-    let answer = ask(&args.admin, &Question::Change("/cluster/restore", json!(backup)))?;
-    print_answer(&answer, args.json, |answer| {
-        let cluster = answer["cluster"].as_str().unwrap_or_default();
-        let verb = if answer["created"] == true { "created with" } else { "updated with" };
-        let classes = &answer["classes"];
-        let revocations = &answer["revocations"];
+    ask(&args.admin, &backup)?.print(args.json, |RestoreReport { cluster, created, classes, revocations }| {
+        let verb = if created { "created with" } else { "updated with" };
         format!(
-            "cluster {cluster} {verb} the {classes} topic classes and {revocations} revocations of the backup\n"
+            "cluster {cluster} {verb} the {classes} topic classes and {revocations} \
+             revocations of the backup\n"
         )
-    });
-    Ok(())
+    })
 }

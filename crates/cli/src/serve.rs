@@ -2,11 +2,12 @@
 
 use super::log::LogArgs;
 use super::values;
+use anyhow::{Context as _, Result, anyhow};
 use clap::Args;
 use multibeam_node::Ready;
 use multibeam_node::config::{
-    CertificateSource, LISTEN_DEFAULT, NodeConfig, Overrides, Reload, SHARDS, TlsSettings, self_signed,
-    unknown_variables,
+    CertificateSource, LISTEN_DEFAULT, LoadError, NodeConfig, Overrides, Reload, SHARDS, TlsSettings,
+    self_signed, unknown_variables,
 };
 use multibeam_node::linux::os::is_shard;
 use multibeam_node::run::reachable;
@@ -68,26 +69,27 @@ pub(super) struct ServeArgs {
     log: LogArgs,
 }
 
-fn shards(text: &str) -> Result<usize, String> {
+fn shards(text: &str) -> Result<usize> {
     let low = SHARDS.start();
     let high = SHARDS.end();
     text.parse()
         .ok()
         .filter(|shards| SHARDS.contains(shards))
-        .ok_or_else(|| format!("expected a number from {low} to {high}"))
+        .with_context(|| format!("expected a number from {low} to {high}"))
 }
 
-fn assignment(text: &str) -> Result<(String, String), String> {
+fn assignment(text: &str) -> Result<(String, String)> {
     let (key, value) =
-        text.split_once('=').ok_or("expected KEY=VALUE, such as limits.stop_deadline_ms=500")?;
+        text.split_once('=').context("expected KEY=VALUE, such as limits.stop_deadline_ms=500")?;
     Overrides::default().set("--set", key, value)?;
     Ok((key.to_owned(), value.to_owned()))
 }
 
 impl ServeArgs {
     /// The settings of the file, the environment and these options.
-    pub(super) fn settings(&self) -> Result<NodeConfig, String> {
-        let keys = (!self.token_key.is_empty()).then(|| serde_json::json!(self.token_key).to_string());
+    pub(super) fn settings(&self) -> Result<NodeConfig> {
+        let keys =
+            (!self.token_key.is_empty()).then(|| serde_json::Value::from(self.token_key.clone()).to_string());
         let short_forms = [
             ("--listen", "listen", self.listen.map(|address| address.to_string())),
             ("--admin", "admin", self.admin.map(|address| address.to_string())),
@@ -103,13 +105,12 @@ impl ServeArgs {
         for (key, value) in &self.set {
             overrides.set("--set", key, value)?;
         }
-        NodeConfig::load(self.config.as_deref(), overrides, |name| std::env::var_os(name))
-            .map_err(|error| error.to_string())
+        Ok(NodeConfig::load(self.config.as_deref(), overrides, |name| std::env::var_os(name))?)
     }
 
     /// As [`ServeArgs::settings`], with the self-signed certificate, which may have to be created. It logs unsafe
     /// settings, at the start and at each reload.
-    fn node_config(&self) -> Result<NodeConfig, String> {
+    fn node_config(&self) -> Result<NodeConfig> {
         let mut config = self.settings()?;
         config.cluster.discards = self.discard;
         if self.tls_self_signed {
@@ -123,24 +124,24 @@ impl ServeArgs {
     }
 }
 
-pub(super) fn serve(args: ServeArgs) -> Result<(), String> {
-    args.log.install()?;
+pub(super) fn serve(args: ServeArgs) -> Result<()> {
+    args.log.install().map_err(|error| anyhow!(error))?;
     if args.with_parent {
-        set_parent_process_death_signal(Some(Signal::TERM))
-            .map_err(|error| format!("can't watch the parent process: {error}"))?;
+        set_parent_process_death_signal(Some(Signal::TERM)).context("can't watch the parent process")?;
     }
     for warning in unknown_variables(std::env::vars_os().map(|(name, _)| name)) {
         tracing::warn!("{warning}");
     }
     let mut config = args.node_config()?;
-    config.reload = Some(Reload { load: Arc::new(move || args.node_config()), requested: Arc::default() });
+    let load = move || args.node_config().map_err(|error| LoadError::from(format!("{error:#}")));
+    config.reload = Some(Reload { load: Arc::new(load), requested: Arc::default() });
     end_on_panic();
     let announced = config.clone();
     let announce = move |ready: &Ready| {
         // Ignore the error if standard output is closed.
         let _ = std::io::stdout().write_all(announcement(ready, &announced).as_bytes());
     };
-    multibeam_server::serve(config, Box::new(announce))
+    Ok(multibeam_server::serve(config, Box::new(announce))?)
 }
 
 /// Makes a panic end the process. Tokio would end only the task, and a node without its heartbeat or lease task looks
@@ -171,7 +172,8 @@ fn announcement(ready: &Ready, config: &NodeConfig) -> String {
     let links =
         if links == multibeam_node::run::NO_LINKS { String::new() } else { format!("  links    {links}\n") };
     let api = config.api.map(|api| format!("  api      http://{}\n", reachable(api))).unwrap_or_default();
-    let further: String = config.listeners.iter().map(|it| format!("  listener {}\n", it.address)).collect();
+    let further: String =
+        config.listeners.iter().map(|listener| format!("  listener {}\n", listener.address)).collect();
     let server = reachable(*listening);
     let server = if server == LISTEN_DEFAULT { String::new() } else { format!(" --server {server}") };
     let command = command_name();
@@ -179,7 +181,8 @@ fn announcement(ready: &Ready, config: &NodeConfig) -> String {
     let needs_token = config.auth.policy.anonymous.is_none();
     let token = if needs_token {
         format!(
-            "this node requires a token: set MULTIBEAM_TOKEN before you run these commands; see '{command} token --help'\n"
+            "this node requires a token: set MULTIBEAM_TOKEN before you run these commands; see \
+             '{command} token --help'\n"
         )
     } else {
         String::new()
@@ -231,10 +234,8 @@ mod tests {
         let ended = again.output().unwrap();
         let message = String::from_utf8(ended.stderr).unwrap();
         assert_eq!(ended.status.signal(), Some(Signal::ABORT.as_raw()), "{message}");
-        assert!(
-            message.contains("injected in a shard") && message.contains("injected in a task"),
-            "{message}"
-        );
+        assert!(message.contains("injected in a shard"), "{message}");
+        assert!(message.contains("injected in a task"), "{message}");
     }
 
     fn panic_in_a_shard_and_in_a_task() {

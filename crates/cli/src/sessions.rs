@@ -1,14 +1,17 @@
 //! `multibeam sessions`: lists, shows and deletes the persistent sessions of MQTT through the admin server of a node.
 
-use super::Failure;
-use super::admin_client::{AdminArgs, Question, ask, print_answer};
+use super::admin_client::{AdminArgs, ask};
 use super::table::table;
-use super::why::{items, silent, text};
+use crate::output::{escaped, silent};
+use anyhow::Result;
 use clap::{Args, Subcommand};
-use serde_json::Value;
+use multibeam_node::http::types::{Backlog, DeleteSessionRequest, Session, Sessions, SessionsRequest};
 
-const LIST_EXAMPLES: &str = "The name of a session is its client id, or SUBJECT/CLIENT-ID if its client has a subject. 'unread' counts the
-retained messages that wait for the session. A number with '<=' is an upper bound, because it may also count messages of
+const LIST_EXAMPLES: &str =
+    "The name of a session is its client id, or SUBJECT/CLIENT-ID if its client has a \
+     subject. 'unread' counts the
+retained messages that wait for the session. A number with '<=' is an upper bound, because it may \
+    also count messages of
 other topics. For a connected client, the numbers are those of its last save, which may be five seconds ago.
 
 Examples:
@@ -16,7 +19,9 @@ Examples:
   multibeam sessions panel
   multibeam sessions plant-7/ --json";
 
-const DELETE_EXAMPLES: &str = "A client that is connected is disconnected, and its will is discarded. It gets a new session when it returns.
+const DELETE_EXAMPLES: &str =
+    "A client that is connected is disconnected, and its will is discarded. It gets a new \
+     session when it returns.
 
 Examples:
   multibeam sessions delete panel
@@ -57,67 +62,59 @@ struct DeleteArgs {
     json: bool,
 }
 
-pub(super) fn sessions(args: &SessionsArgs) -> Result<(), Failure> {
+pub(super) fn sessions(args: &SessionsArgs) -> Result<()> {
     if let Some(SessionsCommand::Delete(DeleteArgs { session, admin, json })) = &args.command {
-        let answer = ask(admin, &Question::Delete("/sessions", vec![("session", session.clone())]))?;
-        print_answer(&answer, *json, |answer| {
-            format!("deleted the session {}\n", printable(&answer["name"]))
-        });
-        return Ok(());
+        let reply = ask(admin, &DeleteSessionRequest { session: session.into() })?;
+        return reply.print(*json, |deleted| format!("deleted the session {}\n", escaped(&deleted.name)));
     }
-    let parameters = [("prefix", &args.prefix), ("after", &args.after)];
-    let query = parameters.into_iter().filter_map(|(name, value)| Some((name, value.clone()?))).collect();
-    let answer = ask(&args.admin, &Question::Query("/sessions", query))?;
-    print_answer(&answer, args.json, |answer| describe(answer, args.prefix.is_some()));
-    Ok(())
+    let request = SessionsRequest {
+        prefix: args.prefix.as_deref().unwrap_or_default().into(),
+        after: args.after.as_deref().unwrap_or_default().into(),
+    };
+    ask(&args.admin, &request)?.print(args.json, |answer| describe(&answer, args.prefix.is_some()))
 }
 
-fn describe(answer: &Value, lists_subscriptions: bool) -> String {
-    let listed = items(&answer["sessions"]);
+fn describe(answer: &Sessions, lists_subscriptions: bool) -> String {
+    let listed = &answer.sessions;
     let mut sessions =
         vec![["session", "state", "subscriptions", "unread", "in flight", "id"].map(str::to_owned)];
     let mut subscriptions = vec![["session", "filter", "qos", "unread"].map(str::to_owned)];
     for session in listed {
-        let name = printable(&session["name"]);
-        let own = items(&session["subscriptions"]);
-        let count = own.len().to_string();
-        let in_flight = session["in_flight"].to_string();
+        // Clients choose their ids and filters, so control characters must not reach the terminal.
+        let name = escaped(&session.name);
         sessions.push([
             name.clone(),
             state(session),
-            count,
-            unread(session),
-            in_flight,
-            text(&session["id"]),
+            session.subscriptions.len().to_string(),
+            unread(&session.backlog),
+            session.in_flight.to_string(),
+            escaped(&session.id),
         ]);
-        subscriptions.extend(
-            own.iter().map(|it| [name.clone(), printable(&it["filter"]), it["qos"].to_string(), unread(it)]),
-        );
+        subscriptions.extend(session.subscriptions.iter().map(|subscription| {
+            [
+                name.clone(),
+                escaped(&subscription.filter),
+                subscription.qos.to_string(),
+                unread(&subscription.backlog),
+            ]
+        }));
     }
     let Some(last) = listed.last() else {
-        return "no persistent session was found\n".to_owned() + &silent(answer);
+        return "no persistent session was found\n".to_owned() + &silent(&answer.silent_nodes);
     };
     let mut out = table(&sessions);
     if lists_subscriptions && subscriptions.len() > 1 {
         out += &format!("\n{}", table(&subscriptions));
     }
-    let more = answer["count"].as_u64().unwrap_or(0).saturating_sub(listed.len() as u64);
+    let more = answer.count.saturating_sub(listed.len() as u64);
     if more > 0 {
-        out += &format!(
-            "there are {more} more sessions; continue with --after '{}'\n",
-            printable(&last["name"])
-        );
+        out += &format!("there are {more} more sessions; continue with --after '{}'\n", escaped(&last.name));
     }
-    out + &silent(answer)
+    out + &silent(&answer.silent_nodes)
 }
 
-/// Clients choose their ids and filters, so control characters must not reach the terminal.
-fn printable(value: &Value) -> String {
-    text(value).replace(char::is_control, "\u{fffd}")
-}
-
-fn state(session: &Value) -> String {
-    match (session["node"].as_str(), session["expires_in_s"].as_u64()) {
+fn state(session: &Session) -> String {
+    match (&session.node, session.expires_in_s) {
         (Some(node), _) => format!("connected to {node}"),
         (None, None) => "offline".to_owned(),
         (None, Some(seconds @ ..120)) => format!("offline, ends in {seconds} s"),
@@ -126,10 +123,10 @@ fn state(session: &Value) -> String {
     }
 }
 
-fn unread(row: &Value) -> String {
-    match row["unread"].as_u64() {
+fn unread(backlog: &Backlog) -> String {
+    match backlog.unread {
         None => "unknown".to_owned(),
-        Some(count) if row["unread_is_upper_bound"] == true => format!("<= {count}"),
+        Some(count) if backlog.unread_is_upper_bound => format!("<= {count}"),
         Some(count) => count.to_string(),
     }
 }

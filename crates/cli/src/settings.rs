@@ -1,14 +1,17 @@
 //! `multibeam check-config` and `multibeam reload`: the settings that a node would start with, and changing them while it runs.
 
-use super::Failure;
-use super::admin_client::{AdminArgs, Question, ask, print_answer};
+use super::admin_client::{AdminArgs, ask};
 use super::serve::ServeArgs;
 use super::table::table;
+use crate::output::print_result;
+use anyhow::Result;
 use clap::Args;
 use multibeam_node::config::{NodeConfig, keys, unknown_variables};
 use multibeam_node::control::certificates::Certificates;
+use multibeam_node::http::types::{ReloadRequest, Reloaded, SettingChange};
 use rustls::time_provider::DefaultTimeProvider;
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,7 +36,37 @@ pub(super) struct ReloadArgs {
     json: bool,
 }
 
-pub(super) fn check_config(args: &CheckConfigArgs) -> Result<(), Failure> {
+/// The output of `check-config --json`.
+#[derive(Serialize)]
+struct CheckedConfig {
+    settings: Vec<Setting>,
+    warnings: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct Setting {
+    key: String,
+    /// Its type depends on the key. `null` means that the key is not set.
+    value: Value,
+    /// A line of the file, a variable, an option, or `default`.
+    source: String,
+    /// Why a change needs a restart. `None` if a reload applies it.
+    restart: Option<&'static str>,
+}
+
+impl CheckedConfig {
+    fn text(&self) -> String {
+        let row = |Setting { key, value, source, restart }: &Setting| {
+            let changed_by = if restart.is_none() { "reload" } else { "restart" };
+            [key.clone(), short(value), changed_by.to_owned(), source.clone()]
+        };
+        let mut rows = vec![["key", "value", "changed by", "from"].map(str::to_owned)];
+        rows.extend(self.settings.iter().map(row));
+        self.warnings.iter().fold(table(&rows), |text, warning| text + "warning: " + warning + "\n")
+    }
+}
+
+pub(super) fn check_config(args: &CheckConfigArgs) -> Result<()> {
     let config = args.node.settings()?;
     config.auth.load()?;
     let certificates = Certificates::load(&config, Arc::new(DefaultTimeProvider))?;
@@ -44,25 +77,10 @@ pub(super) fn check_config(args: &CheckConfigArgs) -> Result<(), Failure> {
     warnings.extend(unknown_variables(std::env::vars_os().map(|(name, _)| name)));
     let setting = |key: multibeam_node::config::Key| {
         let source = config.sources.get(&key.name).map_or("default".to_owned(), ToString::to_string);
-        json!({ "key": key.name, "value": key.value(&config), "source": source, "restart": key.restart })
+        Setting { value: key.value(&config), key: key.name, source, restart: key.restart }
     };
-    let answer =
-        json!({ "settings": keys().into_iter().map(setting).collect::<Value>(), "warnings": warnings });
-    print_answer(&format!("{answer}\n"), args.json, |answer| {
-        let row = |setting: &Value| {
-            let [key, source] =
-                ["key", "source"].map(|field| setting[field].as_str().unwrap_or_default().to_owned());
-            [
-                key,
-                short(&setting["value"]),
-                if setting["restart"].is_null() { "reload" } else { "restart" }.to_owned(),
-                source,
-            ]
-        };
-        let mut rows = vec![["key", "value", "changed by", "from"].map(str::to_owned)];
-        rows.extend(answer["settings"].as_array().into_iter().flatten().map(row));
-        warnings.iter().fold(table(&rows), |text, warning| text + "warning: " + warning + "\n")
-    });
+    let checked = CheckedConfig { settings: keys().into_iter().map(setting).collect(), warnings };
+    print_result(&checked, args.json, || checked.text());
     Ok(())
 }
 
@@ -80,11 +98,13 @@ fn tuning_warnings(config: &NodeConfig, cores: usize) -> Vec<String> {
         ),
         (
             config.shards > cores.max(2),
-            "there are more shards than processors, so shards compete for CPU time; reduce the setting 'shards'",
+            "there are more shards than processors, so shards compete for CPU time; reduce \
+             the setting 'shards'",
         ),
         (
             shard.publish_deadline < Duration::from_secs(5),
-            "publishes may time out during a failover, which can take 4 s; raise limits.publish_deadline_ms to 5000",
+            "publishes may time out during a failover, which can take 4 s; raise \
+             limits.publish_deadline_ms to 5000",
         ),
         (
             shard.ack_timeout < Duration::from_secs(3),
@@ -92,31 +112,23 @@ fn tuning_warnings(config: &NodeConfig, cores: usize) -> Vec<String> {
         ),
         (
             cluster.is_configured() && shard.admissions_per_second < 2 * cluster.redirect_rate,
-            "other nodes redirect clients faster than this one admits them; raise limits.admissions_per_second to twice cluster.redirect_rate",
+            "other nodes redirect clients faster than this one admits them; raise \
+             limits.admissions_per_second to twice cluster.redirect_rate",
         ),
     ];
     all.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text.to_owned()).collect()
 }
 
-pub(super) fn reload(args: &ReloadArgs) -> Result<(), Failure> {
-    print_answer(&ask(&args.admin, &Question::Change("/reload", json!({})))?, args.json, |answer| {
-        let line = |change: &Value| {
-            let pending =
-                change["restart"].as_str().map(|why| format!(" (not applied, needs a restart: {why})"));
-            let key = change["key"].as_str().unwrap_or_default();
-            format!(
-                "{key}: {} -> {}{}\n",
-                short(&change["from"]),
-                short(&change["to"]),
-                pending.unwrap_or_default()
-            )
-        };
-        let lines: String = answer["changes"].as_array().into_iter().flatten().map(line).collect();
-        if lines.is_empty() {
+pub(super) fn reload(args: &ReloadArgs) -> Result<()> {
+    let line = |SettingChange { key, from, to, restart }| {
+        let pending = restart.map(|why| format!(" (not applied, needs a restart: {why})"));
+        format!("{key}: {} -> {}{}\n", short(&from), short(&to), pending.unwrap_or_default())
+    };
+    ask(&args.admin, &ReloadRequest {})?.print(args.json, |Reloaded { changes }| {
+        if changes.is_empty() {
             "no setting has changed; the files with keys, users and certificates were read again\n".to_owned()
         } else {
-            lines
+            changes.into_iter().map(line).collect()
         }
-    });
-    Ok(())
+    })
 }

@@ -1,6 +1,6 @@
 //! Ends a client command early: signals and `--timeout`.
 
-use super::Failure;
+use anyhow::{Context as _, Result};
 use std::fmt;
 use std::pin::Pin;
 use std::time::Duration;
@@ -35,9 +35,8 @@ pub struct Stopper {
 
 impl Stopper {
     /// Starts the time-out.
-    pub fn new(timeout: Option<Duration>) -> Result<Self, Failure> {
-        let catch =
-            |kind| signal(kind).map_err(|error| Failure::Failed(format!("can't catch signals: {error}")));
+    pub fn new(timeout: Option<Duration>) -> Result<Self> {
+        let catch = |kind| signal(kind).context("can't catch signals");
         Ok(Self {
             interrupt: catch(SignalKind::interrupt())?,
             terminate: catch(SignalKind::terminate())?,

@@ -3,7 +3,9 @@
 use super::follow::{self, Followed, Stream};
 use super::format::{self, Gap};
 use super::stop::{Stop, Stopper};
-use super::{ClientArgs, Failure, client, connected, run_client, values};
+use super::{ClientArgs, client, connected, run_client, values};
+use crate::usage_error;
+use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
 use multibeam_client::{Client, Cursor, Event, FileCursorStore, Start, SubscribeError, check_group_name};
 use std::fmt::Display;
@@ -22,7 +24,8 @@ const EXAMPLES: &str = "Examples:
   multibeam sub 'device.*.telem' --group archive
   multibeam sub jobs --group workers --unordered
 
-Each message is printed as TOPIC POSITION BODY. If messages are missing, a line that begins with '--- gap' appears in
+Each message is printed as TOPIC POSITION BODY. If messages are missing, a line that begins with \
+    '--- gap' appears in
 their place. With --json, each line is an event in the same form as in the HTTP API.
 
 After Ctrl-C the exit code is 0, unless fewer messages than --count have arrived.";
@@ -59,7 +62,12 @@ pub(super) struct SubscribeArgs {
     /// Join this consumer group.
     ///
     /// The members of a group share the messages, so that each message goes to one of them. The cluster stores their progress.
-    #[arg(long, value_name = "NAME", value_parser = group, conflicts_with_all = ["start", "after", "since", "cursor_file"])]
+    #[arg(
+        long,
+        value_name = "NAME",
+        value_parser = group,
+        conflicts_with_all = ["start", "after", "since", "cursor_file"]
+    )]
     group: Option<String>,
     /// Let the group also share the messages of a single topic. They then arrive in no particular order.
     #[arg(long, requires = "group")]
@@ -68,25 +76,25 @@ pub(super) struct SubscribeArgs {
     client: ClientArgs,
 }
 
-fn start(text: &str) -> Result<Start, String> {
+fn start(text: &str) -> Result<Start> {
     match text {
         "new" => Ok(Start::New),
         "last" => Ok(Start::Last),
         "first" => Ok(Start::First),
         "values" => Ok(Start::Values),
-        _ => Err("expected new, last, first or values; for a cursor, use --after".to_owned()),
+        _ => Err(anyhow!("expected new, last, first or values; for a cursor, use --after")),
     }
 }
 
-fn cursor(text: &str) -> Result<Cursor, &'static str> {
-    text.parse().map_err(|_| "expected a cursor such as 3:17 or 0/0=3:17,0/1=3:9")
+fn cursor(text: &str) -> Result<Cursor> {
+    text.parse().map_err(|_| anyhow!("expected a cursor such as 3:17 or 0/0=3:17,0/1=3:9"))
 }
 
 fn group(text: &str) -> Result<String, SubscribeError> {
     check_group_name(text).map(|()| text.to_owned())
 }
 
-pub(super) fn subscribe(args: &SubscribeArgs) -> Result<(), Failure> {
+pub(super) fn subscribe(args: &SubscribeArgs) -> Result<()> {
     check(args)?;
     run_client(async {
         let stopper = Stopper::new(args.client.timeout)?;
@@ -111,22 +119,19 @@ pub(super) fn subscribe(args: &SubscribeArgs) -> Result<(), Failure> {
 }
 
 /// Checks that the arguments are consistent with each other.
-fn check(args: &SubscribeArgs) -> Result<(), Failure> {
-    let usage = |sentence: &str| Err(Failure::Usage(sentence.to_owned()));
+fn check(args: &SubscribeArgs) -> Result<()> {
     if args.topics.len() > 1 && args.cursor_file.is_some() {
-        return usage("--cursor-file needs exactly one topic or filter");
+        return Err(usage_error("--cursor-file needs exactly one topic or filter"));
     }
     let Some(cursor) = &args.after else { return Ok(()) };
     match &args.topics[..] {
-        [topic] => {
-            values::check_cursor(topic, cursor).map_err(|why| Failure::Usage(format!("--after: {why}")))
-        }
-        _ => usage("--after needs exactly one topic or filter"),
+        [topic] => values::check_cursor(topic, cursor).map_err(|why| usage_error(format!("--after: {why}"))),
+        _ => Err(usage_error("--after needs exactly one topic or filter")),
     }
 }
 
-async fn follow(args: &SubscribeArgs, client: &Client, topic: &str) -> Result<Followed, Failure> {
-    let failed = |error: &dyn Display| Failure::Failed(format!("can't subscribe to {topic}: {error}"));
+async fn follow(args: &SubscribeArgs, client: &Client, topic: &str) -> Result<Followed> {
+    let failed = |error: &dyn Display| anyhow!("can't subscribe to {topic}: {error}");
     let after = args.after.clone().map(Start::After);
     let start = after.or(args.since.map(Start::Since)).unwrap_or_else(|| args.start.clone());
     let stream = match (&args.group, &args.cursor_file) {
@@ -153,12 +158,7 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    async fn run(
-        &mut self,
-        client: &Client,
-        followed: &mut [Followed],
-        mut stopper: Stopper,
-    ) -> Result<(), Failure> {
+    async fn run(&mut self, client: &Client, followed: &mut [Followed], mut stopper: Stopper) -> Result<()> {
         tokio::select! {
             biased;
             stop = stopper.stopped() => return self.stopped(stop),
@@ -176,7 +176,7 @@ impl Reader<'_> {
             let name = &followed[at].name;
             let goes_on = match event? {
                 Some(event) => self.event(name, event)?,
-                None => return Err(Failure::Failed(format!("the subscription to {name} ended"))),
+                None => bail!("the subscription to {name} ended"),
             };
             if !goes_on || self.args.count.is_some_and(|count| self.received >= count) {
                 return Ok(());
@@ -185,7 +185,7 @@ impl Reader<'_> {
     }
 
     /// Returns false once the reader has closed the output.
-    fn event(&mut self, name: &str, event: Event) -> Result<bool, Failure> {
+    fn event(&mut self, name: &str, event: Event) -> Result<bool> {
         let json = self.args.client.json;
         if let (Some(group), Event::Subscribed { parts }) = (&self.args.group, &event) {
             eprintln!("{}", format::assigned(name, group, parts));
@@ -217,19 +217,19 @@ impl Reader<'_> {
             Event::Gap { partition, from, to, reason } => {
                 follow::print(&Gap { topic: name, partition, from, to, reason }.line(json))
             }
-            Event::Ended(refusal) => Err(Failure::Failed(format!("can't subscribe to {name}: {refusal}"))),
+            Event::Ended(refusal) => Err(anyhow!("can't subscribe to {name}: {refusal}")),
             Event::Progress { .. } | _ => Ok(true),
         }
     }
 
-    fn stopped(&self, stop: Stop) -> Result<(), Failure> {
+    fn stopped(&self, stop: Stop) -> Result<()> {
         let of = self.args.count.map(|count| format!(" of {count}")).unwrap_or_default();
         let sentence = format!("{stop} with {}{of} messages received", self.received);
         if stop == Stop::Interrupted && self.args.count.is_none() {
             eprintln!("{sentence}");
             return Ok(());
         }
-        Err(Failure::Failed(sentence))
+        Err(anyhow!(sentence))
     }
 }
 
@@ -240,13 +240,16 @@ struct CursorFile {
     name: String,
 }
 
-fn cursor_file(text: &str) -> Result<CursorFile, String> {
+fn cursor_file(text: &str) -> Result<CursorFile> {
     let path = Path::new(text);
     let name = path.file_name().and_then(|name| name.to_str()).and_then(|name| name.strip_suffix(".cursor"));
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
     let name = name
         .filter(|name| (1..=100).contains(&name.len()) && !name.starts_with('.') && name.chars().all(plain));
-    let name = name.ok_or("expected a file such as alarms.cursor; the name must end in .cursor, and may contain only letters, digits, '.', '_' and '-'")?;
+    let name = name.context(
+        "expected a file such as alarms.cursor; the name must end in .cursor, and may contain only letters, \
+         digits, '.', '_' and '-'",
+    )?;
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     Ok(CursorFile { folder: folder.unwrap_or(Path::new(".")).to_owned(), name: name.to_owned() })
 }
@@ -261,12 +264,13 @@ mod tests {
         for (text, expected) in
             [("new", Start::New), ("last", Start::Last), ("first", Start::First), ("values", Start::Values)]
         {
-            assert_eq!(start(text), Ok(expected));
+            assert_eq!(start(text).unwrap(), expected);
         }
         assert_eq!(cursor("3:17").unwrap().position(), Some(Position::new(3, 17)));
         assert_eq!(cursor("0/1=3:17,0/2=1:1").unwrap().parts().count(), 2);
         for bad in ["", "oldest", "3", "3:", ":17", "3:17:1", "-1:2", "0/1=3:17,0/1=3:18"] {
-            assert!(start(bad).is_err() && cursor(bad).is_err(), "{bad}");
+            assert!(start(bad).is_err(), "{bad}");
+            assert!(cursor(bad).is_err(), "{bad}");
         }
     }
 
@@ -275,7 +279,7 @@ mod tests {
         for (text, folder, name) in
             [("a.cursor", ".", "a"), ("/var/lib/a-1.b.cursor", "/var/lib", "a-1.b"), ("x/y.cursor", "x", "y")]
         {
-            assert_eq!(cursor_file(text), Ok(CursorFile { folder: folder.into(), name: name.into() }));
+            assert_eq!(cursor_file(text).unwrap(), CursorFile { folder: folder.into(), name: name.into() });
         }
         for bad in ["", "a", ".cursor", "x/", "a b.cursor", "x/.a.cursor", "a.cursor.new"] {
             assert!(cursor_file(bad).is_err(), "{bad}");

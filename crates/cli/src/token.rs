@@ -1,6 +1,7 @@
 //! `multibeam token`: signs a token. Applications sign theirs with any library for JSON Web Tokens.
 
-use super::{Failure, values};
+use super::values;
+use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
 use multibeam_token::{Audience, Claims, Limits, Manage, SigningKey};
 use multibeam_wire::mqtt::names::{NATIVE_SPELLING, has_mqtt_wildcard};
@@ -43,7 +44,11 @@ pub(super) struct TokenArgs {
     #[arg(long, value_name = "FILTER", value_parser = values::filter)]
     subscription: Option<String>,
     /// JSON that other users see about this user in presence lists, such as '{"name": "Ann"}'.
-    #[arg(long, value_name = "JSON", value_parser = |text: &str| serde_json::from_str::<serde_json::Value>(text))]
+    #[arg(
+        long,
+        value_name = "JSON",
+        value_parser = |text: &str| serde_json::from_str::<serde_json::Value>(text)
+    )]
     info: Option<serde_json::Value>,
     /// Grant a management right: monitor, revoke, backend or admin. Can be repeated.
     #[arg(long, value_name = "RIGHT")]
@@ -77,12 +82,12 @@ pub fn from_environment() -> Option<String> {
         .filter(|token| !token.is_empty())
 }
 
-pub(super) fn token(args: TokenArgs) -> Result<(), Failure> {
+pub(super) fn token(args: TokenArgs) -> Result<()> {
     if let Some(filter) = args.publish.iter().chain(&args.subscribe).find(|filter| has_mqtt_wildcard(filter))
     {
-        return Err(format!("{filter:?} has a wildcard of MQTT; {NATIVE_SPELLING}").into());
+        bail!("{filter:?} has a wildcard of MQTT; {NATIVE_SPELLING}");
     }
-    let failed = |error: &dyn std::fmt::Display| format!("can't sign with {}: {error}", args.key.display());
+    let failed = |error: &dyn std::fmt::Display| anyhow!("can't sign with {}: {error}", args.key.display());
     let content = read_or_create(&args.key).map_err(|error| failed(&error))?;
     let key = SigningKey::parse(&content).map_err(|error| failed(&error))?;
     #[expect(clippy::disallowed_methods, reason = "tokens have times of the wall clock")]
@@ -107,7 +112,7 @@ pub(super) fn token(args: TokenArgs) -> Result<(), Failure> {
         },
     };
     let token = key.sign(args.kid.as_deref(), &claims);
-    Ok(writeln!(io::stdout(), "{token}").map_err(|error| format!("can't print the token: {error}"))?)
+    writeln!(io::stdout(), "{token}").context("can't print the token")
 }
 
 fn read_or_create(path: &Path) -> io::Result<Vec<u8>> {

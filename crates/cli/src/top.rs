@@ -1,14 +1,17 @@
 //! `multibeam top`: the users that take the most of one node.
 
-use super::Failure;
-use super::admin_client::{AdminArgs, Question, ask, print_answer};
+use super::admin_client::{AdminArgs, ask};
 use super::table::table;
-use super::why::{items, millis, text};
+use crate::output::{cell, millis};
+use anyhow::Result;
 use clap::Args;
-use serde_json::Value;
+use multibeam_node::http::types::{TopRequest, UserLoad};
 
-const EXAMPLES: &str = "A user is identified by the subject of its token, or by its IP address if it has no token. The column 'bytes' is the memory
-that the node holds for the user. The column 'work' estimates the CPU time spent on the user's recent requests; it halves
+const EXAMPLES: &str =
+    "A user is identified by the subject of its token, or by its IP address if it has no token. The column \
+     'bytes' is the memory
+that the node holds for the user. The column 'work' estimates the CPU time spent on the user's \
+    recent requests; it halves
 every 10 seconds.
 
 Examples:
@@ -28,22 +31,14 @@ pub(super) struct TopArgs {
     json: bool,
 }
 
-pub(super) fn top(args: &TopArgs) -> Result<(), Failure> {
-    let question = Question::Query("/top", vec![("limit", args.limit.to_string())]);
-    print_answer(&ask(&args.admin, &question)?, args.json, |answer| {
+pub(super) fn top(args: &TopArgs) -> Result<()> {
+    ask(&args.admin, &TopRequest { limit: Some(args.limit) })?.print(args.json, |top| {
         let mut rows = vec![["sub", "address", "bytes", "connections", "work"].map(str::to_owned)];
-        rows.extend(items(&answer["users"]).iter().map(row));
+        rows.extend(top.users.into_iter().map(row));
         table(&rows)
-    });
-    Ok(())
+    })
 }
 
-fn row(user: &Value) -> [String; 5] {
-    [
-        text(&user["sub"]),
-        text(&user["address"]),
-        user["bytes"].to_string(),
-        user["connections"].to_string(),
-        millis(&user["work_us"]),
-    ]
+fn row(UserLoad { sub, address, bytes, connections, work_us }: UserLoad) -> [String; 5] {
+    [cell(sub), cell(address), bytes.to_string(), connections.to_string(), millis(work_us)]
 }

@@ -55,7 +55,8 @@ impl Site {
         fs::write(dir.join("passwords"), PASSWORDS).unwrap();
         fs::write(dir.join("acl"), "pattern %u").unwrap();
         let mut config = format!(
-            "tls = {{ certificate = '{0}/localhost.pem', key = '{0}/localhost.key', client_ca = '{0}/ca.pem' }}\n\
+            "tls = {{ certificate = '{0}/localhost.pem', key = '{0}/localhost.key', client_ca \
+             = '{0}/ca.pem' }}\n\
              auth = {{ password_file = '{0}/passwords', acl_file = '{0}/acl' }}\n",
             dir.display()
         );

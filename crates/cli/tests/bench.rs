@@ -23,7 +23,8 @@ fn assert_delivered(report: &Value, published: u64, delivered: u64) {
     }
     let latency = |key| report["latency"][key].as_f64().unwrap();
     let latencies = ["p50_ms", "p90_ms", "p99_ms", "p999_ms", "max_ms"].map(latency);
-    assert!(0.0 < latencies[0] && latencies.is_sorted(), "{report}");
+    assert!(0.0 < latencies[0], "{report}");
+    assert!(latencies.is_sorted(), "{report}");
 }
 
 #[test]

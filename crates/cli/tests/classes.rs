@@ -23,14 +23,19 @@ fn classes_prints_class_key_and_partition_of_a_topic() {
     let found = json_lines(&classes(&["--json", "user.42.msg", "alarm.fire.north"]));
     assert_eq!(
         found[0],
-        json!({ "topic": "user.42.msg", "class": "user.{id}.msg", "key": "42", "partition": "0/108", "of": 128 })
+        json!({
+            "topic": "user.42.msg",
+            "class": "user.{id}.msg",
+            "key": "42",
+            "partition": "0/108",
+            "of": 128,
+        })
     );
     assert_eq!((&found[1]["class"], &found[1]["key"]), (&json!(">"), &json!("alarm.fire.north")));
     // The same as text. With a class from the file, a topic with the same key gets the same partition index.
     assert!(classes(&["user.42.msg"]).contains("0/108"));
-    let dir = std::env::temp_dir().join(format!("multibeam-classes-{}", std::process::id()));
-    std::fs::create_dir_all(&dir).unwrap();
-    let file = dir.join("node.toml");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("node.toml");
     std::fs::write(&file, "[[class]]\npattern = 'chat.{room}.>'\npartitions = 500\n").unwrap();
     let file = file.to_str().unwrap();
     let found = json_lines(&classes(&["--config", file, "--json", "chat.7.a", "chat.7.b.c", "chat.8.a"]));
@@ -38,7 +43,6 @@ fn classes_prints_class_key_and_partition_of_a_topic() {
     assert_ne!(found[0]["partition"], found[2]["partition"]);
     let partition = found[0]["partition"].as_str().unwrap();
     assert!(partition.starts_with("0/"), "the file's class comes first, not {partition}");
-    std::fs::remove_dir_all(&dir).unwrap();
 }
 
 #[test]

@@ -80,7 +80,12 @@ fn notice_is_stored_for_all_clients() {
     let second = notice(&["$notice.news", "done", "--json"]).json().remove(0);
     assert_eq!(
         second,
-        json!({ "topic": "$notice.news", "partition": "1/0", "position": format!("{generation}:2"), "replicas": 1 })
+        json!({
+            "topic": "$notice.news",
+            "partition": "1/0",
+            "position": format!("{generation}:2"),
+            "replicas": 1,
+        })
     );
     let history = output(client("history", node.clients(), &["$notice.news", "--json"])).good();
     assert_eq!(history.bodies(), ["maintenance at 22:00", "done"]);
@@ -181,7 +186,15 @@ fn sub_prints_a_json_line_per_message() {
     let sub = Subscriber::start(node.clients(), &["alarm.fire"], &["--count", "3", "--json"]);
     publish(&node, &["alarm.fire", "hello", "--count", "3"]);
     let received = sub.end().good();
-    let expected = |offset: u64| json!({ "type": "message", "topic": "alarm.fire", "partition": "6/0", "position": format!("{generation}:{offset}"), "text": "hello" });
+    let expected = |offset: u64| {
+        json!({
+            "type": "message",
+            "topic": "alarm.fire",
+            "partition": "6/0",
+            "position": format!("{generation}:{offset}"),
+            "text": "hello",
+        })
+    };
     let mut found = received.json();
     for message in &mut found {
         message.as_object_mut().unwrap().remove("time").unwrap();

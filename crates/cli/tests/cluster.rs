@@ -65,10 +65,8 @@ fn init_ca_certificates_link_nodes() {
     let made = init_ca(&out, &["--node", "node-1,127.0.0.1", "--node", "node-2,127.0.0.1,::1"]).good();
     assert!(made.stdout.contains("made node-2.pem and node-2.key for node-2, 127.0.0.1, ::1, valid until 2"));
     let path = out.canonicalize().unwrap().join("ca.key");
-    assert!(
-        made.stderr.contains("for tests only") && made.stderr.contains(path.to_str().unwrap()),
-        "{made:?}"
-    );
+    assert!(made.stderr.contains("for tests only"), "{made:?}");
+    assert!(made.stderr.contains(path.to_str().unwrap()), "{made:?}");
     let first = files(&out);
     let names: Vec<&str> = first.keys().map(String::as_str).collect();
     assert_eq!(names, ["ca.key", "ca.pem", "node-1.key", "node-1.pem", "node-2.key", "node-2.pem"]);
@@ -87,7 +85,8 @@ fn init_ca_certificates_link_nodes() {
     linked(&one, &three);
     linked(&three, &two);
     let mut second = files(&out);
-    assert!(second.remove("node-3.pem").is_some() && second.remove("node-3.key").is_some());
+    assert!(second.remove("node-3.pem").is_some());
+    assert!(second.remove("node-3.key").is_some());
     assert!(first == second, "existing files changed");
     std::fs::remove_dir_all(&dir).unwrap();
 }
@@ -114,7 +113,14 @@ fn init_ca_prints_json() {
         let until = line["valid_until"].clone();
         let certificate = path(&format!("{node}.pem"));
         let key = path(&format!("{node}.key"));
-        let expected = json!({ "node": node, "hosts": [node, "10.0.0.1"], "ca": path("ca.pem"), "certificate": certificate, "key": key, "valid_until": until });
+        let expected = json!({
+            "node": node,
+            "hosts": [node, "10.0.0.1"],
+            "ca": path("ca.pem"),
+            "certificate": certificate,
+            "key": key,
+            "valid_until": until,
+        });
         assert_eq!(line, expected);
     }
     std::fs::remove_dir_all(&dir).unwrap();
@@ -144,7 +150,8 @@ fn init_ca_refuses_mismatched_ca_and_key() {
         let before = files(&out);
         let ended = init_ca(&out, &["--node", "node-9"]);
         assert_eq!((ended.code, ended.stderr.lines().count()), (Some(1), 1), "{ended:?}");
-        assert!(ended.stderr.contains(part) && ended.stderr.contains(out.to_str().unwrap()), "{ended:?}");
+        assert!(ended.stderr.contains(part), "{ended:?}");
+        assert!(ended.stderr.contains(out.to_str().unwrap()), "{ended:?}");
         assert!(before == files(&out), "{part}");
     };
     copy("ca.pem");

@@ -70,7 +70,8 @@ fn node(network: &Network, index: usize, certificates: &Path) -> NodeProcess {
     let folder = certificates.display();
     let sections = format!(
         "advertise_clients = \"{}\"\n\
-         [cluster.tls]\nca = \"{folder}/ca.pem\"\ncertificate = \"{folder}/{name}.pem\"\nkey = \"{folder}/{name}.key\"\n\
+         [cluster.tls]\nca = \"{folder}/ca.pem\"\ncertificate = \"{folder}/{name}.pem\"\nkey = \
+         \"{folder}/{name}.key\"\n\
          [auth]\nanonymous = \"all\"\n[limits]\ngoaway_spread_ms = 1\npublish_deadline_ms = 10000",
         address(CLIENTS, index, CLIENTS_PORT),
     );
@@ -122,7 +123,9 @@ fn isolated_node_redirects_clients_and_recovers() {
     assert_eq!(metadata(2), before, "a node that is cut off changes nothing");
     assert!(metadata(0).0 > before.0);
     assert!(on(2, &|node| node.metric("multibeam_cluster_lease_seconds", "") == 0));
-    assert!(on(2, &isolated) && on(0, &is_ready) && on(1, &is_ready));
+    assert!(on(2, &isolated));
+    assert!(on(0, &is_ready));
+    assert!(on(1, &is_ready));
     assert!(lone.end(during).is_err(), "node-3 has no lease, so it acknowledges nothing");
     assert_eq!(lone.state(), State::Stale);
     assert_eq!(lone.stats().connects, 1, "it never left");

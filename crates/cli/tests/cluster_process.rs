@@ -18,7 +18,8 @@ fn drained_node_leaves_the_cluster_and_ends() {
     for asked in [0, 2] {
         let mut nodes = three("");
         let unknown = cluster(&nodes[0], &["drain", "10.0.0.9:7401"]);
-        assert!(unknown.code == Some(1) && unknown.stderr.contains("10.0.0.9:7401"), "{unknown:?}");
+        assert_eq!(unknown.code, Some(1), "{unknown:?}");
+        assert!(unknown.stderr.contains("10.0.0.9:7401"), "{unknown:?}");
         let id = status(&nodes[2])["node"].as_str().unwrap().to_owned();
         let drained = cluster(&nodes[asked], &["drain", &id]).good();
         assert_eq!(drained.stdout, format!("node {id} has left the cluster, and its disk may be deleted\n"));
@@ -60,7 +61,12 @@ fn cluster_of_three_survives_the_loss_of_one_node() {
     for node in &nodes {
         assert_eq!(
             ready(node),
-            (503, "not in a cluster yet; run `multibeam cluster bootstrap` for a new cluster, or see the log for why this node cannot join one".to_owned())
+            (
+                503,
+                "not in a cluster yet; run `multibeam cluster bootstrap` for a new cluster, or see the log \
+                 for why this node cannot join one"
+                    .to_owned()
+            )
         );
         assert!(node.get("/healthz").contains("\"ok\""));
         assert!(cluster(node, &["status"]).good().stdout.contains("none; run "));
@@ -71,7 +77,8 @@ fn cluster_of_three_survives_the_loss_of_one_node() {
     let id = |node: &NodeProcess| status(node)["cluster"].as_str().unwrap().to_owned();
     assert!(cluster(&nodes[0], &["bootstrap"]).good().stdout.contains(&id(&nodes[2])), "again is harmless");
     let again = cluster(&nodes[1], &["bootstrap"]);
-    assert!(again.code == Some(1) && again.stderr.contains(&id(&nodes[0])), "{again:?}");
+    assert_eq!(again.code, Some(1), "{again:?}");
+    assert!(again.stderr.contains(&id(&nodes[0])), "{again:?}");
     for node in &nodes {
         wait_until("each is ready", || ready(node) == (200, String::new()));
         assert_eq!(node.metric("multibeam_cluster_members", ""), 3);
@@ -90,7 +97,8 @@ fn cluster_of_three_survives_the_loss_of_one_node() {
     for node in &nodes {
         wait_until("the controller refuses to remove a live node", || {
             let refused = cluster(node, &["remove", &third]);
-            assert!(refused.code == Some(1) && refused.stderr.lines().count() == 1, "{refused:?}");
+            assert_eq!(refused.code, Some(1), "{refused:?}");
+            assert_eq!(refused.stderr.lines().count(), 1, "{refused:?}");
             refused.stderr.contains("is still running")
         });
     }
@@ -114,13 +122,16 @@ fn standalone_node_refuses_cross_origin_changes() {
     let node = node();
     wait_until("it is ready", || ready(&node) == (200, String::new()));
     let bootstrap = cluster(&node, &["bootstrap"]);
-    assert!(bootstrap.code == Some(1) && bootstrap.stderr.contains("initial_voters"), "{bootstrap:?}");
+    assert_eq!(bootstrap.code, Some(1), "{bootstrap:?}");
+    assert!(bootstrap.stderr.contains("initial_voters"), "{bootstrap:?}");
     let unknown = cluster(&node, &["remove", "10.0.0.9:7401"]);
-    assert!(unknown.code == Some(1) && unknown.stderr.contains("10.0.0.9:7401"), "{unknown:?}");
+    assert_eq!(unknown.code, Some(1), "{unknown:?}");
+    assert!(unknown.stderr.contains("10.0.0.9:7401"), "{unknown:?}");
     let post = |path: &str, headers: &str, body: &str| {
         let length = body.len();
         let request = format!(
-            "POST {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{headers}Content-Length: {length}\r\n\r\n{body}"
+            "POST {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{headers}Content-Length: \
+             {length}\r\n\r\n{body}"
         );
         http(node.admin(), &request).0
     };
@@ -162,11 +173,13 @@ fn wrong_admin_address_is_named() {
 }
 
 /// A process of `multibeam dev`. If a test fails, it is stopped together with its nodes.
-struct Dev(Option<Child>);
+struct Dev {
+    child: Option<Child>,
+}
 
 impl Drop for Dev {
     fn drop(&mut self) {
-        if let Some(mut child) = self.0.take() {
+        if let Some(mut child) = self.child.take() {
             let _ = child.kill();
             let _ = child.wait();
         }
@@ -177,8 +190,8 @@ impl Drop for Dev {
 fn dev_runs_a_cluster_reports_exits_and_stops_its_nodes() {
     let base = free_base();
     let mut command = multibeam(&["dev", "--nodes", "3", "--base-port", &base.to_string()]);
-    let mut dev = Dev(Some(command.spawn().unwrap()));
-    let stdout = dev.0.as_mut().unwrap().stdout.take().unwrap();
+    let mut dev = Dev { child: Some(command.spawn().unwrap()) };
+    let stdout = dev.child.as_mut().unwrap().stdout.take().unwrap();
     let mut lines = BufReader::new(stdout).lines().map(Result::unwrap);
     let shown: Vec<String> = lines.by_ref().take_while(|line| !line.contains("Ctrl-C")).collect();
     let folder = shown.iter().find_map(|line| line.strip_prefix("configurations, data and logs: "));
@@ -202,7 +215,7 @@ fn dev_runs_a_cluster_reports_exits_and_stops_its_nodes() {
         assert!(printed.contains(part), "{printed}");
     }
     wait_until("the others go on without it", || members() == 2);
-    let child = dev.0.take().unwrap();
+    let child = dev.child.take().unwrap();
     interrupt(&child);
     let ended = command_line::ended(child);
     assert_eq!(ended.code, Some(0), "{ended:?}");
@@ -226,9 +239,7 @@ fn failed_dev_names_only_existing_folders() {
     let failed = output(multibeam(&["dev", "--base-port", &base.to_string()]));
     assert_eq!(failed.code, Some(1), "{failed:?}");
     let stderr = &failed.stderr;
-    assert!(
-        stderr.contains(&format!(":{} (process ", base + 11)) && stderr.contains("the address is in use"),
-        "{stderr}"
-    );
+    assert!(stderr.contains(&format!(":{} (process ", base + 11)), "{stderr}");
+    assert!(stderr.contains("the address is in use"), "{stderr}");
     assert!(!stderr.contains("multibeam-dev-"), "{stderr}");
 }

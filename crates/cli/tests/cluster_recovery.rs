@@ -49,7 +49,8 @@ fn populated(addresses: &[SocketAddr], voters: &[SocketAddr]) -> Vec<NodeProcess
 fn revoke(node: &NodeProcess, subject: &str) {
     let body = format!(r#"{{"sub": "{subject}"}}"#);
     let request = format!(
-        "POST /v1/disconnect HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
+        "POST /v1/disconnect HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {}\r\n\r\n\
+         {body}",
         body.len()
     );
     wait_until("it is revoked", || http(node.admin(), &request).0 == 200);
@@ -63,7 +64,8 @@ fn lasting(node: &NodeProcess) -> [Value; 2] {
 
 #[track_caller]
 fn assert_refused(ended: &Ended, text: &str) {
-    assert!(ended.code == Some(1) && ended.stderr.contains(text), "{ended:?}");
+    assert_eq!(ended.code, Some(1), "{ended:?}");
+    assert!(ended.stderr.contains(text), "{ended:?}");
 }
 
 /// Waits until so many members are voters, and returns the disks of the voters.
@@ -102,7 +104,8 @@ fn survivors_of_a_lost_quorum_keep_their_messages_and_the_former_majority_stays_
     let before = status(&nodes[0]);
     assert_refused(&cluster(&nodes[0], &["recover", "--yes"]), "the quorum is not lost");
     let again = cluster(&nodes[0], &["bootstrap"]).good().stdout;
-    assert!(again.contains("exists already") && !again.contains("created"), "{again}");
+    assert!(again.contains("exists already"), "{again}");
+    assert!(!again.contains("created"), "{again}");
 
     let lost: Vec<PathBuf> = nodes.drain(1..3).map(NodeProcess::kill).collect();
     wait_until("the quorum is lost", || cluster(&nodes[0], &["recover", "--dry-run"]).code == Some(0));
@@ -114,7 +117,8 @@ fn survivors_of_a_lost_quorum_keep_their_messages_and_the_former_majority_stays_
     assert!(voters.iter().all(|voter| declined.stderr.contains(&voter.to_string())), "{declined:?}");
     let body = r#"{"survivors": []}"#;
     let request = format!(
-        "POST /cluster/recover HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
+        "POST /cluster/recover HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nConnection: \
+         close\r\nContent-Length: {}\r\n\r\n{body}",
         body.len()
     );
     assert_eq!(http(nodes[0].admin(), &request).0, 409, "other survivors were confirmed");
@@ -234,7 +238,8 @@ fn backup_creates_a_cluster_or_is_added_to_one() {
     assert_refused(&back_up_metadata(&nodes[0], name), "a backup of another cluster");
     let admin = nodes[0].admin().to_string();
     let unasked = output_of(multibeam(&["restore", "-", "--admin", &admin]), sound.as_bytes());
-    assert!(unasked.code == Some(1) && unasked.stderr.contains("discards the history"), "{unasked:?}");
+    assert_eq!(unasked.code, Some(1), "{unasked:?}");
+    assert!(unasked.stderr.contains("discards the history"), "{unasked:?}");
     output_of(multibeam(&["restore", "-", "--yes", "--admin", &admin]), sound.as_bytes()).good();
     let [classes, revocations] = lasting(&nodes[0]);
     assert_eq!((&classes, revocations["subjects"].as_array().unwrap().len()), (&kept[0], 2));

@@ -79,7 +79,8 @@ fn stopped_process_acknowledges_nothing_after_its_lease_expired() {
     at_stopped.wait_for("the client is told", |status| status.state == State::Stale);
     // Everything that the node sent before it answered the request above is in the sockets by now.
     let said = raw.there();
-    assert!(said.iter().all(|frame| FREE.contains(frame)) && !raw.is_acknowledged(), "{said:?}");
+    assert!(said.iter().all(|frame| FREE.contains(frame)), "{said:?}");
+    assert!(!raw.is_acknowledged(), "{said:?}");
     assert!(at_stopped.is_pending(&mut during), "a publish has ended");
     assert!(at_stopped.has_no_news(), "something was delivered");
     assert_eq!(stored(), 2, "something was committed");

@@ -94,11 +94,11 @@ fn topic_has_the_subscribers_of_all_shards_and_its_messages() {
 
 #[test]
 fn endpoints_of_the_console_need_the_right_to_monitor() {
-    let key = std::env::temp_dir().join(format!("multibeam-endpoints-{}.key", std::process::id()));
+    let folder = tempfile::tempdir().unwrap();
+    let key = folder.path().join("secret.key");
     output(multibeam(&["token", "anybody", "--key", key.to_str().unwrap()])).good();
     let config = format!("[auth]\nkeys = [{key:?}]\nanonymous = 'subscribe news.>'");
     let node = NodeProcess::start(Command::new(PROGRAM), &config);
-    std::fs::remove_file(&key).unwrap();
     for path in ["/alerts", "/timeseries", "/topics", "/subscriptions?client=42"] {
         let mut socket = TcpStream::connect(node.admin()).unwrap();
         let mut response = String::new();

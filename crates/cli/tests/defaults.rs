@@ -85,7 +85,8 @@ async fn new_class_waits_for_groups_and_keeps_last_values() {
     let mut jobs = worker.subscribe_group("device.*.job", "workers").unwrap();
     while !matches!(jobs.next().await, Some(Event::Message(_))) {}
     let refused = apply("1s").await.unwrap();
-    assert!(refused.code == Some(1) && refused.stderr.contains("workers on device.*.job"), "{refused:?}");
+    assert_eq!(refused.code, Some(1), "{refused:?}");
+    assert!(refused.stderr.contains("workers on device.*.job"), "{refused:?}");
 
     // Asking for the next message acknowledges the one before.
     tokio::spawn(async move { while jobs.next().await.is_some() {} });

@@ -12,7 +12,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-const ORDERS: &str = "[[class]]\npattern = 'order.*'\nstorage = 'disk'\npartitions = 4\nretain_messages = 100\nburst_seconds = 0\n";
+const ORDERS: &str = "[[class]]\npattern = 'order.*'\nstorage = 'disk'\npartitions = 4\n\
+    retain_messages = 100\nburst_seconds = 0\n";
 
 fn single_node() -> NodeProcess {
     NodeProcess::start(Command::new(PROGRAM), ORDERS)
@@ -52,7 +53,8 @@ pub(crate) fn start_fails(data_dir: &Path, config: &str, parts: &[&str]) {
     let mut command = multibeam(&["serve", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]);
     command.arg("--data-dir").arg(data_dir).arg("--config").arg(file);
     let ended = output(command);
-    assert!(ended.code == Some(1) && parts.iter().all(|part| ended.stderr.contains(part)), "{ended:?}");
+    assert_eq!(ended.code, Some(1), "{ended:?}");
+    assert!(parts.iter().all(|part| ended.stderr.contains(part)), "{ended:?}");
 }
 
 #[test]
@@ -228,7 +230,8 @@ fn backup_that_meets_a_zeroed_page_names_salvage() {
     let (data_dir, _) = with_zeroed_page();
     let node = NodeProcess::start_in(Command::new(PROGRAM), ORDERS, data_dir.clone());
     let backup = command(&node, &["backup", data_dir.join("backup").to_str().unwrap()]);
-    assert!(backup.code == Some(1) && backup.stderr.contains("multibeam salvage"), "{backup:?}");
+    assert_eq!(backup.code, Some(1), "{backup:?}");
+    assert!(backup.stderr.contains("multibeam salvage"), "{backup:?}");
 }
 
 #[test]
@@ -242,7 +245,8 @@ fn zeroed_page_stops_the_node_once_and_salvage_keeps_the_rest() {
 
     let report = output(multibeam(&["salvage", "--json", "--data-dir", data_dir.to_str().unwrap()])).good();
     let report = report.json().remove(0);
-    assert!(report["messages"] == 2 && report["lost"][0]["to"] == 2, "{report}");
+    assert_eq!(report["messages"], 2, "{report}");
+    assert_eq!(report["lost"][0]["to"], 2, "{report}");
     let node = NodeProcess::start_in(Command::new(PROGRAM), ORDERS, data_dir);
     let read =
         output(client("sub", node.clients(), &["order.1", "--start", "first", "--count", "2", "--json"]))
@@ -380,7 +384,8 @@ fn purged_messages_cannot_be_read_from_a_cursor_right_after_the_purge() {
         command(&node, &["purge", topic]).good();
         let (status, page) =
             ask(&node, &format!("/v1/history?topic={topic}&after={}", cursor.as_str().unwrap()), "", &[]);
-        assert!(status == 200 && !page.to_string().contains("secret"), "{page}");
+        assert_eq!(status, 200, "{page}");
+        assert!(!page.to_string().contains("secret"), "{page}");
     }
 }
 
@@ -441,7 +446,8 @@ fn backup_of_a_running_node_is_restored_as_a_cluster() {
 #[ignore = "slow; run it with `just test-slow`"]
 fn backup_at_one_node_has_the_partitions_of_the_others() {
     const TOPICS: usize = 100;
-    let class = "[[class]]\npattern = 'order.{id}'\nstorage = 'disk'\npartitions = 16\nreplicas = 1\nmin_in_sync = 1\n";
+    let class = "[[class]]\npattern = 'order.{id}'\nstorage = 'disk'\npartitions = 16\nreplicas = 1\n\
+        min_in_sync = 1\n";
     let voters = free_addresses(3);
     let nodes: Vec<_> = voters.iter().map(|own| start(*own, &voters, class)).collect();
     begin(&nodes);

@@ -26,7 +26,8 @@ fn doctor_reads_the_limit_of_open_files_and_finds_a_port_in_use() {
     };
     assert_eq!([level("client port"), level("disk"), level("kernel")], ["warning", "ok", "ok"]);
     let refused = doctor(100);
-    assert!(refused.code == Some(1) && refused.stderr.contains("may open 100 files"), "{refused:?}");
+    assert_eq!(refused.code, Some(1), "{refused:?}");
+    assert!(refused.stderr.contains("may open 100 files"), "{refused:?}");
     std::fs::remove_dir(&folder).expect("the command leaves no files");
 }
 

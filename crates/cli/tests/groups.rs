@@ -18,12 +18,14 @@ const CLASS: &str = "[[class]]\npattern = 'device.{sn}.telem'\nretain_messages =
 const BURST: u64 = 30;
 
 /// `multibeam sub --group`; dropping it kills the process.
-struct Member(Child);
+struct Member {
+    child: Child,
+}
 
 impl Drop for Member {
     fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+        let _ = self.child.kill();
+        let _ = self.child.wait();
     }
 }
 
@@ -48,7 +50,7 @@ fn member(servers: &str, printed: &Printed) -> Member {
             printed.lock().unwrap()[own].extend(number);
         }
     });
-    Member(child)
+    Member { child }
 }
 
 #[test]
@@ -107,7 +109,8 @@ fn each_message_is_handled_although_members_and_a_leader_are_killed() {
             assert!(last.insert(number % DEVICES, number) < Some(number), "{number} is out of order");
         }
     }
-    assert!(stored.len() as u64 > MESSAGES * 9 / 10 && printed.iter().all(|numbers| !numbers.is_empty()));
+    assert!(stored.len() as u64 > MESSAGES * 9 / 10);
+    assert!(printed.iter().all(|numbers| !numbers.is_empty()));
     // How much is repeated depends on the speed of the machine; without stored progress it would be most.
     assert!(repeated < stored.len() / 10);
 }

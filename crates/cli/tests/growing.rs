@@ -47,6 +47,7 @@ fn standalone_node_keeps_its_id_when_it_joins_a_cluster() {
     renamed.arg(&data_dir).arg("--config").arg(&file);
     let refused = renamed.output().unwrap();
     let sentence = String::from_utf8(refused.stderr).unwrap();
-    assert!(!refused.status.success() && sentence.contains("not named node-x"), "{sentence}");
+    assert!(!refused.status.success(), "{sentence}");
+    assert!(sentence.contains("not named node-x"), "{sentence}");
     std::fs::remove_dir_all(data_dir).unwrap();
 }

@@ -62,7 +62,8 @@ fn history_reports_evicted_messages() {
     let ended = history(&node, &["a.b"]);
     let mut lines = ended.stdout.lines();
     let gap = format!(
-        "messages after {generation}:0 up to {generation}:44 were not delivered, because they are no longer retained (overflow)"
+        "messages after {generation}:0 up to {generation}:44 were not delivered, because they are no longer \
+         retained (overflow)"
     );
     assert_eq!(lines.next(), Some(&*format!("--- gap in a.b: {gap} ---")));
     assert_eq!(lines.next(), Some(&*format!("a.b {generation}:45 x")));
@@ -107,7 +108,8 @@ fn retention_of_a_class_applies() {
     let ended = history(&node, &["price.oil"]);
     let generation = node.generation();
     let expected = format!(
-        "--- gap in price.oil: messages after {generation}:0 up to {generation}:3 were not delivered, because they are no longer retained (overflow) ---\n\
+        "--- gap in price.oil: messages after {generation}:0 up to {generation}:3 were not delivered, \
+         because they are no longer retained (overflow) ---\n\
          price.oil {generation}:4 x\nprice.oil {generation}:5 x\n"
     );
     assert_eq!(ended.stdout, expected);

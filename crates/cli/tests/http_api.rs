@@ -269,7 +269,8 @@ fn history_is_read_backwards_in_pages() {
         ("since=yesterday", "RFC 3339"),
     ] {
         let (status, answer) = ask(&node, &format!("/v1/history?topic=a&{query}"), "", &[]);
-        assert!(status == 400 && answer["error"].as_str().unwrap().contains(part), "{query}: {answer}");
+        assert_eq!(status, 400, "{query}: {answer}");
+        assert!(answer["error"].as_str().unwrap().contains(part), "{query}: {answer}");
     }
 }
 

@@ -51,7 +51,12 @@ pub(crate) fn new_key(kid: &str) -> (Value, String) {
     let pair = KeyPair::generate_for(&PKCS_ED25519).unwrap();
     let file = scratch(kid).join("key.pem");
     std::fs::write(&file, pair.serialize_pem()).unwrap();
-    let key = json!({"kty": "OKP", "crv": "Ed25519", "kid": kid, "x": URL_SAFE_NO_PAD.encode(pair.public_key_raw())});
+    let key = json!({
+        "kty": "OKP",
+        "crv": "Ed25519",
+        "kid": kid,
+        "x": URL_SAFE_NO_PAD.encode(pair.public_key_raw()),
+    });
     (json!({ "keys": [key] }), token(&file, &["ann@example.org", "--kid", kid, "--subscribe", ">"]))
 }
 

@@ -35,7 +35,14 @@ fn events_are_the_same_in_sub_history_and_both_http_interfaces() {
 fn receipts_are_the_same_in_pub_notice_and_the_http_api() {
     let node = node();
     let generation = node.generation();
-    let receipt = |topic: &str, partition: &str, offset: u64| json!({ "topic": topic, "partition": partition, "position": format!("{generation}:{offset}"), "replicas": 1 });
+    let receipt = |topic: &str, partition: &str, offset: u64| {
+        json!({
+            "topic": topic,
+            "partition": partition,
+            "position": format!("{generation}:{offset}"),
+            "replicas": 1,
+        })
+    };
     assert_eq!(ask(&node, "/v1/publish/alarm.fire", "", &["-d", "x"]).1, receipt("alarm.fire", "6/0", 1));
     assert_eq!(publish(&node, &["alarm.fire", "x", "--json"]).json(), [receipt("alarm.fire", "6/0", 2)]);
     let notice =

@@ -203,10 +203,8 @@ fn malformed_state_closes_the_link_with_a_reason() {
     assert_eq!(refused(4, &metadata(3).encode()), other);
     let (code, detail) = refused(3, &later);
     assert_eq!(code, CloseCode::BadVersion as u16);
-    assert!(
-        detail.contains("cluster metadata has version 255") && detail.contains("use the build"),
-        "{detail}"
-    );
+    assert!(detail.contains("cluster metadata has version 255"), "{detail}");
+    assert!(detail.contains("use the build"), "{detail}");
     let text = cluster(&node, &["status"]).good().stdout;
     let trouble = format!("{}: incompatible metadata: {detail}", peer.local_addr().unwrap());
     assert!(text.contains(&trouble), "{text}");
@@ -347,7 +345,8 @@ fn silent_connections_do_not_block_new_links() {
     let mut wire = Wire::dial(links, ClusterId::default(), peer.local_addr().unwrap());
     wire.send(&LinkPayload::Heartbeat(LinkHeartbeat { number: 1, epoch: Epoch(0) }));
     wire.next(|payload| matches!(payload, LinkPayload::Lease(_)).then_some(())).unwrap();
-    assert!(status(&node)["links"][0]["accepted"] == true && silent.len() == 600);
+    assert_eq!(status(&node)["links"][0]["accepted"], true);
+    assert_eq!(silent.len(), 600);
 }
 
 /// Keeps a connection to a node on which the peer states these ids, until it is dropped.
@@ -483,7 +482,8 @@ fn certificate_of_another_ca_is_refused_and_reported_until_its_files_are_replace
     shows(
         &stranger,
         &format!(
-            "{}: no link with the node at 127.0.0.1: it has a certificate that was not issued by this cluster's CA",
+            "{}: no link with the node at 127.0.0.1: it has a certificate that was not issued \
+             by this cluster's CA",
             links[0]
         ),
     );

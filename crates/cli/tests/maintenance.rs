@@ -124,7 +124,8 @@ fn rolling_restart_asks_whether_each_node_may_stop() {
         let data_dir = site.stop(at);
         site.publish(&format!("without {at}"));
         let refused = site.may_stop((at + 1) % 3, &[]);
-        assert!(refused.code == Some(1) && refused.stderr.contains("1 of 3 voters"), "{refused:?}");
+        assert_eq!(refused.code, Some(1), "{refused:?}");
+        assert!(refused.stderr.contains("1 of 3 voters"), "{refused:?}");
         assert!(refused.stderr.contains("fewer than min_in_sync"), "{refused:?}");
         site.start(at, data_dir);
         site.await_ready();

@@ -13,7 +13,8 @@ use std::net::Shutdown;
 use std::process::Command;
 
 /// The clients of these tests send no heartbeats.
-const CONFIG: &str = "[limits]\nheartbeat_interval_ms = 600000\nack_timeout_ms = 600000\npublish_deadline_ms = 60000\n\
+const CONFIG: &str = "[limits]\nheartbeat_interval_ms = 600000\nack_timeout_ms = 600000\n\
+    publish_deadline_ms = 60000\n\
                       [[class]]\npattern = 'bulk.*'\nretain_bytes = 16777216\n";
 
 fn has(capabilities: CapabilitySet) -> bool {
@@ -48,7 +49,8 @@ fn clients_in_trouble_are_named(capabilities: &str, source: &str) {
     if has(CapabilitySet::SETPCAP) {
         command.args(["--bounding-set", capabilities]);
     }
-    let log = std::env::temp_dir().join(format!("multibeam-monitor-{}-{source}.log", std::process::id()));
+    let folder = tempfile::tempdir().unwrap();
+    let log = folder.path().join("node.log");
     command.arg(PROGRAM).stderr(std::fs::File::create(&log).unwrap());
     let node = NodeProcess::start(command, CONFIG);
     let logged = |parts: &[&str]| {
@@ -92,16 +94,13 @@ fn clients_in_trouble_are_named(capabilities: &str, source: &str) {
         assert!(connections(&node, &options).is_empty(), "{options:?}");
     }
     let table = run(&node, &["connections", "--address", "127.0.0.1"]);
-    assert!(
-        table.contains("close_wait, half_closed") && table.lines().nth(3).unwrap().contains(&healthy),
-        "{table}"
-    );
+    assert!(table.contains("close_wait, half_closed"), "{table}");
+    assert!(table.lines().nth(3).unwrap().contains(&healthy), "{table}");
     assert!(!std::fs::read_to_string(&log).unwrap().contains(&healthy));
     if source == "eBPF" {
         assert!(node.metric("multibeam_tcp_retransmits_total", "") > 0);
         assert!(node.metric("multibeam_tcp_lifetime_seconds_count", "") >= 2, "those of the publishers");
     }
-    std::fs::remove_file(log).unwrap();
 }
 
 #[test]
@@ -113,7 +112,8 @@ fn top_lists_a_user_with_the_sums_of_all_shards() {
     let top = || serde_json::from_str::<Value>(&run(&node, &["top", "--json"])).unwrap()["users"].take();
     wait_until("the publisher has left", || top()[0]["connections"] == 3);
     let user = &top()[0];
-    assert!(user["bytes"].as_u64() > Some(3 * 4096) && user["work_us"].as_u64() > Some(0), "{user}");
+    assert!(user["bytes"].as_u64() > Some(3 * 4096), "{user}");
+    assert!(user["work_us"].as_u64() > Some(0), "{user}");
     assert!(run(&node, &["top"]).lines().nth(1).unwrap().contains("127.0.0.1"));
 }
 
@@ -162,7 +162,8 @@ fn slowest_message_leads_to_its_trace_and_its_client() {
 
 #[test]
 fn topic_of_the_console_needs_its_secret_and_a_right() {
-    let key = std::env::temp_dir().join(format!("multibeam-console-{}.key", std::process::id()));
+    let folder = tempfile::tempdir().unwrap();
+    let key = folder.path().join("secret.key");
     output(multibeam(&["token", "anybody", "--key", key.to_str().unwrap()])).good();
     let start = |rights| {
         NodeProcess::start(
@@ -171,7 +172,6 @@ fn topic_of_the_console_needs_its_secret_and_a_right() {
         )
     };
     let nodes = ["manage monitor", "subscribe news.>"].map(start);
-    std::fs::remove_file(&key).unwrap();
     let answer: Value = serde_json::from_str(&nodes[0].get("/console")).unwrap();
     let [allowed, refused] = nodes.map(|node| {
         let topic = answer["topic"].as_str().unwrap();

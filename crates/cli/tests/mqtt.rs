@@ -15,10 +15,13 @@ use std::process::Command;
 use std::time::Duration;
 
 /// `mosquitto_passwd` has written this line for the password `secret`.
-pub(crate) const PASSWORDS: &str = "ann:$7$101$cIJb852mt7Jbd2ak$8VUaRsB9hmMxq3zk7Am/myixIuik2CIJ6Y1oAlQBKPzFwKvgM2jOst+MEgvKPPtpuZla2MIL4zGsOdJdJDiXbw==";
+pub(crate) const PASSWORDS: &str = "ann:$7$101$cIJb852mt7Jbd2ak$\
+    8VUaRsB9hmMxq3zk7Am/myixIuik2CIJ6Y1oAlQBKPzFwKvgM2jOst+MEgvKPPtpuZla2MIL4zGsOdJdJDiXbw==";
 
 /// A client of MQTT 3.1.1.
-pub(crate) struct Device<S = TcpStream>(S);
+pub(crate) struct Device<S = TcpStream> {
+    stream: S,
+}
 
 impl Device {
     /// Returns the device, the return code of CONNACK, and whether the session was present.
@@ -40,7 +43,7 @@ impl<S: Read + Write> Device<S> {
     ) -> (Self, u8, bool) {
         let socket = TcpStream::connect(server).unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-        let mut device = Self(wrap(socket));
+        let mut device = Self { stream: wrap(socket) };
         device.send(&Packet::Connect(connect));
         let [0x20, 2, is_present, code] = device.receive()[..] else { panic!("no CONNACK") };
         (device, code, is_present == 1)
@@ -49,7 +52,7 @@ impl<S: Read + Write> Device<S> {
     fn send(&mut self, packet: &Packet<'_>) {
         let mut bytes = Vec::new();
         packet.encode(Version::V3, &mut bytes);
-        self.0.write_all(&bytes).unwrap();
+        self.stream.write_all(&bytes).unwrap();
     }
 
     /// The bytes of the next packet, or none if the connection has ended.
@@ -59,7 +62,7 @@ impl<S: Read + Write> Device<S> {
             decode(&bytes, Version::V3, Direction::ToClient, usize::MAX).unwrap()
         {
             let missing = (needed - bytes.len()) as u64;
-            if (&mut self.0).take(missing).read_to_end(&mut bytes).unwrap() == 0 {
+            if (&mut self.stream).take(missing).read_to_end(&mut bytes).unwrap() == 0 {
                 return Vec::new();
             }
         }

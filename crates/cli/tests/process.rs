@@ -187,7 +187,8 @@ fn attack(node: &NodeProcess, number: u64) {
 
 #[test]
 fn systemd_is_told_of_the_start_and_then_served_by_the_watchdog() {
-    let path = std::env::temp_dir().join(format!("multibeam-notify-{}", std::process::id()));
+    let folder = tempfile::tempdir().unwrap();
+    let path = folder.path().join("notify");
     let systemd = UnixDatagram::bind(&path).unwrap();
     systemd.set_read_timeout(Some(PATIENCE)).unwrap();
     // The shell keeps its process id when it executes the node.
@@ -201,6 +202,5 @@ fn systemd_is_told_of_the_start_and_then_served_by_the_watchdog() {
         String::from_utf8_lossy(&buffer[..length]).trim_end().to_owned()
     };
     let received: Vec<String> = (0..3).map(receive).collect();
-    std::fs::remove_file(&path).unwrap();
     assert_eq!(received, ["READY=1", "WATCHDOG=1", "WATCHDOG=1"]);
 }

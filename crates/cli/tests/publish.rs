@@ -164,7 +164,9 @@ fn pub_accounts_for_every_message_when_the_node_dies() {
     let counts = counts(&ended);
     assert_eq!(counts.iter().sum::<u64>(), COUNT, "{ended:?}");
     let [stored, refused, unknown, unsent] = counts;
-    assert!(stored > 20 && refused + unknown > 0 && unsent > COUNT / 2, "{ended:?}");
+    assert!(stored > 20, "{ended:?}");
+    assert!(refused + unknown > 0, "{ended:?}");
+    assert!(unsent > COUNT / 2, "{ended:?}");
     let last = ended.stderr.lines().last().unwrap();
     assert!(last.starts_with("multibeam: can't reach 127.0.0.1:"), "{ended:?}");
     assert!(ended.stderr.contains("reconnecting"), "{ended:?}");

@@ -148,7 +148,8 @@ fn python_client_reports_refused_messages() {
         (code, stderr.as_str()),
         (
             Some(1),
-            "refused: 1 The topic name is invalid. A name consists of segments separated by dots, such as 'chat.lobby', without spaces or wildcards.\n"
+            "refused: 1 The topic name is invalid. A name consists of segments separated by dots, such as \
+             'chat.lobby', without spaces or wildcards.\n"
         )
     );
 }

@@ -67,11 +67,10 @@ fn check_config_warns_of_unsafe_files_and_prints_no_password() {
     ]);
     command.env("MULTIBEAM_AUTH_ACL_FILE", &file).env("MULTIBEAM_AUTH_PASSWORD_FILE", "/dev/null");
     let printed = output(command).good().stdout;
-    assert!(
-        printed.contains("pattern in line 2") && printed.contains(&format!("may change {}", file.display())),
-        "{printed}"
-    );
-    assert!(printed.contains("a.example") && !printed.contains("hunter2"), "{printed}");
+    assert!(printed.contains("pattern in line 2"), "{printed}");
+    assert!(printed.contains(&format!("may change {}", file.display())), "{printed}");
+    assert!(printed.contains("a.example"), "{printed}");
+    assert!(!printed.contains("hunter2"), "{printed}");
 }
 
 /// A line of the file that changes this key.
@@ -146,7 +145,8 @@ fn each_setting_that_can_change_is_changed_under_load() {
                 let is_sized = name.strip_prefix("limits.").is_some_and(|name| SIZED_KEYS.contains(&name));
                 let is_implied = is_sized || (key == "auth.url" && name == "auth.url_cache_ms");
                 let is_expected = if name == key { applied.insert(key) } else { is_implied };
-                assert!(change["restart"].is_null() && is_expected, "{answer}");
+                assert!(change["restart"].is_null(), "{answer}");
+                assert!(is_expected, "{answer}");
             }
         }
         assert_eq!(applied.len(), reloadable.len());

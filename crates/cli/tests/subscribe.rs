@@ -78,7 +78,8 @@ fn cursor_file_resumes_the_last_run() {
     std::fs::write(file, &saved[..saved.len() - 3]).unwrap();
     let refused = output(client("sub", node.clients(), &["a.b", "--cursor-file", file]));
     assert_eq!(refused.code, Some(1), "{refused:?}");
-    assert!(refused.stderr.contains("damaged") && refused.stderr.lines().count() == 1, "{refused:?}");
+    assert!(refused.stderr.contains("damaged"), "{refused:?}");
+    assert_eq!(refused.stderr.lines().count(), 1, "{refused:?}");
     std::fs::remove_dir_all(&dir).unwrap();
 }
 

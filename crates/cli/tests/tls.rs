@@ -50,7 +50,8 @@ fn certificate_is_replaced_without_a_restart_and_refusals_are_logged() {
     assert_eq!(days_left(), 3);
 
     let plain = output(client("pub", node.clients(), &["a.b", "x"]));
-    assert!(plain.stderr.contains("TLS_REQUIRED") && plain.stderr.contains("--tls-ca FILE"), "{plain:?}");
+    assert!(plain.stderr.contains("TLS_REQUIRED"), "{plain:?}");
+    assert!(plain.stderr.contains("--tls-ca FILE"), "{plain:?}");
     logged(&["client refused", "client=127.0.0.1", "code=204"]);
 
     fs::write(folder.join("tls.key"), "half written").unwrap();
@@ -66,10 +67,8 @@ fn certificate_is_replaced_without_a_restart_and_refusals_are_logged() {
     };
     assert_eq!([https(&certificate), https(&first)], [true, false], "the admin server has the new one");
     let error = publish(&node, &first);
-    assert!(
-        error.contains("invalid peer certificate") && error.contains("--tls-ca is the CA that issued it"),
-        "{error}"
-    );
+    assert!(error.contains("invalid peer certificate"), "{error}");
+    assert!(error.contains("--tls-ca is the CA that issued it"), "{error}");
     logged(&["client refused", "client=127.0.0.1", "code=106"]);
 }
 

@@ -76,13 +76,12 @@ fn acknowledged_at_another_node() {
     acknowledge(&mut client, 1, 64);
     expect(&nodes[0], "a", &["acknowledged"]);
     let words = why(&nodes[0], "a", &[]);
-    assert!(
-        words.contains("from 127.0.0.1 at node") && words.contains("delivered and acknowledged"),
-        "{words}"
-    );
+    assert!(words.contains("from 127.0.0.1 at node"), "{words}");
+    assert!(words.contains("delivered and acknowledged"), "{words}");
     let listed =
         output(multibeam(&["presence", "a", "--admin", &nodes[2].admin().to_string()])).good().stdout;
-    assert!(listed.starts_with("subscribers of a: 1\n") && listed.lines().count() == 3, "{listed}");
+    assert!(listed.starts_with("subscribers of a: 1\n"), "{listed}");
+    assert_eq!(listed.lines().count(), 3, "{listed}");
 }
 
 #[test]

@@ -47,12 +47,12 @@ pub struct Message<'a> {
 }
 
 /// Where a message was stored.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, Serialize, serde::Deserialize)]
 pub struct Receipt {
-    topic: SmolStr,
-    partition: SmolStr,
-    position: SmolStr,
-    replicas: u32,
+    pub topic: SmolStr,
+    pub partition: SmolStr,
+    pub position: SmolStr,
+    pub replicas: u32,
 }
 
 impl Receipt {

@@ -7,13 +7,13 @@
 
 use multibeam_node::Ready;
 use multibeam_node::config::NodeConfig;
-use multibeam_node::linux::os;
+use multibeam_node::linux::os::{self, ServeError};
 
 /// Runs a node on this thread until SIGTERM or SIGINT, and calls `ready` when it has opened its ports.
 ///
 /// # Errors
-/// A sentence that says why the node could not start, or why it stopped.
-pub fn serve(config: NodeConfig, ready: Box<dyn FnOnce(&Ready)>) -> Result<(), String> {
+/// The node could not start, or has stopped without being asked to.
+pub fn serve(config: NodeConfig, ready: Box<dyn FnOnce(&Ready)>) -> Result<(), ServeError> {
     os::serve(config, async |platform, config| {
         multibeam_node::run(platform, config, |started, _| ready(started)).await
     })

@@ -87,7 +87,7 @@ impl Remote {
             if bytes.is_empty() {
                 break;
             }
-            self.client.receive(&bytes, &mut frames)?;
+            self.client.receive(&bytes, &mut frames).map_err(|error| error.to_string())?;
         }
         Ok(frames)
     }

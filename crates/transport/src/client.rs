@@ -65,6 +65,25 @@ pub fn frame(first: u8, payload: &[u8], mask: u32) -> Vec<u8> {
     [&[first][..], &length, &mask, &masked].concat()
 }
 
+/// The node has refused a handshake, or has sent something invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum ReceiveError {
+    /// rustls does not take the bytes.
+    #[error("{0}")]
+    TlsInput(std::io::Error),
+    #[error("{0}")]
+    Tls(rustls::Error),
+    #[error("bytes after close_notify")]
+    BytesAfterCloseNotify,
+    /// The node has answered the request for a WebSocket with this HTTP response.
+    #[error("{0}")]
+    UpgradeRefused(String),
+    #[error("a frame after the close frame")]
+    FrameAfterClose,
+    #[error("a WebSocket frame begins with {0:#x}")]
+    UnexpectedFrame(u8),
+}
+
 /// One connection of a client. It sends without waiting for its handshakes.
 #[derive(Debug, Default)]
 pub struct Client {
@@ -151,7 +170,7 @@ impl Client {
     ///
     /// # Errors
     /// The node has refused a handshake, or has sent something invalid.
-    pub fn receive(&mut self, mut bytes: &[u8], frames: &mut Vec<u8>) -> Result<(), String> {
+    pub fn receive(&mut self, mut bytes: &[u8], frames: &mut Vec<u8>) -> Result<(), ReceiveError> {
         // A node that closes a connection before its first bytes sends a plain BYE.
         if !self.has_received && bytes.starts_with(b"M") {
             self.tls = None;
@@ -159,10 +178,10 @@ impl Client {
         }
         self.has_received |= !bytes.is_empty();
         while let Some(tls) = self.tls.as_mut().filter(|_| !bytes.is_empty()) {
-            if tls.read_tls(&mut bytes).map_err(|error| error.to_string())? == 0 {
-                return Err("bytes after close_notify".to_owned());
+            if tls.read_tls(&mut bytes).map_err(ReceiveError::TlsInput)? == 0 {
+                return Err(ReceiveError::BytesAfterCloseNotify);
             }
-            let state = tls.process_new_packets().map_err(|error| error.to_string());
+            let state = tls.process_new_packets().map_err(ReceiveError::Tls);
             let _ = tls.reader().read_to_end(&mut self.input);
             self.send_plain(&[]);
             self.is_notified |= state?.peer_has_closed();
@@ -176,18 +195,18 @@ impl Client {
             let text = String::from_utf8_lossy(&self.input).into_owned();
             match text.split_once("\r\n\r\n") {
                 Some((head, _)) if head.starts_with("HTTP/1.1 101 ") => self.input.drain(..head.len() + 4),
-                Some((_, body)) if body.ends_with('\n') => return Err(text),
+                Some((_, body)) if body.ends_with('\n') => return Err(ReceiveError::UpgradeRefused(text)),
                 Some(_) | None => return Ok(()),
             };
             self.is_upgraded = true;
         }
         while let Some((first, payload)) = self.next_frame() {
             match (first, &payload[..]) {
-                _ if self.close_status.is_some() => return Err("a frame after the close frame".to_owned()),
+                _ if self.close_status.is_some() => return Err(ReceiveError::FrameAfterClose),
                 (0x82, _) => frames.extend(payload),
                 (0x8a, _) => self.pongs += 1,
                 (0x88, [high, low, ..]) => self.close_status = Some(u16::from_be_bytes([*high, *low])),
-                _ => return Err(format!("a WebSocket frame begins with {first:#x}")),
+                _ => return Err(ReceiveError::UnexpectedFrame(first)),
             }
         }
         Ok(())

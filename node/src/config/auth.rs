@@ -1,9 +1,10 @@
 //! Section `[auth]` of the configuration file, and the rule that only loopback addresses are open by default.
 
 use super::layers::Source;
-use super::{Backend, ConfigError, Jwks, NodeConfig, UserFiles, read_pem};
-use multibeam_token::{KEYS_MAX, Key, KeyScope, Manage, Policy, Rights, Users};
+use super::{Backend, ConfigError, Jwks, JwksError, NodeConfig, UserFileError, UserFiles, read_pem};
+use multibeam_token::{KEYS_MAX, Key, KeyError, KeyScope, Manage, Policy, Rights, Users};
 use serde::{Deserialize, Deserializer, Serialize};
+use std::io;
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -49,6 +50,37 @@ pub struct LimitedKey {
     pub manage: Vec<Manage>,
 }
 
+/// Why the keys or the users of the section `[auth]` can't be loaded.
+#[derive(Debug, thiserror::Error)]
+pub enum AuthError {
+    #[error("can't use the key file {} ({setting}): {error}", path.display())]
+    KeyFile { path: PathBuf, setting: &'static str, error: KeyFileError },
+    #[error("the key in {} (auth.limited_key) is also listed with other limits or none; give each \
+        application a key of its own", path.display())]
+    ContradictingLimits { path: PathBuf },
+    #[error("[auth] has {count} keys, and the limit is {KEYS_MAX}; remove old ones")]
+    TooManyKeys { count: usize },
+    #[error(transparent)]
+    Jwks(#[from] JwksError),
+    #[error(transparent)]
+    Users(#[from] UserFileError),
+}
+
+/// What is wrong with a file of keys.
+#[derive(Debug, thiserror::Error)]
+pub enum KeyFileError {
+    #[error(transparent)]
+    Unreadable(#[from] io::Error),
+    #[error(transparent)]
+    Malformed(#[from] KeyError),
+    #[error(
+        "the file name suggests a public key, but the content would be used as an HS256 secret, so anyone \
+         who has the file could sign tokens; convert a public key to PEM form, or rename a secret to \
+         something like secret.key"
+    )]
+    PublicNameOfSecret,
+}
+
 impl LimitedKey {
     fn scope(&self) -> KeyScope {
         let Self { file: _, topic_prefixes, subject_prefix, manage } = self.clone();
@@ -89,22 +121,21 @@ impl Auth {
     ///
     /// # Errors
     /// Names the unusable file, the reason and the remedy.
-    pub fn load(&self) -> Result<Policy, String> {
+    pub fn load(&self) -> Result<Policy, AuthError> {
         self.load_after(&Users::default())
     }
 
     /// As [`Auth::load`], for a node that has had these users until now.
-    pub(crate) fn load_after(&self, before: &Users) -> Result<Policy, String> {
+    pub(crate) fn load_after(&self, before: &Users) -> Result<Policy, AuthError> {
         let users = self.user_files.read()?.map(|users| Arc::new(users.succeeding(before)));
         self.load_keys(users.unwrap_or_else(|| Arc::clone(&self.policy.users)))
     }
 
     /// As [`Auth::load`], with users that were read before.
-    pub(crate) fn load_keys(&self, users: Arc<Users>) -> Result<Policy, String> {
+    pub(crate) fn load_keys(&self, users: Arc<Users>) -> Result<Policy, AuthError> {
         let mut policy = Policy { users, ..self.policy.clone() };
-        let read = |path: &Path, setting: &str| {
-            read_keys(path)
-                .map_err(|error| format!("can't use the key file {} ({setting}): {error}", path.display()))
+        let read = |path: &Path, setting| {
+            read_keys(path).map_err(|error| AuthError::KeyFile { path: path.to_owned(), setting, error })
         };
         for path in &self.key_files {
             policy.keys.extend(read(path, "auth.keys")?);
@@ -113,20 +144,13 @@ impl Auth {
             for key in read(&limited.file, "auth.limited_key")? {
                 let key = key.limited_to(limited.scope());
                 if policy.keys.iter().any(|other| other.contradicts(&key)) {
-                    return Err(format!(
-                        "the key in {} (auth.limited_key) is also listed with other limits or none; give each \
-                         application a key of its own",
-                        limited.file.display()
-                    ));
+                    return Err(AuthError::ContradictingLimits { path: limited.file.clone() });
                 }
                 policy.keys.push(key);
             }
         }
         if policy.keys.len() > KEYS_MAX {
-            return Err(format!(
-                "[auth] has {} keys, and the limit is {KEYS_MAX}; remove old ones",
-                policy.keys.len()
-            ));
+            return Err(AuthError::TooManyKeys { count: policy.keys.len() });
         }
         // These have a limit of their own, so that the provider can't make the settings invalid.
         let of_provider = self.jwks.as_ref().map(Jwks::keys).transpose()?.into_iter().flatten();
@@ -141,18 +165,13 @@ impl Auth {
 }
 
 /// The name of the file without its extension is the `kid` of a single key.
-pub(super) fn read_keys(path: &Path) -> Result<Vec<Key>, String> {
-    let content = read_pem(path).map_err(|error| error.to_string())?;
+pub(super) fn read_keys(path: &Path) -> Result<Vec<Key>, KeyFileError> {
+    let content = read_pem(path)?;
     let name = path.file_stem().unwrap_or_default().to_string_lossy();
-    let keys = Key::parse(&name, &content).map_err(|error| error.to_string())?;
+    let keys = Key::parse(&name, &content)?;
     // The bare bytes of an Ed25519 key look like a secret, so the name is the only sign.
     if is_named_public(path) && keys.iter().any(Key::is_secret) {
-        return Err(
-            "the file name suggests a public key, but the content would be used as an HS256 secret, so \
-             anyone who has the file could sign tokens; convert a public key to PEM form, or rename a \
-             secret to something like secret.key"
-                .to_owned(),
-        );
+        return Err(KeyFileError::PublicNameOfSecret);
     }
     Ok(keys)
 }
@@ -301,7 +320,8 @@ mod tests {
         assert_eq!(open(&format!("{admin}keys = ['a.pem']\nanonymous = 'all'")), Ok((true, false)));
         assert!(open(&format!("{admin}anonymous = 'all'")).unwrap_err().contains("loopback"));
         let with_keys = |rights| open(&format!("{admin}keys = ['a.pem']\nanonymous = '{rights}'"));
-        assert!(with_keys("manage monitor").is_ok() && with_keys("manage revoke").is_err());
+        assert!(with_keys("manage monitor").is_ok());
+        assert!(with_keys("manage revoke").is_err());
         assert!(with_keys("manage admin").unwrap_err().contains("anyone who can reach"));
         assert!(open("[[listener]]\naddress = '0.0.0.0:1883'").unwrap_err().contains("0.0.0.0:1883"));
         let files = "[auth]\npassword_file = 'a'\nacl_file = 'b'\nanonymous = 'all'";

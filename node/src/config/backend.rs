@@ -1,9 +1,11 @@
 //! [`Backend`]: the HTTP endpoint of the application that checks passwords and cookies. `docs/guide/authentication.md` describes the call.
 
+use super::CaError;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use multibeam_proto::{Login, LoginResult};
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
+use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -14,6 +16,33 @@ pub struct Backend {
     pub ca: Option<PathBuf>,
     /// For how long a positive answer is used again for the same credentials.
     pub cache: Duration,
+}
+
+/// What a back end has answered to a login.
+#[derive(Clone, Debug)]
+pub struct BackendResponse {
+    /// The HTTP status.
+    pub status: u16,
+    /// It is read only if the status is 200.
+    pub body: Vec<u8>,
+}
+
+/// Why a login got no response from the back end.
+#[derive(Debug, thiserror::Error)]
+pub enum BackendError {
+    /// A reload has removed `auth.url` while the login was waiting.
+    #[error("the setting was removed")]
+    Removed,
+    #[error(transparent)]
+    Ca(#[from] CaError),
+    /// No thread could be started to create the HTTP client.
+    #[error(transparent)]
+    SetupThread(io::Error),
+    #[error("can't start a thread: {0}")]
+    CallThread(io::Error),
+    /// The connection has failed, or the response is late or too long.
+    #[error("{0}")]
+    Call(Box<dyn std::error::Error + Send + Sync>),
 }
 
 impl Backend {
@@ -35,7 +64,7 @@ impl Backend {
                 password
                     .as_ref()
                     .filter(|_| text.is_some_and(|text| text.is_err()))
-                    .map(|it| STANDARD.encode(it)),
+                    .map(|bytes| STANDARD.encode(bytes)),
             ),
             ("cookie", cookie.clone()),
             ("address", address.map(|address| address.to_string())),
@@ -51,20 +80,22 @@ impl Backend {
     }
 
     /// Interprets the status and the body of the response to a request that was sent at `issued_s`, in seconds since 1970.
-    pub(crate) fn result(answer: Result<(u16, Vec<u8>), String>, issued_s: u64) -> LoginResult {
+    pub(crate) fn result(answer: Result<BackendResponse, BackendError>, issued_s: u64) -> LoginResult {
         match answer {
-            Ok((200, body)) => match serde_json::from_slice::<Map<String, Value>>(&body) {
-                Ok(mut claims) => {
-                    claims.entry("exp").or_insert(json!(u32::MAX));
-                    LoginResult::Accepted { claims: Value::from(claims).to_string(), issued_s }
+            Ok(BackendResponse { status: 200, body }) => {
+                match serde_json::from_slice::<Map<String, Value>>(&body) {
+                    Ok(mut claims) => {
+                        claims.entry("exp").or_insert(u32::MAX.into());
+                        LoginResult::Accepted { claims: Value::from(claims).to_string(), issued_s }
+                    }
+                    Err(error) => LoginResult::Failed(format!("its answer is not a JSON object: {error}")),
                 }
-                Err(error) => LoginResult::Failed(format!("its answer is not a JSON object: {error}")),
-            },
-            Ok((401 | 403, _)) => LoginResult::Denied,
-            Ok((status, _)) => {
+            }
+            Ok(BackendResponse { status: 401 | 403, .. }) => LoginResult::Denied,
+            Ok(BackendResponse { status, .. }) => {
                 LoginResult::Failed(format!("it answered with the status {status}; expected 200, 401 or 403"))
             }
-            Err(error) => LoginResult::Failed(error),
+            Err(error) => LoginResult::Failed(error.to_string()),
         }
     }
 }

@@ -263,9 +263,10 @@ pub fn class_settings() -> Vec<KeyHelp> {
             "storage",
             everything.storage.label(),
             "`memory`, `disk`".to_owned(),
-            "Where the messages are kept. The built-in classes `user.{id}.msg` and `$.{key}.>` are on disk. With `disk`, a publish is acknowledged only after every in-sync \
-             replica has synced it, and messages survive a restart or a power loss of all nodes. Changing \
-             it discards the stored messages of the class.",
+            "Where the messages are kept. The built-in classes `user.{id}.msg` and `$.{key}.>` are on disk. \
+             With `disk`, a publish is acknowledged only after every in-sync replica has synced it, and \
+             messages survive a restart or a power loss of all nodes. Changing it discards the stored \
+             messages of the class.",
         ),
         setting(
             "overflow",
@@ -279,8 +280,8 @@ pub fn class_settings() -> Vec<KeyHelp> {
             "retain_messages",
             &everything.retain.messages.to_string(),
             retained(RETAIN_MESSAGES_MAX, DISK_RETAIN_MESSAGES_MAX),
-            "Maximum number of messages that are retained per topic. The oldest are evicted first, once they are \
-             older than `burst_seconds`.",
+            "Maximum number of messages that are retained per topic. The oldest are evicted first, once they \
+             are older than `burst_seconds`.",
         ),
         setting(
             "retain_bytes",
@@ -293,8 +294,8 @@ pub fn class_settings() -> Vec<KeyHelp> {
             "retain_seconds",
             &everything.retain.age.unwrap_or_default().as_secs().to_string(),
             format!("{low} to {high}, or `\"none\"`"),
-            "Maximum age of retained messages, in seconds. With `\"none\"`, the class keeps messages of any age. \
-             In memory, a message that was published with QoS 0 is only kept for `burst_seconds`.",
+            "Maximum age of retained messages, in seconds. With `\"none\"`, the class keeps messages of any \
+             age. In memory, a message that was published with QoS 0 is only kept for `burst_seconds`.",
         ),
         setting(
             "burst_seconds",

@@ -170,7 +170,8 @@ impl ClusterSettings {
         let voters = self.initial_voters.len();
         if voters > 0 && !can_vote(voters) {
             return wrong(format!(
-                "initial_voters in [cluster] has {voters} addresses: list an odd number, at most {VOTERS_MAX}; other nodes join later"
+                "initial_voters in [cluster] has {voters} addresses: list an odd number, at most \
+                 {VOTERS_MAX}; other nodes join later"
             ));
         }
         if voters + self.join.len() > SEEDS_MAX {

@@ -5,7 +5,7 @@
 
 use super::keys::without_secrets;
 use super::read_pem;
-use multibeam_token::{KEYS_MAX, Key, digest};
+use multibeam_token::{KEYS_MAX, Key, KeyError, digest};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
@@ -29,6 +29,48 @@ pub struct Jwks {
     cache: PathBuf,
 }
 
+/// The keys of the identity provider could not be refreshed.
+#[derive(Debug, thiserror::Error)]
+#[error("can't get the keys from {url} (auth.jwks_url): {cause}")]
+pub struct JwksError {
+    /// Without the parts that may contain a password.
+    pub url: String,
+    pub cause: FetchError,
+}
+
+/// The step of a refresh that has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum FetchError {
+    #[error(transparent)]
+    Ca(#[from] CaError),
+    #[error(transparent)]
+    Request(Box<ureq::Error>),
+    #[error(
+        "the response is not a JSON Web Key Set; use the jwks_uri of the provider's OpenID configuration"
+    )]
+    NotAKeySet,
+    #[error(transparent)]
+    Malformed(#[from] KeyError),
+    #[error(
+        "the key set contains a shared secret, so anyone who can read it could sign tokens; \
+         publish only public keys"
+    )]
+    SharedSecret,
+    #[error("the key set has {count} keys, and the limit is {KEYS_MAX}")]
+    TooManyKeys { count: usize },
+    #[error("can't write {}: {error}", path.display())]
+    Cache { path: PathBuf, error: io::Error },
+}
+
+/// Why the certificates that a setting names for an HTTPS URL can't be trusted.
+#[derive(Debug, thiserror::Error)]
+pub enum CaError {
+    #[error("can't read {} ({setting}): {error}", path.display())]
+    Unreadable { path: PathBuf, setting: &'static str, error: io::Error },
+    #[error("{} ({setting}) has no certificate in PEM form", path.display())]
+    NoCertificate { path: PathBuf, setting: &'static str },
+}
+
 impl Jwks {
     pub(super) fn new(url: String, ca: Option<PathBuf>, data_dir: &Path) -> Self {
         let cache = data_dir.join(format!("jwks-{:032x}.json", digest(&[url.as_bytes()])));
@@ -36,7 +78,7 @@ impl Jwks {
     }
 
     /// The cached keys. They are fetched if there are none.
-    pub(super) fn keys(&self) -> Result<Vec<Key>, String> {
+    pub(super) fn keys(&self) -> Result<Vec<Key>, JwksError> {
         let cached = read_pem(&self.cache).ok().and_then(|set| parse(&set).ok());
         cached.map_or_else(|| self.refresh(), Ok)
     }
@@ -45,23 +87,21 @@ impl Jwks {
     ///
     /// # Errors
     /// Names the URL and the reason. The cached keys stay.
-    pub fn refresh(&self) -> Result<Vec<Key>, String> {
+    pub fn refresh(&self) -> Result<Vec<Key>, JwksError> {
         let fetched = self.fetch().and_then(|set| {
             let keys = parse(&set)?;
-            self.store(&set).map_err(|error| format!("can't write {}: {error}", self.cache.display()))?;
+            self.store(&set).map_err(|error| FetchError::Cache { path: self.cache.clone(), error })?;
             Ok(keys)
         });
-        fetched.map_err(|error| {
-            format!("can't get the keys from {} (auth.jwks_url): {error}", without_secrets(&self.url))
-        })
+        fetched.map_err(|cause| JwksError { url: without_secrets(&self.url), cause })
     }
 
-    fn fetch(&self) -> Result<Vec<u8>, String> {
+    fn fetch(&self) -> Result<Vec<u8>, FetchError> {
         let ca = self.ca.as_deref().map(|ca| ("auth.jwks_ca", ca));
         let response = http_agent(&self.url, ca, FETCH_MAX)?.get(&self.url).call();
         let set = response
             .and_then(|response| response.into_body().into_with_config().limit(SET_BYTES_MAX).read_to_vec());
-        set.map_err(|error| error.to_string())
+        set.map_err(|error| FetchError::Request(Box::new(error)))
     }
 
     fn store(&self, set: &[u8]) -> io::Result<()> {
@@ -80,23 +120,16 @@ impl Jwks {
     }
 }
 
-fn parse(set: &[u8]) -> Result<Vec<Key>, String> {
+fn parse(set: &[u8]) -> Result<Vec<Key>, FetchError> {
     if !set.trim_ascii().starts_with(b"{") {
-        return Err(
-            "the response is not a JSON Web Key Set; use the jwks_uri of the provider's OpenID configuration"
-                .to_owned(),
-        );
+        return Err(FetchError::NotAKeySet);
     }
-    let keys = Key::parse("", set).map_err(|error| error.to_string())?;
+    let keys = Key::parse("", set)?;
     if keys.iter().any(Key::is_secret) {
-        return Err(
-            "the key set contains a shared secret, so anyone who can read it could sign tokens; publish \
-             only public keys"
-                .to_owned(),
-        );
+        return Err(FetchError::SharedSecret);
     }
     if keys.len() > KEYS_MAX {
-        return Err(format!("the key set has {} keys, and the limit is {KEYS_MAX}", keys.len()));
+        return Err(FetchError::TooManyKeys { count: keys.len() });
     }
     Ok(keys)
 }
@@ -104,10 +137,10 @@ fn parse(set: &[u8]) -> Result<Vec<Key>, String> {
 /// An HTTP client for a URL. `ca` is a setting and its file, with the certificates to trust in place of the public authorities.
 pub(crate) fn http_agent(
     url: &str,
-    ca: Option<(&str, &Path)>,
+    ca: Option<(&'static str, &Path)>,
     timeout: Duration,
-) -> Result<ureq::Agent, String> {
-    let roots = ca.map_or(Ok(RootCerts::WebPki), |(key, path)| read_roots(key, path))?;
+) -> Result<ureq::Agent, CaError> {
+    let roots = ca.map_or(Ok(RootCerts::WebPki), |(setting, path)| read_roots(setting, path))?;
     let config = ureq::Agent::config_builder()
         .timeout_global(Some(timeout))
         // A redirect must not lead to a connection without TLS.
@@ -116,13 +149,16 @@ pub(crate) fn http_agent(
     Ok(config.build().new_agent())
 }
 
-fn read_roots(key: &str, path: &Path) -> Result<RootCerts, String> {
-    let pem = read_pem(path).map_err(|error| format!("can't read {} ({key}): {error}", path.display()))?;
+fn read_roots(setting: &'static str, path: &Path) -> Result<RootCerts, CaError> {
+    let pem =
+        read_pem(path).map_err(|error| CaError::Unreadable { path: path.to_owned(), setting, error })?;
     let certificates: Vec<_> = parse_pem(&pem)
-        .filter_map(|item| if let Ok(PemItem::Certificate(it)) = item { Some(it) } else { None })
+        .filter_map(
+            |item| if let Ok(PemItem::Certificate(certificate)) = item { Some(certificate) } else { None },
+        )
         .collect();
     if certificates.is_empty() {
-        return Err(format!("{} ({key}) has no certificate in PEM form", path.display()));
+        return Err(CaError::NoCertificate { path: path.to_owned(), setting });
     }
     Ok(RootCerts::new_with_certs(&certificates))
 }

@@ -41,13 +41,15 @@ pub fn general_settings() -> Vec<KeyHelp> {
             "listener",
             "none",
             "tables with `address`, `tls` and `require`",
-            "Further addresses for clients. With `tls = true` a listener requires TLS, and with `tls = false` it does not. Its key `require` replaces the setting of that name.",
+            "Further addresses for clients. With `tls = true` a listener requires TLS, and with `tls = \
+             false` it does not. Its key `require` replaces the setting of that name.",
         ),
         key(
             "require",
             "none",
             "a list of `certificate`, `password`, `token`",
-            "The [proofs](../guide/authentication.md#say-what-each-listener-requires) that each client has to present, at `listen` and at the further listeners.",
+            "The [proofs](../guide/authentication.md#say-what-each-listener-requires) that each client has \
+             to present, at `listen` and at the further listeners.",
         ),
         key(
             "api",
@@ -59,13 +61,15 @@ pub fn general_settings() -> Vec<KeyHelp> {
             "shards",
             "one per core",
             range(&SHARDS),
-            "Number of threads that serve clients. The default is at most one per 256 MiB of memory, and at least 2.",
+            "Number of threads that serve clients. The default is at most one per 256 MiB of \
+             memory, and at least 2.",
         ),
         key(
             "data_dir",
             "`~/.local/share/multibeam`",
             "a path",
-            "Directory for the node's identity and the cluster metadata. The default honours `XDG_DATA_HOME`.",
+            "Directory for the node's identity and the cluster metadata. The default \
+             honours `XDG_DATA_HOME`.",
         ),
         key(
             "trusted_proxies",
@@ -95,7 +99,8 @@ pub fn general_settings() -> Vec<KeyHelp> {
             "storage",
             "memory",
             "`memory`, `disk`",
-            "Where messages and last values are kept, unless their class says otherwise. With `disk`, they survive a restart.",
+            "Where messages and last values are kept, unless their class says otherwise. With `disk`, \
+             they survive a restart.",
         ),
     ]
 }
@@ -128,13 +133,15 @@ pub fn auth_settings() -> Vec<KeyHelp> {
             "jwks_grants_rights",
             defaults.jwks_grants_rights,
             BOOLEAN,
-            "Whether the provider's tokens may carry rights, limits and `info`. Otherwise they only identify the user.",
+            "Whether the provider's tokens may carry rights, limits and `info`. Otherwise they \
+             only identify the user.",
         ),
         key(
             "url",
             "none",
             "a URL",
-            "Endpoint of your back end that checks the passwords of MQTT clients and the cookies of browsers.",
+            "Endpoint of your back end that checks the passwords of MQTT clients and the \
+             cookies of browsers.",
         ),
         key(
             "url_ca",
@@ -152,25 +159,29 @@ pub fn auth_settings() -> Vec<KeyHelp> {
             "password_file",
             "none",
             "a path",
-            "The names and password hashes of MQTT clients, as `mosquitto_passwd` writes them. Other names go to `url`, if that is set.",
+            "The names and password hashes of MQTT clients, as `mosquitto_passwd` writes them. Other names \
+             go to `url`, if that is set.",
         ),
         key(
             "acl_file",
             "none",
             "a path",
-            "The rights of the users in `password_file` and of clients with a certificate, in the format of mosquitto's `acl_file`.",
+            "The rights of the users in `password_file` and of clients with a certificate, in the format of \
+             mosquitto's `acl_file`.",
         ),
         key(
             "authenticated",
             "none",
             "rights",
-            "What every client with a valid token, certificate or login may do, besides what its token allows.",
+            "What every client with a valid token, certificate or login may do, besides \
+             what its token allows.",
         ),
         key(
             "anonymous",
             "see below",
             "rights, or `all`",
-            "What every client may do, with or without a token. Users whose rights come from `acl_file` do not get these rights.",
+            "What every client may do, with or without a token. Users whose rights come from `acl_file` do \
+             not get these rights.",
         ),
         key("issuer", "none", "a string", "If set, the claim `iss` of a token must have this value."),
         key(
@@ -222,13 +233,15 @@ pub fn tls_settings() -> Vec<KeyHelp> {
             "client_ca",
             "none",
             "a path",
-            "PEM file with the authorities and revocation lists for client certificates. It turns off the resumption of TLS sessions.",
+            "PEM file with the authorities and revocation lists for client certificates. It turns off the \
+             resumption of TLS sessions.",
         ),
         key(
             "early_data",
             defaults.early_data,
             BOOLEAN,
-            "Whether a returning client may subscribe in its first packet (0-RTT). TLS sessions then resume only at the same node.",
+            "Whether a returning client may subscribe in its first packet (0-RTT). TLS sessions then resume \
+             only at the same node.",
         ),
         key(
             "ticket_rotation_ms",

@@ -3,7 +3,8 @@
 
 use super::{CertificateSource, LimitsFile, LinkTlsFiles, NodeConfig, TlsSettings, cluster};
 use multibeam_token::{Filters, Manage, Rights};
-use serde_json::{Value, json};
+use serde::Serialize;
+use serde_json::Value;
 use std::path::Path;
 
 const BOUND: Option<&str> = Some("the port is opened at startup");
@@ -63,12 +64,16 @@ impl Key {
     }
 }
 
-fn key(
+/// `read` returns the value that is in force. `None` means that the key is not set.
+fn key<T: Serialize>(
     name: &str,
     form: Form,
     restart: Option<&'static str>,
-    read: impl Fn(&NodeConfig) -> Value + 'static,
+    read: impl Fn(&NodeConfig) -> T + 'static,
 ) -> Key {
+    let read = move |config: &NodeConfig| {
+        serde_json::to_value(read(config)).expect("settings consist of numbers, strings, lists and tables")
+    };
     Key { name: name.to_owned(), restart, form, read: Box::new(read) }
 }
 
@@ -77,63 +82,69 @@ fn key(
 pub fn keys() -> Vec<Key> {
     use Form::{List, Text, Toml};
     let mut keys = vec![
-        key("listen", Text, BOUND, |it| json!(it.listen)),
-        key("listener", Toml, BOUND, |it| json!(it.listeners)),
-        key("require", List, LISTENER, |it| json!(it.limits.required_proofs.main())),
-        key("admin", Text, BOUND, |it| json!(it.admin)),
-        key("api", Text, BOUND, |it| json!(it.api)),
-        key("shards", Toml, RINGS, |it| json!(it.shards)),
-        key("data_dir", Text, LOCKED, |it| path(&it.data_dir)),
-        key("trusted_proxies", List, None, |it| {
-            it.limits.trusted_proxies.iter().map(ToString::to_string).collect()
+        key("listen", Text, BOUND, |config| config.listen),
+        key("listener", Toml, BOUND, |config| config.listeners.clone()),
+        key("require", List, LISTENER, |config| config.limits.required_proofs.main()),
+        key("admin", Text, BOUND, |config| config.admin),
+        key("api", Text, BOUND, |config| config.api),
+        key("shards", Toml, RINGS, |config| config.shards),
+        key("data_dir", Text, LOCKED, |config| path(&config.data_dir)),
+        key("trusted_proxies", List, None, |config| {
+            config.limits.trusted_proxies.iter().map(ToString::to_string).collect::<Vec<_>>()
         }),
-        key("admin_proxies", List, None, |it| it.admin_proxies.iter().map(ToString::to_string).collect()),
-        key("presence", List, None, |it| json!(it.shard.presence[..])),
-        key("connection_events", Toml, None, |it| json!(it.shard.connection_events)),
-        key("storage", Text, CLASSES, |it| {
-            json!(it.shard.classes.iter().last().map(|(_, class)| class.storage))
+        key("admin_proxies", List, None, |config| {
+            config.admin_proxies.iter().map(ToString::to_string).collect::<Vec<_>>()
         }),
-        key("class", Toml, CLASSES, |it| it.shard.classes.iter().map(|(_, class)| json!(class)).collect()),
-        key("auth.keys", List, None, |it| it.auth.key_files.iter().map(|file| path(file)).collect()),
-        key("auth.limited_key", Toml, None, |it| json!(it.auth.limited_keys)),
-        key("auth.jwks_url", Text, None, |it| {
-            json!(it.auth.jwks.as_ref().map(|jwks| without_secrets(&jwks.url)))
+        key("presence", List, None, |config| config.shard.presence.to_vec()),
+        key("connection_events", Toml, None, |config| config.shard.connection_events),
+        key("storage", Text, CLASSES, |config| {
+            config.shard.classes.iter().last().map(|(_, class)| class.storage)
         }),
-        key("auth.jwks_ca", Text, None, |it| {
-            json!(it.auth.jwks.as_ref().and_then(|jwks| jwks.ca.as_deref()).map(path))
+        key("class", Toml, CLASSES, |config| {
+            config.shard.classes.iter().map(|(_, class)| class.clone()).collect::<Vec<_>>()
         }),
-        key("auth.jwks_grants_rights", Toml, None, |it| json!(it.auth.jwks_grants_rights)),
-        key("auth.url", Text, None, |it| {
-            json!(it.auth.backend.as_ref().map(|backend| without_secrets(&backend.url)))
+        key("auth.keys", List, None, |config| {
+            config.auth.key_files.iter().map(|file| path(file)).collect::<Vec<_>>()
         }),
-        key("auth.url_ca", Text, None, |it| {
-            json!(it.auth.backend.as_ref().and_then(|backend| backend.ca.as_deref()).map(path))
+        key("auth.limited_key", Toml, None, |config| config.auth.limited_keys.clone()),
+        key("auth.jwks_url", Text, None, |config| {
+            config.auth.jwks.as_ref().map(|jwks| without_secrets(&jwks.url))
         }),
-        key("auth.url_cache_ms", Toml, None, |it| {
-            json!(it.auth.backend.as_ref().map(|backend| backend.cache.as_millis()))
+        key("auth.jwks_ca", Text, None, |config| {
+            config.auth.jwks.as_ref().and_then(|jwks| jwks.ca.as_deref()).map(path)
         }),
-        key("auth.password_file", Text, None, |it| json!(it.auth.user_files.passwords.as_deref().map(path))),
-        key("auth.acl_file", Text, None, |it| json!(it.auth.user_files.access_list.as_deref().map(path))),
-        key("auth.authenticated", Text, None, |it| {
-            json!(Some(rights(&it.auth.policy.authenticated)).filter(|it| !it.is_empty()))
+        key("auth.jwks_grants_rights", Toml, None, |config| config.auth.jwks_grants_rights),
+        key("auth.url", Text, None, |config| {
+            config.auth.backend.as_ref().map(|backend| without_secrets(&backend.url))
         }),
-        key("auth.anonymous", Text, None, |it| json!(it.auth.policy.anonymous.as_ref().map(rights))),
-        key("auth.issuer", Text, None, |it| json!(it.auth.policy.issuer)),
-        key("auth.audience", Text, None, |it| json!(it.auth.policy.audience)),
-        key("auth.lifetime_max_ms", Toml, None, |it| json!(it.auth.policy.lifetime_max.as_millis())),
-        key("auth.clock_skew_max_ms", Toml, None, |it| json!(it.auth.policy.clock_skew_max.as_millis())),
-        key("tls.certificate", Text, FILES, |it| json!(tls_files(it).map(|[certificate, _]| certificate))),
-        key("tls.key", Text, FILES, |it| json!(tls_files(it).map(|[_, key]| key))),
-        key("tls.required", Toml, LISTENER, |it| json!(it.tls.as_ref().map(|tls| tls.is_required))),
-        key("tls.allow_tls12", Toml, LISTENER, |it| json!(it.tls.as_ref().map(|tls| tls.allows_tls12))),
-        key("tls.client_ca", Text, FILES, |it| {
-            json!(it.tls.as_ref().and_then(|tls| tls.client_ca.as_deref()).map(path))
+        key("auth.url_ca", Text, None, |config| {
+            config.auth.backend.as_ref().and_then(|backend| backend.ca.as_deref()).map(path)
         }),
-        key("tls.early_data", Toml, TICKETS, |it| json!(it.tls.as_ref().map(|tls| tls.early_data))),
-        key("tls.ticket_rotation_ms", Toml, TICKETS, |it| {
-            json!(it.tls.as_ref().map(|tls| tls.ticket_rotation.as_millis()))
+        key("auth.url_cache_ms", Toml, None, |config| {
+            config.auth.backend.as_ref().map(|backend| backend.cache.as_millis())
         }),
-        key("websocket.origins", List, None, |it| json!(it.origins.as_slice())),
+        key("auth.password_file", Text, None, |config| config.auth.user_files.passwords.as_deref().map(path)),
+        key("auth.acl_file", Text, None, |config| config.auth.user_files.access_list.as_deref().map(path)),
+        key("auth.authenticated", Text, None, |config| {
+            Some(rights(&config.auth.policy.authenticated)).filter(|text| !text.is_empty())
+        }),
+        key("auth.anonymous", Text, None, |config| config.auth.policy.anonymous.as_ref().map(rights)),
+        key("auth.issuer", Text, None, |config| config.auth.policy.issuer.clone()),
+        key("auth.audience", Text, None, |config| config.auth.policy.audience.clone()),
+        key("auth.lifetime_max_ms", Toml, None, |config| config.auth.policy.lifetime_max.as_millis()),
+        key("auth.clock_skew_max_ms", Toml, None, |config| config.auth.policy.clock_skew_max.as_millis()),
+        key("tls.certificate", Text, FILES, |config| tls_files(config).map(|[certificate, _]| certificate)),
+        key("tls.key", Text, FILES, |config| tls_files(config).map(|[_, key]| key)),
+        key("tls.required", Toml, LISTENER, |config| config.tls.as_ref().map(|tls| tls.is_required)),
+        key("tls.allow_tls12", Toml, LISTENER, |config| config.tls.as_ref().map(|tls| tls.allows_tls12)),
+        key("tls.client_ca", Text, FILES, |config| {
+            config.tls.as_ref().and_then(|tls| tls.client_ca.as_deref()).map(path)
+        }),
+        key("tls.early_data", Toml, TICKETS, |config| config.tls.as_ref().map(|tls| tls.early_data)),
+        key("tls.ticket_rotation_ms", Toml, TICKETS, |config| {
+            config.tls.as_ref().map(|tls| tls.ticket_rotation.as_millis())
+        }),
+        key("websocket.origins", List, None, |config| config.origins.as_slice().to_vec()),
     ];
     keys.extend(LimitsFile::ALL.iter().map(|limit| {
         let restart = match limit.key {
@@ -149,28 +160,28 @@ pub fn keys() -> Vec<Key> {
             | "delivery_history_entries_per_shard" => MEMORY,
             _ => None,
         };
-        key(&format!("limits.{}", limit.key), Toml, restart, |it| json!(limit.value(it)))
+        key(&format!("limits.{}", limit.key), Toml, restart, |config| limit.value(config))
     }));
     let link_tls = |name, file: fn(&LinkTlsFiles) -> &Path| {
-        key(name, Text, CLUSTER, move |it| json!(it.cluster.tls.as_ref().map(file).map(path)))
+        key(name, Text, CLUSTER, move |config| config.cluster.tls.as_ref().map(file).map(path))
     };
     keys.extend([
-        key("cluster.listen", Text, BOUND, |it| json!(it.cluster.listen)),
-        key("cluster.advertise", Text, CLUSTER, |it| json!(it.cluster.advertise)),
-        key("cluster.announce_nodes", Toml, CLUSTER, |it| json!(it.cluster.announce_nodes)),
-        key("cluster.advertise_clients", Text, CLUSTER, |it| json!(it.cluster.advertise_clients)),
-        key("cluster.name", Text, CLUSTER, |it| json!(it.cluster.name)),
-        key("cluster.cluster_name", Text, CLUSTER, |it| json!(it.cluster.cluster_name)),
-        key("cluster.exit_when_drained", Toml, CLUSTER, |it| json!(it.cluster.exits_when_drained)),
-        key("cluster.zone", Text, CLUSTER, |it| json!(it.cluster.zone)),
-        key("cluster.initial_voters", List, CLUSTER, |it| json!(it.cluster.initial_voters)),
-        key("cluster.join", List, CLUSTER, |it| json!(it.cluster.join)),
+        key("cluster.listen", Text, BOUND, |config| config.cluster.listen),
+        key("cluster.advertise", Text, CLUSTER, |config| config.cluster.advertise.clone()),
+        key("cluster.announce_nodes", Toml, CLUSTER, |config| config.cluster.announce_nodes),
+        key("cluster.advertise_clients", Text, CLUSTER, |config| config.cluster.advertise_clients.clone()),
+        key("cluster.name", Text, CLUSTER, |config| config.cluster.name.clone()),
+        key("cluster.cluster_name", Text, CLUSTER, |config| config.cluster.cluster_name.clone()),
+        key("cluster.exit_when_drained", Toml, CLUSTER, |config| config.cluster.exits_when_drained),
+        key("cluster.zone", Text, CLUSTER, |config| config.cluster.zone.clone()),
+        key("cluster.initial_voters", List, CLUSTER, |config| config.cluster.initial_voters.clone()),
+        key("cluster.join", List, CLUSTER, |config| config.cluster.join.clone()),
         link_tls("cluster.tls.ca", |files| &files.ca),
         link_tls("cluster.tls.certificate", |files| &files.certificate),
         link_tls("cluster.tls.key", |files| &files.key),
     ]);
     keys.extend(cluster::NUMBERS.iter().map(|(name, read)| {
-        key(&format!("cluster.{name}"), Toml, CLUSTER, move |it| json!(read(&it.cluster)))
+        key(&format!("cluster.{name}"), Toml, CLUSTER, move |config| read(&config.cluster))
     }));
     keys
 }
@@ -189,11 +200,11 @@ pub(super) fn without_secrets(url: &str) -> String {
     format!("{scheme}://{user}{rest}{query}")
 }
 
-fn path(path: &Path) -> Value {
+fn path(path: &Path) -> String {
     path.to_string_lossy().into()
 }
 
-fn tls_files(config: &NodeConfig) -> Option<[Value; 2]> {
+fn tls_files(config: &NodeConfig) -> Option<[String; 2]> {
     let Some(TlsSettings { source: CertificateSource::Files { certificate, key }, .. }) = &config.tls else {
         return None;
     };

@@ -38,19 +38,31 @@ impl fmt::Display for Origin {
 
 /// Settings from the command line. Of two values for one key, the later one applies.
 #[derive(Clone, Debug, Default)]
-pub struct Overrides(Vec<(Origin, String)>);
+pub struct Overrides {
+    /// Each is a TOML document with one key.
+    documents: Vec<(Origin, String)>,
+}
+
+/// An option names a key that does not exist.
+#[derive(Debug, thiserror::Error)]
+#[error("there is no setting {key}; did you mean {nearest}?")]
+pub struct UnknownSetting {
+    pub key: String,
+    /// The most similar key.
+    pub nearest: String,
+}
 
 impl Overrides {
     /// Adds a value that the option `flag` gives, in the form of an environment variable.
     ///
     /// # Errors
     /// There is no such key; names the most similar one.
-    pub fn set(&mut self, flag: &str, key: &str, value: &str) -> Result<(), String> {
+    pub fn set(&mut self, flag: &str, key: &str, value: &str) -> Result<(), UnknownSetting> {
         let Some(setting) = keys().into_iter().find(|setting| setting.name == key) else {
             let nearest = nearest(key, |setting| setting.name.clone());
-            return Err(format!("there is no setting {key}; did you mean {nearest}?"));
+            return Err(UnknownSetting { key: key.to_owned(), nearest });
         };
-        self.0.push((Origin::Flag(flag.to_owned()), document(&setting, value)));
+        self.documents.push((Origin::Flag(flag.to_owned()), document(&setting, value)));
         Ok(())
     }
 }
@@ -59,7 +71,8 @@ impl Overrides {
 pub fn unknown_variables(names: impl Iterator<Item = OsString>) -> Vec<String> {
     let variables: Vec<String> = keys().iter().map(Key::variable).collect();
     // Kubernetes sets such variables for each service, and the names of some begin with "multibeam".
-    let is_service = |name: &str| name.ends_with("_SERVICE_HOST") || name.split('_').any(|it| it == "PORT");
+    let is_service =
+        |name: &str| name.ends_with("_SERVICE_HOST") || name.split('_').any(|word| word == "PORT");
     names
         .map(|name| name.to_string_lossy().into_owned())
         .filter(|name| name.starts_with("MULTIBEAM_") && !variables.contains(name))
@@ -95,7 +108,9 @@ struct Layer {
 
 /// All layers, in ascending precedence.
 #[derive(Debug, Default)]
-pub(super) struct Layers(Vec<Layer>);
+pub(super) struct Layers {
+    layers: Vec<Layer>,
+}
 
 impl Layers {
     pub(super) fn read(
@@ -117,19 +132,19 @@ impl Layers {
                 layers.push(Origin::Variable(key.variable()), &document(&key, &value.to_string_lossy()));
             }
         }
-        overrides.0.into_iter().for_each(|(origin, text)| layers.push(origin, &text));
+        overrides.documents.into_iter().for_each(|(origin, text)| layers.push(origin, &text));
         Ok(layers)
     }
 
     pub(super) fn push(&mut self, origin: Origin, text: &str) {
-        let indent = " ".repeat(self.0.last().map_or(0, |last| last.text.len() + 1));
-        self.0.push(Layer { origin, text: indent + text });
+        let indent = " ".repeat(self.layers.last().map_or(0, |last| last.text.len() + 1));
+        self.layers.push(Layer { origin, text: indent + text });
     }
 
     /// One table with the values of all layers.
     pub(super) fn merge(&self) -> Result<DeTable<'_>, ConfigError> {
         let mut merged = DeTable::new();
-        for layer in &self.0 {
+        for layer in &self.layers {
             merge(
                 &mut merged,
                 DeTable::parse(&layer.text).map_err(|error| layer.malformed(&error))?.into_inner(),
@@ -156,7 +171,7 @@ impl Layers {
     }
 
     fn at(&self, at: usize) -> &Layer {
-        let layer = self.0.iter().find(|layer| at <= layer.text.len());
+        let layer = self.layers.iter().find(|layer| at <= layer.text.len());
         layer.unwrap_or_else(|| unreachable!("position {at} is in no layer"))
     }
 }
@@ -251,16 +266,17 @@ mod tests {
     use serde_json::json;
 
     fn load(file: &str, variables: &[(&str, &str)], flags: &[(&str, &str)]) -> Result<NodeConfig, String> {
-        let name = format!("multibeam-layers-{}-{:?}.toml", std::process::id(), std::thread::current().id());
-        let path = std::env::temp_dir().join(name);
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("node.toml");
         std::fs::write(&path, file).unwrap();
         let mut overrides = Overrides::default();
-        flags.iter().try_for_each(|(key, value)| overrides.set("--set", key, value))?;
+        flags
+            .iter()
+            .try_for_each(|(key, value)| overrides.set("--set", key, value))
+            .map_err(|error| error.to_string())?;
         let variables = [variables, &[(CONFIG_VARIABLE, path.to_str().unwrap())]].concat();
         let environment = |name: &str| variables.iter().find(|it| it.0 == name).map(|it| it.1.into());
-        let loaded = NodeConfig::load(None, overrides, environment);
-        std::fs::remove_file(&path).unwrap();
-        loaded.map_err(|error| error.to_string())
+        NodeConfig::load(None, overrides, environment).map_err(|error| error.to_string())
     }
 
     #[test]
@@ -315,7 +331,8 @@ mod tests {
             ("MULTIBEAM_CLASS", "[{pattern = 'a', partitions = 0}]", "partitions must be"),
         ] {
             let error = load("shards = 2\n", &[(name, text)], &[("data_dir", "d")]).unwrap_err();
-            assert!(error.starts_with(name) && error.contains(part), "{error}");
+            assert!(error.starts_with(name), "{error}");
+            assert!(error.contains(part), "{error}");
         }
         assert!(load("", &[], &[("listen", "x")]).unwrap_err().starts_with("--set: listen"));
         assert!(

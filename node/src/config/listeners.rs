@@ -86,9 +86,9 @@ fn check_proofs(source: Source<'_>, config: &NodeConfig) -> Result<(), ConfigErr
     let is_open = auth.policy.anonymous == Some(Rights::all_topics())
         && (is_http_public || config.listener_rules().all(|listener| listener.required.is_empty()));
     if is_open && auth.user_files.access_list.is_some() {
-        let error = "auth.acl_file has no effect with anonymous = \"all\", because a user could connect without a \
-                     name; list fewer rights in auth.anonymous, or set require = [\"password\"] for a listener and \
-                     keep admin and api on loopback addresses";
+        let error = "auth.acl_file has no effect with anonymous = \"all\", because a user could connect \
+            without a name; list fewer rights in auth.anonymous, or set require = [\"password\"] for a \
+            listener and keep admin and api on loopback addresses";
         return Err(source.invalid("auth.acl_file", error.to_owned()));
     }
     Ok(())

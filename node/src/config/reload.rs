@@ -1,16 +1,20 @@
 //! Computes which of the running settings a reload changes.
 
-use super::{LimitsFile, NodeConfig, keys};
+use super::{AuthError, ConfigError, LimitsFile, NodeConfig, keys};
 use serde_json::Value;
 use std::fmt;
+use std::io;
 use std::sync::Arc;
 use tokio::sync::Notify;
+
+/// The error of [`Reload::load`], whose type depends on the program that runs the node.
+pub type LoadError = Box<dyn std::error::Error + Send + Sync>;
 
 /// The source of a node's settings.
 #[derive(Clone)]
 pub struct Reload {
     /// Reads the settings again. This may block on the file system.
-    pub load: Arc<dyn Fn() -> Result<NodeConfig, String> + Send + Sync>,
+    pub load: Arc<dyn Fn() -> Result<NodeConfig, LoadError> + Send + Sync>,
     /// Notified by SIGHUP.
     pub requested: Arc<Notify>,
 }
@@ -22,7 +26,7 @@ impl fmt::Debug for Reload {
 }
 
 /// A setting whose new value differs from that in force.
-#[derive(Clone, Debug, serde::Serialize)]
+#[derive(Clone, Debug)]
 pub struct Change {
     pub key: String,
     pub from: Value,
@@ -31,38 +35,62 @@ pub struct Change {
     pub restart: Option<&'static str>,
 }
 
+/// Why a reload has changed nothing.
+#[derive(Debug, thiserror::Error)]
+pub enum ReloadError {
+    #[error(
+        "this node can't reload its settings, because it was not started from a configuration \
+         that it can read again"
+    )]
+    NoSource,
+    #[error("can't start a thread to read the files: {0}")]
+    Thread(io::Error),
+    #[error("{0}")]
+    Load(LoadError),
+    #[error(
+        "the new settings have no token keys, which is allowed only on a loopback address, but the node \
+         keeps its public address until it restarts; restart it"
+    )]
+    PublicWithoutKeys,
+    #[error("the proofs that listeners require can change only with a restart; restart the node")]
+    ProofsChanged,
+    #[error("tls.client_ca can be added or removed only with a restart; restart the node")]
+    ClientCaChanged,
+    /// The new rights of anonymous callers are not safe on the addresses that the node keeps.
+    #[error(transparent)]
+    OpenAddress(ConfigError),
+    #[error(transparent)]
+    Auth(#[from] AuthError),
+    /// The new files of a certificate were rejected. This is the reason that the status of the node would show.
+    #[error("{0}")]
+    Certificate(String),
+}
+
 impl NodeConfig {
     /// Returns these settings, updated with those of `new` that need no restart, and a list of all differences.
     ///
     /// # Errors
     /// The new settings give anonymous clients rights that need a loopback address, but the node would keep its public address.
-    pub fn reloaded(&self, new: &Self) -> Result<(Self, Vec<Change>), String> {
+    pub fn reloaded(&self, new: &Self) -> Result<(Self, Vec<Change>), ReloadError> {
         let is_closer = |present: std::net::SocketAddr, new: std::net::SocketAddr| {
             new.ip().is_loopback() && !present.ip().is_loopback()
         };
         let has_left_public = self.public_client_address().is_some() && new.public_client_address().is_none();
         if !new.auth.has_keys() && (has_left_public || is_closer(self.admin, new.admin)) {
-            return Err(
-                "the new settings have no token keys, which is allowed only on a loopback address, but the \
-                 node keeps its public address until it restarts; restart it"
-                    .to_owned(),
-            );
+            return Err(ReloadError::PublicWithoutKeys);
         }
         // The new rights may be safe only with the new requirements.
         if new.limits.required_proofs != self.limits.required_proofs {
-            return Err("the proofs that listeners require can change only with a restart; restart the node"
-                .to_owned());
+            return Err(ReloadError::ProofsChanged);
         }
         if new.auth.policy.accepts_certificates != self.auth.policy.accepts_certificates {
-            return Err(
-                "tls.client_ca can be added or removed only with a restart; restart the node".to_owned()
-            );
+            return Err(ReloadError::ClientCaChanged);
         }
         // A program that embeds a node may have started it with an open admin server.
         if self.auth.check_admin_address(self.admin).is_ok() {
-            new.auth.check_admin_address(self.admin).map_err(|error| error.to_string())?;
+            new.auth.check_admin_address(self.admin).map_err(ReloadError::OpenAddress)?;
         }
-        new.auth.check_api_address(self.api).map_err(|error| error.to_string())?;
+        new.auth.check_api_address(self.api).map_err(ReloadError::OpenAddress)?;
         let change = |key: super::Key| {
             let from = key.value(self);
             let to = key.value(new);
@@ -95,17 +123,20 @@ mod tests {
         let text = "auth.password_file = 'a'\ntls.certificate = 'b'\ntls.key = 'c'";
         for added in ["tls.client_ca = 'd'", "require = ['password']"] {
             let new = parse(&format!("{text}\n{added}")).unwrap();
-            assert!(parse(text).unwrap().reloaded(&new).unwrap_err().contains("restart"), "{added}");
+            assert!(
+                parse(text).unwrap().reloaded(&new).unwrap_err().to_string().contains("restart"),
+                "{added}"
+            );
         }
     }
 
     #[test]
     fn public_admin_server_is_not_opened_by_settings_for_a_local_one() {
         let present = parse("admin = '0.0.0.0:1'\n[auth]\nkeys = ['a.pem']").unwrap();
-        assert!(present.reloaded(&parse("").unwrap()).unwrap_err().contains("restart"));
+        assert!(present.reloaded(&parse("").unwrap()).unwrap_err().to_string().contains("restart"));
         let (config, changes) = present.reloaded(&parse("[auth]\nkeys = ['b.pem']").unwrap()).unwrap();
         let open = parse("[auth]\nkeys = ['a.pem']\nanonymous = 'manage admin'").unwrap();
-        assert!(present.reloaded(&open).unwrap_err().contains("anyone who can reach"));
+        assert!(present.reloaded(&open).unwrap_err().to_string().contains("anyone who can reach"));
         let changes: Vec<_> = changes.iter().map(|change| (&*change.key, change.restart.is_some())).collect();
         assert_eq!(
             (config.admin, &changes[..]),

@@ -8,7 +8,7 @@ use std::fs::{self, OpenOptions};
 use std::io::Write;
 use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use time::{Duration, OffsetDateTime};
 
 /// Browsers accept at most 398 days.
@@ -17,12 +17,20 @@ const VALIDITY: Duration = Duration::days(365);
 /// A certificate with less time left is replaced at the next start.
 const RENEWED_WITHIN: Duration = Duration::days(30);
 
+/// The certificate or its key could not be created.
+#[derive(Debug, thiserror::Error)]
+#[error("can't write a certificate to {}: {error}", folder.display())]
+pub struct SelfSignedError {
+    folder: PathBuf,
+    error: Box<dyn Error + Send + Sync>,
+}
+
 /// Returns the files `tls.pem` and `tls.key` of `folder`, and creates them for this machine and `address` if necessary.
 /// Valid files are kept, so that a client that trusts the certificate can still connect after a restart.
 ///
 /// # Errors
 /// Names the folder that can't be written.
-pub fn self_signed(folder: &Path, address: IpAddr) -> Result<CertificateSource, String> {
+pub fn self_signed(folder: &Path, address: IpAddr) -> Result<CertificateSource, SelfSignedError> {
     let certificate = folder.join("tls.pem");
     let key = folder.join("tls.key");
     let source = CertificateSource::Files { certificate: certificate.clone(), key: key.clone() };
@@ -32,7 +40,7 @@ pub fn self_signed(folder: &Path, address: IpAddr) -> Result<CertificateSource, 
     if settings.read().and_then(|pem| settings.parse(&pem)).is_ok_and(lasts) {
         return Ok(source);
     }
-    let create = || -> Result<(), Box<dyn Error>> {
+    let create = || -> Result<(), Box<dyn Error + Send + Sync>> {
         let mut names = ["localhost", "127.0.0.1", "::1"].map(str::to_owned).to_vec();
         names.extend(
             Some(address.to_string()).filter(|name| !address.is_unspecified() && !names.contains(name)),
@@ -50,6 +58,6 @@ pub fn self_signed(folder: &Path, address: IpAddr) -> Result<CertificateSource, 
         file.write_all(pair.serialize_pem().as_bytes())?;
         Ok(fs::write(&certificate, params.self_signed(&pair)?.pem())?)
     };
-    create().map_err(|error| format!("can't write a certificate to {}: {error}", folder.display()))?;
+    create().map_err(|error| SelfSignedError { folder: folder.to_owned(), error })?;
     Ok(source)
 }

@@ -2,9 +2,10 @@
 
 use super::layers::Source;
 use super::{ConfigError, Pem, read_pem};
-use multibeam_transport::tls::Certificate;
+use multibeam_transport::tls::{Certificate, CertificateError};
 use multibeam_transport::websocket::Origins;
 use serde::{Deserialize, Deserializer};
+use std::io;
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -28,6 +29,20 @@ pub struct TlsSettings {
     pub client_ca: Option<PathBuf>,
 }
 
+/// Why the files of the section `[tls]` can't be used.
+#[derive(Debug, thiserror::Error)]
+pub enum TlsError {
+    #[error("can't read {} (tls.{key}): {error}", path.display())]
+    Unreadable { path: PathBuf, key: &'static str, error: io::Error },
+    #[error("{} and {}: {error}", certificate.display(), key.display())]
+    InvalidFiles { certificate: PathBuf, key: PathBuf, error: CertificateError },
+    /// The certificate or the key of [`CertificateSource::Text`] is invalid.
+    #[error(transparent)]
+    InvalidText(CertificateError),
+    #[error("{} (tls.client_ca): {error}", path.display())]
+    InvalidClientCa { path: PathBuf, error: CertificateError },
+}
+
 impl TlsSettings {
     /// The default settings with that certificate.
     #[must_use]
@@ -42,9 +57,9 @@ impl TlsSettings {
         }
     }
 
-    pub(crate) fn read(&self) -> Result<Pem, String> {
-        let read = |key: &str, path: &Path| {
-            read_pem(path).map_err(|error| format!("can't read {} (tls.{key}): {error}", path.display()))
+    pub(crate) fn read(&self) -> Result<Pem, TlsError> {
+        let read = |key, path: &Path| {
+            read_pem(path).map_err(|error| TlsError::Unreadable { path: path.to_owned(), key, error })
         };
         let (certificate, key) = match &self.source {
             CertificateSource::Files { certificate, key } => {
@@ -58,18 +73,18 @@ impl TlsSettings {
         Ok(Pem { certificate, key, ca: ca.unwrap_or_default() })
     }
 
-    pub(crate) fn parse(&self, Pem { certificate, key, ca }: &Pem) -> Result<Certificate, String> {
+    pub(crate) fn parse(&self, Pem { certificate, key, ca }: &Pem) -> Result<Certificate, TlsError> {
         let own = Certificate::from_pem(certificate, key).map_err(|error| match &self.source {
             CertificateSource::Files { certificate, key } => {
-                format!("{} and {}: {error}", certificate.display(), key.display())
+                TlsError::InvalidFiles { certificate: certificate.clone(), key: key.clone(), error }
             }
-            CertificateSource::Text { .. } => error.to_string(),
+            CertificateSource::Text { .. } => TlsError::InvalidText(error),
         });
         let own = own?.with_tls12(self.allows_tls12);
         match &self.client_ca {
             Some(path) => own
                 .with_client_authorities(ca)
-                .map_err(|error| format!("{} (tls.client_ca): {error}", path.display())),
+                .map_err(|error| TlsError::InvalidClientCa { path: path.clone(), error }),
             None => Ok(own),
         }
     }
@@ -139,10 +154,13 @@ mod tests {
     fn tls_is_required_once_it_is_configured() {
         assert_eq!(parse("").unwrap().tls, None);
         let tls = parse(TLS).unwrap().tls.unwrap();
-        assert!(tls.is_required && !tls.early_data);
+        assert!(tls.is_required);
+        assert!(!tls.early_data);
         let text = format!("{TLS}required = false\nearly_data = true\nticket_rotation_ms = 60000\n");
         let tls = parse(&text).unwrap().tls.unwrap();
-        assert!(!tls.is_required && tls.early_data && tls.ticket_rotation.as_secs() == 60);
+        assert!(!tls.is_required);
+        assert!(tls.early_data);
+        assert_eq!(tls.ticket_rotation.as_secs(), 60);
     }
 
     #[test]

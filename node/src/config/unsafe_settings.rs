@@ -34,13 +34,13 @@ impl NodeConfig {
         let takes_claims = auth.backend.is_some() || (auth.has_keys() && !required.has(Proof::Password));
         if is_open && required.is_empty() {
             warnings.push(format!(
-                "anybody who can reach {address} may publish to all topics; require tokens with auth.keys, or \
-                 restrict auth.anonymous"
+                "anybody who can reach {address} may publish to all topics; require tokens with auth.keys, \
+                 or restrict auth.anonymous"
             ));
         } else if is_open && (takes_claims || auth.user_files.access_list.is_none()) {
             warnings.push(format!(
-                "clients that log in at {address} also get the rights in auth.anonymous, and so may publish to all \
-                 topics; restrict that setting"
+                "clients that log in at {address} also get the rights in auth.anonymous, and so may publish \
+                 to all topics; restrict that setting"
             ));
         }
 
@@ -50,8 +50,8 @@ impl NodeConfig {
         if !is_encrypted && (auth.has_keys() || auth.takes_passwords()) {
             let secrets = if auth.takes_passwords() { "passwords" } else { "tokens" };
             warnings.push(format!(
-                "{secrets} may cross the network to {address} unencrypted; set tls.certificate and tls.key, and \
-                 require TLS on that listener"
+                "{secrets} may cross the network to {address} unencrypted; set tls.certificate and tls.key, \
+                 and require TLS on that listener"
             ));
         }
     }
@@ -67,13 +67,14 @@ impl NodeConfig {
             let Some(address) = address.filter(|address| !address.ip().is_loopback()) else { continue };
             if self.lets_anybody_publish() {
                 warnings.push(format!(
-                    "anybody who can reach {address} ({key}) may publish to all topics over HTTP; restrict auth.anonymous"
+                    "anybody who can reach {address} ({key}) may publish to all topics over HTTP; \
+                     restrict auth.anonymous"
                 ));
             }
             if !is_encrypted {
                 warnings.push(format!(
-                    "the tokens of operators and back ends may cross the network to {address} ({key}) unencrypted; \
-                     set tls.certificate and tls.key, and do not turn off tls.required"
+                    "the tokens of operators and back ends may cross the network to {address} ({key}) \
+                     unencrypted; set tls.certificate and tls.key, and do not turn off tls.required"
                 ));
             }
         }
@@ -83,13 +84,15 @@ impl NodeConfig {
         let auth = &self.auth;
         if auth.backend.as_ref().is_some_and(|backend| is_exposed(&backend.url)) {
             warnings.push(
-                "anybody on the network path to auth.url can read passwords and cookies, and forge the answers; \
-                 use https://".to_owned(),
+                "anybody on the network path to auth.url can read passwords and cookies, and forge the \
+                 answers; use https://"
+                    .to_owned(),
             );
         }
         if auth.jwks.as_ref().is_some_and(|jwks| is_exposed(&jwks.url)) {
             warnings.push(
-                "anybody on the network path to auth.jwks_url can replace its keys and then sign tokens; use https://"
+                "anybody on the network path to auth.jwks_url can replace its keys and then sign \
+                 tokens; use https://"
                     .to_owned(),
             );
         }
@@ -106,21 +109,22 @@ impl NodeConfig {
         let users = self.auth.user_files.read().ok().flatten();
         if let Some(line) = users.and_then(|users| users.access_list()?.misplaced_pattern()) {
             warnings.push(format!(
-                "the pattern in line {line} of auth.acl_file applies to all users, and not only to the one above it; \
-                 write 'topic' instead, or move the line to the top of the file"
+                "the pattern in line {line} of auth.acl_file applies to all users, and not only to the one \
+                 above it; write 'topic' instead, or move the line to the top of the file"
             ));
         }
         for key in self.auth.limited_keys.iter().filter(|key| key.topic_prefixes.is_some()) {
             let file = key.file.display();
             if key.subject_prefix.is_none() {
                 warnings.push(format!(
-                    "the key {file} can sign for any user, and so take over the sessions of other applications; \
-                     set its subject_prefix"
+                    "the key {file} can sign for any user, and so take over the sessions of other \
+                     applications; set its subject_prefix"
                 ));
             }
             if key.manage.contains(&Manage::Monitor) {
                 warnings.push(format!(
-                    "the right monitor lets the key {file} see the topics and clients of all applications; remove it"
+                    "the right monitor lets the key {file} see the topics and clients of all \
+                     applications; remove it"
                 ));
             }
         }

@@ -1,6 +1,7 @@
 //! [`UserFiles`]: the password file and the access list, in the formats of mosquitto.
 
 use multibeam_token::{LineError, Users};
+use std::io;
 use std::path::{Path, PathBuf};
 
 /// The settings `auth.password_file` and `auth.acl_file`.
@@ -10,9 +11,18 @@ pub struct UserFiles {
     pub access_list: Option<PathBuf>,
 }
 
+/// Why the password file or the access list can't be used. `key` is its setting in the section `[auth]`.
+#[derive(Debug, thiserror::Error)]
+pub enum UserFileError {
+    #[error("can't use {} (auth.{key}): {error}", path.display())]
+    Unreadable { path: PathBuf, key: &'static str, error: io::Error },
+    #[error("can't use {} (auth.{key}): {error}", path.display())]
+    Malformed { path: PathBuf, key: &'static str, error: LineError },
+}
+
 impl UserFiles {
     /// Reads the files, and so blocks. Returns `None` if neither is set.
-    pub(super) fn read(&self) -> Result<Option<Users>, String> {
+    pub(super) fn read(&self) -> Result<Option<Users>, UserFileError> {
         let mut users = None;
         if let Some(path) = &self.passwords {
             users = Some(read(path, "password_file", |text| Users::default().with_passwords(text))?);
@@ -26,10 +36,13 @@ impl UserFiles {
 
 fn read(
     path: &Path,
-    key: &str,
+    key: &'static str,
     parse: impl FnOnce(&str) -> Result<Users, LineError>,
-) -> Result<Users, String> {
-    let text = std::fs::read_to_string(path).map_err(|error| error.to_string());
-    text.and_then(|text| parse(&text).map_err(|error| error.to_string()))
-        .map_err(|error| format!("can't use {} (auth.{key}): {error}", path.display()))
+) -> Result<Users, UserFileError> {
+    let text = std::fs::read_to_string(path).map_err(|error| UserFileError::Unreadable {
+        path: path.to_owned(),
+        key,
+        error,
+    })?;
+    parse(&text).map_err(|error| UserFileError::Malformed { path: path.to_owned(), key, error })
 }

@@ -23,8 +23,28 @@ const PAGE_MAX: Duration = Duration::from_millis(4500);
 const COMMITS_WAIT_MAX: Duration = Duration::from_secs(8);
 const COMMITS_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The frame of a page, or why it can't be read, in words for the operator.
-pub(super) type PageResult = Result<Vec<u8>, String>;
+/// The frame of a page.
+pub(super) type PageResult = Result<Vec<u8>, UnreadablePage>;
+
+/// None of the in-sync replicas of a partition has provided a page.
+#[derive(Debug, thiserror::Error)]
+#[error("can't read partition {}: {cause}", multibeam_wire::PartitionId(partition.number()))]
+pub struct UnreadablePage {
+    partition: PartitionId,
+    /// That of the last replica that has answered.
+    cause: PageError,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum PageError {
+    #[error("no in-sync replica has answered")]
+    NoAnswer,
+    #[error("{}", describe(.0))]
+    Own(ExportError),
+    /// Another member has sent the text of its own error.
+    #[error("{0}")]
+    OfPeer(String),
+}
 
 /// What the stores of a partition's in-sync replicas have.
 struct Extent {
@@ -100,7 +120,7 @@ impl<P: Platform> Backups<P> {
         let may_hang =
             |node| metadata.members().get(&node).is_none_or(|member| member.disk_state == DiskState::Hanging);
         nodes.sort_by_key(|node| (may_hang(*node), *node != own));
-        let mut reason = "no in-sync replica has answered".to_owned();
+        let mut cause = PageError::NoAnswer;
         for node in nodes {
             match if node == own {
                 self.own_page(cursor.clone()).await
@@ -108,38 +128,34 @@ impl<P: Platform> Backups<P> {
                 self.page_of(node, cursor).await
             } {
                 Some(Ok(frame)) => return Ok(frame),
-                Some(Err(error)) => reason = error,
+                Some(Err(error)) => cause = error,
                 None => {}
             }
         }
-        Err(format!(
-            "can't read partition {}: {reason}",
-            multibeam_wire::PartitionId(cursor.partition.number())
-        ))
+        Err(UnreadablePage { partition: cursor.partition, cause })
     }
 
     /// Reads a page from the store of this node, on another thread. Returns `None` if the node is stopping.
-    async fn own_page(&self, cursor: Cursor) -> Option<PageResult> {
+    async fn own_page(&self, cursor: Cursor) -> Option<Result<Vec<u8>, PageError>> {
         let reading = Arc::clone(&self.reading).lock_owned().await;
         let store = self.messages.upgrade()?;
         let (done, result) = oneshot::channel();
         self.base.platform.background().spawn(Box::new(move || {
             // The request may have timed out.
-            let _ =
-                done.send(store.export(&cursor).map(|page| frame(&page)).map_err(|error| describe(&error)));
+            let _ = done.send(store.export(&cursor).map(|page| frame(&page)).map_err(PageError::Own));
             drop(reading);
         }));
         result.await.ok()
     }
 
-    async fn page_of(&self, node: NodeId, cursor: &Cursor) -> Option<PageResult> {
+    async fn page_of(&self, node: NodeId, cursor: &Cursor) -> Option<Result<Vec<u8>, PageError>> {
         let disk = self.base.metadata().members().get(&node)?.disk;
         let answer =
             self.base.request(disk, requests::BACKUP_PAGE, requests::encode(cursor), PAGE_MAX).await?;
         // The frame is not decoded here, because this thread also sends the heartbeats.
         match answer.split_last()? {
             (1, frame) => Some(Ok(frame.to_vec())),
-            (_, reason) => Some(Err(String::from_utf8_lossy(reason).into_owned())),
+            (_, reason) => Some(Err(PageError::OfPeer(String::from_utf8_lossy(reason).into_owned()))),
         }
     }
 
@@ -147,7 +163,7 @@ impl<P: Platform> Backups<P> {
     pub(super) async fn answer(&self, cursor: Cursor) -> Vec<u8> {
         match self.own_page(cursor).await {
             Some(Ok(frame)) => [&frame[..], &[1]].concat(),
-            Some(Err(reason)) => [reason.as_bytes(), &[0]].concat(),
+            Some(Err(error)) => [error.to_string().as_bytes(), &[0]].concat(),
             None => Vec::new(),
         }
     }

@@ -1,8 +1,8 @@
 //! Certificates of a node, for clients and for links: loads them, loads them again when their files change, and tells when they
 //! expire.
 
-use crate::config::{NodeConfig, Pem};
-use crate::peer::link_tls::LinkTls;
+use crate::config::{NodeConfig, Pem, TlsError};
+use crate::peer::link_tls::{LinkTls, LinkTlsError};
 use multibeam_token::{CertificateTrust, Policy};
 use multibeam_transport::tls::{
     Certificate, ClientAuthorities, Resumption, Tickets, Validity, server_config,
@@ -85,6 +85,15 @@ impl Expiry {
     }
 }
 
+/// Why a node can't start with the certificates that its settings name.
+#[derive(Debug, thiserror::Error)]
+pub enum UnusableCertificate {
+    #[error(transparent)]
+    Clients(#[from] TlsError),
+    #[error(transparent)]
+    Links(#[from] LinkTlsError),
+}
+
 /// What was made of one set of files.
 #[derive(Clone, Debug)]
 struct Loaded<T> {
@@ -97,17 +106,17 @@ struct Loaded<T> {
 impl<T: Clone> Loaded<T> {
     /// Parses `pem`, unless `before` was made of the same bytes. Keeps `before` if the files can't be used. Rejected files
     /// are checked again each time, because a certificate may not have been valid yet.
-    fn new(
+    fn new<E: ToString>(
         before: Option<&Self>,
-        pem: Result<Pem, String>,
-        parse: impl FnOnce(&Pem) -> Result<T, String>,
-    ) -> Result<Self, String> {
+        pem: Result<Pem, E>,
+        parse: impl FnOnce(&Pem) -> Result<T, E>,
+    ) -> Result<Self, E> {
         let loaded = pem.and_then(|pem| {
             let same = before.filter(|before| before.pem == pem);
             Ok(Self { tls: same.map_or_else(|| parse(&pem), |same| Ok(same.tls.clone()))?, pem, error: None })
         });
         match (loaded, before) {
-            (Err(error), Some(before)) => Ok(Self { error: Some(error), ..before.clone() }),
+            (Err(error), Some(before)) => Ok(Self { error: Some(error.to_string()), ..before.clone() }),
             (loaded, _) => loaded,
         }
     }
@@ -139,7 +148,7 @@ impl Certificates {
     ///
     /// # Errors
     /// Names the unusable file, the reason and the remedy.
-    pub fn load(config: &NodeConfig, clock: Arc<dyn TimeProvider>) -> Result<Self, String> {
+    pub fn load(config: &NodeConfig, clock: Arc<dyn TimeProvider>) -> Result<Self, UnusableCertificate> {
         Self { clients: None, links: None, clock }.read(config)
     }
 
@@ -149,16 +158,15 @@ impl Certificates {
         self.read(config).unwrap_or_else(|error| unreachable!("a reload has added a certificate: {error}"))
     }
 
-    fn read(&self, config: &NodeConfig) -> Result<Self, String> {
+    fn read(&self, config: &NodeConfig) -> Result<Self, UnusableCertificate> {
         let clients = config
             .tls
             .as_ref()
             .map(|tls| Loaded::new(self.clients.as_ref(), tls.read(), |pem| tls.parse(pem).map(Arc::new)));
         let links = config.cluster.tls.as_ref().map(|files| {
-            let parse =
-                |pem: &Pem| LinkTls::parse(files, pem, &self.clock).map_err(|error| error.to_string());
+            let parse = |pem: &Pem| LinkTls::parse(files, pem, &self.clock);
             let pem = config.cluster.tls_text.map_or_else(|| LinkTls::read(files), |text| Ok(text.into()));
-            Loaded::new(self.links.as_ref(), pem.map_err(|error| error.to_string()), parse)
+            Loaded::new(self.links.as_ref(), pem, parse)
         });
         Ok(Self { clients: clients.transpose()?, links: links.transpose()?, clock: Arc::clone(&self.clock) })
     }

@@ -8,7 +8,7 @@
 //!
 //! Reads are answered at once. Changes of the cluster run one at a time, with a timeout. Other requests run concurrently.
 
-use crate::config::Change;
+use crate::config::{Change, ReloadError};
 use crate::control::backups::{Backups, PageResult};
 use crate::control::monitoring::{Monitoring, Overviews, Recordings};
 use crate::control::operator::{
@@ -79,7 +79,7 @@ pub enum Request {
     /// A token has named a key that this node does not have.
     UnknownKey(Reply<()>),
     LastKnownRevocations(Reply<Option<Arc<Revocations>>>),
-    Reload(Reply<Result<Vec<Change>, String>>),
+    Reload(Reply<Result<Vec<Change>, ReloadError>>),
     DrainProgress(String, Reply<Result<DrainProgress, UnknownNode>>),
     MayStop(String, Reply<Result<MayStop, UnknownNode>>),
     Bootstrap(Reply<ChangeResult<Bootstrapped, BootstrapError>>),

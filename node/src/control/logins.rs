@@ -1,7 +1,7 @@
 //! Checks the credentials that clients present in place of a token, by the password file or by asking the application's back end. Positive
 //! answers of the back end are cached.
 
-use crate::config::Backend;
+use crate::config::{Backend, BackendError};
 use crate::control::base::Base;
 use crate::control::reload::Reloader;
 use crate::control::runtime::ShardLogin;
@@ -103,7 +103,7 @@ impl<P: Platform> Logins<P> {
             self.base.platform.spawn(async move {
                 let result = match checker {
                     Ok(checker) => owner.check_login(&checker, &calls, &login.1).await,
-                    Err(error) => LoginResult::Failed(error),
+                    Err(error) => LoginResult::Failed(error.to_string()),
                 };
                 owner.base.control.end_login(shard, login.0, result);
             });
@@ -121,13 +121,16 @@ impl<P: Platform> Logins<P> {
     }
 
     /// Returns the checker for the present settings.
-    async fn update_checker(&self, known: &mut Option<Rc<Checker<P>>>) -> Result<Rc<Checker<P>>, String> {
-        let backend = self.reloader.current().config.auth.backend.clone().ok_or("the setting was removed")?;
-        if let Some(checker) = known.as_ref().filter(|checker| checker.backend == backend) {
+    async fn update_checker(
+        &self,
+        last_checker: &mut Option<Rc<Checker<P>>>,
+    ) -> Result<Rc<Checker<P>>, BackendError> {
+        let backend = self.reloader.current().config.auth.backend.clone().ok_or(BackendError::Removed)?;
+        if let Some(checker) = last_checker.as_ref().filter(|checker| checker.backend == backend) {
             return Ok(Rc::clone(checker));
         }
         let client = self.base.platform.backend_client(&backend).await?;
-        Ok(Rc::clone(known.insert(Rc::new(Checker { backend, client, cache: RefCell::default() }))))
+        Ok(Rc::clone(last_checker.insert(Rc::new(Checker { backend, client, cache: RefCell::default() }))))
     }
 
     async fn check_login(&self, checker: &Checker<P>, calls: &Semaphore, login: &Login) -> LoginResult {

@@ -5,7 +5,7 @@
 
 mod jwks;
 
-use crate::config::{Change, Current, CurrentPublisher, NodeConfig};
+use crate::config::{Change, Current, CurrentPublisher, NodeConfig, ReloadError};
 use crate::control::base::Base;
 use crate::control::certificates::Certificates;
 use crate::platform::Platform;
@@ -72,17 +72,16 @@ impl<P: Platform> Reloader<P> {
     }
 
     /// Reads all settings again, and applies those that need no restart. An error changes nothing.
-    pub(super) async fn reload(&self) -> Result<Vec<Change>, String> {
+    pub(super) async fn reload(&self) -> Result<Vec<Change>, ReloadError> {
         let read = self.read_files(|present, certificates| {
-            let source = present.reload.as_ref().ok_or(
-                "this node can't reload its settings, because it was not started from a configuration \
-                     that it can read again",
-            )?;
-            let (config, changes) = present.reloaded(&(source.load)()?)?;
+            let source = present.reload.as_ref().ok_or(ReloadError::NoSource)?;
+            let (config, changes) = present.reloaded(&(source.load)().map_err(ReloadError::Load)?)?;
             let policy = config.auth.load_after(&present.shard.access.policy.users)?;
             let certificates = certificates.reloaded(&config);
             let error = certificates.errors().find_map(|(_, error)| error.cloned());
-            error.map_or(Ok((config, changes, policy, certificates)), Err)
+            error.map_or(Ok((config, changes, policy, certificates)), |error| {
+                Err(ReloadError::Certificate(error))
+            })
         });
         let (read, _reloading) = read.await?;
         let (config, changes, policy, certificates) = read?;
@@ -116,15 +115,15 @@ impl<P: Platform> Reloader<P> {
             });
             // If no thread could be started, the next round tries again.
             let Ok(((policy, certificates), _reloading)) = read.await else { continue };
-            let error = policy.as_ref().err();
-            if error.is_some() && error != key_error.as_ref() {
+            let error = policy.as_ref().err().map(ToString::to_string);
+            if error.is_some() && error != key_error {
                 tracing::warn!(
                     error,
                     "keys for tokens not reloaded, the previous ones stay in use; check the files in \
                      auth.keys"
                 );
             }
-            key_error = error.cloned();
+            key_error = error;
             self.install(
                 None,
                 policy.unwrap_or_else(|_| Policy::clone(self.current().policy())),
@@ -139,13 +138,13 @@ impl<P: Platform> Reloader<P> {
     async fn read_files<T: Send + 'static>(
         &self,
         read: impl FnOnce(&NodeConfig, &Certificates) -> T + Send + 'static,
-    ) -> Result<(T, OwnedMutexGuard<()>), String> {
+    ) -> Result<(T, OwnedMutexGuard<()>), ReloadError> {
         let guard = Arc::clone(&self.reloading).lock_owned().await;
         let current = self.current();
         let certificates = self.certificates.borrow().clone();
         let read =
             self.base.platform.run_blocking("reload", move || (read(&current.config, &certificates), guard));
-        read.await.map_err(|error| format!("can't start a thread to read the files: {error}"))
+        read.await.map_err(ReloadError::Thread)
     }
 
     /// Puts what was read in force. The shards are woken only if something has changed for them.

@@ -39,7 +39,15 @@ pub(super) struct Line {
 impl Drop for Line {
     fn drop(&mut self) {
         let Self { subject, from, action, arguments, status } = self;
-        tracing::info!(target: TARGET, sub = subject.as_deref(), from = %from, action = %action, arguments = arguments.as_str(), status = *status, "audit");
+        tracing::info!(
+            target: TARGET,
+            sub = subject.as_deref(),
+            from = %from,
+            action = %action,
+            arguments = arguments.as_str(),
+            status = *status,
+            "audit"
+        );
     }
 }
 

@@ -96,9 +96,9 @@ async fn authenticate(
     }
     let token = verified?;
     if !is_current {
-        let known = admin.cluster.ask(control::Request::LastKnownRevocations).await.ok().flatten();
-        let known = known.ok_or(TokenError::NotReady)?;
-        policy.check_revocation(&token.authorization, &known)?;
+        let revocations = admin.cluster.ask(control::Request::LastKnownRevocations).await.ok().flatten();
+        let revocations = revocations.ok_or(TokenError::NotReady)?;
+        policy.check_revocation(&token.authorization, &revocations)?;
     }
     Ok(Some(token))
 }
@@ -163,11 +163,13 @@ impl Caller {
             }
             Some(Authorization { subject, .. }) => {
                 format!(
-                    "the token of {subject:?} has no right to {right} to {topic}; add the topic to the token's {right} claim"
+                    "the token of {subject:?} has no right to {right} to {topic}; add the topic to the \
+                     token's {right} claim"
                 )
             }
             None => format!(
-                "callers without a token have no right to {right} to {topic}; send a token in the Authorization header"
+                "callers without a token have no right to {right} to {topic}; send a token in the \
+                 Authorization header"
             ),
         };
         admin.log_refusal(self.address, Problem::refused(ErrorCode::Forbidden, error))
@@ -185,7 +187,7 @@ impl Caller {
                 ErrorCode::Forbidden,
                 format!(
                     "the token of {subject:?} does not allow this request; it needs {} in its manage claim",
-                    serde_json::json!(right)
+                    super::types::sorted_json(&right)
                 ),
             ),
         };

@@ -4,6 +4,10 @@
 use super::api::query;
 use super::problem::Problem;
 use super::server::LIMITS;
+use super::types::{
+    AbandonedPartitions, AppliedClasses, ApplyClassesRequest, BootstrappedCluster, DrainProgressRequest,
+    DrainRequest, DrainingNode, MayStopRequest, RemoveRequest, RemovedNode,
+};
 use super::why::hex;
 use super::{Admin, BODY_TIMEOUT, failed, json, read_json, unanswered};
 use crate::control::{
@@ -15,9 +19,8 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, RawQuery, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use multibeam_proto::{CLASSES_MAX, Class, Stat};
-use serde::{Deserialize, Serialize};
-use serde_json::json;
+use multibeam_proto::{CLASSES_MAX, Stat};
+use serde::Serialize;
 use std::time::Duration;
 
 /// A body holds one id or address.
@@ -29,13 +32,6 @@ pub(super) const CLASSES_BYTES_MAX: usize = CLASSES_MAX * 1024;
 const _: () = assert!(BODY_TIMEOUT.as_secs() + CHANGE_MAX.as_secs() < LIMITS.answer.as_secs());
 
 const ONE_NODE_EXPECTED: &str = r#"expected a body such as {"node": "10.0.0.3:7401"}"#;
-
-/// The body or the query of requests about one node.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct OneNode {
-    node: String,
-}
 
 /// The response to a change: `body` describes its result, and `status` classifies its error.
 pub(super) fn respond<T, E: ToString, B: Serialize>(
@@ -50,8 +46,12 @@ pub(super) fn respond<T, E: ToString, B: Serialize>(
     }
 }
 
+/// `POST /cluster/bootstrap`: creates the cluster unless this node has done so before, and answers with its id.
 pub(super) async fn bootstrap(State(admin): State<Admin>) -> Response {
-    let body = |Bootstrapped { cluster, is_new }| json!({ "cluster": format!("{:032x}", cluster.0), "created": is_new });
+    let body = |Bootstrapped { cluster, is_new }| BootstrappedCluster {
+        cluster: format!("{:032x}", cluster.0),
+        created: is_new,
+    };
     let answer = admin.cluster.ask(Request::Bootstrap).await;
     // This is normal while the nodes are starting, so it is not logged as a failure.
     if let Ok(Ok(Err(error @ BootstrapError::NotLinked { .. }))) = &answer {
@@ -66,13 +66,14 @@ pub(super) async fn bootstrap(State(admin): State<Admin>) -> Response {
     })
 }
 
+/// `POST /classes`: replaces the topic classes of the cluster, and answers with the number of last values that are still moving.
 pub(super) async fn apply_classes(
     State(admin): State<Admin>,
     RawQuery(query): RawQuery,
     body: Body,
 ) -> Response {
     let discard = query.as_deref() == Some("discard=true");
-    let Some(classes) = read_json::<Vec<Class>>(body, CLASSES_BYTES_MAX).await else {
+    let Some(ApplyClassesRequest { classes, .. }) = read_json(body, CLASSES_BYTES_MAX).await else {
         return failed(
             StatusCode::BAD_REQUEST,
             "expected a JSON list of topic classes, in the form that GET /classes returns",
@@ -88,7 +89,7 @@ pub(super) async fn apply_classes(
     };
     let answer = admin.cluster.ask(|reply| Request::ApplyClasses(classes, discard, reply)).await;
     let moving = if matches!(answer, Ok(Ok(Ok(())))) { await_moved_values(&admin).await } else { Some(0) };
-    respond(answer, |()| json!({ "applied": true, "values_moving": moving }), status)
+    respond(answer, |()| AppliedClasses { applied: true, values_moving: moving }, status)
 }
 
 /// Waits for a short time until all nodes have stored the last values that have moved. Returns the number of those that are left,
@@ -110,8 +111,9 @@ async fn await_moved_values(admin: &Admin) -> Option<u64> {
     Some(moving)
 }
 
+/// `POST /cluster/remove`: removes a node that is gone. It answers 404 for an unknown node, and 409 for one that is alive.
 pub(super) async fn remove(State(admin): State<Admin>, body: Body) -> Response {
-    let Some(OneNode { node }) = read_json(body, BODY_BYTES_MAX).await else {
+    let Some(RemoveRequest { node }) = read_json(body, BODY_BYTES_MAX).await else {
         return failed(StatusCode::BAD_REQUEST, ONE_NODE_EXPECTED);
     };
     let status = |error: &RemoveError| match error {
@@ -120,11 +122,12 @@ pub(super) async fn remove(State(admin): State<Admin>, body: Body) -> Response {
         RemoveError::NotAgreed => StatusCode::SERVICE_UNAVAILABLE,
     };
     let answer = admin.cluster.ask(|reply| Request::Remove(node.clone(), reply)).await;
-    respond(answer, |()| json!({ "removed": node }), status)
+    respond(answer, |()| RemovedNode { removed: node }, status)
 }
 
+/// `POST /cluster/drain`: begins the drain of a node, and answers with its id without waiting for the end.
 pub(super) async fn drain(State(admin): State<Admin>, body: Body) -> Response {
-    let Some(OneNode { node }) = read_json(body, BODY_BYTES_MAX).await else {
+    let Some(DrainRequest { node }) = read_json(body, BODY_BYTES_MAX).await else {
         return failed(StatusCode::BAD_REQUEST, ONE_NODE_EXPECTED);
     };
     let status = |error: &DrainError| match error {
@@ -133,22 +136,24 @@ pub(super) async fn drain(State(admin): State<Admin>, body: Body) -> Response {
         DrainError::NotAgreed => StatusCode::SERVICE_UNAVAILABLE,
     };
     let answer = admin.cluster.ask(|reply| Request::DrainMember(node, reply)).await;
-    respond(answer, |node| json!({ "draining": hex(node) }), status)
+    respond(answer, |node| DrainingNode { draining: hex(node) }, status)
 }
 
+/// `GET /cluster/drain-progress`: answers with the state of a node's drain, and with what the node still holds.
 pub(super) async fn drain_progress(
     State(admin): State<Admin>,
-    parameters: Result<Query<OneNode>, QueryRejection>,
+    parameters: Result<Query<DrainProgressRequest>, QueryRejection>,
 ) -> Result<Response, Problem> {
-    let OneNode { node } = query(parameters)?;
+    let DrainProgressRequest { node } = query(parameters)?;
     Ok(about_node(admin.cluster.ask(|reply| Request::DrainProgress(node, reply)).await))
 }
 
+/// `GET /cluster/may-stop`: answers whether the cluster keeps serving without a node. The status is 200 in both cases.
 pub(super) async fn may_stop(
     State(admin): State<Admin>,
-    parameters: Result<Query<OneNode>, QueryRejection>,
+    parameters: Result<Query<MayStopRequest>, QueryRejection>,
 ) -> Result<Response, Problem> {
-    let OneNode { node } = query(parameters)?;
+    let MayStopRequest { node } = query(parameters)?;
     Ok(about_node(admin.cluster.ask(|reply| Request::MayStop(node, reply)).await))
 }
 
@@ -156,7 +161,12 @@ fn about_node(answer: Result<Result<impl Serialize, UnknownNode>, ControlError>)
     respond(Ok(answer), std::convert::identity, |_| StatusCode::NOT_FOUND)
 }
 
+/// `POST /cluster/abandon`: gives up the in-sync replicas of the offline partitions, and answers with the number of those partitions.
 pub(super) async fn abandon(State(admin): State<Admin>) -> Response {
     let status = |AbandonError::NotAgreed: &AbandonError| StatusCode::SERVICE_UNAVAILABLE;
-    respond(admin.cluster.ask(Request::AbandonOffline).await, |count| json!({ "abandoned": count }), status)
+    respond(
+        admin.cluster.ask(Request::AbandonOffline).await,
+        |abandoned| AbandonedPartitions { abandoned },
+        status,
+    )
 }

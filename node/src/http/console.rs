@@ -3,16 +3,17 @@
 //!
 //! The summary names clients and quotes the log, so its topic has a secret that only `GET /console` tells.
 
-use super::why::{client, hex, timed};
-use super::{Admin, json, lock};
+use super::types::{
+    ClientIdentity, ClusterSummary, ConsoleFeed, NodeSummary, SlowMessage, TroubledClient, sorted_json,
+};
+use super::why::hex;
+use super::{Admin, lock, ok};
 use crate::control::{Overview, Overviews, Request};
 use axum::extract::State;
-use axum::http::StatusCode;
 use axum::response::Response;
 use multibeam_proto::latency::Stage;
 use multibeam_proto::{CONSOLE_PREFIX, CallMessage, NodeId, Stat};
 use multibeam_wire::limits::BODY_BYTES_MAX;
-use serde_json::{Map, Value, json};
 use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -54,12 +55,14 @@ impl Console {
     }
 }
 
+/// `GET /console`: starts or prolongs the feed, and answers with its topic.
 pub(super) async fn request(State(admin): State<Admin>) -> Response {
     *lock(&admin.console.remaining) = SUMMARIES;
     admin.console.requested.notify_one();
-    json(StatusCode::OK, &json!({ "topic": admin.console.topic, "seconds": SUMMARIES }))
+    ok(&ConsoleFeed { topic: admin.console.topic.clone(), seconds: SUMMARIES })
 }
 
+/// Publishes the summaries that were requested. It runs as long as the node.
 pub(super) async fn feed(admin: Admin) {
     let console = &admin.console;
     let mut publishing: Option<JoinHandle<()>> = None;
@@ -76,7 +79,8 @@ pub(super) async fn feed(admin: Admin) {
             else {
                 continue;
             };
-            let body = summary(&overviews, history.back().unwrap_or(&overviews)).to_string().into_bytes();
+            let oldest = history.back().unwrap_or(&overviews);
+            let body = sorted_json(&summary(&overviews, oldest)).to_string().into_bytes();
             history.truncate(SECONDS - 1);
             history.push_front(overviews);
             // While a summary waits for a failover, the next ones are left out.
@@ -92,22 +96,28 @@ pub(super) async fn feed(admin: Admin) {
     }
 }
 
-fn summary(now: &Overviews, earlier: &Overviews) -> Value {
+fn summary(now: &Overviews, earlier: &Overviews) -> ClusterSummary {
     let answered = || now.iter().filter_map(|(node, overview)| Some((*node, overview.as_ref()?)));
     // A node that has started again has no rates yet.
     let base = |node: NodeId, overview| {
-        earlier.get(&node).and_then(Option::as_ref).filter(|it| is_earlier(it, overview))
+        earlier.get(&node).and_then(Option::as_ref).filter(|base| is_earlier(base, overview))
     };
-    let mut slowest: Vec<_> =
-        answered().flat_map(|(node, it)| it.slowest.iter().map(move |slow| (node, it.now, slow))).collect();
+    let mut slowest: Vec<_> = answered()
+        .flat_map(|(node, overview)| overview.slowest.iter().map(move |slow| (node, overview.now, slow)))
+        .collect();
     slowest.sort_by_key(|(.., slow)| (slow.stage, Reverse(slow.us)));
     slowest.dedup_by_key(|(.., slow)| slow.stage);
-    let mut warnings: Vec<_> =
-        answered().flat_map(|(node, it)| it.warnings.iter().map(move |line| (line, hex(node)))).collect();
+    let mut warnings: Vec<_> = answered()
+        .flat_map(|(node, overview)| overview.warnings.iter().map(move |line| (line.clone(), hex(node))))
+        .collect();
     warnings.sort_unstable_by(|a, b| b.cmp(a));
     warnings.truncate(LISTED_MAX);
     let named = answered().flat_map(|(node, overview)| {
-        overview.named.iter().map(move |it| json!({ "node": hex(node), "trouble": it.trouble.label(), "client": it.client.as_ref().map(client) }))
+        overview.named.iter().map(move |troubled| TroubledClient {
+            node: hex(node),
+            trouble: troubled.trouble.label().to_owned(),
+            client: troubled.client.as_ref().map(ClientIdentity::from),
+        })
     });
     let mut all = Overview::default();
     for (node, overview) in answered() {
@@ -115,20 +125,24 @@ fn summary(now: &Overviews, earlier: &Overviews) -> Value {
         (0..Stage::ALL.len())
             .for_each(|at| all.latencies[at].merge(&overview.latencies[at].since(&base.latencies[at])));
     }
-    json!({
-        "nodes": answered().map(|(node, it)| (hex(node), of_node(it, base(node, it).unwrap_or(it)))).collect::<Map<_, _>>(),
-        "percentiles_us": all.latencies.map(|it| [0.5, 0.9, 0.99].map(|quantile| it.quantile_us(quantile))),
-        "slowest": slowest.into_iter().map(|(_, now, slow)| timed(slow, now)).collect::<Value>(),
-        "troubled": named.take(LISTED_MAX).collect::<Value>(),
-        "warnings": warnings,
-    })
+    let summarize =
+        |(node, overview)| (hex(node), of_node(overview, base(node, overview).unwrap_or(overview)));
+    ClusterSummary {
+        nodes: answered().map(summarize).collect(),
+        percentiles_us: all
+            .latencies
+            .map(|stage| [0.5, 0.9, 0.99].map(|quantile| stage.quantile_us(quantile))),
+        slowest: slowest.into_iter().map(|(_, now, slow)| SlowMessage::new(slow, now)).collect(),
+        troubled: named.take(LISTED_MAX).collect(),
+        warnings,
+    }
 }
 
 fn is_earlier(earlier: &Overview, now: &Overview) -> bool {
     earlier.now < now.now && earlier.stats.get(Stat::Turns.metric()) <= now.stats.get(Stat::Turns.metric())
 }
 
-fn of_node(now: &Overview, base: &Overview) -> Value {
+fn of_node(now: &Overview, base: &Overview) -> NodeSummary {
     let seconds = now.now.since(base.now).as_secs_f64().max(f64::EPSILON);
     let rate = |now: Option<&u64>, base: Option<&u64>| {
         (now.unwrap_or(&0).saturating_sub(*base.unwrap_or(&0)) as f64 / seconds).round() as u64
@@ -141,14 +155,11 @@ fn of_node(now: &Overview, base: &Overview) -> Value {
     flows.sort_by_key(|(_, bytes)| Reverse(*bytes));
     flows.truncate(FLOWS_MAX);
     let p99_us = [0, 1, 2].map(|at| now.latencies[at].since(&base.latencies[at]).quantile_us(0.99));
-    let mut node = json!({ "flows": flows, "p99_us": p99_us, "troubled": now.troubled });
-    for name in GAUGES.map(Stat::metric) {
-        node[name] = json!(now.stats.get(name));
-    }
-    for name in RATES.map(Stat::metric) {
-        node[name] = json!(rate(now.stats.get(name), base.stats.get(name)));
-    }
-    node
+    let gauges = GAUGES.map(Stat::metric).map(|name| (name.to_owned(), now.stats.get(name).copied()));
+    let rates = RATES
+        .map(Stat::metric)
+        .map(|name| (name.to_owned(), Some(rate(now.stats.get(name), base.stats.get(name)))));
+    NodeSummary { flows, p99_us, troubled: now.troubled, metrics: gauges.into_iter().chain(rates).collect() }
 }
 
 #[cfg(test)]
@@ -156,6 +167,7 @@ mod tests {
     use super::*;
     use multibeam_proto::Time;
     use multibeam_proto::cluster::MEMBERS_MAX;
+    use serde_json::json;
 
     fn overviews(seconds: u64) -> Overviews {
         let nodes = || (1..=MEMBERS_MAX as u64).map(NodeId);
@@ -172,7 +184,7 @@ mod tests {
 
     #[test]
     fn summary_of_the_largest_cluster_fits_a_message() {
-        let summary = summary(&overviews(7), &overviews(2));
+        let summary = sorted_json(&summary(&overviews(7), &overviews(2)));
         let node = &summary["nodes"][hex(NodeId(1))];
         assert_eq!((&node["published"], &node["connections"]), (&json!(1_000_000), &json!(7_000_000)));
         assert_eq!(node["flows"][0], json!([hex(NodeId(MEMBERS_MAX as u64)), MEMBERS_MAX * 1_000_000]));

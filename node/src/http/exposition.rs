@@ -103,7 +103,8 @@ fn write_storage(out: &mut Writer, storage: &StorageWatch) {
             "disk_file_bytes",
             GAUGE,
             usage.file_bytes,
-            "Bytes that the file of messages takes on its volume. Space that retention has freed inside of it is used again.",
+            "Bytes that the file of messages takes on its volume. Space that retention has freed inside \
+             of it is used again.",
         ),
         ("disk_free_bytes", GAUGE, usage.free_bytes, "Free bytes on the volume of the data directory."),
         (
@@ -116,7 +117,8 @@ fn write_storage(out: &mut Writer, storage: &StorageWatch) {
             "disk_full",
             GAUGE,
             u64::from(metrics.space > Space::Enough),
-            "1 while the node takes no publishes to classes on disk because the volume is almost full, otherwise 0.",
+            "1 while the node takes no publishes to classes on disk because the volume is \
+             almost full, otherwise 0.",
         ),
         (
             "disk_stalled",
@@ -154,7 +156,8 @@ fn write_storage(out: &mut Writer, storage: &StorageWatch) {
             "disk_blocks_lost",
             COUNTER,
             metrics.lost_blocks,
-            "Damaged blocks of messages of which no replica had an intact copy. Subscribers get a gap for them.",
+            "Damaged blocks of messages of which no replica had an intact copy. Subscribers \
+             get a gap for them.",
         ),
     ] {
         out.family(name, kind, help).one(value);
@@ -501,6 +504,7 @@ multibeam_c_total 4
         let found: Vec<&str> =
             text.lines().filter_map(|line| line.strip_prefix("multibeam_cluster_")).collect();
         assert_eq!(found, expected);
-        assert!(text.ends_with("# EOF\n") && text.matches("# EOF").count() == 1, "{text}");
+        assert!(text.ends_with("# EOF\n"), "{text}");
+        assert_eq!(text.matches("# EOF").count(), 1, "{text}");
     }
 }

@@ -2,33 +2,22 @@
 
 use super::api::query;
 use super::problem::Problem;
+use super::types::{FlameGraph, FlameRequest, sorted_json};
 use super::{Admin, json};
 use crate::linux::monitor::{Sampling, WINDOW, flame};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use serde::Deserialize;
-use serde_json::json;
 use std::sync::Arc;
 use std::time::Duration;
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Options {
-    /// All samples instead of those of the slowest turns.
-    #[serde(default)]
-    all: bool,
-    seconds: Option<u64>,
-    /// Also samples off-CPU time for this long from now, for later requests.
-    off_cpu_seconds: Option<u64>,
-}
-
+/// Answers with a [`FlameGraph`], or with 503 if the node takes no samples.
 pub(super) async fn flame(
     State(admin): State<Admin>,
-    options: Result<Query<Options>, QueryRejection>,
+    options: Result<Query<FlameRequest>, QueryRejection>,
 ) -> Result<Response, Problem> {
-    let Options { all, seconds, off_cpu_seconds } = query(options)?;
+    let FlameRequest { all, seconds, off_cpu_seconds } = query(options)?;
     let profile = Arc::clone(&admin.monitor()?.profile);
     let seconds_max = WINDOW.as_secs();
     if seconds.max(off_cpu_seconds) > Some(seconds_max) {
@@ -46,15 +35,17 @@ pub(super) async fn flame(
     let body = admin.in_background(move || {
         let folded = flame::fold(&window);
         let heading = flame::Heading::of(&window, seconds, !all);
-        json!({
-            "title": heading.title,
-            "warning": heading.warning,
-            "note": note,
-            "turns": window.turns,
-            "p99_us": window.p99_us,
-            "samples": window.samples,
-            "svg": flame::svg(&folded, &heading),
-            "stacks_us": folded,
+        let svg = flame::svg(&folded, &heading);
+        // This conversion also belongs in the background, because a graph may have many stacks.
+        sorted_json(&FlameGraph {
+            title: heading.title,
+            warning: heading.warning,
+            note,
+            turns: window.turns,
+            p99_us: window.p99_us,
+            samples: window.samples,
+            svg,
+            stacks_us: folded,
         })
     });
     Ok(json(StatusCode::OK, &body.await?))

@@ -4,19 +4,17 @@ use super::api::query;
 use super::caller::Caller;
 use super::problem::Problem;
 use super::server::LIMITS;
+use super::types::{DeleteGroupRequest, DeletedGroup, Group, GroupMember, Groups, GroupsRequest};
 use super::why::hex;
-use super::{Admin, BODY_TIMEOUT, json, operator};
+use super::{Admin, BODY_TIMEOUT, ok, operator};
 use crate::control::{ClusterAnswer, Request};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
-use axum::http::StatusCode;
 use axum::response::Response;
 use multibeam_proto::{
     CallMessage, GroupList, GroupName, GroupOrder, GroupRow, MemberRow, NodeId, QueryResult, progress_topics,
 };
 use multibeam_wire::limits::DEDUP_WINDOW;
-use serde::Deserialize;
-use serde_json::{Value, json};
 use smol_str::SmolStr;
 use std::time::Duration;
 
@@ -28,20 +26,13 @@ const METRICS_WAIT_MAX: Duration = Duration::from_secs(3);
 
 const _: () = assert!(BODY_TIMEOUT.as_secs() + DELETE_MAX.as_secs() < LIMITS.answer.as_secs());
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Group {
-    group: String,
-    /// The topic or filter that the members subscribe to.
-    topic: String,
-}
-
+/// `DELETE /groups`: deletes the progress of a group. It answers 503 if only a part was deleted, and may then be repeated.
 pub(super) async fn delete(
     State(admin): State<Admin>,
     caller: Caller,
-    parameters: Result<Query<Group>, QueryRejection>,
+    parameters: Result<Query<DeleteGroupRequest>, QueryRejection>,
 ) -> Result<Response, Problem> {
-    let Group { group, topic } = query(parameters)?;
+    let DeleteGroupRequest { group, topic } = query(parameters)?;
     let classes = admin
         .control
         .classes()
@@ -67,40 +58,36 @@ pub(super) async fn delete(
             )));
         }
     }
-    Ok(json(StatusCode::OK, &json!({ "group": group, "topic": topic })))
+    Ok(ok(&DeletedGroup { group, topic }))
 }
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Selection {
-    group: Option<SmolStr>,
-}
-
+/// `GET /groups`: answers with the [`Groups`] of the whole cluster.
 pub(super) async fn list(
     State(admin): State<Admin>,
-    parameters: Result<Query<Selection>, QueryRejection>,
+    parameters: Result<Query<GroupsRequest>, QueryRejection>,
 ) -> Result<Response, Problem> {
     let (list, silent) = ask(&admin, query(parameters)?.group).await?;
-    let member = |MemberRow { client, node, lanes }: &MemberRow| {
-        json!({
-            "client": client.id.to_string(), "sub": client.subject, "address": client.address.to_string(),
-            "node": hex(node.node), "lanes": lanes,
-        })
+    let member = |MemberRow { client, node, lanes }: &MemberRow| GroupMember {
+        identity: client.into(),
+        node: hex(node.node),
+        lanes: *lanes,
     };
     let group = |(GroupName { name, topic, order }, row): (&GroupName, &GroupRow)| {
-        let members = row.members.iter().map(member).collect::<Value>();
         let lag = list.lag(row);
-        json!({
-            "group": name, "topic": topic, "unordered": *order == GroupOrder::Unordered, "members": members,
-            "lag": lag.messages, "lag_is_upper_bound": lag.is_upper_bound,
-        })
+        Group {
+            group: name.clone(),
+            topic: topic.clone(),
+            unordered: *order == GroupOrder::Unordered,
+            members: row.members.iter().map(member).collect(),
+            lag: lag.messages,
+            lag_is_upper_bound: lag.is_upper_bound,
+        }
     };
-    let groups: Value = list.groups.iter().map(group).collect();
-    let silent: Value = silent.into_iter().map(hex).collect();
-    Ok(json(
-        StatusCode::OK,
-        &json!({ "groups": groups, "truncated": list.is_truncated, "silent_nodes": silent }),
-    ))
+    Ok(ok(&Groups {
+        groups: list.groups.iter().map(group).collect(),
+        truncated: list.is_truncated,
+        silent_nodes: silent.into_iter().map(hex).collect(),
+    }))
 }
 
 /// `None` unless all nodes have answered, because a part of the members would look like a failure of the others.

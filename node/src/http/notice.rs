@@ -2,29 +2,22 @@
 //! server publishes to it.
 
 use super::caller::Caller;
+use super::types::NoticeRequest;
 use super::{Admin, failed, json, operator, read_json};
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
 use multibeam_proto::{CallMessage, ClassSet};
-use multibeam_wire::TopicName;
 use multibeam_wire::limits::BODY_BYTES_MAX;
-use serde::Deserialize;
+use multibeam_wire::{TopicError, TopicName};
 
 /// The longest text as JSON, in which a byte may take six (`\u0000`), and the topic.
 const JSON_BYTES_MAX: usize = 6 * BODY_BYTES_MAX + 4096;
 
-/// Body of `/publish`.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Notice {
-    topic: String,
-    text: String,
-}
-
+/// `POST /publish`: publishes a notice, and answers with its receipt.
 pub(super) async fn publish(State(admin): State<Admin>, caller: Caller, body: Body) -> Response {
-    let Some(Notice { topic, text }) = read_json(body, JSON_BYTES_MAX).await else {
+    let Some(NoticeRequest { topic, text }) = read_json(body, JSON_BYTES_MAX).await else {
         return failed(
             StatusCode::BAD_REQUEST,
             r#"expected a body such as {"topic": "$notice.news", "text": "maintenance at 22:00"}"#,
@@ -41,7 +34,7 @@ pub(super) async fn publish(State(admin): State<Admin>, caller: Caller, body: Bo
         return failed(StatusCode::SERVICE_UNAVAILABLE, "not published: this node belongs to no cluster yet");
     };
     if let Err(error) = check_topic(&classes, &topic) {
-        return failed(StatusCode::BAD_REQUEST, error);
+        return failed(StatusCode::BAD_REQUEST, error.to_string());
     }
     let message = CallMessage { topic, body: text.into_bytes(), ..CallMessage::default() };
     match operator::publish(&admin, &caller, message).await {
@@ -50,17 +43,26 @@ pub(super) async fn publish(State(admin): State<Admin>, caller: Caller, body: Bo
     }
 }
 
+/// Why a notice can't go to a topic.
+#[derive(Debug, thiserror::Error)]
+enum NoticeTopicError {
+    #[error("invalid topic {topic:?}: {error}")]
+    Invalid { topic: String, error: TopicError },
+    #[error("notices are turned off, because no topic class has on_connect = true")]
+    TurnedOff,
+    #[error(
+        "notices go to topics that match {pattern}, not to {topic}; use 'multibeam pub' for other topics"
+    )]
+    OtherClass { topic: String, pattern: String },
+}
+
 /// Fails unless the topic is one for notices.
-fn check_topic(classes: &ClassSet, topic: &str) -> Result<(), String> {
-    TopicName::check(topic).map_err(|error| format!("invalid topic {topic:?}: {error}"))?;
-    let Some(class) = classes.on_connect() else {
-        return Err("notices are turned off, because no topic class has on_connect = true".to_owned());
-    };
+fn check_topic(classes: &ClassSet, topic: &str) -> Result<(), NoticeTopicError> {
+    TopicName::check(topic).map_err(|error| NoticeTopicError::Invalid { topic: topic.to_owned(), error })?;
+    let class = classes.on_connect().ok_or(NoticeTopicError::TurnedOff)?;
     if classes.class_of(topic).0 != class {
-        let pattern = &classes.class(class).pattern;
-        return Err(format!(
-            "notices go to topics that match {pattern}, not to {topic}; use 'multibeam pub' for other topics"
-        ));
+        let pattern = classes.class(class).pattern.to_string();
+        return Err(NoticeTopicError::OtherClass { topic: topic.to_owned(), pattern });
     }
     Ok(())
 }
@@ -73,13 +75,13 @@ mod tests {
     #[test]
     fn notices_go_to_the_class_of_all_clients_only() {
         let classes = ClassSet::default();
-        assert_eq!(check_topic(&classes, "$notice.news"), Ok(()));
+        check_topic(&classes, "$notice.news").unwrap();
         for (topic, part) in [("alarm.fire", "not to alarm.fire"), ("$notice..x", "empty segment")] {
-            let error = check_topic(&classes, topic).unwrap_err();
+            let error = check_topic(&classes, topic).unwrap_err().to_string();
             assert!(error.contains(part), "{error}");
         }
         let silent = built_in().into_iter().map(|class| Class { on_connect: false, ..class }).collect();
-        let error = check_topic(&ClassSet::new(silent).unwrap(), "$notice.news").unwrap_err();
+        let error = check_topic(&ClassSet::new(silent).unwrap(), "$notice.news").unwrap_err().to_string();
         assert!(error.contains("on_connect = true"), "{error}");
     }
 }

@@ -28,8 +28,8 @@ pub(super) fn refuse_host(peer: &Peer, headers: &HeaderMap) -> Option<Response> 
     (address.ip().is_loopback() && !has_token(peer, headers) && !is_local(headers)).then(|| {
         failed(
             StatusCode::FORBIDDEN,
-            "the header host must name a loopback address or localhost, so that web pages can't use this server; \
-             use a URL such as http://localhost:7480",
+            "the header host must name a loopback address or localhost, so that web pages can't use this \
+             server; use a URL such as http://localhost:7480",
         )
     })
 }

@@ -4,9 +4,10 @@
 //! tests there check that the copies are current. The page only reads from the admin server; for messages it is a client like any other.
 
 use super::server::Peer;
-use super::{Admin, INDEX, json};
+use super::types::PageSettings;
+use super::{Admin, INDEX, ok};
 use axum::extract::State;
-use axum::http::{HeaderMap, StatusCode, header};
+use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Router};
@@ -49,8 +50,8 @@ const FILES: &[(&str, &str)] = embed![
 
 /// A WebSocket may go to any host, because the client moves to nodes that join later. Trusted Types without a policy
 /// make the browser refuse any string as HTML.
-const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob:; \
-    connect-src 'self' ws: wss:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src \
+    'self' blob:; connect-src 'self' ws: wss:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'; trusted-types 'none'";
 
 pub(super) fn routes() -> Router<Admin> {
@@ -71,7 +72,7 @@ fn content_type(name: &str) -> &'static str {
     }
 }
 
-/// The page for browsers, and the list of endpoints for other clients.
+/// `GET /`: answers with the page for browsers, and with the list of endpoints for other clients.
 async fn index(headers: HeaderMap) -> impl IntoResponse {
     let accept = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let response = if accept.contains(HTML) {
@@ -82,15 +83,16 @@ async fn index(headers: HeaderMap) -> impl IntoResponse {
     ([(header::VARY, "accept")], response)
 }
 
-/// Pages of any origin may import the SDK. No other response allows that.
+/// `GET /multibeam.min.js`: answers with the SDK, which pages of any origin may import. No other response allows that.
 async fn sdk() -> impl IntoResponse {
     ([(header::ACCESS_CONTROL_ALLOW_ORIGIN, "*")], file(SCRIPT, include_str!("page/multibeam.min.js")))
 }
 
+/// `GET /page/settings.json`: answers with the URL at which the page connects as a client.
 async fn settings(State(admin): State<Admin>, Extension(peer): Extension<Peer>) -> Response {
     // Optional TLS is not used: browsers reject a self-signed certificate without asking.
     let scheme = if peer.current.transports.requires_tls.main() { "wss" } else { "ws" };
-    json(StatusCode::OK, &serde_json::json!({ "url": format!("{scheme}://{}", admin.clients) }))
+    ok(&PageSettings { url: format!("{scheme}://{}", admin.clients) })
 }
 
 fn file(content_type: &str, content: &'static str) -> Response {

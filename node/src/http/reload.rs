@@ -2,7 +2,8 @@
 
 use super::audit::Line;
 use super::problem::Problem;
-use super::{Admin, json};
+use super::types::{Reloaded, SettingChange};
+use super::{Admin, ok};
 use crate::config::Change;
 use crate::control::Request;
 use axum::extract::State;
@@ -11,9 +12,11 @@ use axum::response::{IntoResponse, Response};
 use std::sync::Arc;
 use tokio::sync::Notify;
 
+/// `POST /reload`: reads the settings again, and answers with their differences. It answers 409 and changes nothing if they are unusable.
 pub(super) async fn reload(State(admin): State<Admin>) -> Result<Response, Problem> {
     let changes =
         admin.cluster.ask(Request::Reload).await.map_err(Problem::unavailable)?.map_err(|error| {
+            let error = error.to_string();
             tracing::warn!(error, "settings not reloaded, the previous ones stay in use");
             Problem::new(StatusCode::CONFLICT, error)
         })?;
@@ -24,10 +27,16 @@ pub(super) async fn reload(State(admin): State<Admin>) -> Result<Response, Probl
             Some(reason) => tracing::warn!(key, %from, %to, reason, "setting needs a restart"),
         }
     }
-    Ok(json(StatusCode::OK, &serde_json::json!({ "changes": changes })))
+    let describe = |Change { key, from, to, restart }| SettingChange {
+        key,
+        from,
+        to,
+        restart: restart.map(str::to_owned),
+    };
+    Ok(ok(&Reloaded { changes: changes.into_iter().map(describe).collect() }))
 }
 
-/// Runs as long as the node.
+/// Reloads at each SIGHUP, and writes the audit line that a request would get. It runs as long as the node.
 pub(super) async fn on_signal(admin: Admin, requested: Arc<Notify>) {
     loop {
         requested.notified().await;

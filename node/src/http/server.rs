@@ -131,7 +131,9 @@ pub struct ApiThreads<L: HttpListener> {
 }
 
 /// The other end of one such queue.
-pub(super) struct ApiThread<L: HttpListener>(mpsc::Receiver<(L::Io, Accepted)>);
+pub(super) struct ApiThread<L: HttpListener> {
+    connections: mpsc::Receiver<(L::Io, Accepted)>,
+}
 
 /// Turns requests into responses.
 pub(super) trait Endpoints: 'static {
@@ -232,7 +234,7 @@ impl<L: HttpListener> ApiThreads<L> {
     pub(super) fn add(&mut self) -> ApiThread<L> {
         let (queue, connections) = mpsc::channel(MOVING_MAX);
         self.queues.push(queue);
-        ApiThread(connections)
+        ApiThread { connections }
     }
 
     /// Waits for the first bytes of a connection, and then serves it here or passes it to an API thread.
@@ -268,7 +270,7 @@ impl<L: HttpListener> ApiThread<L> {
     /// Serves the connections that it gets, until the [`ApiThreads`] are dropped. Needs a `LocalSet`.
     pub(super) async fn serve(mut self, handler: Handler<impl Endpoints>) {
         let handler = Rc::new(handler);
-        while let Some((io, accepted)) = self.0.recv().await {
+        while let Some((io, accepted)) = self.connections.recv().await {
             let Ok(io) = L::adopt_stream(io) else { continue };
             let slot = accepted.slot.clone();
             slot.set_task(spawn_local(Rc::clone(&handler).open(io, accepted)).abort_handle());
@@ -464,7 +466,8 @@ mod tests {
             let second = server.connect("GET / HT").await;
             assert_eq!(rest(first).await, "");
             let answer = rest(server.connect(ONCE).await).await;
-            assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("fine"), "{answer}");
+            assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+            assert!(answer.ends_with("fine"), "{answer}");
             assert_eq!(rest(second).await, "");
             // A request in progress keeps its connection, unless all others are as well.
             let other = server.connect(SLOW).await;

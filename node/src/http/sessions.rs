@@ -3,34 +3,19 @@
 use super::api::query;
 use super::caller::Caller;
 use super::problem::Problem;
+use super::types::{
+    Backlog, DeleteSessionRequest, DeletedSession, Session, SessionSubscription, Sessions, SessionsRequest,
+};
 use super::why::hex;
-use super::{Admin, failed, json, operator};
+use super::{Admin, failed, ok, operator};
 use crate::control::{ClusterAnswer, Request};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use multibeam_proto::{Lag, NodeId, QueryResult, SessionList, StoredSessionRow, StoredSubscription};
-use serde::Deserialize;
-use serde_json::{Value, json};
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Selection {
-    #[serde(default)]
-    prefix: SmolStr,
-    #[serde(default)]
-    after: SmolStr,
-}
-
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct OneSession {
-    /// Its name or its id.
-    session: SmolStr,
-}
 
 /// The counts for the cursors of a list, which are taken in the order of the list.
 struct Unread {
@@ -38,24 +23,25 @@ struct Unread {
     next: u32,
 }
 
+/// `GET /sessions`: answers with one page of [`Sessions`].
 pub(super) async fn list(
     State(admin): State<Admin>,
-    parameters: Result<Query<Selection>, QueryRejection>,
+    parameters: Result<Query<SessionsRequest>, QueryRejection>,
 ) -> Result<Response, Problem> {
-    let Selection { prefix, after } = query(parameters)?;
+    let SessionsRequest { prefix, after } = query(parameters)?;
     let (list, silent) = find(&admin, prefix, after).await?;
     let mut unread = Unread::count(&admin, &list).await?;
-    let sessions: Value = list.rows.iter().map(|row| describe(row, &mut unread)).collect();
-    let silent: Value = silent.into_iter().map(hex).collect();
-    Ok(json(StatusCode::OK, &json!({ "sessions": sessions, "count": list.count, "silent_nodes": silent })))
+    let sessions = list.rows.iter().map(|row| describe(row, &mut unread)).collect();
+    Ok(ok(&Sessions { sessions, count: list.count, silent_nodes: silent.into_iter().map(hex).collect() }))
 }
 
+/// `DELETE /sessions`: deletes one session. It answers 404 if none has that name or id, and 409 if several have that name.
 pub(super) async fn delete(
     State(admin): State<Admin>,
     caller: Caller,
-    parameters: Result<Query<OneSession>, QueryRejection>,
+    parameters: Result<Query<DeleteSessionRequest>, QueryRejection>,
 ) -> Result<Response, Problem> {
-    let OneSession { session } = query(parameters)?;
+    let DeleteSessionRequest { session } = query(parameters)?;
     let (list, silent) = find(&admin, session.clone(), SmolStr::default()).await?;
     let found: Vec<_> = list.rows.iter().filter(|row| row.name == session || row.id == session).collect();
     let row = match found[..] {
@@ -79,7 +65,7 @@ pub(super) async fn delete(
             )));
         }
     }
-    Ok(json(StatusCode::OK, &json!({ "name": row.name, "id": row.id })))
+    Ok(ok(&DeletedSession { name: row.name.clone(), id: row.id.clone() }))
 }
 
 /// Returns the sessions, and the nodes that did not answer.
@@ -94,21 +80,30 @@ async fn ask(admin: &Admin, query: multibeam_proto::Query) -> Result<ClusterAnsw
     admin.cluster.ask(|reply| Request::Query(query, reply)).await.map_err(Problem::unavailable)
 }
 
-fn describe(row: &StoredSessionRow, unread: &mut Unread) -> Value {
+fn describe(row: &StoredSessionRow, unread: &mut Unread) -> Session {
     let lags: Vec<_> = row.subscriptions.iter().map(|subscription| unread.take(subscription)).collect();
-    let subscription = |(subscription, lag): (&StoredSubscription, &Option<Lag>)| {
-        json!({
-            "filter": subscription.filter, "qos": subscription.qos, "unread": lag.map(|lag| lag.messages),
-            "unread_is_upper_bound": lag.is_some_and(|lag| lag.is_upper_bound),
-        })
+    let subscription = |(subscription, lag): (&StoredSubscription, &Option<Lag>)| SessionSubscription {
+        filter: subscription.filter.clone(),
+        qos: subscription.qos,
+        backlog: backlog(*lag),
     };
-    let total = sum(lags.iter().copied());
-    json!({
-        "name": row.name, "id": row.id, "node": row.node.map(hex), "expires_in_s": row.expires_in_s,
-        "has_will": row.has_will, "in_flight": row.in_flight, "unread": total.map(|lag| lag.messages),
-        "unread_is_upper_bound": total.is_some_and(|lag| lag.is_upper_bound),
-        "subscriptions": row.subscriptions.iter().zip(&lags).map(subscription).collect::<Value>(),
-    })
+    Session {
+        name: row.name.clone(),
+        id: row.id.clone(),
+        node: row.node.map(hex),
+        expires_in_s: row.expires_in_s,
+        has_will: row.has_will,
+        in_flight: row.in_flight,
+        backlog: backlog(sum(lags.iter().copied())),
+        subscriptions: row.subscriptions.iter().zip(&lags).map(subscription).collect(),
+    }
+}
+
+fn backlog(lag: Option<Lag>) -> Backlog {
+    Backlog {
+        unread: lag.map(|lag| lag.messages),
+        unread_is_upper_bound: lag.is_some_and(|lag| lag.is_upper_bound),
+    }
 }
 
 /// `None` if one of the parts is unknown.

@@ -34,7 +34,9 @@ pub(super) const WAIT_MAX: Duration = Duration::from_secs(4);
 const RESERVE_PART: usize = 4;
 
 #[derive(Clone, Debug)]
-pub(super) struct HttpShares(Arc<Mutex<State>>);
+pub(super) struct HttpShares {
+    state: Arc<Mutex<State>>,
+}
 
 #[derive(Debug)]
 struct State {
@@ -99,19 +101,13 @@ impl HttpShares {
         let accounts = BTreeMap::new();
         let connections = BTreeMap::new();
         let totals = Default::default();
-        Self(Arc::new(Mutex::new(State {
-            connections_max,
-            bytes_max,
-            totals,
-            accounts,
-            connections,
-            clock: 0,
-        })))
+        let state = State { connections_max, bytes_max, totals, accounts, connections, clock: 0 };
+        Self { state: Arc::new(Mutex::new(state)) }
     }
 
     /// Adds a connection. Also returns whether another one was closed for it.
     pub(super) fn open(&self, user: User) -> (Slot, bool) {
-        let mut state = lock(&self.0);
+        let mut state = lock(&self.state);
         let is_full = state.connections.len() >= state.connections_max;
         if let Some(id) = is_full.then(|| state.least_needed()).flatten() {
             state.close(id);
@@ -224,7 +220,7 @@ impl Slot {
 
     /// Sets the task that is aborted when the connection has to give way. That may have happened while it moved to another thread.
     pub(super) fn set_task(&self, task: AbortHandle) {
-        match lock(&self.shares.0).connections.get_mut(&self.id) {
+        match lock(&self.shares.state).connections.get_mut(&self.id) {
             Some(connection) => connection.task = Some(task),
             None => task.abort(),
         }
@@ -232,7 +228,7 @@ impl Slot {
 
     /// Gives the connection to the user of its latest request.
     pub(super) fn assign(&self, user: &User) {
-        let mut state = lock(&self.shares.0);
+        let mut state = lock(&self.shares.state);
         if state.connections.get(&self.id).is_some_and(|connection| connection.user != *user)
             && let Some(connection) = state.remove(self.id)
         {
@@ -242,7 +238,7 @@ impl Slot {
 
     /// Sets whether the node works on a whole request, or waits for the client.
     pub(super) fn set_served(&self, is_served: bool) {
-        let mut state = lock(&self.shares.0);
+        let mut state = lock(&self.shares.state);
         state.clock += 1;
         let since = state.clock;
         if let Some(connection) = state.connections.get_mut(&self.id) {
@@ -253,7 +249,7 @@ impl Slot {
 
     /// The connection has ended.
     pub(super) fn free(&self) {
-        lock(&self.shares.0).remove(self.id);
+        lock(&self.shares.state).remove(self.id);
     }
 
     /// # Errors
@@ -274,10 +270,11 @@ impl Charge {
     /// # Errors
     /// The charge would grow, and the user has its share.
     pub(super) fn resize(&mut self, bytes: usize) -> Result<(), Problem> {
-        let mut state = lock(&self.slot.shares.0);
+        let mut state = lock(&self.slot.shares.state);
         if bytes > self.bytes && !state.make_room(&self.user, bytes - self.bytes) {
             let error = format!(
-                "this user's unfinished HTTP requests take too much of the {} MiB that all users share; send fewer requests at a time, and read each response",
+                "this user's unfinished HTTP requests take too much of the {} MiB that all users share; send \
+                 fewer requests at a time, and read each response",
                 state.bytes_max >> 20
             );
             return Err(Problem::new(StatusCode::TOO_MANY_REQUESTS, error));
@@ -290,7 +287,7 @@ impl Charge {
     /// As [`Charge::resize`], for a response. A stored message may be longer than this node's own limit allows, and must still be
     /// readable. Such a response is charged over half of the budget, so that there is only one at a time.
     pub(super) fn resize_for_response(&mut self, bytes: usize) -> Result<(), Problem> {
-        let charged_max = lock(&self.slot.shares.0).bytes_max / 8 * 5;
+        let charged_max = lock(&self.slot.shares.state).bytes_max / 8 * 5;
         self.resize(bytes.min(charged_max))
     }
 
@@ -299,11 +296,12 @@ impl Charge {
     /// # Errors
     /// That took too long.
     pub(super) async fn begin_costly(&self) -> Result<OwnedSemaphorePermit, Problem> {
-        let costly = Arc::clone(&lock(&self.slot.shares.0).account(&self.user).costly);
+        let costly = Arc::clone(&lock(&self.slot.shares.state).account(&self.user).costly);
         let permit = tokio::time::timeout(WAIT_MAX, costly.acquire_owned()).await;
         permit.ok().and_then(Result::ok).ok_or_else(|| {
             let error = format!(
-                "too many concurrent requests for history, presence or large batches (the limit is {COSTLY_MAX} per user); send fewer requests at a time"
+                "too many concurrent requests for history, presence or large batches (the limit is \
+                 {COSTLY_MAX} per user); send fewer requests at a time"
             );
             Problem::new(StatusCode::TOO_MANY_REQUESTS, error)
         })
@@ -312,7 +310,7 @@ impl Charge {
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        lock(&self.slot.shares.0).book(self.slot.id, &self.user, self.bytes, 0);
+        lock(&self.slot.shares.state).book(self.slot.id, &self.user, self.bytes, 0);
     }
 }
 
@@ -333,7 +331,7 @@ mod tests {
     }
 
     fn is_open(slot: &Slot) -> bool {
-        lock(&slot.shares.0).connections.contains_key(&slot.id)
+        lock(&slot.shares.state).connections.contains_key(&slot.id)
     }
 
     #[test]
@@ -352,7 +350,9 @@ mod tests {
             flood();
             let (health_check, is_full) = shares.open(address(1));
             flood();
-            assert!(is_full && is_open(&health_check) && lock(&shares.0).connections.len() == 16);
+            assert!(is_full);
+            assert!(is_open(&health_check));
+            assert_eq!(lock(&shares.state).connections.len(), 16);
         }
     }
 
@@ -374,6 +374,6 @@ mod tests {
             .collect();
         assert_eq!(held.len(), 4);
         drop((anonymous, held, others));
-        assert!(lock(&shares.0).totals.iter().all(|total| total.bytes == 0));
+        assert!(lock(&shares.state).totals.iter().all(|total| total.bytes == 0));
     }
 }

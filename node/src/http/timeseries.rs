@@ -2,28 +2,23 @@
 
 use super::api::query;
 use super::problem::Problem;
+use super::types::{
+    DiskUsage, NodeUsage, OverNodes, Percentiles, Timeseries, TimeseriesPoint, TimeseriesRequest,
+};
 use super::why::hex;
-use super::{Admin, json};
+use super::{Admin, ok};
 use crate::control::{Recordings, Request};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
-use axum::http::StatusCode;
 use axum::response::Response;
 use multibeam_proto::latency::{Histogram, Stage};
 use multibeam_proto::monitoring::{Point, SAMPLE_INTERVAL, SERIES_SPAN, Sample};
-use serde::Deserialize;
-use serde_json::{Map, Value, json};
 use std::time::Duration;
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Options {
-    seconds: Option<u64>,
-}
-
+/// Asks all nodes for their samples, and answers with a [`Timeseries`].
 pub(super) async fn list(
     State(admin): State<Admin>,
-    options: Result<Query<Options>, QueryRejection>,
+    options: Result<Query<TimeseriesRequest>, QueryRejection>,
 ) -> Result<Response, Problem> {
     let span = query(options)?.seconds.map_or(SERIES_SPAN, Duration::from_secs);
     if span > SERIES_SPAN {
@@ -42,51 +37,52 @@ pub(super) async fn list(
     let newest = answered.iter().filter_map(|(node, recording)| {
         Some((hex(*node), usage(recording.samples.iter().rfind(is_in_range)?)))
     });
-    let body = json!({
-        "interval_seconds": SAMPLE_INTERVAL.as_secs(),
-        "points": points.iter().map(|(time_s, point)| describe(*time_s, point)).collect::<Value>(),
-        "nodes": newest.collect::<Map<_, _>>(),
-        "silent_nodes": silent.into_iter().map(hex).collect::<Value>(),
+    Ok(ok(&Timeseries {
+        interval_seconds: SAMPLE_INTERVAL.as_secs(),
+        points: points.iter().map(|(time_s, point)| describe(*time_s, point)).collect(),
+        nodes: newest.collect(),
+        silent_nodes: silent.into_iter().map(hex).collect(),
+    }))
+}
+
+fn describe(time_s: u64, point: &Point) -> TimeseriesPoint {
+    let percentiles = |(stage, latencies): (Stage, &Histogram)| {
+        (
+            stage.label().to_owned(),
+            Percentiles { p50: latencies.quantile_us(0.5), p99: latencies.quantile_us(0.99) },
+        )
+    };
+    let stages = [(Stage::Stored, &point.latencies.stored), (Stage::Sent, &point.latencies.sent)];
+    TimeseriesPoint {
+        unix_seconds: time_s,
+        nodes: point.nodes,
+        connections: point.connections,
+        published_per_second: rounded(point.published_per_second),
+        delivered_per_second: rounded(point.delivered_per_second),
+        latency_us: stages.map(percentiles).into(),
+        memory_bytes: OverNodes { sum: point.memory_bytes, max: point.memory_bytes_max },
+        cpu_percent: OverNodes { sum: rounded(point.cpu_percent), max: rounded(point.cpu_percent_max) },
+    }
+}
+
+fn usage(sample: &Sample) -> NodeUsage {
+    let disk = sample.disk.map(|disk| DiskUsage {
+        message_bytes: disk.message_bytes,
+        free_bytes: disk.free_bytes,
+        sync_us: sample.increase.sync_us.checked_div(sample.increase.syncs),
+        damaged_blocks: disk.damaged_blocks,
+        repaired_blocks: disk.repaired_blocks,
     });
-    Ok(json(StatusCode::OK, &body))
+    NodeUsage {
+        memory_bytes: sample.memory_bytes,
+        budgets_percent: sample.budgets,
+        cpu_percent: rounded(sample.cpu_percent()),
+        busiest_thread: sample.busiest_thread.clone(),
+        disk,
+    }
 }
 
-fn describe(time_s: u64, point: &Point) -> Value {
-    let percentiles = |of: &Histogram| json!({ "p50": of.quantile_us(0.5), "p99": of.quantile_us(0.99) });
-    json!({
-        "unix_seconds": time_s,
-        "nodes": point.nodes,
-        "connections": point.connections,
-        "published_per_second": rounded(point.published_per_second),
-        "delivered_per_second": rounded(point.delivered_per_second),
-        "latency_us": {
-            Stage::Stored.label(): percentiles(&point.latencies.stored),
-            Stage::Sent.label(): percentiles(&point.latencies.sent),
-        },
-        "memory_bytes": { "sum": point.memory_bytes, "max": point.memory_bytes_max },
-        "cpu_percent": { "sum": rounded(point.cpu_percent), "max": rounded(point.cpu_percent_max) },
-    })
-}
-
-fn usage(sample: &Sample) -> Value {
-    let disk = sample.disk.map(|disk| {
-        json!({
-            "message_bytes": disk.message_bytes,
-            "free_bytes": disk.free_bytes,
-            "sync_us": sample.increase.sync_us.checked_div(sample.increase.syncs),
-            "damaged_blocks": disk.damaged_blocks,
-            "repaired_blocks": disk.repaired_blocks,
-        })
-    });
-    json!({
-        "memory_bytes": sample.memory_bytes,
-        "budgets_percent": sample.budgets,
-        "cpu_percent": rounded(sample.cpu_percent()),
-        "busiest_thread": sample.busiest_thread,
-        "disk": disk,
-    })
-}
-
+/// Rounds to one decimal place.
 fn rounded(value: f64) -> f64 {
     (value * 10.0).round() / 10.0
 }

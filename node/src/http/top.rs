@@ -2,14 +2,12 @@
 
 use super::api::query;
 use super::problem::Problem;
-use super::{Admin, json};
+use super::types::{TopRequest, TopUsers, UserLoad};
+use super::{Admin, ok};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query as UrlQuery, State};
-use axum::http::StatusCode;
 use axum::response::Response;
 use multibeam_proto::{Query, QueryResult, User, UserRow};
-use serde::Deserialize;
-use serde_json::{Value, json};
 use std::cmp::Reverse;
 
 const LISTED_DEFAULT: usize = 10;
@@ -18,15 +16,10 @@ const LISTED_DEFAULT: usize = 10;
 /// incomplete.
 const LISTED_MAX: usize = 100;
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Options {
-    limit: Option<usize>,
-}
-
+/// Answers with the [`TopUsers`] of this node.
 pub(super) async fn list(
     State(admin): State<Admin>,
-    options: Result<UrlQuery<Options>, QueryRejection>,
+    options: Result<UrlQuery<TopRequest>, QueryRejection>,
 ) -> Result<Response, Problem> {
     let limit = query(options)?.limit.unwrap_or(LISTED_DEFAULT);
     if limit > LISTED_MAX {
@@ -42,7 +35,7 @@ pub(super) async fn list(
             User::Subject(subject) => (Some(subject), None),
             User::Address(address) => (None, Some(address.to_string())),
         };
-        json!({ "sub": subject, "address": address, "bytes": bytes, "connections": connections, "work_us": work_us })
+        UserLoad { sub: subject, address, bytes, connections, work_us }
     };
-    Ok(json(StatusCode::OK, &json!({ "users": rows.into_iter().map(describe).collect::<Value>() })))
+    Ok(ok(&TopUsers { users: rows.into_iter().map(describe).collect() }))
 }

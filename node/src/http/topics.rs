@@ -2,31 +2,22 @@
 
 use super::api::query;
 use super::problem::Problem;
+use super::types::{TopicList, TopicLoad, TopicsRequest};
 use super::why::hex;
-use super::{Admin, json, no_answer};
+use super::{Admin, no_answer, ok};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query as UrlQuery, State};
-use axum::http::StatusCode;
 use axum::response::Response;
-use multibeam_proto::{ClassSet, Query, QueryResult, TopicOrder, TopicRow};
+use multibeam_proto::{ClassSet, Query, QueryResult, TopicRow};
 use multibeam_wire::TopicFilter;
 use multibeam_wire::limits::TOPIC_BYTES_MAX;
-use serde::Deserialize;
-use serde_json::{Value, json};
-use smol_str::SmolStr;
 
-#[derive(Default, Deserialize)]
-#[serde(default, deny_unknown_fields)]
-pub(super) struct Options {
-    prefix: SmolStr,
-    order: TopicOrder,
-}
-
+/// Answers with a [`TopicList`]. A first query finds the names of the largest topics, and a second one sums them over all nodes.
 pub(super) async fn list(
     State(admin): State<Admin>,
-    options: Result<UrlQuery<Options>, QueryRejection>,
+    options: Result<UrlQuery<TopicsRequest>, QueryRejection>,
 ) -> Result<Response, Problem> {
-    let Options { prefix, order } = query(options)?;
+    let TopicsRequest { prefix, order } = query(options)?;
     if prefix.len() > TOPIC_BYTES_MAX {
         return Err(Problem::malformed(format!("prefix must not be longer than {TOPIC_BYTES_MAX} bytes")));
     }
@@ -45,28 +36,28 @@ pub(super) async fn list(
     silent.sort_unstable();
     silent.dedup();
     let classes = admin.control.classes();
-    let body = json!({
-        "topics": list.rows.iter().filter_map(|row| describe(row, classes.as_deref())).collect::<Value>(),
-        "truncated": largest.is_truncated,
-        "silent_nodes": silent.into_iter().map(hex).collect::<Value>(),
-    });
-    Ok(json(StatusCode::OK, &body))
+    Ok(ok(&TopicList {
+        topics: list.rows.iter().filter_map(|row| describe(row, classes.as_deref())).collect(),
+        truncated: largest.is_truncated,
+        silent_nodes: silent.into_iter().map(hex).collect(),
+    }))
 }
 
 /// `None` if the name, which may come from another node, is neither a topic nor a filter.
-fn describe(row: &TopicRow, classes: Option<&ClassSet>) -> Option<Value> {
+fn describe(row: &TopicRow, classes: Option<&ClassSet>) -> Option<TopicLoad> {
     TopicFilter::check(&row.name).ok()?;
     let is_filter = TopicFilter::has_wildcard(&row.name);
     let classes = classes.filter(|_| !is_filter);
-    Some(json!({
-        "topic": row.name,
-        "filter": is_filter,
-        "class": classes.map(|classes| classes.class(classes.class_of(&row.name).0).pattern.as_str()),
-        "subscribers": row.subscribers,
-        "messages": row.messages,
-        "bytes": row.bytes,
-        "newest_age_ms": row.newest_age_ms,
-    }))
+    Some(TopicLoad {
+        topic: row.name.clone(),
+        filter: is_filter,
+        class: classes
+            .map(|classes| classes.class(classes.class_of(&row.name).0).pattern.as_str().to_owned()),
+        subscribers: row.subscribers,
+        messages: row.messages,
+        bytes: row.bytes,
+        newest_age_ms: row.newest_age_ms,
+    })
 }
 
 #[cfg(test)]
@@ -76,7 +67,7 @@ mod tests {
     #[test]
     fn row_is_a_topic_or_a_filter_or_is_left_out() {
         let is_filter = |name: &str| {
-            describe(&TopicRow { name: name.into(), ..TopicRow::default() }, None)?["filter"].as_bool()
+            describe(&TopicRow { name: name.into(), ..TopicRow::default() }, None).map(|topic| topic.filter)
         };
         assert_eq!(["a.b", "a.*", "", "a..b"].map(is_filter), [Some(false), Some(true), None, None]);
     }

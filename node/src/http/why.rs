@@ -2,35 +2,25 @@
 
 use super::api::query;
 use super::problem::Problem;
-use super::{Admin, json};
+use super::types::{ClientConnection, ConnectionEnd, DeliveryReport, MessageVerdict, WhyRequest};
+use super::{Admin, ok};
 use crate::control::{ClusterAnswer, Request};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query as UrlQuery, State};
-use axum::http::StatusCode;
 use axum::response::Response;
-use multibeam_proto::latency::Timed;
 use multibeam_proto::why::{Line, MESSAGES_MAX, Report, SessionReport, Verdict};
-use multibeam_proto::{ClientInfo, ClientName, NodeId, Query, QueryResult, Time};
+use multibeam_proto::{ClientName, NodeId, Query, QueryResult};
 use multibeam_token::SUBJECT_BYTES_MAX;
 use multibeam_wire::{ErrorCode, GapReason, TopicName, topic_segment};
-use serde::Deserialize;
-use serde_json::{Value, json};
 
 const MESSAGES_DEFAULT: usize = 10;
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Options {
-    client: String,
-    topic: String,
-    last: Option<usize>,
-}
-
+/// Asks all nodes for their delivery history, and answers with a [`DeliveryReport`].
 pub(super) async fn why(
     State(admin): State<Admin>,
-    options: Result<UrlQuery<Options>, QueryRejection>,
+    options: Result<UrlQuery<WhyRequest>, QueryRejection>,
 ) -> Result<Response, Problem> {
-    let Options { client, topic, last } = query(options)?;
+    let WhyRequest { client, topic, last } = query(options)?;
     TopicName::check(&topic).map_err(|error| Problem::refused(ErrorCode::TopicInvalid, error))?;
     let last = last.unwrap_or(MESSAGES_DEFAULT);
     if last > MESSAGES_MAX || client.len() > SUBJECT_BYTES_MAX {
@@ -49,23 +39,25 @@ pub(super) async fn why(
     let mut subjects = subjects.chain(topic.contains(&client).then_some(client.as_str()));
     let hint =
         subjects.find_map(|subject| escaping_hint(subject, &topic)).filter(|_| report.messages.is_empty());
-    let body = json!({
-        "client": client,
-        "topic": topic,
-        "messages": report.verdicts().iter().map(|line| message(&report, line)).collect::<Value>(),
-        "connections": report.sessions.iter().map(session).collect::<Value>(),
-        "hint": hint,
-        "truncated": report.is_cut,
-        "silent_nodes": silent.into_iter().map(hex).collect::<Value>(),
-    });
-    Ok(json(StatusCode::OK, &body))
+    Ok(ok(&DeliveryReport {
+        client,
+        topic,
+        messages: report.verdicts().iter().map(|line| message(&report, line)).collect(),
+        connections: report.sessions.iter().map(session).collect(),
+        hint,
+        truncated: report.is_cut,
+        silent_nodes: silent.into_iter().map(hex).collect(),
+    }))
 }
 
 /// Tells how a subject is written in topic names, if it has characters that are escaped and `topic` lacks that form.
 fn escaping_hint(subject: &str, topic: &str) -> Option<String> {
     let segment = topic_segment(subject);
     (segment != subject && !topic.contains(&segment)).then(|| {
-        format!("In topic names, the subject {subject:?} is written as {segment}, because some characters are escaped.")
+        format!(
+            "In topic names, the subject {subject:?} is written as {segment}, because some \
+             characters are escaped."
+        )
     })
 }
 
@@ -73,32 +65,19 @@ pub(super) fn hex(node: NodeId) -> String {
     crate::peer::hex(node.0)
 }
 
-pub(super) fn client(client: &ClientInfo) -> Value {
-    json!({ "client": client.id.to_string(), "sub": client.subject, "address": client.address.to_string() })
+fn session(session: &SessionReport) -> ClientConnection {
+    let open_spans = session.spans.iter().filter(|span| span.is_open);
+    ClientConnection {
+        identity: (&session.client).into(),
+        node: hex(session.node),
+        subscriptions: open_spans.map(|span| span.text.clone()).collect(),
+        ended: session
+            .ended
+            .map(|(ending, ago_ms)| ConnectionEnd { ago_ms, reason: ending.label().to_owned() }),
+    }
 }
 
-/// Describes a slow message. The result has the arguments for both forms of `multibeam why`.
-pub(super) fn timed(timed: &Timed, now: Time) -> Value {
-    json!({
-        "stage": timed.stage.label(), "duration_us": timed.us, "ago_ms": now.ms_since(timed.ended), "client": timed.client.to_string(),
-        "topic": timed.topic, "partition": format!("{}/{}", timed.partition.class.0, timed.partition.index),
-        "position": timed.position.to_string(),
-    })
-}
-
-fn session(session: &SessionReport) -> Value {
-    let subscriptions = session.spans.iter().filter(|span| span.is_open).map(|span| span.text.as_str());
-    json!({
-        "node": hex(session.node),
-        "client": session.client.id.to_string(),
-        "sub": session.client.subject,
-        "address": session.client.address.to_string(),
-        "subscriptions": subscriptions.collect::<Value>(),
-        "ended": session.ended.map(|(ending, ago_ms)| json!({ "ago_ms": ago_ms, "reason": ending.label() })),
-    })
-}
-
-fn message(report: &Report, line: &Line) -> Value {
+fn message(report: &Report, line: &Line) -> MessageVerdict {
     let session = line.session.map(|at| &report.sessions[at]);
     let ended = session.and_then(|session| session.ended);
     let ended =
@@ -107,7 +86,9 @@ fn message(report: &Report, line: &Line) -> Value {
     let mut reason = None;
     let (verdict, text) = match line.verdict {
         Verdict::Acknowledged => ("acknowledged", "delivered and acknowledged".to_owned()),
-        Verdict::Sent => ("sent", "sent as a server-sent event, which the client can't acknowledge".to_owned()),
+        Verdict::Sent => {
+            ("sent", "sent as a server-sent event, which the client can't acknowledge".to_owned())
+        }
         Verdict::InFlight => ("in_flight", "in flight: sent, but not acknowledged yet".to_owned()),
         Verdict::Conflated => ("conflated", "conflated: the client got a newer message instead".to_owned()),
         Verdict::Gap(number) => {
@@ -115,20 +96,21 @@ fn message(report: &Report, line: &Line) -> Value {
                 GapReason::ALL.iter().find(|reason| reason.number() == number).map(|reason| reason.label());
             ("gap", format!("reported to the client as a gap: {}", reason.unwrap_or("unknown")))
         }
-        Verdict::WaitingForCredit => (
-            "waiting_for_credit",
-            "waiting: the client has to acknowledge earlier messages first".to_owned(),
-        ),
-        Verdict::Waiting => {
-            ("waiting", "waiting: the client is not reading, or its node can't reach the partition".to_owned())
+        Verdict::WaitingForCredit => {
+            ("waiting_for_credit", "waiting: the client has to acknowledge earlier messages first".to_owned())
         }
+        Verdict::Waiting => (
+            "waiting",
+            "waiting: the client is not reading, or its node can't reach the partition".to_owned(),
+        ),
         Verdict::Unacknowledged => (
             "unacknowledged",
             format!("sent, but not acknowledged before the connection ended {}", ended.unwrap_or_default()),
         ),
         Verdict::Unknown => (
             "unknown",
-            "unknown: the message is older than the delivery history; raise limits.delivery_history_entries_per_shard to keep more"
+            "unknown: the message is older than the delivery history; raise \
+             limits.delivery_history_entries_per_shard to keep more"
                 .to_owned(),
         ),
         Verdict::NoRight => {
@@ -137,7 +119,10 @@ fn message(report: &Report, line: &Line) -> Value {
         Verdict::NotConnected => (
             "not_connected",
             ended.map_or_else(
-                || "not sent: this client is not connected, and no node remembers an earlier connection".to_owned(),
+                || {
+                    "not sent: this client is not connected, and no node remembers an earlier connection"
+                        .to_owned()
+                },
                 |ended| format!("not sent: the client's connection ended {ended}"),
             ),
         ),
@@ -149,10 +134,15 @@ fn message(report: &Report, line: &Line) -> Value {
             ),
         ),
     };
-    json!({
-        "position": line.position.to_string(), "from": line.after.map(|after| after.to_string()), "age_ms": line.age_ms,
-        "verdict": verdict, "reason": reason, "description": text, "connection": line.session,
-    })
+    MessageVerdict {
+        position: line.position.to_string(),
+        from: line.after.map(|after| after.to_string()),
+        age_ms: line.age_ms,
+        verdict: verdict.to_owned(),
+        reason: reason.map(str::to_owned),
+        description: text,
+        connection: line.session,
+    }
 }
 
 #[cfg(test)]

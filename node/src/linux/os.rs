@@ -17,13 +17,13 @@ mod version;
 
 pub use backend::BackendClient;
 pub use data_dir::{DataDir, DiskFile};
-pub use descriptors::{CONNECTIONS_FEW, connections_fitting, raise_descriptor_limit};
+pub use descriptors::{CONNECTIONS_FEW, TooFewDescriptors, connections_fitting, raise_descriptor_limit};
 pub use links::OsLinkThread;
 pub use mailbox::{Bell, Mailboxes, RingMailbox};
 pub use shards::{ShardsEnded, is_shard};
 pub use signals::Signals;
 
-use crate::config::{Backend, NodeConfig};
+use crate::config::{Backend, BackendError, BackendResponse, NodeConfig};
 use crate::linux::clock::Clock;
 use crate::linux::epoll::{EpollKernel, Timer, set_connection_options};
 use crate::linux::monitor::{Monitor, MonitorSetup, Profile, Tracker, Usage, thread_times};
@@ -89,11 +89,11 @@ impl StopHandle {
 /// a Linux build of the node that it would discard.
 ///
 /// # Errors
-/// A sentence that says why the node could not start, or stopped.
+/// The node could not start, or has stopped without being asked to.
 pub fn serve(
     mut config: NodeConfig,
     run: impl AsyncFnOnce(OsPlatform, NodeConfig) -> Result<(), RunError> + 'static,
-) -> Result<(), String> {
+) -> Result<(), ServeError> {
     let files_max = raise_descriptor_limit();
     let sockets_max = descriptors::sockets_per_shard(files_max, &config)?;
     config.http_connections_max = descriptors::http_connections(files_max, &config);
@@ -115,28 +115,45 @@ pub fn serve(
         .enable_all()
         .on_thread_park(move || idle.wait())
         .build();
-    let runtime = runtime.map_err(|error| format!("can't start the runtime: {error}"))?;
+    let runtime = runtime.map_err(ServeError::Runtime)?;
     let tasks = LocalSet::new();
     // As a task it is polled for its own events only, and not after each of the other tasks.
     let node = tasks.spawn_local(async move {
         let platform = OsPlatform::open_with(&config.data_dir, config.cluster.times.feature_level, own)
-            .map_err(|error| error.to_string())?;
+            .map_err(ServeError::DataDir)?;
         platform.inner.sockets_max.set(sockets_max);
-        platform.handle_signals().map_err(|error| format!("can't catch signals: {error}"))?;
+        platform.handle_signals().map_err(ServeError::Signals)?;
         if let Some(reload) = &config.reload {
-            signals::forward_hangups(Arc::clone(&reload.requested))
-                .map_err(|error| format!("can't catch SIGHUP: {error}"))?;
+            signals::forward_hangups(Arc::clone(&reload.requested)).map_err(ServeError::Hangups)?;
         }
         match run(platform, config).await {
-            Err(RunError::Restart) => {
-                Err(format!("{}; the automatic restart failed: {}", RunError::Restart, restart()))
-            }
-            ended => ended.map_err(|error| error.to_string()),
+            Err(RunError::Restart) => Err(ServeError::RestartFailed(restart())),
+            ended => ended.map_err(ServeError::Run),
         }
     });
     runtime
         .block_on(pause.run(tasks.run_until(node)))
         .unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+}
+
+/// Why [`serve`] has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ServeError {
+    #[error(transparent)]
+    Descriptors(#[from] TooFewDescriptors),
+    #[error("can't start the runtime: {0}")]
+    Runtime(io::Error),
+    /// The data directory can't be opened or locked.
+    #[error("{0}")]
+    DataDir(io::Error),
+    #[error("can't catch signals: {0}")]
+    Signals(io::Error),
+    #[error("can't catch SIGHUP: {0}")]
+    Hangups(io::Error),
+    #[error("{cause}; the automatic restart failed: {0}", cause = RunError::Restart)]
+    RestartFailed(io::Error),
+    #[error("{0}")]
+    Run(RunError),
 }
 
 async fn bind(address: SocketAddr, failure: &str, remedy: &str) -> io::Result<TcpListener> {
@@ -318,21 +335,21 @@ impl Platform for OsPlatform {
         Arc::new(BlockingPool)
     }
 
-    async fn backend_client(&self, backend: &Backend) -> Result<BackendClient, String> {
+    async fn backend_client(&self, backend: &Backend) -> Result<BackendClient, BackendError> {
         let backend = backend.clone();
         let client =
             self.run_blocking("login", move || BackendClient::new(&backend, Backend::CALL_MAX)).await;
-        client.map_err(|error| error.to_string())?
+        Ok(client.map_err(BackendError::SetupThread)??)
     }
 
     async fn post_to_backend(
         &self,
         client: &BackendClient,
         request: String,
-    ) -> Result<(u16, Vec<u8>), String> {
+    ) -> Result<BackendResponse, BackendError> {
         let client = client.clone();
         let response = self.run_blocking("login", move || client.post(&request)).await;
-        response.map_err(|error| format!("can't start a thread: {error}"))?.map_err(|error| error.to_string())
+        response.map_err(BackendError::CallThread)?.map_err(|error| BackendError::Call(error.into()))
     }
 
     fn certificate_clock(&self) -> Arc<dyn TimeProvider> {

@@ -4,6 +4,7 @@ use crate::config::NodeConfig;
 use crate::platform::Platform;
 use multibeam_store::{Disk, StorageError};
 use std::io;
+use std::path::PathBuf;
 
 /// The file of the consensus, without which the messages belong to no cluster.
 pub const CONSENSUS_FILE: &str = "consensus";
@@ -15,27 +16,41 @@ pub const MESSAGES_FILE: &str = "messages";
 /// into the same damage again and again.
 pub const DAMAGE_FILE: &str = "damaged";
 
-/// Checks that a start would replace no file that has been lost, before any file is created. Returns the reason for refusing it.
-pub(crate) fn check_files<P: Platform>(platform: &P, config: &NodeConfig) -> Result<(), String> {
-    let directory = config.data_dir.display();
-    let has = |name| platform.has_disk(name).map_err(|error| error.to_string());
+/// Why a node must not start with the files in its data directory. The `advice` depends on the settings.
+#[derive(Debug, thiserror::Error)]
+pub enum FilesError {
+    #[error("{0}")]
+    Unreadable(io::Error),
+    #[error(
+        "an earlier run found the message store damaged, as {}/{DAMAGE_FILE} says; {advice}. If the disk has \
+         only failed for a moment, delete that note instead",
+        directory.display()
+    )]
+    Damaged { directory: PathBuf, advice: String },
+    #[error("the file {MESSAGES_FILE} in {} is missing or empty; put it back, or {advice}", directory.display())]
+    MessagesMissing { directory: PathBuf, advice: String },
+    #[error(
+        "the file {CONSENSUS_FILE} in {} is missing or empty; put it back, or save the messages \
+         with 'multibeam salvage --backup FILE' and load them into an empty directory with \
+         'multibeam restore FILE'",
+        directory.display()
+    )]
+    ConsensusMissing { directory: PathBuf },
+}
+
+/// Checks that a start would replace no file that has been lost, before any file is created.
+pub(crate) fn check_files<P: Platform>(platform: &P, config: &NodeConfig) -> Result<(), FilesError> {
+    let directory = config.data_dir.clone();
+    let has = |name| platform.has_disk(name).map_err(FilesError::Unreadable);
     if has(DAMAGE_FILE)? {
-        return Err(format!(
-            "an earlier run found the message store damaged, as {directory}/{DAMAGE_FILE} says; {}. If the disk has only failed for a \
-             moment, delete that note instead",
-            repair_advice(config)
-        ));
+        return Err(FilesError::Damaged { directory, advice: repair_advice(config) });
     }
     match (has(CONSENSUS_FILE)?, has(JOURNAL_FILE)?, has(MESSAGES_FILE)?) {
-        (_, true, false) => Err(format!(
-            "the file {MESSAGES_FILE} in {directory} is missing or empty; put it back, or {}",
-            discard_advice(config)
-        )),
+        (_, true, false) => Err(FilesError::MessagesMissing { directory, advice: discard_advice(config) }),
         // A node of a cluster gets the metadata from the others.
-        (false, _, true) if !config.cluster.is_configured() => Err(format!(
-            "the file {CONSENSUS_FILE} in {directory} is missing or empty; put it back, or save the messages with \
-             'multibeam salvage --backup FILE' and load them into an empty directory with 'multibeam restore FILE'"
-        )),
+        (false, _, true) if !config.cluster.is_configured() => {
+            Err(FilesError::ConsensusMissing { directory })
+        }
         _ => Ok(()),
     }
 }

@@ -91,7 +91,7 @@ impl Settings {
     /// A key is unknown, or a value is invalid.
     pub fn load(&self) -> Result<NodeConfig, String> {
         let mut overrides = Overrides::default();
-        overrides.set("", "shards", SHARDS)?;
+        overrides.set("", "shards", SHARDS).map_err(|error| error.to_string())?;
         // Ignored keys have to exist too, because a misspelt key may be meant as one that matters.
         let mut ignored = Overrides::default();
         for Setting { origin, key, value } in &self.0 {
@@ -103,7 +103,9 @@ impl Settings {
         capacity::choose_sizes(&mut sized, MEMORY_BYTES);
         for key in keys() {
             if key.name.strip_prefix("limits.").is_some_and(|name| capacity::SIZED_KEYS.contains(&name)) {
-                overrides.set("", &key.name, &key.value(&sized).to_string())?;
+                overrides
+                    .set("", &key.name, &key.value(&sized).to_string())
+                    .map_err(|error| error.to_string())?;
             }
         }
         Ok(NodeConfig { memory_bytes: Some(MEMORY_BYTES), ..load(overrides)? })

@@ -2,6 +2,7 @@
 
 use super::STEP_MAX;
 use crate::BODY_BYTES;
+use anyhow::{Context as _, Result, anyhow, bail};
 use multibeam::load::{Latencies, Stopwatch, machine_ns};
 use multibeam_client::{Client, Config, Event, Message, Publish, Start, Subscription, TcpConnector};
 use multibeam_wire::limits::KEYS_MAX;
@@ -21,8 +22,8 @@ pub(super) struct Displaced {
 
 impl Displaced {
     /// Connects them to the last of the servers. Each also knows one of the others.
-    pub(super) async fn connect(users: Range<usize>, servers: &[String]) -> Result<Self, String> {
-        let (last, others) = servers.split_last().ok_or("there is no node")?;
+    pub(super) async fn connect(users: Range<usize>, servers: &[String]) -> Result<Self> {
+        let (last, others) = servers.split_last().context("there is no node")?;
         let mut clients = Vec::new();
         let mut notices = Vec::new();
         let mut own = Vec::<Subscription>::new();
@@ -30,18 +31,14 @@ impl Displaced {
             for user in batch {
                 let servers = vec![last.clone(), others[user % others.len()].clone()];
                 let client = Client::connect(Config { servers, ..Config::new("") }, TcpConnector);
-                notices.push(client.subscribe_system().map_err(|error| error.to_string())?);
-                own.push(
-                    client
-                        .subscribe(&format!("user.{user}.msg"), Start::New)
-                        .map_err(|error| error.to_string())?,
-                );
+                notices.push(client.subscribe_system()?);
+                own.push(client.subscribe(&format!("user.{user}.msg"), Start::New)?);
                 clients.push(client);
             }
             for subscription in own.iter_mut().rev().take(batch.len()) {
                 let event = tokio::time::timeout(STEP_MAX, subscription.next()).await;
                 if !matches!(event, Ok(Some(Event::Subscribed { .. }))) {
-                    return Err(format!("{} has not begun: {event:?}", subscription.topic()));
+                    bail!("{} has not begun: {event:?}", subscription.topic());
                 }
             }
         }
@@ -49,7 +46,7 @@ impl Displaced {
     }
 
     /// Waits until each client has the broadcast.
-    pub(super) async fn await_notice(&mut self) -> Result<Latencies, String> {
+    pub(super) async fn await_notice(&mut self) -> Result<Latencies> {
         let latency_ns = |message: &Message| {
             Some(machine_ns().saturating_sub(str::from_utf8(&message.body).ok()?.parse().ok()?))
         };
@@ -57,7 +54,7 @@ impl Displaced {
     }
 
     /// Publishes a message for each client at `server`. Returns how long after this call each one had it.
-    pub(super) async fn await_service(&mut self, server: &str) -> Result<Latencies, String> {
+    pub(super) async fn await_service(&mut self, server: &str) -> Result<Latencies> {
         let watch = Stopwatch::start();
         let users = self.users.clone().collect::<Vec<_>>();
         let publisher = Client::connect(Config::new(server), TcpConnector);
@@ -68,7 +65,7 @@ impl Displaced {
             for publishing in
                 users.chunks(KEYS_MAX).map(|users| publisher.publish_with(to(users))).collect::<Vec<_>>()
             {
-                publishing.await.map_err(|error| format!("a publish failed: {error}"))?;
+                publishing.await.context("a publish failed")?;
             }
             Ok(())
         };
@@ -82,23 +79,23 @@ impl Displaced {
 async fn first_messages(
     subscriptions: Vec<Subscription>,
     latency_ns: impl Fn(&Message) -> Option<u64> + Copy + Send + 'static,
-) -> Result<Latencies, String> {
+) -> Result<Latencies> {
     let first = |mut subscription: Subscription| async move {
         loop {
             match subscription.next().await {
                 // The subscription is kept, since ending it would be further load.
                 Some(Event::Message(message)) => return Ok((latency_ns(&message), subscription)),
                 Some(Event::Subscribed { .. } | Event::Unreachable { .. }) => {}
-                other => return Err(format!("a client of {} got {other:?}", subscription.topic())),
+                other => bail!("a client of {} got {other:?}", subscription.topic()),
             }
         }
     };
     let count = subscriptions.len();
     let tasks = subscriptions.into_iter().map(first).collect::<JoinSet<_>>();
-    let late = |_| format!("not all of {count} clients have their message after {} s", STEP_MAX.as_secs());
+    let late = |_| anyhow!("not all of {count} clients have their message after {} s", STEP_MAX.as_secs());
     let mut latencies = Latencies::default();
     for result in tokio::time::timeout(STEP_MAX, tasks.join_all()).await.map_err(late)? {
-        latencies.record(result?.0.ok_or("a broadcast has no time")?);
+        latencies.record(result?.0.context("a broadcast has no time")?);
     }
     Ok(latencies)
 }

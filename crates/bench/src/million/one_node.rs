@@ -13,9 +13,11 @@ use crate::cores::Cores;
 use crate::processes::{Server, piped, this_program};
 use crate::progress::Progress;
 use crate::report::{Machine, print, table};
+use anyhow::{Context as _, Result, anyhow, bail};
 use crowd::Crowd;
 use multibeam::admin_client::{Asking, Question};
 use multibeam::load::{Percentiles, Stopwatch, reserve_descriptors};
+use multibeam_node::http::types::{ConnectionsRequest, PresenceRequest, WhyRequest};
 use probe::Probe;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -69,10 +71,11 @@ struct Phase {
     wait: Percentiles,
 }
 
-pub(super) fn one_node(args: &MillionArgs) -> Result<(), String> {
+pub(super) fn one_node(args: &MillionArgs) -> Result<()> {
     let cores = Cores::choose();
     if let Err(error) = reserve_descriptors(args.connections as usize + FILES_RESERVED) {
-        return guest::run(args, &cores).map_err(|failure| format!("{error}\nin a guest kernel: {failure}"));
+        return guest::run(args, &cores)
+            .map_err(|failure| anyhow!("{error:#}\nin a guest kernel: {failure:#}"));
     }
     // On a single processor, the crowd only reads once the node has sent a broadcast to all.
     let mut limits = format!(
@@ -120,15 +123,11 @@ struct Run {
 }
 
 impl Run {
-    fn phase(
-        &mut self,
-        name: &'static str,
-        work: impl FnOnce(&mut Self) -> Result<(), String>,
-    ) -> Result<(), String> {
+    fn phase(&mut self, name: &'static str, work: impl FnOnce(&mut Self) -> Result<()>) -> Result<()> {
         let watch = Stopwatch::start();
         let cpu_ns = self.node.accounts().cpu_ns()?;
         let deliveries = self.crowd.deliveries();
-        work(self).map_err(|error| format!("{name}: {error}"))?;
+        work(self).with_context(|| format!("{name}"))?;
         self.crowd.serve_for(SETTLE)?;
         let phase = Phase {
             name,
@@ -146,23 +145,31 @@ impl Run {
     }
 
     /// Sends a request to the admin server, and serves the crowd until it is answered.
-    fn ask(&mut self, question: Question) -> Result<String, String> {
-        let admin = self.node.admin().ok_or("the node has no admin server")?;
+    fn ask(&mut self, question: Question) -> Result<String> {
+        let admin = self.node.admin().context("the node has no admin server")?;
         let asking = std::thread::spawn(move || {
             crate::runtime()?.block_on(async { Asking::open(admin).await?.ask(&question).await?.good(admin) })
         });
         self.crowd.serve_until(|_| asking.is_finished())?;
-        asking.join().map_err(|_| "a request has panicked")?
+        asking.join().map_err(|_| anyhow!("a request has panicked"))?
     }
 
-    fn queries(&mut self) -> Result<(), String> {
-        let topic = || ("topic", crowd::topic(7));
+    fn queries(&mut self) -> Result<()> {
+        let topic = || crowd::topic(7);
+        let connection = ConnectionsRequest { topic: Some(topic()), ..ConnectionsRequest::default() };
         let questions = [
             ("metrics", Question::Look("/metrics")),
             ("list connections", Question::Look("/connections")),
-            ("find a connection", Question::Query("/connections", vec![topic()])),
-            ("presence", Question::Query("/v1/presence", vec![topic()])),
-            ("why", Question::Query("/why", vec![("client", crowd::source(7).to_string()), topic()])),
+            ("find a connection", Question::of(&connection)),
+            ("presence", Question::of(&PresenceRequest { topic: topic(), limit: None })),
+            (
+                "why",
+                Question::of(&WhyRequest {
+                    client: crowd::source(7).to_string(),
+                    topic: topic(),
+                    last: None,
+                }),
+            ),
             ("top", Question::Look("/top")),
             ("reload", Question::Change("/reload", json!({}))),
         ];
@@ -172,7 +179,7 @@ impl Run {
         Ok(())
     }
 
-    fn broadcasts(&mut self, steady: Duration) -> Result<(), String> {
+    fn broadcasts(&mut self, steady: Duration) -> Result<()> {
         self.phase("one broadcast", |run| run.broadcast(1, Duration::ZERO))?;
         let interval =
             Duration::from_nanos(self.phases.last().map_or(0, |phase| phase.node_cpu_ns)).div_f64(BUSY);
@@ -186,7 +193,7 @@ impl Run {
     }
 
     /// Publishes broadcasts, and waits until each client has them all.
-    fn broadcast(&mut self, count: u32, interval: Duration) -> Result<(), String> {
+    fn broadcast(&mut self, count: u32, interval: Duration) -> Result<()> {
         let watch = Stopwatch::start();
         let expected = self.crowd.deliveries() + u64::from(count) * self.crowd.len() as u64;
         for number in 0..count {
@@ -199,7 +206,7 @@ impl Run {
         self.crowd.serve_until(|crowd| crowd.deliveries() >= expected)
     }
 
-    fn large_messages(&mut self) -> Result<(), String> {
+    fn large_messages(&mut self) -> Result<()> {
         let devices = LARGE_SUBSCRIBERS.min(self.crowd.len());
         self.phase("further subscriptions", |run| run.crowd.subscribe_to_firmware(devices))?;
         self.phase("messages of 1 MiB", |run| {
@@ -208,7 +215,7 @@ impl Run {
     }
 
     /// The phase lasts until the node has published all wills.
-    fn wills(&mut self) -> Result<(), String> {
+    fn wills(&mut self) -> Result<()> {
         self.phase("half of the clients reset", |run| {
             let before = run.crowd.len();
             run.crowd.reset_upper_half()?;
@@ -220,26 +227,25 @@ impl Run {
                 if count >= expected {
                     return Ok(());
                 } else if published.replace(count) == Some(count) {
-                    return Err(format!("the node has published only {count} of {expected} wills"));
+                    bail!("the node has published only {count} of {expected} wills");
                 }
             }
         })
     }
 
-    fn published_wills(&mut self) -> Result<usize, String> {
+    fn published_wills(&mut self) -> Result<usize> {
         let metrics = self.ask(Question::Look("/metrics"))?;
         let line = metrics.lines().find(|line| line.starts_with("multibeam_mqtt_wills_total"));
         let count = line.and_then(|line| line.rsplit(' ').next()?.parse().ok());
-        count.ok_or_else(|| "the metrics have no count of wills".to_owned())
+        count.context("the metrics have no count of wills")
     }
 
-    fn departures(&mut self) -> Result<(), String> {
+    fn departures(&mut self) -> Result<()> {
         self.phase("clients stop reading", |run| run.crowd.stop_reading(STUCK))?;
         self.phase("half of the clients reset", |run| run.crowd.reset_upper_half())?;
         self.phase("class change", |run| {
             let classes = run.ask(Question::Look("/classes"))?;
-            let mut classes: Vec<Value> =
-                serde_json::from_str(&classes).map_err(|error| error.to_string())?;
+            let mut classes: Vec<Value> = serde_json::from_str(&classes)?;
             for class in classes.iter_mut().filter(|class| class["pattern"] == ">") {
                 class["partitions"] = json!(256);
             }

@@ -3,6 +3,7 @@
 use super::publishers::Protocol;
 use super::{BODY, NODES, TOPIC};
 use crate::cores::{Cores, Side};
+use anyhow::{Context as _, Result, anyhow, bail};
 use multibeam::load::Stopwatch;
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Write};
@@ -35,11 +36,11 @@ impl Jetstream {
         folder: &Path,
         is_on_disk: bool,
         cores: &Cores,
-    ) -> Result<Self, String> {
+    ) -> Result<Self> {
         let settings = folder.join("nats.conf");
         let written = std::fs::create_dir_all(folder)
             .and_then(|()| std::fs::write(&settings, "jetstream { sync_interval: always }\n"));
-        written.map_err(|error| format!("can't write {}: {error}", settings.display()))?;
+        written.with_context(|| format!("can't write {}", settings.display()))?;
         let at = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let clients: Vec<_> = (0..NODES).map(|index| at(port + index)).collect();
         let routes: Vec<_> = (0..NODES).map(|index| format!("nats://{}", at(port + 100 + index))).collect();
@@ -56,7 +57,7 @@ impl Jetstream {
             command.args(["--cluster_name", "bench", "--cluster", route, "--routes", &routes.join(",")]);
             command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
             let server = cores.spawn(Side::Server, &mut command);
-            let failed = |error| format!("can't start {}: {error}", program.display());
+            let failed = |error| anyhow!("can't start {}: {error}", program.display());
             cluster.servers.push(server.map_err(failed)?);
         }
         cluster.create_stream(if is_on_disk { "file" } else { "memory" })?;
@@ -68,25 +69,26 @@ impl Jetstream {
     }
 
     /// Sends a signal to the server that leads the stream. Returns the time until a publish at another server is acknowledged.
-    pub(crate) fn fail_leader(&self, signal: Signal) -> Result<Duration, String> {
-        let failed = |error| format!("a request to NATS has failed: {error}");
+    pub(crate) fn fail_leader(&self, signal: Signal) -> Result<Duration> {
+        let failed = |error| anyhow!("a request to NATS has failed: {error}");
         let info =
             request(self.addresses[0], "$JS.API.STREAM.INFO.bench", "", REQUEST_TIMEOUT).map_err(failed)?;
         let leads = |index: &usize| info.contains(&format!("\"leader\":\"nats-{}\"", index + 1));
-        let leader =
-            (0..self.servers.len()).find(leads).ok_or(format!("the stream has no leader: {info}"))?;
+        let leader = (0..self.servers.len())
+            .find(leads)
+            .with_context(|| format!("the stream has no leader: {info}"))?;
         let other = self.addresses[(leader + 1) % self.servers.len()];
         let watch = Stopwatch::start();
         kill_process(Pid::from_child(&self.servers[leader]), signal).map_err(|error| failed(error.into()))?;
         while !request(other, TOPIC, "x", PROBE_TIMEOUT).is_ok_and(|answer| !answer.contains("\"error\"")) {
             if watch.elapsed() > RETRY * ATTEMPTS {
-                return Err("the stream of NATS got no new leader".to_owned());
+                bail!("the stream of NATS got no new leader");
             }
         }
         Ok(watch.elapsed())
     }
 
-    fn create_stream(&self, storage: &str) -> Result<(), String> {
+    fn create_stream(&self, storage: &str) -> Result<()> {
         let config = serde_json::json!({
             "name": "bench", "subjects": [TOPIC], "num_replicas": NODES, "storage": storage,
             // As many messages as a Multibeam topic keeps.
@@ -102,11 +104,11 @@ impl Jetstream {
             ) {
                 Ok(answer) if !answer.contains("\"error\"") => return Ok(()),
                 Ok(answer) => last = answer,
-                Err(error) => last = error.to_string(),
+                Err(error) => last = format!("{error:#}"),
             }
             std::thread::sleep(RETRY);
         }
-        Err(format!("the NATS servers created no stream: {last}"))
+        Err(anyhow!("the NATS servers created no stream: {last}"))
     }
 }
 
@@ -152,19 +154,19 @@ impl NatsProtocol {
         Self { inbox: format!("_INBOX.{index}"), rest: Vec::new(), is_open: false, acknowledged: 0 }
     }
 
-    fn line(&mut self, line: &str, out: &mut Vec<u8>) -> Result<(), String> {
+    fn line(&mut self, line: &str, out: &mut Vec<u8>) -> Result<()> {
         match line.split(' ').next().unwrap_or_default() {
             "PING" => out.extend_from_slice(b"PONG\r\n"),
             "PONG" => self.is_open = true,
-            "-ERR" => return Err(line.to_owned()),
+            "-ERR" => bail!("{line}"),
             "MSG" => {
                 let number = line.split(' ').nth(1).and_then(|subject| subject.rsplit('.').next());
                 if number.and_then(|number| number.parse().ok()) != Some(self.acknowledged + 1) {
-                    return Err(format!("unexpected answer after {}: {line}", self.acknowledged));
+                    bail!("unexpected answer after {}: {line}", self.acknowledged);
                 }
                 self.acknowledged += 1;
             }
-            _ if line.contains("\"error\"") => return Err(line.to_owned()),
+            _ if line.contains("\"error\"") => bail!("{line}"),
             // INFO, and the bodies of acknowledgements, which have no line end within.
             _ => {}
         }
@@ -186,7 +188,7 @@ impl Protocol for NatsProtocol {
         out.extend_from_slice(b"\r\n");
     }
 
-    fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<Option<u64>, String> {
+    fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<Option<u64>> {
         let mut received = std::mem::take(&mut self.rest);
         received.extend_from_slice(bytes);
         let mut lines = &received[..];

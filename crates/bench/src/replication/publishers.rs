@@ -1,6 +1,7 @@
 //! Publishers: one connection to each server, on which publishes are sent and acknowledged.
 
 use super::{BODY, TOPIC};
+use anyhow::{Context as _, Result, anyhow, bail};
 use multibeam::load::{Latencies, Stopwatch};
 use multibeam_wire::{
     Direction, Encoder, Features, Hello, Inbound, Payload, ProducerId, Publish, Seq, SystemStart, WindowUnit,
@@ -25,7 +26,7 @@ pub(super) trait Protocol {
 
     /// Handles received bytes, and appends answers that the server needs. Returns up to which number all publishes are
     /// acknowledged, or `None` while the session is not open.
-    fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<Option<u64>, String>;
+    fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<Option<u64>>;
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -62,10 +63,10 @@ impl Publishers {
     pub(super) fn connect(
         addresses: &[SocketAddr],
         protocol: impl Fn(usize) -> Box<dyn Protocol>,
-    ) -> Result<Self, String> {
+    ) -> Result<Self> {
         let mut all = Vec::new();
         for (index, address) in addresses.iter().enumerate() {
-            let failed = |error| format!("can't connect to {address}: {error}");
+            let failed = |error| anyhow!("can't connect to {address}: {error}");
             let stream = TcpStream::connect(address).map_err(failed)?;
             stream.set_nodelay(true).and_then(|()| stream.set_nonblocking(true)).map_err(failed)?;
             let mut protocol = protocol(index);
@@ -82,7 +83,7 @@ impl Publishers {
     }
 
     /// Sends this many publishes, and waits until all are acknowledged.
-    pub(super) fn run(&mut self, publishes: u64, load: Load) -> Result<Published, String> {
+    pub(super) fn run(&mut self, publishes: u64, load: Load) -> Result<Published> {
         let mut latencies = Latencies::default();
         let start_ns = self.now_ns();
         let mut sent = 0;
@@ -126,7 +127,7 @@ impl Publishers {
     }
 
     /// Sends, waits for answers at most until `until_ns`, and reads them.
-    fn turn(&mut self, until_ns: Option<u64>, latencies: &mut Latencies) -> Result<(), String> {
+    fn turn(&mut self, until_ns: Option<u64>, latencies: &mut Latencies) -> Result<()> {
         self.all.iter_mut().try_for_each(Publisher::send)?;
         let wait =
             until_ns.map_or(STALLED, |until| Duration::from_nanos(until.saturating_sub(self.now_ns())));
@@ -136,9 +137,9 @@ impl Publishers {
         };
         let mut sockets: Vec<_> =
             self.all.iter().map(|publisher| PollFd::new(&publisher.stream, interest(publisher))).collect();
-        let ready = poll(&mut sockets, Some(&wait)).map_err(|error| format!("can't wait: {error}"))?;
+        let ready = poll(&mut sockets, Some(&wait)).context("can't wait")?;
         if ready == 0 && until_ns.is_none() {
-            return Err(format!("no publish was acknowledged for {} s", STALLED.as_secs()));
+            bail!("no publish was acknowledged for {} s", STALLED.as_secs());
         }
         let now_ns = self.now_ns();
         for publisher in &mut self.all {
@@ -149,23 +150,23 @@ impl Publishers {
 }
 
 impl Publisher {
-    fn send(&mut self) -> Result<(), String> {
+    fn send(&mut self) -> Result<()> {
         while !self.unsent.is_empty() {
             match self.stream.write(&self.unsent) {
                 Ok(count) => drop(self.unsent.drain(..count)),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
-                Err(error) => return Err(format!("can't send: {error}")),
+                Err(error) => bail!("can't send: {error}"),
             }
         }
         Ok(())
     }
 
-    fn receive(&mut self, scratch: &mut [u8], now_ns: u64, latencies: &mut Latencies) -> Result<(), String> {
+    fn receive(&mut self, scratch: &mut [u8], now_ns: u64, latencies: &mut Latencies) -> Result<()> {
         let count = match self.stream.read(scratch) {
-            Ok(0) => return Err("the server closed the connection".to_owned()),
+            Ok(0) => bail!("the server closed the connection"),
             Ok(count) => count,
             Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
-            Err(error) => return Err(format!("can't read: {error}")),
+            Err(error) => bail!("can't read: {error}"),
         };
         let Some(acknowledged) = self.protocol.receive(&scratch[..count], &mut self.unsent)? else {
             return Ok(());
@@ -223,9 +224,9 @@ impl Protocol for MultibeamProtocol {
         self.encoder.encode(&publish, Seq(number as u32), self.received, WINDOW, out);
     }
 
-    fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<Option<u64>, String> {
+    fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<Option<u64>> {
         self.inbound.push(bytes);
-        while let Some(frame) = self.inbound.next_frame().map_err(|error| error.to_string())? {
+        while let Some(frame) = self.inbound.next_frame()? {
             let acknowledged = frame.header.ack_seq;
             let mut is_compact = false;
             if let Payload::Welcome(welcome) = frame.payload {
@@ -236,7 +237,7 @@ impl Protocol for MultibeamProtocol {
                 let (_, last) = self.acknowledged;
                 self.encoder.encode(&Payload::Heartbeat, last, self.received, WINDOW, out);
             } else if !matches!(frame.payload, Payload::Ack | Payload::WindowUpdate) {
-                return Err(format!("unexpected answer: {:?}", frame.payload));
+                bail!("unexpected answer: {:?}", frame.payload);
             }
             if is_compact {
                 self.encoder.agree_compact();

@@ -2,6 +2,7 @@
 
 use super::LoadArgs;
 use crate::load::{Percentiles, RunReport, Tally};
+use anyhow::{Context as _, Result};
 use serde::Serialize;
 
 #[derive(Debug, Serialize)]
@@ -74,12 +75,12 @@ impl Report {
     }
 
     /// Whether each delivery came once, in order and unchanged.
-    pub(super) fn check(&self) -> Result<(), String> {
+    pub(super) fn check(&self) -> Result<()> {
         self.tally.check()
     }
 
-    pub(super) fn json(&self) -> Result<String, String> {
-        let text = serde_json::to_string(self).map_err(|error| format!("can't write JSON: {error}"))?;
+    pub(super) fn json(&self) -> Result<String> {
+        let text = serde_json::to_string(self).context("can't write JSON")?;
         Ok(text + "\n")
     }
 
@@ -97,8 +98,8 @@ impl Report {
         format!(
             "published  {published} messages of {} bytes in {:.2} s, {:.0}/s\n\
              delivered  {delivered} to {} subscribers, {:.0}/s, {:.1} MB/s\n\
-             faults     {lost} lost ({lost_silently} without a reported gap), {repeated} repeated, {damaged} damaged; \
-             {gaps} gaps\n\
+             faults     {lost} lost ({lost_silently} without a reported gap), {repeated} repeated, {damaged} \
+             damaged; {gaps} gaps\n\
              latency    {latency}\n",
             self.size,
             self.seconds,

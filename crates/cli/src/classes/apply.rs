@@ -1,14 +1,15 @@
 //! `multibeam classes apply`: shows how the classes of a file differ from those of the cluster, and applies them.
 
-use super::super::Failure;
-use super::super::admin_client::{AdminArgs, Question, ask};
+use super::super::admin_client::{AdminArgs, ask};
 use super::{ClassLine, load};
 use crate::load::Stopwatch;
+use crate::output::print;
 use crate::values;
-use crate::why::items;
+use anyhow::{Result, anyhow, bail};
 use clap::Args;
+use multibeam_node::http::types::{ApplyClassesRequest, ClassesRequest, Group, GroupsRequest, sorted_json};
 use multibeam_proto::{Class, ClassSet};
-use serde_json::{Value, json};
+use serde::Serialize;
 use std::io::{BufRead, IsTerminal, Write};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -45,7 +46,18 @@ pub(super) struct ApplyArgs {
     json: bool,
 }
 
-pub(super) fn apply(args: &ApplyArgs) -> Result<(), Failure> {
+/// The output of `--json`.
+#[derive(Serialize)]
+struct Applied {
+    changes: Vec<String>,
+    restarted: Vec<String>,
+    groups_without_members: Vec<String>,
+    values_moving: Option<u64>,
+    /// False if the cluster had these classes already.
+    applied: bool,
+}
+
+pub(super) fn apply(args: &ApplyArgs) -> Result<()> {
     let wanted: Vec<Class> = load(Some(&args.file))?.iter().map(|(_, class)| class.clone()).collect();
     let difference = Difference::between(classes_of_cluster(&args.admin)?, &wanted)?;
     let is_needed = !difference.changes.is_empty();
@@ -63,28 +75,23 @@ pub(super) fn apply(args: &ApplyArgs) -> Result<(), Failure> {
     let mut values_moving = Some(0);
     if is_needed {
         if !args.yes && !is_confirmed()? {
-            return Err("nothing was changed".to_owned().into());
+            bail!("nothing was changed");
         }
         wait_for_groups(&difference, args)?;
-        let path = if args.discard { "/classes?discard=true" } else { "/classes" };
-        let answer = ask(&args.admin, &Question::Change(path, json!(wanted)))?;
-        values_moving = parse(&answer)["values_moving"].as_u64();
+        let request = ApplyClassesRequest { classes: wanted, discard: args.discard };
+        values_moving = ask(&args.admin, &request)?.decode()?.values_moving;
     }
     if args.json {
         let Difference { changes, restarted, .. } = difference;
-        let result = json!({
-            "changes": changes,
-            "restarted": restarted,
-            "groups_without_members": absent,
-            "values_moving": values_moving,
-            "applied": is_needed,
-        });
-        print(&format!("{result}\n"));
+        let result =
+            Applied { changes, restarted, groups_without_members: absent, values_moving, applied: is_needed };
+        print(&format!("{}\n", sorted_json(&result)));
     } else if let Some(count @ 1..) = values_moving {
         print(&format!("applied on all nodes; {count} last values are still being moved\n"));
     } else if values_moving.is_none() {
         print(
-            "applied, but a node did not answer, so last values may still be moving; check 'multibeam cluster status'\n",
+            "applied, but a node did not answer, so last values may still be moving; check \
+             'multibeam cluster status'\n",
         );
     } else if is_needed {
         print("applied on all nodes\n");
@@ -92,12 +99,8 @@ pub(super) fn apply(args: &ApplyArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-fn parse(answer: &str) -> Value {
-    serde_json::from_str(answer).unwrap_or_default()
-}
-
 /// Waits until the members of the affected groups have acknowledged all messages.
-fn wait_for_groups(difference: &Difference, args: &ApplyArgs) -> Result<(), Failure> {
+fn wait_for_groups(difference: &Difference, args: &ApplyArgs) -> Result<()> {
     let began = Stopwatch::start();
     let mut next_report = Duration::ZERO;
     loop {
@@ -112,11 +115,10 @@ fn wait_for_groups(difference: &Difference, args: &ApplyArgs) -> Result<(), Fail
             return Ok(());
         }
         if began.elapsed() >= args.wait {
-            return Err(format!(
-                "nothing was changed, because these groups would lose messages: {groups}; pause the publishers, \
-                 raise --wait, or add --discard"
-            )
-            .into());
+            bail!(
+                "nothing was changed, because these groups would lose messages: {groups}; pause the \
+                 publishers, raise --wait, or add --discard"
+            );
         }
         if began.elapsed() >= next_report {
             eprintln!("waiting for {groups}");
@@ -127,32 +129,27 @@ fn wait_for_groups(difference: &Difference, args: &ApplyArgs) -> Result<(), Fail
 }
 
 /// Asks for confirmation if the cluster would discard messages when it gets the classes `wanted`.
-pub(crate) fn confirm_discarding(admin: &AdminArgs, wanted: &[Class]) -> Result<(), Failure> {
+pub(crate) fn confirm_discarding(admin: &AdminArgs, wanted: &[Class]) -> Result<()> {
     let difference = Difference::between(classes_of_cluster(admin)?, wanted)?;
     if difference.restarted.is_empty() {
         return Ok(());
     }
     eprint!("{}", difference.text());
-    if is_confirmed()? { Ok(()) } else { Err("nothing was changed".to_owned().into()) }
+    if is_confirmed()? { Ok(()) } else { Err(anyhow!("nothing was changed")) }
 }
 
-fn classes_of_cluster(admin: &AdminArgs) -> Result<Vec<Class>, Failure> {
-    let classes = ask(admin, &Question::Look("/classes"))?;
-    serde_json::from_str(&classes).map_err(|error| {
-        format!("can't understand the classes of the cluster ({error}); use the same version of multibeam as the node").into()
+fn classes_of_cluster(admin: &AdminArgs) -> Result<Vec<Class>> {
+    ask(admin, &ClassesRequest {})?.parse().map_err(|error| {
+        anyhow!(
+            "can't understand the classes of the cluster ({error}); use the same version of \
+             multibeam as the node"
+        )
     })
 }
 
-fn print(text: &str) {
-    // Ignore the error if standard output is closed.
-    let _ = std::io::stdout().write_all(text.as_bytes());
-}
-
-fn is_confirmed() -> Result<bool, Failure> {
+fn is_confirmed() -> Result<bool> {
     if !std::io::stdin().is_terminal() {
-        return Err("can't ask for confirmation, because standard input is not a terminal; use --yes"
-            .to_owned()
-            .into());
+        bail!("can't ask for confirmation, because standard input is not a terminal; use --yes");
     }
     print("Apply? [y/N] ");
     let _ = std::io::stdout().flush();
@@ -182,9 +179,9 @@ struct LaggingGroup {
 }
 
 impl Difference {
-    fn between(present: Vec<Class>, wanted: &[Class]) -> Result<Self, Failure> {
-        let present = ClassSet::complete(present).map_err(|error| error.to_string())?;
-        let after = present.replaced_by(wanted.to_vec()).map_err(|error| error.to_string())?;
+    fn between(present: Vec<Class>, wanted: &[Class]) -> Result<Self> {
+        let present = ClassSet::complete(present)?;
+        let after = present.replaced_by(wanted.to_vec())?;
         let mut changes = Vec::new();
         for class in wanted {
             match present.iter().find(|(_, existing)| existing.pattern == class.pattern) {
@@ -210,22 +207,23 @@ impl Difference {
         Ok(Self { changes, restarted, discarded, present, after })
     }
 
-    fn lagging_groups(&self, admin: &AdminArgs) -> Result<Vec<LaggingGroup>, Failure> {
+    fn lagging_groups(&self, admin: &AdminArgs) -> Result<Vec<LaggingGroup>> {
         if self.restarted.is_empty() {
             return Ok(Vec::new());
         }
-        let answer = parse(&ask(admin, &Question::Query("/groups", Vec::new()))?);
-        let lagging = |group: &Value| {
-            let topic = group["topic"].as_str()?;
-            let moves = self.after.partitions_of_filter(topic).any(|it| self.present.is_later(it.class));
-            let lag = group["lag"].as_u64().filter(|lag| moves && *lag > 0)?;
-            Some(LaggingGroup {
-                name: format!("{} on {topic} (lag {lag})", group["group"].as_str()?),
-                has_members: !group["members"].as_array()?.is_empty(),
+        let answer = ask(admin, &GroupsRequest::default())?.decode()?;
+        let lagging = |Group { group, topic, lag, members, .. }: &Group| {
+            let moves = self
+                .after
+                .partitions_of_filter(topic)
+                .any(|partition| self.present.is_later(partition.class));
+            (moves && *lag > 0).then(|| LaggingGroup {
+                name: format!("{group} on {topic} (lag {lag})"),
+                has_members: !members.is_empty(),
             })
         };
-        let mut groups: Vec<_> = items(&answer["groups"]).iter().filter_map(lagging).collect();
-        if answer["truncated"] != false || !items(&answer["silent_nodes"]).is_empty() {
+        let mut groups: Vec<_> = answer.groups.iter().filter_map(lagging).collect();
+        if answer.truncated || !answer.silent_nodes.is_empty() {
             let name = "groups that the cluster could not list".to_owned();
             groups.push(LaggingGroup { name, has_members: true });
         }
@@ -239,8 +237,8 @@ impl Difference {
         let mut text = self.changes.join("\n") + "\n";
         if !self.restarted.is_empty() {
             text += &format!(
-                "This discards the history of all topics in {}. Their last values, which MQTT calls retained messages, are kept. \
-                 Their subscribers reconnect and are told about the gap.\n",
+                "This discards the history of all topics in {}. Their last values, which MQTT calls retained \
+                 messages, are kept. Their subscribers reconnect and are told about the gap.\n",
                 self.restarted.join(", ")
             );
         }
@@ -256,7 +254,8 @@ impl Difference {
 
 /// The settings that differ, as `name before -> after`.
 fn settings(before: &Class, after: &Class) -> String {
-    let fields = |class: &Class| json!(ClassLine::from(class)).as_object().cloned().unwrap_or_default();
+    let fields =
+        |class: &Class| sorted_json(&ClassLine::from(class)).as_object().cloned().unwrap_or_default();
     let before = fields(before);
     let after = fields(after);
     let changed = after.iter().filter(|(name, value)| before[*name] != **value);
@@ -272,7 +271,9 @@ mod tests {
     fn difference_names_changes_and_topics_that_lose_their_messages() {
         let present = built_in();
         let none = Difference::between(present.clone(), &present).unwrap();
-        assert!(none.changes.is_empty() && none.restarted.is_empty() && none.discarded.is_empty());
+        assert!(none.changes.is_empty());
+        assert!(none.restarted.is_empty());
+        assert!(none.discarded.is_empty());
         let mut wanted = present.clone();
         let chat = Class { pattern: Pattern::new("chat.>").unwrap(), ..wanted[0].clone() };
         wanted[0].partitions = 7;

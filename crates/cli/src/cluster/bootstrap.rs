@@ -1,10 +1,9 @@
 //! `multibeam cluster bootstrap`: one node creates the cluster, the others join it.
 
-use super::super::Failure;
-use super::super::admin_client::{AdminArgs, Question};
+use super::super::admin_client::AdminArgs;
+use anyhow::Result;
 use clap::Args;
-use serde_json::{Value, json};
-use std::io::Write;
+use multibeam_node::http::types::{BootstrapRequest, BootstrappedCluster};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -28,27 +27,19 @@ pub(super) struct BootstrapArgs {
 }
 
 /// Idempotent for the same node.
-pub(super) fn bootstrap(args: &BootstrapArgs) -> Result<(), Failure> {
-    let answer = crate::run_client(async {
+pub(super) fn bootstrap(args: &BootstrapArgs) -> Result<()> {
+    let reply = crate::run_client(async {
         let deadline = Instant::now() + LINKS_WAIT_MAX;
         loop {
-            let answer = args.admin.request(&Question::Change("/cluster/bootstrap", json!({}))).await?;
+            let answer = args.admin.request(&BootstrapRequest {}).await?;
             if !answer.is_temporary_failure() || Instant::now() >= deadline {
-                return Ok(answer.good(args.admin.address())?);
+                return answer.reply(args.admin.address());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     })?;
-    let text = if args.json {
-        answer
-    } else {
-        let answer: Value = serde_json::from_str(&answer).unwrap_or_default();
-        let cluster = answer["cluster"].as_str().unwrap_or_default();
-        let state =
-            if answer["created"] == true { "created" } else { "exists already, and nothing was changed" };
+    reply.print(args.json, |BootstrappedCluster { cluster, created }| {
+        let state = if created { "created" } else { "exists already, and nothing was changed" };
         format!("cluster {cluster} {state}; 'multibeam cluster status' lists its members\n")
-    };
-    // Ignore the error if standard output is closed.
-    let _ = std::io::stdout().write_all(text.as_bytes());
-    Ok(())
+    })
 }

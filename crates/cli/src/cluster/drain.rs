@@ -1,12 +1,15 @@
 //! `multibeam cluster drain`: moves the partitions, clients and vote of a node to other nodes, and stops it for good.
 
-use super::super::admin_client::{AdminArgs, Question};
+use super::super::admin_client::AdminArgs;
 use super::super::stop::Stopper;
-use super::super::{Failure, run_client, values};
+use super::super::{run_client, values};
+use crate::output::print_result;
+use anyhow::{Result, anyhow, bail};
 use clap::Args;
 use indicatif::HumanBytes;
-use multibeam_node::control::{ClusterStatus, DrainProgress, DrainState};
-use serde_json::json;
+use multibeam_node::control::{DrainProgress, DrainState};
+use multibeam_node::http::types::{DrainProgressRequest, DrainRequest, StatusRequest};
+use serde::Serialize;
 use std::time::Duration;
 
 const EXAMPLES: &str =
@@ -42,42 +45,44 @@ pub(super) struct DrainArgs {
     json: bool,
 }
 
-pub(super) fn drain(args: &DrainArgs) -> Result<(), Failure> {
+/// The output of `--json`.
+#[derive(Serialize)]
+struct Drained<'a> {
+    /// The id of the node.
+    drained: &'a str,
+}
+
+pub(super) fn drain(args: &DrainArgs) -> Result<()> {
     run_client(async {
         let mut stopper = Stopper::new(args.within)?;
         tokio::select! {
             biased;
             stop = stopper.stopped() => {
-                Err(Failure::Failed(format!("{stop}, but the node continues to drain: see 'multibeam cluster status'")))
+                Err(anyhow!("{stop}, but the node continues to drain: see 'multibeam cluster status'"))
             }
             drained = run(args) => drained,
         }
     })
 }
 
-async fn run(args: &DrainArgs) -> Result<(), Failure> {
-    let admin = args.admin.address();
-    let ask = Question::Change("/cluster/drain", json!({ "node": args.node }));
-    let answer = args.admin.request(&ask).await?.good(admin)?;
-    let answer: serde_json::Value = serde_json::from_str(&answer).unwrap_or_default();
-    let node = answer["draining"].as_str().unwrap_or_default().to_owned();
+async fn run(args: &DrainArgs) -> Result<()> {
+    let node = args.admin.ask(&DrainRequest { node: args.node.clone() }).await?.decode()?.draining;
     warn_of_few_nodes(args).await;
-    let question = Question::Query("/cluster/drain-progress", vec![("node", node.clone())]);
+    let request = DrainProgressRequest { node: node.clone() };
     let mut last = String::new();
     let mut polls_failed = 0;
     let mut polls_up = 0;
     loop {
-        match args.admin.request(&question).await.and_then(|answer| answer.json::<DrainProgress>(admin)) {
+        match args.admin.ask(&request).await.and_then(|reply| reply.decode()) {
             Ok(progress) if progress.state == DrainState::Drained => break,
             Ok(progress) => {
                 polls_failed = 0;
                 polls_up = if progress.state == DrainState::Up { polls_up + 1 } else { 0 };
                 if progress.state == DrainState::Interrupted || polls_up > POLLS_UP_MAX {
-                    return Err(format!(
-                        "node {node} has stopped, failed or restarted before it was drained, so keep its disk; \
-                         make sure that it runs, and repeat the command"
-                    )
-                    .into());
+                    bail!(
+                        "node {node} has stopped, failed or restarted before it was drained, so keep its \
+                         disk; make sure that it runs, and repeat the command"
+                    );
                 }
                 let line = describe(&progress);
                 if line != last && !args.json {
@@ -86,26 +91,24 @@ async fn run(args: &DrainArgs) -> Result<(), Failure> {
                 last = line;
             }
             Err(error) if polls_failed >= POLLS_FAILED_MAX => {
-                return Err(format!(
-                    "it is unknown whether node {node} is drained ({error}); keep its disk, and repeat the command at another node"
-                )
-                .into());
+                bail!(
+                    "it is unknown whether node {node} is drained ({error:#}); keep its disk, and repeat the \
+                     command at another node"
+                );
             }
             Err(_) => polls_failed += 1,
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    if args.json {
-        println!("{}", json!({ "drained": node }));
-    } else {
-        println!("node {node} has left the cluster, and its disk may be deleted");
-    }
+    print_result(&Drained { drained: &node }, args.json, || {
+        format!("node {node} has left the cluster, and its disk may be deleted\n")
+    });
     Ok(())
 }
 
 async fn warn_of_few_nodes(args: &DrainArgs) {
-    let answer = args.admin.request(&Question::Look("/cluster")).await;
-    let Ok(status) = answer.and_then(|answer| answer.json::<ClusterStatus>(args.admin.address())) else {
+    // The drain has begun, so a missing warning must not make the command fail.
+    let Ok(status) = args.admin.ask(&StatusRequest {}).await.and_then(|reply| reply.decode()) else {
         return;
     };
     match status.members.iter().filter(|member| member.state != "draining").count() + status.absent.len() {
@@ -113,7 +116,8 @@ async fn warn_of_few_nodes(args: &DrainArgs) {
             "warning: only one node remains, and it will acknowledge messages without a second copy"
         ),
         2 => eprintln!(
-            "warning: only two nodes remain, so one failure will stop the cluster; the drain does not wait for a node that has not joined yet"
+            "warning: only two nodes remain, so one failure will stop the cluster; the drain does not wait \
+             for a node that has not joined yet"
         ),
         _ => {}
     }
@@ -122,7 +126,8 @@ async fn warn_of_few_nodes(args: &DrainArgs) {
 fn describe(progress: &DrainProgress) -> String {
     let DrainProgress { leads, replicas, bytes_left, copying, blocked, has_vote, absent, .. } = progress;
     let mut line = format!(
-        "draining: {} left to copy; the node still leads {leads} partitions and holds {replicas} in-sync replicas",
+        "draining: {} left to copy; the node still leads {leads} partitions and holds \
+         {replicas} in-sync replicas",
         HumanBytes(*bytes_left)
     );
     if *has_vote {
@@ -130,7 +135,8 @@ fn describe(progress: &DrainProgress) -> String {
     }
     if !blocked.is_empty() {
         line += &format!(
-            "; no node can take some of the copies, because the disk of {} is full or hangs, so repair it or add a node",
+            "; no node can take some of the copies, because the disk of {} is full or hangs, so \
+             repair it or add a node",
             blocked.join(" and ")
         );
     } else if !copying.is_empty() {

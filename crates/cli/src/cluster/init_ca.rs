@@ -3,7 +3,8 @@
 //! Each certificate is loaded as a node would load it before the first file is written. Existing files are never
 //! overwritten.
 
-use super::super::Failure;
+use crate::usage_error;
+use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
 use multibeam_node::peer::link_tls::authority::{Authority, Issued, Validity};
 use multibeam_node::peer::link_tls::{LinkTls, LinkTlsError, server_name};
@@ -52,7 +53,12 @@ pub(super) struct InitCaArgs {
     #[arg(long = "node", value_name = "HOST[,HOST…]", required = true, value_parser = hosts)]
     nodes: Vec<Hosts>,
     /// Validity of the nodes' certificates in days, 1 to 3650.
-    #[arg(long, value_name = "N", default_value_t = DAYS_DEFAULT, value_parser = clap::value_parser!(u32).range(1..=i64::from(DAYS_MAX)))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = DAYS_DEFAULT,
+        value_parser = clap::value_parser!(u32).range(1..=i64::from(DAYS_MAX))
+    )]
     days: u32,
     /// Print JSON, one object per line.
     #[arg(long)]
@@ -61,33 +67,39 @@ pub(super) struct InitCaArgs {
 
 /// Host names and addresses of a node; at least one.
 #[derive(Clone, Debug)]
-struct Hosts(Vec<String>);
+struct Hosts {
+    names: Vec<String>,
+}
 
 impl Hosts {
     fn first(&self) -> &str {
-        &self.0[0]
+        &self.names[0]
     }
 }
 
-fn hosts(text: &str) -> Result<Hosts, String> {
+fn hosts(text: &str) -> Result<Hosts> {
     let hosts: Vec<String> = text.split(',').map(str::to_owned).collect();
     for host in &hosts {
         if host.starts_with('[') || server_name(host).is_none() {
-            return Err(format!("{host:?} is neither a name nor an IP address; write hosts without a port"));
+            bail!("{host:?} is neither a name nor an IP address; write hosts without a port");
         }
     }
     if hosts[0] == CA {
-        return Err("the first host can't be 'ca', because ca.pem and ca.key are the CA's files; put another host first".to_owned());
+        bail!(
+            "the first host can't be 'ca', because ca.pem and ca.key are the CA's files; \
+             put another host first"
+        );
     }
-    Ok(Hosts(hosts))
+    Ok(Hosts { names: hosts })
 }
 
-pub(super) fn init_ca(args: &InitCaArgs) -> Result<(), Failure> {
+pub(super) fn init_ca(args: &InitCaArgs) -> Result<()> {
     let mut files = BTreeSet::new();
     if let Some(twice) = args.nodes.iter().find(|hosts| !files.insert(hosts.first())) {
         let first = twice.first();
-        return Err(Failure::Usage(format!(
-            "two nodes have the first host {first}, so their files would have the same name; put another host first for one of them"
+        return Err(usage_error(format!(
+            "two nodes have the first host {first}, so their files would have the same name; put another \
+             host first for one of them"
         )));
     }
     let made = make(args)?;
@@ -104,10 +116,10 @@ pub(super) fn init_ca(args: &InitCaArgs) -> Result<(), Failure> {
 }
 
 /// Creates a CA in `out`, and certificates for nodes with these hosts that are valid for a day.
-pub(crate) fn issue_certificates(out: &Path, nodes: Vec<Vec<String>>) -> Result<(), String> {
-    let nodes = nodes.into_iter().map(Hosts).collect();
+pub(crate) fn issue_certificates(out: &Path, nodes: Vec<Vec<String>>) -> Result<()> {
+    let nodes = nodes.into_iter().map(|names| Hosts { names }).collect();
     let args = InitCaArgs { out: out.to_owned(), nodes, days: 1, json: false };
-    let made = make(&args).map_err(|(Failure::Usage(error) | Failure::Failed(error))| error)?;
+    let made = make(&args)?;
     write(out, &made).map(drop)
 }
 
@@ -121,24 +133,24 @@ struct Made {
     until: String,
 }
 
-fn make(args: &InitCaArgs) -> Result<Made, Failure> {
+fn make(args: &InitCaArgs) -> Result<Made> {
     for hosts in &args.nodes {
         for ending in ["pem", "key"] {
             absent(&args.out.join(format!("{}.{ending}", hosts.first())))?;
         }
     }
-    let now = DefaultTimeProvider.current_time().ok_or_else(|| "the clock can't be read".to_owned())?;
+    let now = DefaultTimeProvider.current_time().context("the clock can't be read")?;
     let (authority, found) = authority(&args.out)?;
     let is_new = found.is_none();
     let ca_validity = validity(now, DAYS_MAX);
     let ca = match found {
         Some(ca) => ca,
-        None => authority.certificate(ca_validity).map_err(|error| error.to_string())?,
+        None => authority.certificate(ca_validity)?,
     };
     let validity = validity(now, args.days);
     let mut nodes = Vec::with_capacity(args.nodes.len());
     for hosts in &args.nodes {
-        let issued = authority.issue(&hosts.0, validity).map_err(|error| error.to_string())?;
+        let issued = authority.issue(&hosts.names, validity)?;
         loads(&args.out, &ca, &issued)?;
         nodes.push((hosts.clone(), issued));
     }
@@ -147,69 +159,64 @@ fn make(args: &InitCaArgs) -> Result<Made, Failure> {
 }
 
 /// The CA of the folder and its certificate, or a new one.
-fn authority(out: &Path) -> Result<(Authority, Option<String>), Failure> {
+fn authority(out: &Path) -> Result<(Authority, Option<String>)> {
     let certificate = out.join("ca.pem");
     let key = out.join("ca.key");
     match (present(&certificate)?, present(&key)?) {
         (false, false) => {
-            let authority = Authority::generate().map_err(|error| error.to_string())?;
+            let authority = Authority::generate()?;
             Ok((authority, None))
         }
         (true, true) => {
             let read = |path: &Path| {
-                std::fs::read_to_string(path)
-                    .map_err(|error| format!("can't read {}: {error}", path.display()))
+                std::fs::read_to_string(path).with_context(|| format!("can't read {}", path.display()))
             };
             let pem = read(&certificate)?;
             let secret = read(&key)?;
-            let authority =
-                Authority::from_key(&secret).map_err(|error| format!("{}: {error}", key.display()))?;
+            let authority = Authority::from_key(&secret).with_context(|| format!("{}", key.display()))?;
             Ok((authority, Some(pem)))
         }
         (there, _) => {
             let (there, missing) = if there { (certificate, "ca.key") } else { (key, "ca.pem") };
             let there = there.display();
-            Err(format!(
-                "{there} exists, but {missing} is missing; add it to issue more certificates with this CA, or choose \
-                 another --out for a new one"
-            )
-            .into())
+            Err(anyhow!(
+                "{there} exists, but {missing} is missing; add it to issue more certificates with this CA, \
+                 or choose another --out for a new one"
+            ))
         }
     }
 }
 
 /// Unreadable files count as present.
-fn present(path: &Path) -> Result<bool, String> {
+fn present(path: &Path) -> Result<bool> {
     match path.symlink_metadata() {
         Ok(_) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(format!("can't look for {}: {error}; choose another --out", path.display())),
+        Err(error) => Err(anyhow!("can't look for {}: {error}; choose another --out", path.display())),
     }
 }
 
-fn absent(path: &Path) -> Result<(), String> {
+fn absent(path: &Path) -> Result<()> {
     if present(path)? {
-        return Err(format!(
-            "{} already exists, and nothing was written; delete it to create it again, or choose another --out",
+        bail!(
+            "{} already exists, and nothing was written; delete it to create it again, or \
+             choose another --out",
             path.display()
-        ));
+        );
     }
     Ok(())
 }
 
 /// Loads the certificate as its node will. Fails only with an existing CA.
-fn loads(out: &Path, ca: &str, issued: &Issued) -> Result<(), String> {
+fn loads(out: &Path, ca: &str, issued: &Issued) -> Result<()> {
     let ca = ca.as_bytes();
     let certificate = issued.certificate.as_bytes();
     let key = issued.key.as_bytes();
     let loaded = LinkTls::from_pem(ca, certificate, key, Arc::new(DefaultTimeProvider));
-    loaded.map(drop).map_err(|error: LinkTlsError| {
-        format!(
-            "ca.pem and ca.key in {} are not a pair that this command created ({error}); choose another --out, or issue \
-             the certificates with the tool that created that CA",
-            out.display()
-        )
-    })
+    loaded.map(drop).map_err(|error: LinkTlsError| anyhow!(
+        "ca.pem and ca.key in {} are not a pair that this command created ({error}); choose another --out, \
+         or issue the certificates with the tool that created that CA",
+            out.display()))
 }
 
 fn validity(now: UnixTime, days: u32) -> Validity {
@@ -227,9 +234,9 @@ fn day(time: UnixTime) -> String {
 }
 
 /// Writes all files, or none if one fails; returns the absolute folder.
-fn write(out: &Path, made: &Made) -> Result<PathBuf, String> {
+fn write(out: &Path, made: &Made) -> Result<PathBuf> {
     let unusable =
-        |error: io::Error| format!("can't use the folder {}: {error}; choose another --out", out.display());
+        |error: io::Error| anyhow!("can't use the folder {}: {error}; choose another --out", out.display());
     std::fs::create_dir_all(out).map_err(unusable)?;
     let out = out.canonicalize().map_err(unusable)?;
     let mut written: Vec<PathBuf> = Vec::new();
@@ -246,10 +253,7 @@ fn write(out: &Path, made: &Made) -> Result<PathBuf, String> {
             for path in written {
                 let _ = std::fs::remove_file(path);
             }
-            return Err(format!(
-                "can't write {}: {error}; the files written so far were removed",
-                path.display()
-            ));
+            bail!("can't write {}: {error}; the files written so far were removed", path.display());
         }
     }
     Ok(out)
@@ -276,7 +280,7 @@ impl Made {
         };
         for (hosts, _) in &self.nodes {
             let first = hosts.first();
-            let all = hosts.0.join(", ");
+            let all = hosts.names.join(", ");
             let until = &self.until;
             text += &format!("made {first}.pem and {first}.key for {all}, valid until {until}\n");
         }
@@ -336,7 +340,7 @@ impl<'a> NodeLine<'a> {
         let node = hosts.first();
         Self {
             node,
-            hosts: &hosts.0,
+            hosts: &hosts.names,
             ca: file(CA, "pem"),
             certificate: file(node, "pem"),
             key: file(node, "key"),
@@ -369,12 +373,11 @@ mod tests {
 
     #[test]
     fn failed_write_leaves_no_files() {
-        let out = std::env::temp_dir().join(format!("multibeam-init-ca-{}", std::process::id()));
-        let _ = std::fs::remove_dir_all(&out);
-        std::fs::create_dir_all(&out).unwrap();
+        let folder = tempfile::tempdir().unwrap();
+        let out = folder.path();
         let node = |name: &str| {
             (
-                Hosts(vec![name.to_owned()]),
+                Hosts { names: vec![name.to_owned()] },
                 Issued { certificate: "fresh".to_owned(), key: "fresh".to_owned() },
             )
         };
@@ -388,10 +391,10 @@ mod tests {
         };
         let theirs = out.join("node-2.pem");
         std::fs::write(&theirs, "theirs").unwrap();
-        let error = write(&out, &made).unwrap_err();
-        assert!(error.contains(theirs.to_str().unwrap()) && error.contains("exists"), "{error}");
+        let error = write(out, &made).unwrap_err().to_string();
+        assert!(error.contains(theirs.to_str().unwrap()), "{error}");
+        assert!(error.contains("exists"), "{error}");
         assert_eq!(std::fs::read_to_string(&theirs).unwrap(), "theirs");
-        assert_eq!(std::fs::read_dir(&out).unwrap().count(), 1);
-        std::fs::remove_dir_all(&out).unwrap();
+        assert_eq!(std::fs::read_dir(out).unwrap().count(), 1);
     }
 }

@@ -1,16 +1,19 @@
 //! `multibeam cluster may-stop`: tells automation whether the cluster keeps serving without a node.
 
-use super::super::admin_client::{AdminArgs, Question};
-use super::super::{Failure, run_client, values};
+use super::super::admin_client::AdminArgs;
+use super::super::{run_client, values};
+use anyhow::{Result, bail};
 use clap::Args;
 use multibeam_node::control::MayStop;
-use serde_json::json;
+use multibeam_node::http::types::{MayStopRequest, sorted_json};
 use std::time::Duration;
 use tokio::time::Instant;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-const EXAMPLES: &str = "It exits with 0 if a majority of the voters, and min_in_sync replicas of each partition, remain without the node.
+const EXAMPLES: &str =
+    "It exits with 0 if a majority of the voters, and min_in_sync replicas of each partition, \
+     remain without the node.
 Otherwise it exits with 1, and says why.
 
 Examples:
@@ -32,7 +35,7 @@ pub(super) struct MayStopArgs {
     json: bool,
 }
 
-pub(super) fn may_stop(args: &MayStopArgs) -> Result<(), Failure> {
+pub(super) fn may_stop(args: &MayStopArgs) -> Result<()> {
     run_client(async {
         let deadline = Instant::now() + args.wait.unwrap_or_default();
         let mut last = Vec::new();
@@ -41,7 +44,7 @@ pub(super) fn may_stop(args: &MayStopArgs) -> Result<(), Failure> {
             if answer.as_ref().is_ok_and(|answer| answer.may_stop) || Instant::now() >= deadline {
                 break answer?;
             }
-            let reasons = answer.map_or_else(|error| vec![error], |answer| answer.reasons);
+            let reasons = answer.map_or_else(|error| vec![format!("{error:#}")], |answer| answer.reasons);
             if reasons != last && !args.json {
                 eprintln!("waiting: {}", reasons.join("; "));
             }
@@ -49,12 +52,10 @@ pub(super) fn may_stop(args: &MayStopArgs) -> Result<(), Failure> {
             tokio::time::sleep(POLL_INTERVAL).await;
         };
         if args.json {
-            println!("{}", json!(answer));
+            println!("{}", sorted_json(&answer));
         }
         if !answer.may_stop {
-            return Err(
-                format!("node {} may not be stopped now: {}", args.node, answer.reasons.join("; ")).into()
-            );
+            bail!("node {} may not be stopped now: {}", args.node, answer.reasons.join("; "));
         }
         if !args.json {
             println!("node {} may be stopped", args.node);
@@ -63,7 +64,6 @@ pub(super) fn may_stop(args: &MayStopArgs) -> Result<(), Failure> {
     })
 }
 
-async fn check(args: &MayStopArgs) -> Result<MayStop, String> {
-    let question = Question::Query("/cluster/may-stop", vec![("node", args.node.clone())]);
-    args.admin.request(&question).await?.json(args.admin.address())
+async fn check(args: &MayStopArgs) -> Result<MayStop> {
+    args.admin.ask(&MayStopRequest { node: args.node.clone() }).await?.decode()
 }

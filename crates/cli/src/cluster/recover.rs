@@ -1,10 +1,10 @@
 //! `multibeam cluster recover`: recovers the cluster from a surviving node after the quorum is lost.
 
-use super::super::Failure;
-use super::super::admin_client::{AdminArgs, Question, ask};
+use super::super::admin_client::{AdminArgs, ask};
+use crate::output::print;
+use anyhow::{Result, anyhow};
 use clap::Args;
-use multibeam_node::control::RecoveryReport;
-use serde_json::json;
+use multibeam_node::control::{RecoverOptions, RecoveryReport};
 use std::io::Write;
 
 const EXAMPLES: &str = "Examples:
@@ -34,23 +34,20 @@ pub(super) struct RecoverArgs {
     json: bool,
 }
 
-pub(super) fn recover(args: &RecoverArgs) -> Result<(), Failure> {
-    let request = |confirmed: Option<&[String]>| -> Result<(String, RecoveryReport), Failure> {
-        let options = json!({
-            "dry_run": confirmed.is_none(),
-            "survivors": confirmed,
-            "discard_messages": args.discard_messages,
-            "trust_clock": args.trust_clock,
-        });
-        let answer = ask(&args.admin, &Question::Change("/cluster/recover", options))?;
-        let report = serde_json::from_str(&answer);
-        let report = report.map_err(|error| {
-            format!("can't understand the response ({error}); use the same version of multibeam as the node")
+pub(super) fn recover(args: &RecoverArgs) -> Result<()> {
+    let request = |confirmed: Option<&[String]>| -> Result<(String, RecoveryReport)> {
+        let options = RecoverOptions {
+            dry_run: confirmed.is_none(),
+            survivors: confirmed.map(<[String]>::to_vec),
+            discard_messages: args.discard_messages,
+            trust_clock: args.trust_clock,
+        };
+        let reply = ask(&args.admin, &options)?;
+        let report = reply.parse().map_err(|error| {
+            anyhow!("can't understand the response ({error}); use the same version of multibeam as the node")
         })?;
-        Ok((answer, report))
+        Ok((reply.json().to_owned(), report))
     };
-    // Ignore the error if standard output is closed.
-    let print = |text: &str| drop(std::io::stdout().write_all(text.as_bytes()));
     let (answer, plan) = request(None)?;
     if args.dry_run {
         print(&if args.json { answer } else { explanation(&plan) });
@@ -66,13 +63,13 @@ pub(super) fn recover(args: &RecoverArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-pub(super) fn confirm(explanation: &str, action: &str) -> Result<(), String> {
+pub(super) fn confirm(explanation: &str, action: &str) -> Result<()> {
     let _ = write!(std::io::stderr(), "{explanation}Type 'yes' to {action}: ");
     let mut answer = String::new();
     match std::io::stdin().read_line(&mut answer) {
         Ok(_) if answer.trim() == "yes" => Ok(()),
         Ok(_) | Err(_) => {
-            Err("the command was not confirmed, and nothing was changed; scripts can use --yes".to_owned())
+            Err(anyhow!("the command was not confirmed, and nothing was changed; scripts can use --yes"))
         }
     }
 }
@@ -86,14 +83,13 @@ fn explanation(plan: &RecoveryReport) -> String {
     let emptied = partitions_renewed.saturating_sub(on_disk);
     format!(
         "Node {node} can't reach a majority of the voters of cluster {cluster}.\n\
-         A recovery makes it the only voter, and gives the cluster a new id.\n\n  \
-         surviving nodes     {survivors}\n  \
-         lost nodes          {lost}\n  \
-         in memory           {partitions_kept} partitions keep their messages, {emptied} lose them\n  \
-         on disk             {on_disk} partitions continue with their best copy\n  \
-         also kept           {classes} topic classes, {revocations} revocations\n\n\
+         A recovery makes it the only voter, and gives the cluster a new id.\n\n  surviving nodes     \
+         {survivors}\n  lost nodes          {lost}\n  in memory           {partitions_kept} partitions keep \
+         their messages, {emptied} lose them\n  on disk             {on_disk} partitions continue with their \
+         best copy\n  also kept           {classes} topic classes, {revocations} revocations\n\n\
          Make sure that the lost nodes do not run with their old disks. If they are only cut off,\n\
-         there will be two clusters. Changes that did not reach this node are lost, including token revocations.\n\
+         there will be two clusters. Changes that did not reach this node are lost, including \
+         token revocations.\n\
          All subscribers receive a gap, and then go on from their cursors.\n\
          Purges that the surviving nodes have missed are undone.\n\n"
     )
@@ -102,7 +98,8 @@ fn explanation(plan: &RecoveryReport) -> String {
 fn result(done: &RecoveryReport) -> String {
     format!(
         "cluster recovered as {}\n\
-         Start the other nodes with empty data directories. They will join and become voters. Until then, there is no failover.\n",
+         Start the other nodes with empty data directories. They will join and become voters. Until then, \
+         there is no failover.\n",
         done.cluster
     )
 }

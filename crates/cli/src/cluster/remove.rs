@@ -1,10 +1,9 @@
 //! `multibeam cluster remove`: removes a node that is gone for good.
 
-use super::super::Failure;
-use super::super::admin_client::{AdminArgs, Question, ask};
+use super::super::admin_client::{AdminArgs, ask};
+use anyhow::Result;
 use clap::Args;
-use serde_json::json;
-use std::io::Write;
+use multibeam_node::http::types::RemoveRequest;
 
 const EXAMPLES: &str = "Examples:
   multibeam cluster remove 10.0.0.3:7401
@@ -22,10 +21,7 @@ pub(super) struct RemoveArgs {
     json: bool,
 }
 
-pub(super) fn remove(args: &RemoveArgs) -> Result<(), Failure> {
-    let answer = ask(&args.admin, &Question::Change("/cluster/remove", json!({ "node": args.node })))?;
-    let text = if args.json { answer } else { format!("removed node {}\n", args.node) };
-    // Ignore the error if standard output is closed.
-    let _ = std::io::stdout().write_all(text.as_bytes());
-    Ok(())
+pub(super) fn remove(args: &RemoveArgs) -> Result<()> {
+    let reply = ask(&args.admin, &RemoveRequest { node: args.node.clone() })?;
+    reply.print(args.json, |answer| format!("removed node {}\n", answer.removed))
 }

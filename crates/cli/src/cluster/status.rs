@@ -1,11 +1,12 @@
 //! `multibeam cluster status`: the cluster as one node knows it, as tables or JSON.
 
-use super::super::Failure;
-use super::super::admin_client::{AdminArgs, Question, ask};
+use super::super::admin_client::{AdminArgs, ask};
 use super::super::table::table;
+use crate::output::print;
+use anyhow::{Result, anyhow};
 use clap::Args;
 use multibeam_node::control::{AbsentStatus, ClusterStatus, LinkStatus, MemberStatus, VoterStatus};
-use std::io::Write as _;
+use multibeam_node::http::types::StatusRequest;
 
 const EXAMPLES: &str = "Examples:
   multibeam cluster status
@@ -22,17 +23,19 @@ pub(super) struct StatusArgs {
     json: bool,
 }
 
-pub(super) fn status(args: &StatusArgs) -> Result<(), Failure> {
-    let answer = ask(&args.admin, &Question::Look("/cluster"))?;
-    let text = if args.json {
-        answer
+pub(super) fn status(args: &StatusArgs) -> Result<()> {
+    let reply = ask(&args.admin, &StatusRequest {})?;
+    if args.json {
+        print(reply.json());
     } else {
-        let status = serde_json::from_str(&answer)
-            .map_err(|error| format!("can't understand the response ({error}); use the same version of multibeam as the node, or --json to print it unchanged"))?;
-        text(&status)
-    };
-    // Ignore the error if standard output is closed.
-    let _ = std::io::stdout().write_all(text.as_bytes());
+        let status = reply.parse().map_err(|error| {
+            anyhow!(
+                "can't understand the response ({error}); use the same version of multibeam as the node, or \
+                 --json to print it unchanged"
+            )
+        })?;
+        print(&text(&status));
+    }
     Ok(())
 }
 
@@ -69,21 +72,37 @@ fn is_healthy(link: &LinkStatus) -> bool {
 fn problems(status: &ClusterStatus) -> Vec<String> {
     let mut problems = Vec::new();
     if status.cluster.is_empty() {
-        problems.push("this node belongs to no cluster: run 'multibeam cluster bootstrap', or start the node on which you have restored a backup".to_owned());
+        problems.push(
+            "this node belongs to no cluster: run 'multibeam cluster bootstrap', or start the node on which \
+             you have restored a backup"
+                .to_owned(),
+        );
     } else if status.isolated && status.absent.is_empty() && status.links.iter().all(is_healthy) {
-        problems.push("this node is isolated although its links work; this is normal for a moment after a bootstrap or a start".to_owned());
+        problems.push(
+            "this node is isolated although its links work; this is normal for a moment after a \
+             bootstrap or a start"
+                .to_owned(),
+        );
     } else if status.isolated {
-        problems.push("this node is isolated: it can't reach a majority of the voters; check the network, and that the other nodes are running".to_owned());
+        problems.push(
+            "this node is isolated: it can't reach a majority of the voters; check the network, and that the \
+             other nodes are running"
+                .to_owned(),
+        );
     }
     if status.leader.is_empty() && !status.cluster.is_empty() {
-        problems.push("this node does not know of a controller (the consensus leader); if this lasts, check that a majority of the voters is running".to_owned());
+        problems.push(
+            "this node does not know of a controller (the consensus leader); if this lasts, check that a \
+             majority of the voters is running"
+                .to_owned(),
+        );
     }
     problems.extend(status.warnings.iter().cloned());
     for (state, sentence) in [
         (
             "offline",
-            "offline: start the nodes that have their replicas, or discard the messages with 'multibeam cluster abandon'; \
-             for classes in memory, that happens by itself after cluster.abandon_after_ms",
+            "offline: start the nodes that have their replicas, or discard the messages with 'multibeam \
+             cluster abandon'; for classes in memory, that happens by itself after cluster.abandon_after_ms",
         ),
         (
             "below_min_in_sync",
@@ -376,7 +395,8 @@ mod tests {
             text(&status()),
             "A certificate expires soon. Replace it.\n\
              1 partition is offline: start the nodes that have their replicas, or discard the messages with \
-             'multibeam cluster abandon'; for classes in memory, that happens by itself after cluster.abandon_after_ms (0/7)\n\
+             'multibeam cluster abandon'; for classes in memory, that happens by itself after \
+             cluster.abandon_after_ms (0/7)\n\
              127.0.0.1:7421: refused\n\
              \n\
              cluster     c1\n\
@@ -387,7 +407,8 @@ mod tests {
              partitions  210 in total, 209 with a leader, 1 offline, 0 moving\n\
              links       0 of 1 working\n\
              \n\
-             node            clients         zone  weight  state  contact    leads  in sync  id  incarnation\n\
+             node            clients         zone  weight  state  contact    leads  in \
+             sync  id  incarnation\n\
              127.0.0.1:7401  127.0.0.1:7400  a     1       up     this node  105    210      n1  9\n\
              127.0.0.1:7411  127.0.0.1:7410  a     1       up     alive      105    210      n2  9\n\
              \n\
@@ -403,10 +424,9 @@ mod tests {
         let alone =
             ClusterStatus { cluster: String::new(), isolated: true, leader: String::new(), ..status() };
         let text = text(&alone);
-        assert!(
-            text.contains("bootstrap") && !text.contains("isolated") && text.contains("leader -"),
-            "{text}"
-        );
+        assert!(text.contains("bootstrap"), "{text}");
+        assert!(!text.contains("isolated"), "{text}");
+        assert!(text.contains("leader -"), "{text}");
     }
 
     #[test]
@@ -422,7 +442,8 @@ mod tests {
         let members = vec![healthy.members[0].clone(); 3];
         let links = vec![LinkStatus { accepted: true, contact: "alive".into(), ..healthy.links[0].clone() }];
         let text = text(&ClusterStatus { members, links, ..healthy.clone() });
-        assert!(text.starts_with("the cluster is healthy") && text.lines().count() < 20, "{text}");
+        assert!(text.starts_with("the cluster is healthy"), "{text}");
+        assert!(text.lines().count() < 20, "{text}");
         let moving = (0..4096).map(|index| record(&format!("0/{index}"), "moving")).collect();
         let problems = problems(&ClusterStatus { records: moving, ..healthy });
         assert!(problems[0].ends_with("(0/0, 0/1, 0/2, 0/3, 0/4, ...)"), "{problems:?}");

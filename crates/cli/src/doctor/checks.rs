@@ -62,7 +62,8 @@ pub(super) fn checks(machine: &Machine, config: &NodeConfig, connections: usize)
         (
             "unread messages",
             fits(format!(
-                "up to {owed_mib} MiB, in up to {owed_topics} topics, are kept for sessions and groups in a class without a key (limits.messages_bytes_max, limits.topics_bytes_max)"
+                "up to {owed_mib} MiB, in up to {owed_topics} topics, are kept for sessions and groups in a \
+                 class without a key (limits.messages_bytes_max, limits.topics_bytes_max)"
             )),
         ),
         (
@@ -103,7 +104,8 @@ fn port(Port { key, address, error, .. }: &Port) -> Verdict {
             Level::Warning,
             format!("{address} is in use"),
             format!(
-                "if this node is not already running, stop the process that uses the port (see ss -ltnp) or change {key}"
+                "if this node is not already running, stop the process that uses the port (see ss \
+                 -ltnp) or change {key}"
             ),
         ),
         Some(error) => (
@@ -198,7 +200,8 @@ fn disk(machine: &Machine, config: &NodeConfig) -> Verdict {
     let faster =
         "put data_dir on a faster disk or one of its own, or raise consensus_timeout_ms in [cluster]";
     let fact = format!(
-        "a durable write in {directory} takes {:.1?} (slowest: {:.1?}), and a voter must finish one within {allowed:?}",
+        "a durable write in {directory} takes {:.1?} (slowest: {:.1?}), and a voter must finish \
+         one within {allowed:?}",
         disk.sync_median, disk.sync_max
     );
     Verdict::ok(fact)
@@ -289,7 +292,8 @@ fn heartbeats(connections: usize, interval: Duration, cores: usize) -> Verdict {
     let allowed = cores as f64 * HEARTBEATS_SHARE_MAX;
     let enough_s = interval.mul_f64(used / allowed).as_secs_f64().ceil();
     let fact = format!(
-        "{connections} idle clients that each send a heartbeat every {interval:?} use {used:.1} of {cores} cores"
+        "{connections} idle clients that each send a heartbeat every {interval:?} use \
+         {used:.1} of {cores} cores"
     );
     let mut remedy = "for that many clients, add cores and shards".to_owned();
     if enough_s <= HEARTBEAT_INTERVAL_S_MAX {

@@ -91,13 +91,15 @@ fn memory(machine: &Machine, config: &NodeConfig) -> Option<Limit> {
         name: "memory",
         connections: bytes.saturating_sub(reserved) / each,
         fact: format!(
-            "the {owner} has {} MiB, {} MiB are reserved for messages, topics and buffers, each connection takes {each} bytes",
+            "the {owner} has {} MiB, {} MiB are reserved for messages, topics and buffers, each \
+             connection takes {each} bytes",
             bytes >> 20,
             reserved >> 20
         ),
         remedy: if reserved > bytes / 2 && has_configured_sizes(config) {
             format!(
-                "remove messages_bytes_max and other sizes from [limits], so that they are calculated from the available memory, or {more}"
+                "remove messages_bytes_max and other sizes from [limits], so that they are calculated from \
+                 the available memory, or {more}"
             )
         } else {
             more.to_owned()

@@ -183,10 +183,13 @@ fn each_defect_is_one_finding_with_its_remedy() {
     for (change, name, level, remedy) in cases {
         let report = judged(&member_with_configured_size(), change);
         let found = complaints(&report);
-        assert!(
-            found.len() == 1 && (found[0].0, found[0].1) == (name, level) && found[0].2.contains(remedy),
+        assert_eq!(found.len(), 1, "expected {name}, {level:?}, {remedy}; found {found:?}");
+        assert_eq!(
+            (found[0].0, found[0].1),
+            (name, level),
             "expected {name}, {level:?}, {remedy}; found {found:?}"
         );
+        assert!(found[0].2.contains(remedy), "expected {name}, {level:?}, {remedy}; found {found:?}");
     }
 }
 

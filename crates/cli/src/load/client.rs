@@ -12,6 +12,7 @@ use super::timers::Timers;
 use super::traffic::Traffic;
 use super::verifier::{Body, Chain, Fault};
 use super::{Dialect, Stopwatch, Tunnel, Web, machine_ns};
+use anyhow::{Context as _, Result, anyhow, bail};
 use multibeam_wire::limits::TOKEN_BYTES_MAX;
 use multibeam_wire::mqtt::Qos;
 use multibeam_wire::{
@@ -194,11 +195,11 @@ impl Client {
     }
 
     /// Called when the socket has opened, or accepts bytes again.
-    pub(super) fn writable(&mut self, agent: &str, context: &mut Context) -> Result<(), String> {
+    pub(super) fn writable(&mut self, agent: &str, context: &mut Context) -> Result<()> {
         if self.phase == Phase::Connecting {
             rustix::net::sockopt::socket_error(&self.socket)
                 .and_then(|error| error)
-                .map_err(|error| format!("can't connect: {}", io::Error::from(error)))?;
+                .map_err(|error| anyhow!("can't connect: {}", io::Error::from(error)))?;
             self.phase = Phase::Handshake;
             self.begin_handshake(agent, context);
         }
@@ -265,7 +266,7 @@ impl Client {
     }
 
     /// Sends an acknowledgement if there is anything to acknowledge.
-    pub(super) fn acknowledge(&mut self, context: &mut Context) -> Result<(), String> {
+    pub(super) fn acknowledge(&mut self, context: &mut Context) -> Result<()> {
         if self.acknowledged == self.received || context.dialect.is_some() {
             return Ok(());
         }
@@ -280,7 +281,7 @@ impl Client {
     }
 
     /// Handles the acknowledgement timer, whose deadline may have moved since it was set.
-    pub(super) fn ack_timer(&mut self, context: &mut Context) -> Result<(), String> {
+    pub(super) fn ack_timer(&mut self, context: &mut Context) -> Result<()> {
         if self.ack_due_ms.is_some_and(|due| due <= context.now_ms) {
             self.acknowledge(context)
         } else {
@@ -289,12 +290,12 @@ impl Client {
     }
 
     /// Handles the heartbeat timer like [`Self::ack_timer`], and sets the next one.
-    pub(super) fn heartbeat_timer(&mut self, context: &mut Context) -> Result<(), String> {
+    pub(super) fn heartbeat_timer(&mut self, context: &mut Context) -> Result<()> {
         let now_ms = context.now_ms;
         if self.heartbeat_at_ms <= now_ms {
             let is_silent = now_ms > self.heard_ms + SILENT_INTERVALS_MAX * self.interval_ms;
             if is_silent && context.is_drained {
-                return Err(format!("the server was silent for {} ms", now_ms - self.heard_ms));
+                bail!("the server was silent for {} ms", now_ms - self.heard_ms);
             }
             self.put(&Payload::Heartbeat, context);
             context.tally.heartbeats_sent += 1;
@@ -322,7 +323,7 @@ impl Client {
     }
 
     /// Sends as much as the socket accepts; epoll reports when it accepts more.
-    pub(super) fn flush(&mut self) -> Result<(), String> {
+    pub(super) fn flush(&mut self) -> Result<()> {
         let unsent = match &mut self.tunnel {
             Some(tunnel) => {
                 if !self.unsent.is_empty() {
@@ -338,7 +339,7 @@ impl Client {
                 Ok(count) => sent += count,
                 Err(Errno::AGAIN) => break,
                 Err(Errno::INTR) => {}
-                Err(error) => return Err(format!("can't send: {}", io::Error::from(error))),
+                Err(error) => bail!("can't send: {}", io::Error::from(error)),
             }
         }
         unsent.drain(..sent);
@@ -346,15 +347,10 @@ impl Client {
     }
 
     /// Reads the available input. If `ended` is set, the server has closed the connection, so this reads to the end.
-    pub(super) fn readable(
-        &mut self,
-        ended: bool,
-        scratch: &mut [u8],
-        context: &mut Context,
-    ) -> Result<(), String> {
+    pub(super) fn readable(&mut self, ended: bool, scratch: &mut [u8], context: &mut Context) -> Result<()> {
         loop {
             match rustix::net::recv(&self.socket, &mut *scratch, RecvFlags::empty()) {
-                Ok((_, 0)) => return Err("the server closed the connection".to_owned()),
+                Ok((_, 0)) => bail!("the server closed the connection"),
                 Ok((_, count)) => {
                     context.read_ns = context.watch.now_ns();
                     self.receive_wrapped(&scratch[..count], context)?;
@@ -364,12 +360,12 @@ impl Client {
                 }
                 Err(Errno::AGAIN) => return Ok(()),
                 Err(Errno::INTR) => {}
-                Err(error) => return Err(format!("can't receive: {}", io::Error::from(error))),
+                Err(error) => bail!("can't receive: {}", io::Error::from(error)),
             }
         }
     }
 
-    fn receive_wrapped(&mut self, bytes: &[u8], context: &mut Context) -> Result<(), String> {
+    fn receive_wrapped(&mut self, bytes: &[u8], context: &mut Context) -> Result<()> {
         let Some(tunnel) = &mut self.tunnel else { return self.receive(bytes, context) };
         let mut unwrapped = Vec::new();
         tunnel.receive(bytes, &mut unwrapped)?;
@@ -378,7 +374,7 @@ impl Client {
         self.flush()
     }
 
-    fn receive(&mut self, bytes: &[u8], context: &mut Context) -> Result<(), String> {
+    fn receive(&mut self, bytes: &[u8], context: &mut Context) -> Result<()> {
         let deliveries = context.tally.deliveries;
         if self.rest.is_empty() {
             let used = self.frames(bytes, context)?;
@@ -395,7 +391,7 @@ impl Client {
     }
 
     /// Handles the complete frames and returns their total length.
-    fn frames(&mut self, bytes: &[u8], context: &mut Context) -> Result<usize, String> {
+    fn frames(&mut self, bytes: &[u8], context: &mut Context) -> Result<usize> {
         self.heard_ms = context.now_ms;
         if self.publishes_over_http(context) {
             return self.responses(bytes);
@@ -408,7 +404,7 @@ impl Client {
         }
         let mut used = 0;
         while used < bytes.len() {
-            match self.decoder.step(&bytes[used..]).map_err(|rejection| rejection.to_string())? {
+            match self.decoder.step(&bytes[used..]).map_err(|rejection| anyhow!("{rejection}"))? {
                 Step::Partial(_) => break,
                 Step::Frame(frame, count) => {
                     self.frame(&frame, context)?;
@@ -421,12 +417,7 @@ impl Client {
     }
 
     /// Like [`Self::frames`], for another broker.
-    fn foreign_frames(
-        &mut self,
-        dialect: Dialect,
-        bytes: &[u8],
-        context: &mut Context,
-    ) -> Result<usize, String> {
+    fn foreign_frames(&mut self, dialect: Dialect, bytes: &[u8], context: &mut Context) -> Result<usize> {
         let mut used = 0;
         if self.phase == Phase::Handshake {
             let Some(length) = (dialect.answer)(bytes) else { return Ok(0) };
@@ -449,7 +440,7 @@ impl Client {
     }
 
     /// Checks a message that has no position. A count is used instead.
-    fn check_foreign(&mut self, body: &[u8], context: &mut Context) -> Result<(), String> {
+    fn check_foreign(&mut self, body: &[u8], context: &mut Context) -> Result<()> {
         let channel = ChannelId(0);
         let prev = Offset(self.received.0.into());
         let metadata = Metadata::default();
@@ -461,10 +452,10 @@ impl Client {
         )
     }
 
-    fn frame(&mut self, frame: &Frame<'_>, context: &mut Context) -> Result<(), String> {
+    fn frame(&mut self, frame: &Frame<'_>, context: &mut Context) -> Result<()> {
         let header = &frame.header;
-        flow::in_order(self.received, header).map_err(|error| error.to_string())?;
-        flow::newly_acked(self.answered, header, self.sent).map_err(|error| error.to_string())?;
+        flow::in_order(self.received, header)?;
+        flow::newly_acked(self.answered, header, self.sent)?;
         self.received = header.seq;
         self.answered = header.ack_seq;
         self.window_bytes = self.window_unit.bytes(header.window);
@@ -479,14 +470,14 @@ impl Client {
             Payload::Heartbeat | Payload::Ack | Payload::WindowUpdate => Ok(()),
             // Ignore a redirect for balance: the load is meant for this server, and it does not close the connection.
             Payload::GoAway(goaway) if goaway.reason == GoAwayReason::Balance as u16 => Ok(()),
-            Payload::GoAway(_) => Err("the server redirects its clients to other nodes".to_owned()),
+            Payload::GoAway(_) => Err(anyhow!("the server redirects its clients to other nodes")),
             Payload::Bye(bye) => {
-                Err(format!("the server closed the connection: BYE {}: {}", bye.code, bye.detail))
+                Err(anyhow!("the server closed the connection: BYE {}: {}", bye.code, bye.detail))
             }
             Payload::Reject(reject) => {
-                Err(format!("the server rejected the connection: {}: {}", reject.code, reject.detail))
+                Err(anyhow!("the server rejected the connection: {}: {}", reject.code, reject.detail))
             }
-            Payload::Error(error) => Err(format!("the server refused a request: {}", error.detail)),
+            Payload::Error(error) => Err(anyhow!("the server refused a request: {}", error.detail)),
             // Only the system subscription is a filter here.
             Payload::Progress(_) => {
                 self.schedule_ack(context);
@@ -494,11 +485,11 @@ impl Client {
             }
             Payload::Authorized(_) | Payload::SubscriptionAuthorized(_) | Payload::Parts(_) => Ok(()),
             Payload::Body(_) => {
-                Err("the server sent a large message, which this load does not publish".to_owned())
+                Err(anyhow!("the server sent a large message, which this load does not publish"))
             }
-            Payload::Unsubscribed(ended) => Err(format!("the server ended a subscription: {}", ended.detail)),
+            Payload::Unsubscribed(ended) => Err(anyhow!("the server ended a subscription: {}", ended.detail)),
             Payload::Results(_) | Payload::Receipts(_) => {
-                Err("the server sent results of publishes that do not ask for results".to_owned())
+                Err(anyhow!("the server sent results of publishes that do not ask for results"))
             }
             Payload::Publish(_)
             | Payload::Hello(_)
@@ -507,38 +498,30 @@ impl Client {
             | Payload::Cursors(_)
             | Payload::Ping
             | Payload::Token(_)
-            | Payload::SubscriptionToken(_) => {
-                Err("the server sent a frame that only clients send".to_owned())
-            }
+            | Payload::SubscriptionToken(_) => Err(anyhow!("the server sent a frame that only clients send")),
         }
     }
 
-    fn delivery(
-        &mut self,
-        delivery: &Delivery<'_>,
-        payload_bytes: u16,
-        context: &mut Context,
-    ) -> Result<(), String> {
+    fn delivery(&mut self, delivery: &Delivery<'_>, payload_bytes: u16, context: &mut Context) -> Result<()> {
         let credit = flow::credit(payload_bytes.into());
-        flow::within_window(WINDOW_BYTES.into(), self.unacked_bytes.into(), credit.into())
-            .map_err(|error| error.to_string())?;
+        flow::within_window(WINDOW_BYTES.into(), self.unacked_bytes.into(), credit.into())?;
         self.unacked_bytes += credit;
         self.schedule_ack(context);
         if self.notices != Some(delivery.channel) {
             return self.check(delivery, context);
         }
         let sent_ns = str::from_utf8(delivery.body).ok().and_then(|digits| digits.parse().ok());
-        let sent_ns = sent_ns.ok_or("a broadcast has no time")?;
+        let sent_ns = sent_ns.context("a broadcast has no time")?;
         if std::mem::replace(&mut self.noticed_ns, sent_ns) >= sent_ns {
-            return Err("a broadcast came twice, or out of order".to_owned());
+            bail!("a broadcast came twice, or out of order");
         }
         context.notices.record(machine_ns().saturating_sub(sent_ns));
         Ok(())
     }
 
-    fn check(&mut self, delivery: &Delivery<'_>, context: &mut Context) -> Result<(), String> {
+    fn check(&mut self, delivery: &Delivery<'_>, context: &mut Context) -> Result<()> {
         let chain = self.chain.as_mut().filter(|chain| chain.channel() == delivery.channel);
-        let chain = chain.ok_or("the server sent a message without a subscription")?;
+        let chain = chain.context("the server sent a message without a subscription")?;
         let body = Body::read(delivery.body, |number| context.traffic.body_bytes(number));
         let fault = chain.check(delivery, body).err();
         let settled = context.tally.count(fault);
@@ -557,10 +540,10 @@ impl Client {
         }
     }
 
-    fn gap(&mut self, gap: &Gap, context: &mut Context) -> Result<(), String> {
+    fn gap(&mut self, gap: &Gap, context: &mut Context) -> Result<()> {
         self.schedule_ack(context);
         let chain = self.chain.as_mut().filter(|chain| chain.channel() == gap.channel);
-        chain.ok_or("the server sent a GAP without a subscription")?.gap(gap);
+        chain.context("the server sent a GAP without a subscription")?.gap(gap);
         context.tally.gaps += 1;
         Ok(())
     }
@@ -573,8 +556,8 @@ impl Client {
         tally.lost_silently += if is_reported { 0 } else { missing };
     }
 
-    fn subscribed(&mut self, subscribed: &Subscribed<'_>, context: &Context) -> Result<(), String> {
-        let part = subscribed.parts.iter().next().ok_or("the server sent SUBSCRIBED without a part")?;
+    fn subscribed(&mut self, subscribed: &Subscribed<'_>, context: &Context) -> Result<()> {
+        let part = subscribed.parts.iter().next().context("the server sent SUBSCRIBED without a part")?;
         if part.waits {
             // Another SUBSCRIBED follows when the node reaches the partition.
             return Ok(());
@@ -584,7 +567,7 @@ impl Client {
             return Ok(());
         }
         let (Some(topic), SUBSCRIPTION, None) = (self.topic, subscribed.subscription, &self.chain) else {
-            return Err("the server sent SUBSCRIBED without a request".to_owned());
+            bail!("the server sent SUBSCRIBED without a request");
         };
         self.chain = Some(Chain::new(part.channel, topic, part.from, context.traffic.number_next(topic)));
         Ok(())

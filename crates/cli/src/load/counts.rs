@@ -1,5 +1,6 @@
 //! What a run of the load generator counted and timed.
 
+use anyhow::{Result, anyhow};
 use hdrhistogram::Histogram;
 use serde::{Deserialize, Serialize};
 
@@ -38,14 +39,15 @@ impl Tally {
     ///
     /// # Errors
     /// A description of the wrong deliveries.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<()> {
         let Self { lost, lost_silently, repeated, damaged, .. } = self;
         if lost + repeated + damaged == 0 {
             return Ok(());
         }
         let first = self.first_fault.as_deref().unwrap_or("they did not come in time");
-        Err(format!(
-            "{lost} deliveries were lost ({lost_silently} without a reported gap), {repeated} repeated, {damaged} damaged: {first}"
+        Err(anyhow!(
+            "{lost} deliveries were lost ({lost_silently} without a reported gap), {repeated} repeated, \
+             {damaged} damaged: {first}"
         ))
     }
 }
@@ -76,7 +78,9 @@ impl RunReport {
 /// Times from when each message was due until a subscriber had it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(from = "Vec<(u64, u64)>", into = "Vec<(u64, u64)>")]
-pub struct Latencies(Histogram<u64>);
+pub struct Latencies {
+    histogram: Histogram<u64>,
+}
 
 /// Percentiles of [`Latencies`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -91,35 +95,37 @@ pub struct Percentiles {
 
 impl Default for Latencies {
     fn default() -> Self {
-        Self(Histogram::new_with_max(LATENCY_NS_MAX, DIGITS).expect("the bounds of the histogram are valid"))
+        let histogram =
+            Histogram::new_with_max(LATENCY_NS_MAX, DIGITS).expect("the bounds of the histogram are valid");
+        Self { histogram }
     }
 }
 
 impl Latencies {
     pub fn record(&mut self, latency_ns: u64) {
-        self.0.saturating_record(latency_ns);
+        self.histogram.saturating_record(latency_ns);
     }
 
     pub fn add(&mut self, other: &Self) {
-        self.0.add(&other.0).expect("all histograms have the same bounds");
+        self.histogram.add(&other.histogram).expect("all histograms have the same bounds");
     }
 
     #[must_use]
     pub fn count(&self) -> u64 {
-        self.0.len()
+        self.histogram.len()
     }
 
     /// Returns `None` if no latency was recorded.
     #[must_use]
     pub fn percentiles(&self) -> Option<Percentiles> {
-        let at = |quantile| self.0.value_at_quantile(quantile);
-        (!self.0.is_empty()).then(|| Percentiles {
+        let at = |quantile| self.histogram.value_at_quantile(quantile);
+        (!self.histogram.is_empty()).then(|| Percentiles {
             p50_ns: at(0.5),
             p90_ns: at(0.9),
             p99_ns: at(0.99),
             p999_ns: at(0.999),
-            max_ns: self.0.max(),
-            count: self.0.len(),
+            max_ns: self.histogram.max(),
+            count: self.histogram.len(),
         })
     }
 }
@@ -128,7 +134,7 @@ impl From<Vec<(u64, u64)>> for Latencies {
     fn from(counts: Vec<(u64, u64)>) -> Self {
         let mut latencies = Self::default();
         for (latency_ns, count) in counts {
-            latencies.0.saturating_record_n(latency_ns, count);
+            latencies.histogram.saturating_record_n(latency_ns, count);
         }
         latencies
     }
@@ -136,7 +142,7 @@ impl From<Vec<(u64, u64)>> for Latencies {
 
 impl From<Latencies> for Vec<(u64, u64)> {
     fn from(latencies: Latencies) -> Self {
-        let recorded = latencies.0.iter_recorded();
+        let recorded = latencies.histogram.iter_recorded();
         recorded.map(|value| (value.value_iterated_to(), value.count_at_value())).collect()
     }
 }
@@ -155,7 +161,9 @@ mod tests {
         assert_eq!(again.percentiles(), latencies.percentiles());
         let Percentiles { p50_ns, p999_ns, max_ns, count, .. } = again.percentiles().unwrap();
         let near = |found: u64, wanted: u64| found.abs_diff(wanted) * 1000 <= wanted;
-        assert!(near(p50_ns, 500_000) && near(p999_ns, 999_000) && near(max_ns, 1_000_000));
+        assert!(near(p50_ns, 500_000));
+        assert!(near(p999_ns, 999_000));
+        assert!(near(max_ns, 1_000_000));
         assert_eq!(count, 1000);
     }
 }

@@ -100,6 +100,7 @@ mod tests {
         let mut timers = Timers::new(1, false);
         let times: Vec<u64> = (0..1000).map(|_| timers.jittered(1000)).collect();
         assert!(times.iter().all(|time| (750..=1000).contains(time)));
-        assert!(times.iter().any(|&time| time < 800) && times.iter().any(|&time| time > 950));
+        assert!(times.iter().any(|&time| time < 800));
+        assert!(times.iter().any(|&time| time > 950));
     }
 }

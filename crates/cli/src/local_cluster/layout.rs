@@ -9,9 +9,10 @@
 //!
 //! With a [`Network`], each node has a host of its own and all have the same ports. Then a node can be cut off.
 
-use super::super::admin_client::{Answer, Question, request};
+use super::super::admin_client::{Answer, Question, block_on, request};
 use super::super::cluster::issue_certificates;
 use super::network::Network;
+use anyhow::{Context as _, Result, anyhow, bail};
 use multibeam_node::linux::os::DataDir;
 use multibeam_proto::cluster::ClusterConfig;
 use std::fs;
@@ -112,15 +113,19 @@ pub struct Layout {
 
 impl Layout {
     /// Writes the configurations. `folder` is kept; `None` makes a temporary one.
-    pub fn prepare(nodes: u16, shards: usize, base_port: u16, folder: Option<&Path>) -> Result<Self, String> {
-        let own = || std::env::temp_dir().join(format!("multibeam-dev-{}", std::process::id()));
-        let path = folder.map_or_else(own, Path::to_owned);
-        let unusable = |error| {
-            format!("can't use the folder {}: {error}; choose another with --data-dir", path.display())
+    pub fn prepare(nodes: u16, shards: usize, base_port: u16, folder: Option<&Path>) -> Result<Self> {
+        let path = match folder {
+            Some(folder) => folder.to_owned(),
+            // Only `tidy` deletes it, because it has to outlive this process if a node still runs or an error names its logs.
+            None => {
+                let created = tempfile::Builder::new().prefix("multibeam-dev-").tempdir();
+                created.map_err(|error| unusable_folder(&std::env::temp_dir(), &error))?.keep()
+            }
         };
+        let unusable = |error| unusable_folder(&path, &error);
         fs::create_dir_all(&path).map_err(unusable)?;
         let absolute = path.canonicalize().map_err(unusable)?;
-        let program = std::env::current_exe().map_err(|error| format!("can't find this program: {error}"))?;
+        let program = std::env::current_exe().context("can't find this program")?;
         let places = (0..nodes).map(|index| Place::new(&absolute, &program, base_port, index)).collect();
         let is_temporary = AtomicBool::new(folder.is_none());
         let layout = Self {
@@ -144,7 +149,7 @@ impl Layout {
     ///
     /// # Errors
     /// The files can't be written.
-    pub fn beginning_with(mut self, nodes: usize) -> Result<Self, String> {
+    pub fn beginning_with(mut self, nodes: usize) -> Result<Self> {
         self.initial = Some(nodes);
         self.write_all()?;
         Ok(self)
@@ -161,7 +166,7 @@ impl Layout {
     ///
     /// # Errors
     /// The system does not allow it, or the files can't be written.
-    pub fn on_hosts(mut self, more: &str) -> Result<Self, String> {
+    pub fn on_hosts(mut self, more: &str) -> Result<Self> {
         let mut network = Network::new(&[LINKS_BRIDGE, CLIENTS_BRIDGE])?;
         network.host(CLIENTS_HOST)?;
         network.plug(CLIENTS_HOST, CLIENTS_BRIDGE, &address(CLIENTS_NET, 100).to_string())?;
@@ -186,7 +191,7 @@ impl Layout {
     ///
     /// # Errors
     /// The files can't be written.
-    pub fn with_settings(mut self, more: &str) -> Result<Self, String> {
+    pub fn with_settings(mut self, more: &str) -> Result<Self> {
         more.clone_into(&mut self.more);
         self.write_all()?;
         Ok(self)
@@ -196,7 +201,7 @@ impl Layout {
     ///
     /// # Errors
     /// The files can't be written.
-    pub fn with_own_settings(mut self, text: String) -> Result<Self, String> {
+    pub fn with_own_settings(mut self, text: String) -> Result<Self> {
         self.own = text;
         self.write_all()?;
         Ok(self)
@@ -206,7 +211,7 @@ impl Layout {
     ///
     /// # Errors
     /// The files can't be written.
-    pub fn in_memory(mut self) -> Result<Self, String> {
+    pub fn in_memory(mut self) -> Result<Self> {
         self.is_in_memory = true;
         self.write_all()?;
         Ok(self)
@@ -216,13 +221,13 @@ impl Layout {
     ///
     /// # Errors
     /// The files can't be written.
-    pub fn behind_proxy(mut self) -> Result<Self, String> {
+    pub fn behind_proxy(mut self) -> Result<Self> {
         self.announces_nodes = false;
         self.write_all()?;
         Ok(self)
     }
 
-    fn write_all(&self) -> Result<(), String> {
+    fn write_all(&self) -> Result<()> {
         self.places.iter().try_for_each(|place| self.write(place))
     }
 
@@ -238,33 +243,29 @@ impl Layout {
     ///
     /// # Errors
     /// It does not answer.
-    pub async fn ask(&self, place: &Place, question: &Question) -> Result<Answer, String> {
+    pub async fn ask(&self, place: &Place, question: &Question) -> Result<Answer> {
         let Some(network) = &self.network else {
             return request(place.admin, None, ANSWER_MAX, question).await;
         };
-        network.on(&place.name, || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            let runtime = runtime.map_err(|error| format!("can't start: {error}"))?;
-            runtime.block_on(request(place.admin, None, ANSWER_MAX, question))
-        })
+        network.on(&place.name, || block_on(request(place.admin, None, ANSWER_MAX, question)))
     }
 
-    fn write(&self, place: &Place) -> Result<(), String> {
+    fn write(&self, place: &Place) -> Result<()> {
         let path = &place.config;
         if fs::read_to_string(path).is_ok_and(|text| !text.starts_with(FIRST_LINE)) {
-            return Err(format!(
+            bail!(
                 "{} exists and was not written by 'multibeam dev': choose another folder with --data-dir",
                 path.display()
-            ));
+            );
         }
-        let failed = |error| format!("can't write {}: {error}", path.display());
+        let failed = |error| anyhow!("can't write {}: {error}", path.display());
         fs::write(path, self.config(place)?).map_err(failed)
     }
 
     /// The configuration file of a node.
-    fn config(&self, place: &Place) -> Result<String, String> {
+    fn config(&self, place: &Place) -> Result<String> {
         let Place { name, clients, links, admin, data_dir, .. } = place;
-        let path = data_dir.to_str().ok_or_else(|| {
+        let path = data_dir.to_str().with_context(|| {
             format!(
                 "{} is not valid UTF-8, which a configuration needs: choose another --data-dir",
                 data_dir.display()
@@ -334,6 +335,10 @@ impl Layout {
     }
 }
 
+fn unusable_folder(path: &Path, error: &std::io::Error) -> anyhow::Error {
+    anyhow!("can't use the folder {}: {error}; choose another with --data-dir", path.display())
+}
+
 impl Place {
     fn new(folder: &Path, program: &Path, base_port: u16, index: u16) -> Self {
         let name = format!("node-{}", index + 1);
@@ -357,15 +362,10 @@ mod tests {
     use multibeam_node::config::{ADMIN_DEFAULT, LISTEN_DEFAULT, NodeConfig, Overrides};
     use std::collections::BTreeSet;
 
-    fn scratch(name: &str) -> PathBuf {
-        let path = std::env::temp_dir().join(format!("multibeam-layout-{name}-{}", std::process::id()));
-        let _ = fs::remove_dir_all(&path);
-        path
-    }
-
     #[test]
     fn five_nodes_have_distinct_ports_and_valid_configurations() {
-        let folder = scratch("five");
+        let parent = tempfile::tempdir().unwrap();
+        let folder = parent.path().join("cluster");
         let layout = Layout::prepare(5, FEW_SHARDS, 7400, Some(&folder)).unwrap();
         let ports: BTreeSet<SocketAddr> =
             layout.places.iter().flat_map(|place| [place.clients, place.links, place.admin]).collect();
@@ -381,32 +381,32 @@ mod tests {
         }
         layout.tidy();
         assert!(folder.exists(), "a folder that was given stays");
-        fs::remove_dir_all(&folder).unwrap();
     }
 
     #[test]
     fn nodes_that_join_later_have_distinct_ports_and_name_the_first_ones() {
-        let folder = scratch("later");
+        let parent = tempfile::tempdir().unwrap();
+        let folder = parent.path().join("cluster");
         let layout = Layout::prepare(20, FEW_SHARDS, 7400, Some(&folder)).unwrap().beginning_with(1).unwrap();
         let ports: BTreeSet<SocketAddr> =
             layout.places.iter().flat_map(|place| [place.clients, place.links, place.admin]).collect();
         assert_eq!(ports.len(), 60);
         let last = NodeConfig::load(Some(&layout.places[19].config), Overrides::default(), |_| None).unwrap();
         assert_eq!((last.cluster.join, last.cluster.times.voters), (vec!["127.0.0.1:7401".to_owned()], 3));
-        fs::remove_dir_all(&folder).unwrap();
     }
 
     #[test]
     fn foreign_configuration_is_not_overwritten() {
-        let folder = scratch("other");
+        let parent = tempfile::tempdir().unwrap();
+        let folder = parent.path().join("cluster");
         Layout::prepare(1, FEW_SHARDS, 7400, Some(&folder)).unwrap();
         Layout::prepare(1, FEW_SHARDS, 7500, Some(&folder)).unwrap();
         let path = folder.join("node-1.toml");
         fs::write(&path, "shards = 3\n").unwrap();
-        let error = Layout::prepare(1, FEW_SHARDS, 7400, Some(&folder)).unwrap_err();
-        assert!(error.contains("node-1.toml") && error.contains("--data-dir"), "{error}");
+        let error = Layout::prepare(1, FEW_SHARDS, 7400, Some(&folder)).unwrap_err().to_string();
+        assert!(error.contains("node-1.toml"), "{error}");
+        assert!(error.contains("--data-dir"), "{error}");
         assert_eq!(fs::read_to_string(&path).unwrap(), "shards = 3\n");
-        fs::remove_dir_all(&folder).unwrap();
     }
 
     #[test]

@@ -2,6 +2,7 @@
 //! namespace has the bridges that cables are plugged into. Other processes are not affected, and everything is removed
 //! when the [`Network`] is dropped.
 
+use anyhow::{Context as _, Result, anyhow};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 use std::os::fd::AsFd;
 use std::process::Command;
@@ -20,7 +21,7 @@ impl Network {
     ///
     /// # Errors
     /// The system does not allow it.
-    pub fn new(bridges: &[&str]) -> Result<Self, String> {
+    pub fn new(bridges: &[&str]) -> Result<Self> {
         let mut network = Self { hosts: Vec::new() };
         network.host(SWITCH)?;
         for bridge in bridges {
@@ -35,7 +36,7 @@ impl Network {
     ///
     /// # Errors
     /// The system does not allow it.
-    pub fn host(&mut self, name: &str) -> Result<(), String> {
+    pub fn host(&mut self, name: &str) -> Result<()> {
         // An earlier process with this id may have left one.
         let _ = ip(&format!("netns del {}", space(name)));
         ip(&format!("netns add {}", space(name)))?;
@@ -47,7 +48,7 @@ impl Network {
     ///
     /// # Errors
     /// The host or bridge is unknown, or has such a cable.
-    pub fn plug(&self, host: &str, bridge: &str, address: &str) -> Result<(), String> {
+    pub fn plug(&self, host: &str, bridge: &str, address: &str) -> Result<()> {
         let switch = space(SWITCH);
         let port = port(host, bridge);
         ip(&format!("-n {switch} link add {port} type veth peer name {bridge} netns {}", space(host)))?;
@@ -60,7 +61,7 @@ impl Network {
     ///
     /// # Errors
     /// A host is unknown, or they have such a cable.
-    pub fn connect(&self, hosts: [&str; 2], addresses: [&str; 2]) -> Result<(), String> {
+    pub fn connect(&self, hosts: [&str; 2], addresses: [&str; 2]) -> Result<()> {
         let [one, other] = hosts;
         ip(&format!("-n {} link add {other} type veth peer name {one} netns {}", space(one), space(other)))?;
         up(one, other, addresses[0])?;
@@ -71,7 +72,7 @@ impl Network {
     ///
     /// # Errors
     /// There is no such cable.
-    pub fn cut(&self, host: &str, bridge: &str) -> Result<(), String> {
+    pub fn cut(&self, host: &str, bridge: &str) -> Result<()> {
         ip(&format!("-n {} link set {} nomaster", space(SWITCH), port(host, bridge)))
     }
 
@@ -79,7 +80,7 @@ impl Network {
     ///
     /// # Errors
     /// There is no such cable.
-    pub fn join(&self, host: &str, bridge: &str) -> Result<(), String> {
+    pub fn join(&self, host: &str, bridge: &str) -> Result<()> {
         ip(&format!("-n {} link set {} master {bridge}", space(SWITCH), port(host, bridge)))
     }
 
@@ -127,20 +128,21 @@ fn port(host: &str, bridge: &str) -> String {
     port
 }
 
-fn up(host: &str, interface: &str, address: &str) -> Result<(), String> {
+fn up(host: &str, interface: &str, address: &str) -> Result<()> {
     ip(&format!("-n {} address add {address}/24 dev {interface}", space(host)))?;
     ip(&format!("-n {} link set {interface} up", space(host)))
 }
 
-fn ip(args: &str) -> Result<(), String> {
+fn ip(args: &str) -> Result<()> {
     let output = Command::new("ip").args(args.split(' ')).output();
-    let output = output.map_err(|error| format!("can't run 'ip': {error}"))?;
+    let output = output.context("can't run 'ip'")?;
     if output.status.success() {
         return Ok(());
     }
     let error = String::from_utf8_lossy(&output.stderr);
-    Err(format!(
-        "'ip {args}' failed ({}); run this command as root, on a kernel that supports veth devices and bridges",
+    Err(anyhow!(
+        "'ip {args}' failed ({}); run this command as root, on a kernel that supports veth \
+         devices and bridges",
         error.trim()
     ))
 }

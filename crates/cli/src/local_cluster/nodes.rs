@@ -5,6 +5,7 @@ use super::super::stop::Stopper;
 use super::POLL_INTERVAL;
 use super::layout::{Layout, Place};
 use super::network;
+use anyhow::{Context as _, Result, anyhow};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -44,7 +45,7 @@ impl<'a> Nodes<'a> {
     ///
     /// # Errors
     /// A node can't be started. Those that were started before it are killed.
-    pub fn start(layout: &'a Layout, restarts: bool) -> Result<Self, String> {
+    pub fn start(layout: &'a Layout, restarts: bool) -> Result<Self> {
         let mut nodes = Self { layout, all: Vec::new(), restarts };
         for (index, place) in layout.places.iter().enumerate() {
             let is_initial = index < layout.initial().len();
@@ -87,7 +88,7 @@ impl<'a> Nodes<'a> {
     ///
     /// # Errors
     /// It can't be started.
-    pub fn start_again(&mut self, index: usize) -> Result<(), String> {
+    pub fn start_again(&mut self, index: usize) -> Result<()> {
         if let Some(node) = self.all.get_mut(index) {
             node.child = Some(start(self.layout, node.place, &node.program)?);
         }
@@ -182,7 +183,7 @@ impl Node<'_> {
                 self.child = Some(child);
                 text
             }
-            Err(error) => error,
+            Err(error) => format!("{error:#}"),
         }
     }
 
@@ -204,9 +205,9 @@ fn why(place: &Place, status: ExitStatus) -> String {
     }
 }
 
-fn start(layout: &Layout, place: &Place, program: &Path) -> Result<Child, String> {
-    let failed = |error: io::Error| format!("can't start {}: {error}", place.name);
-    let log = log(place).map_err(|error| format!("can't write {}: {error}", place.log.display()))?;
+fn start(layout: &Layout, place: &Place, program: &Path) -> Result<Child> {
+    let failed = |error: io::Error| anyhow!("can't start {}: {error}", place.name);
+    let log = log(place).with_context(|| format!("can't write {}", place.log.display()))?;
     let mut command = match &layout.network {
         None => Command::new(program),
         // `nsenter` replaces itself with the program, so the child has the process id of the node.

@@ -1,10 +1,10 @@
 //! Counts and prints the results of the messages of `pub`.
 
 use super::Target;
-use crate::Failure;
 use crate::format;
-use crate::progress::Progress;
+use crate::progress::ProgressBar;
 use crate::stop::Stop;
+use anyhow::{Result, anyhow, bail};
 use multibeam_client::{ErrorCode, Outcome, PublishError, Published, Receipt, RefusalError};
 use multibeam_proto::http::{self, ErrorBody, PublishResult};
 use serde::Serialize;
@@ -64,7 +64,7 @@ fn messages(count: u64) -> String {
 pub(super) struct Report<'a> {
     target: &'a Target,
     style: Style,
-    progress: Progress,
+    progress: ProgressBar,
     tally: Tally,
     last: Published,
     /// Set if there is only one message. Its error is then the error of the command.
@@ -87,7 +87,7 @@ impl<'a> Report<'a> {
         Self {
             target,
             style,
-            progress: Progress::new(!style.quiet, len),
+            progress: if style.quiet { ProgressBar::hidden() } else { ProgressBar::new(len) },
             tally: Tally::default(),
             last: Published::default(),
             single: len == Some(1),
@@ -119,7 +119,7 @@ impl<'a> Report<'a> {
                 });
             }
         }
-        self.progress.at(self.tally.ended());
+        self.progress.set_position(self.tally.ended());
     }
 
     /// Records that line `number` of the input is too long to be a message.
@@ -142,7 +142,7 @@ impl<'a> Report<'a> {
         let errors = self.tally.not_stored + self.tally.unknown;
         let has_line = self.style.json && !self.style.quiet;
         if !self.single && !has_line && errors <= ERRORS_PRINTED_MAX {
-            self.progress.above(&format!("multibeam: message {number}: {error}"));
+            self.progress.print_above(&format!("multibeam: message {number}: {error}"));
         }
         self.last_error = error;
     }
@@ -166,8 +166,8 @@ impl<'a> Report<'a> {
     }
 
     /// Prints the summary. Returns an error unless all messages are stored.
-    pub(super) fn end(self, stop: Option<Stop>, unread: Option<String>) -> Result<(), Failure> {
-        self.progress.end();
+    pub(super) fn end(self, stop: Option<Stop>, unread: Option<String>) -> Result<()> {
+        self.progress.clear();
         if self.style.json && self.style.quiet {
             let summary = Summary { topic: &self.target.topic, tally: self.tally };
             let _ = writeln!(std::io::stdout(), "{}", serde_json::to_string(&summary).unwrap_or_default());
@@ -180,11 +180,11 @@ impl<'a> Report<'a> {
             return Ok(());
         }
         if self.single && !self.last_error.is_empty() {
-            return Err(Failure::Failed(format!("{}: {}", self.target.topic, self.last_error)));
+            bail!("{}: {}", self.target.topic, self.last_error);
         }
         let why =
             stop.map(|stop| stop.to_string()).or(unread).map(|why| format!("{why}: ")).unwrap_or_default();
-        Err(Failure::Failed(format!("{why}{}", self.tally.sentence(self.target))))
+        Err(anyhow!("{why}{}", self.tally.sentence(self.target)))
     }
 
     fn success(&self) -> String {

@@ -4,7 +4,7 @@
 //! at most a few lines ahead, and never holds a line that is longer than a message may be.
 
 use super::pace::Pace;
-use crate::Failure;
+use anyhow::{Result, anyhow};
 use multibeam_wire::limits::MESSAGE_BYTES_MAX;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
@@ -52,8 +52,8 @@ impl Source {
     }
 
     /// The lines of a file.
-    pub(super) fn file(path: &Path) -> Result<Self, Failure> {
-        let wrong = |error| Failure::Failed(format!("can't read {}: {error}", path.display()));
+    pub(super) fn file(path: &Path) -> Result<Self> {
+        let wrong = |error| anyhow!("can't read {}: {error}", path.display());
         let file = File::open(path).map_err(wrong)?;
         // A folder can be opened, but not read.
         if file.metadata().map_err(wrong)?.is_dir() {

@@ -78,7 +78,8 @@ fn record_files(version: &Path) {
     let has = |file: &str, text: &str| {
         String::from_utf8_lossy(&fs::read(data_dir.join(file)).unwrap()).contains(text)
     };
-    assert!(has("messages", "in the store") && has("journal", "in the journal"));
+    assert!(has("messages", "in the store"));
+    assert!(has("journal", "in the journal"));
     assert!(!has("messages", "in the journal"), "the journal was flushed too early");
     let mut tar = Command::new("tar");
     tar.args(["--owner=0", "--group=0", "--numeric-owner", "-czf"]).arg(version.join("data.tar.gz"));

@@ -24,7 +24,8 @@ fn clients_of_each_version_get_the_same_answers() {
         }
         assert_eq!(history(&node, "order.8"), ["from a device"]);
         let value = receive(&node, 1, &["order.9", "--start", "values"]).messages().remove(0);
-        assert!(value["text"] == "from a client" && value["headers"]["a"] == "b", "{value}");
+        assert_eq!(value["text"], "from a client", "{value}");
+        assert_eq!(value["headers"]["a"], "b", "{value}");
     }
 }
 

@@ -66,7 +66,8 @@ pub(super) fn gap_reasons() -> String {
                 "Run a cluster, and restart one node at a time.",
             ),
             GapReason::Uncertain => (
-                "The whole topic was evicted or a disk was damaged, so the node cannot tell whether messages were lost.",
+                "The whole topic was evicted or a disk was damaged, so the node cannot tell whether \
+                 messages were lost.",
                 "Raise `topics_bytes_max`.",
             ),
             GapReason::Conflated => {

@@ -106,8 +106,8 @@ fn links_have_targets() {
     for Link { location, target, anchor } in documents.iter().flat_map(links) {
         if !root().join(&target).exists() {
             problems.push(format!("{location}: {} does not exist", target.display()));
-        } else if let (Some(anchor), Some(known)) = (anchor, anchors.get(&target))
-            && !known.contains(&anchor)
+        } else if let (Some(anchor), Some(headings)) = (anchor, anchors.get(&target))
+            && !headings.contains(&anchor)
         {
             problems.push(format!("{location}: {} has no anchor #{anchor}", target.display()));
         }

@@ -30,12 +30,9 @@ pub(crate) fn client(command: &str, server: SocketAddr, args: &[&str]) -> Comman
     multibeam(&[&[command, "--server", &server, "--timeout", "30"], args].concat())
 }
 
-/// Creates an empty folder for one test.
+/// Creates an empty folder for one test. It is not deleted when the path is dropped, because nodes take folders over from each other.
 pub(crate) fn scratch(name: &str) -> PathBuf {
-    let path = std::env::temp_dir().join(format!("multibeam-cli-{name}-{}", std::process::id()));
-    let _ = std::fs::remove_dir_all(&path);
-    std::fs::create_dir_all(&path).unwrap();
-    path
+    tempfile::Builder::new().prefix(&format!("multibeam-cli-{name}-")).tempdir().unwrap().keep()
 }
 
 /// Waits until the condition holds.
@@ -138,7 +135,8 @@ pub(crate) fn fails(args: &[&str], code: i32, parts: &[&str]) {
     assert_eq!(ended.code, Some(code), "{args:?}: {stderr}");
     let (log, error): (Vec<&str>, _) =
         stderr.lines().partition(|line| line.contains(" INFO ") || line.contains(" WARN "));
-    assert!(error.len() == 1 && error[0].starts_with("multibeam: "), "{args:?}: {stderr}");
+    assert_eq!(error.len(), 1, "{args:?}: {stderr}");
+    assert!(error[0].starts_with("multibeam: "), "{args:?}: {stderr}");
     assert_eq!(stderr.lines().next_back(), Some(error[0]), "{args:?}: {log:?} follows the error");
     assert!(stdout.is_empty(), "{args:?}: {stdout}");
     for part in parts {

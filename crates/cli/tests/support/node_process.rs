@@ -5,7 +5,6 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 /// Polls for the exit of a node, 10 ms apart: 30 s in total.
@@ -169,12 +168,10 @@ impl NodeProcess {
     }
 }
 
+/// The [`NodeProcess`] that gets this directory deletes it.
 fn new_data_dir() -> PathBuf {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    let number = NEXT.fetch_add(1, Ordering::Relaxed);
-    let data_dir = std::env::temp_dir().join(format!("multibeam-node-{}-{number}", std::process::id()));
-    let _ = std::fs::remove_dir_all(&data_dir);
-    data_dir
+    let created = tempfile::Builder::new().prefix("multibeam-node-").tempdir();
+    created.expect("the temporary directory can be written").keep()
 }
 
 impl Drop for NodeProcess {

@@ -13,7 +13,8 @@ use std::time::Duration;
 pub(crate) fn config(own: SocketAddr, voters: &[SocketAddr], sections: &str) -> String {
     let voters: Vec<String> = voters.iter().map(|voter| format!("\"{voter}\"")).collect();
     format!(
-        "shards = 1\n[cluster]\nannounce_nodes = true\nlisten = \"{own}\"\ninitial_voters = [{}]\n{sections}\n",
+        "shards = 1\n[cluster]\nannounce_nodes = true\nlisten = \"{own}\"\ninitial_voters = [{}]\n\
+         {sections}\n",
         voters.join(", ")
     )
 }

@@ -5,6 +5,7 @@ use crate::admin::Admin;
 use crate::devices::Devices;
 use crate::proxy::Proxy;
 use crate::world::{LOOK_EACH, World};
+use anyhow::{Context as _, Result, bail};
 use multibeam::load::Stopwatch;
 use multibeam::local_cluster::{LINKS_BRIDGE, Nodes};
 use multibeam_random::Random;
@@ -80,7 +81,7 @@ impl<'a> Faults<'a> {
         self.counts.values().sum()
     }
 
-    pub(crate) async fn cause_next(&mut self, nodes: &mut Nodes<'_>) -> Result<(), String> {
+    pub(crate) async fn cause_next(&mut self, nodes: &mut Nodes<'_>) -> Result<()> {
         if let Some((fault, time_ms)) = FIRST.get(self.count()) {
             return self.cause(*fault, Duration::from_millis(*time_ms), nodes).await;
         }
@@ -90,7 +91,7 @@ impl<'a> Faults<'a> {
     }
 
     /// Lets the proxy or a random node fail for some time, and waits until all nodes serve again.
-    async fn cause(&mut self, fault: Fault, time: Duration, nodes: &mut Nodes<'_>) -> Result<(), String> {
+    async fn cause(&mut self, fault: Fault, time: Duration, nodes: &mut Nodes<'_>) -> Result<()> {
         let places = &self.admin.layout.places;
         let index = self.random.below(places.len() as u64) as usize;
         let target = if fault == Fault::RestartProxy { "the proxy" } else { &places[index].name };
@@ -134,12 +135,12 @@ impl<'a> Faults<'a> {
     }
 
     /// Asks a node to stop, and waits until it has.
-    async fn stop(&self, nodes: &mut Nodes<'_>, index: usize) -> Result<(), String> {
+    async fn stop(&self, nodes: &mut Nodes<'_>, index: usize) -> Result<()> {
         nodes.send(index, Signal::TERM);
         let begun = Stopwatch::start();
         while !nodes.has_ended(index) {
             if begun.elapsed() > STEP_TIMEOUT {
-                return Err(format!("{} did not stop", self.admin.layout.places[index].name));
+                bail!("{} did not stop", self.admin.layout.places[index].name);
             }
             sleep(LOOK_EACH).await;
         }
@@ -152,7 +153,7 @@ impl<'a> Faults<'a> {
         self.proxy.listen();
     }
 
-    async fn cut(&self, index: usize, bridges: &[&str], time: Duration) -> Result<(), String> {
+    async fn cut(&self, index: usize, bridges: &[&str], time: Duration) -> Result<()> {
         let network = self.admin.layout.network.as_ref().unwrap();
         let name = &self.admin.layout.places[index].name;
         bridges.iter().try_for_each(|bridge| network.cut(name, bridge))?;
@@ -161,11 +162,11 @@ impl<'a> Faults<'a> {
     }
 
     /// As long as its disk is full, a node can't change its vote or store an entry or a message.
-    async fn fill_disk(&mut self, nodes: &mut Nodes<'_>, index: usize, time: Duration) -> Result<(), String> {
+    async fn fill_disk(&mut self, nodes: &mut Nodes<'_>, index: usize, time: Duration) -> Result<()> {
         let path = &self.admin.layout.places[index].data_dir;
         if !self.disks.contains(path) {
             self.stop(nodes, index).await?;
-            self.move_to_own_disk(path).map_err(|error| format!("can't move {}: {error}", path.display()))?;
+            self.move_to_own_disk(path).with_context(|| format!("can't move {}", path.display()))?;
             nodes.start_again(index)?;
             self.wait_until_served(nodes).await?;
         }
@@ -201,7 +202,7 @@ impl<'a> Faults<'a> {
 
     /// Waits until all nodes are ready, as an operator would before the next restart. A node that has exited after its disk was
     /// full is started again.
-    pub(crate) async fn wait_until_served(&self, nodes: &mut Nodes<'_>) -> Result<(), String> {
+    pub(crate) async fn wait_until_served(&self, nodes: &mut Nodes<'_>) -> Result<()> {
         let begun = Stopwatch::start();
         loop {
             self.world.check()?;
@@ -209,18 +210,18 @@ impl<'a> Faults<'a> {
             for (index, place) in self.admin.layout.places.iter().enumerate() {
                 if nodes.has_ended(index) {
                     if !self.disks.contains(&place.data_dir) {
-                        return Err(format!("{} has exited by itself", place.name));
+                        bail!("{} has exited by itself", place.name);
                     }
                     nodes.start_again(index)?;
                 }
                 if let Err(reason) = self.admin.check_ready(index).await {
-                    reasons.push(format!("{} is not ready ({reason})", place.name));
+                    reasons.push(format!("{} is not ready ({reason:#})", place.name));
                 }
             }
             if reasons.is_empty() {
                 return Ok(());
             } else if begun.elapsed() > STEP_TIMEOUT {
-                return Err(format!("P10: after {} s, {}", STEP_TIMEOUT.as_secs(), reasons.join(", ")));
+                bail!("P10: after {} s, {}", STEP_TIMEOUT.as_secs(), reasons.join(", "));
             }
             sleep(LOOK_EACH).await;
         }

@@ -28,10 +28,10 @@ mod rehearsal;
 mod world;
 
 use admin::Admin;
+use anyhow::{Result, bail};
 use console::Consoles;
 use devices::Devices;
 use faults::Faults;
-use multibeam::Failure;
 use multibeam::local_cluster::{FEW_SHARDS, Layout, Nodes, begin};
 use multibeam_sim::draw::plain_plan;
 use multibeam_sim::history::Facts;
@@ -82,7 +82,7 @@ fn main() -> ExitCode {
     let layout = match layout.on_hosts(&settings(&plan())) {
         Ok(layout) => Arc::new(layout),
         Err(error) => {
-            println!("*** SKIPPED: the test needs hosts for its nodes: {error}");
+            println!("*** SKIPPED: the test needs hosts for its nodes: {error:#}");
             return ExitCode::SUCCESS;
         }
     };
@@ -96,10 +96,10 @@ fn main() -> ExitCode {
             println!("end-to-end fault test ok: {line}");
             ExitCode::SUCCESS
         }
-        Err(Failure::Usage(error) | Failure::Failed(error)) => {
+        Err(error) => {
             layout.keep();
             println!(
-                "end-to-end fault test FAILED (--seed {seed}): {error}\nlogs: {}",
+                "end-to-end fault test FAILED (--seed {seed}): {error:#}\nlogs: {}",
                 layout.folder.display()
             );
             ExitCode::FAILURE
@@ -108,7 +108,7 @@ fn main() -> ExitCode {
 }
 
 /// No further fault begins after `time`, except that each run has the first two.
-async fn run(layout: &Arc<Layout>, time: Duration, seed: u64) -> Result<String, Failure> {
+async fn run(layout: &Arc<Layout>, time: Duration, seed: u64) -> Result<String> {
     let mut nodes = Nodes::start(layout, false)?;
     begin(layout, &mut nodes, STEP_TIMEOUT).await?;
     let world = World::new(plan());
@@ -135,7 +135,7 @@ async fn run(layout: &Arc<Layout>, time: Duration, seed: u64) -> Result<String, 
     faults.wait_until_served(&mut nodes).await?;
     admin.check_health().await?;
     if let Some(failure) = oracles::check(&world.plan, &world.history(), &Facts::default()).first() {
-        return Err(format!("{}: {}", failure.oracle, failure.detail).into());
+        bail!("{}: {}", failure.oracle, failure.detail);
     }
     println!("{:5.1} s  all is checked", world.elapsed().as_secs_f64());
     Ok(format!("{}; {}; {}", world.summary(), devices.summary(), faults.summary()))

@@ -6,7 +6,7 @@
 use crate::admin::Admin;
 use crate::world::{LOOK_EACH, World};
 use crate::{NODES, STEP_TIMEOUT, native};
-use multibeam::Failure;
+use anyhow::{Context as _, Result, anyhow};
 use multibeam::local_cluster::{LINKS_BRIDGE, Layout, Nodes, begin};
 use multibeam_client::{Client, Config, Start, TcpConnector};
 use multibeam_random::Random;
@@ -122,7 +122,7 @@ struct RealEvent<'a> {
 }
 
 impl RealEvent<'_> {
-    async fn run(mut self) -> Result<Effect, Failure> {
+    async fn run(mut self) -> Result<Effect> {
         begin(self.layout, &mut self.nodes, STEP_TIMEOUT).await?;
         self.wait_until_healthy().await?;
         let publishers = self.start_publishers();
@@ -187,7 +187,7 @@ impl RealEvent<'_> {
         }
     }
 
-    async fn cause_event(&mut self) -> Result<(), String> {
+    async fn cause_event(&mut self) -> Result<()> {
         let event = self.world.plan.rehearsal.as_ref().unwrap().event;
         let node = self.worst_node().await?;
         let hit: Vec<usize> =
@@ -226,7 +226,7 @@ impl RealEvent<'_> {
     }
 
     /// Pulls the cables before it kills the nodes, so that no peer sees a connection close.
-    async fn reboot(&mut self, nodes: &[usize], loses_disk: bool) -> Result<(), String> {
+    async fn reboot(&mut self, nodes: &[usize], loses_disk: bool) -> Result<()> {
         let network = self.layout.network.as_ref().unwrap();
         nodes.iter().for_each(|node| self.nodes.send(*node, Signal::STOP));
         let rebooted = sleep(Duration::from_millis(REBOOT_MS));
@@ -251,9 +251,9 @@ impl RealEvent<'_> {
     }
 
     /// A node that leads a topic, and if possible the controller.
-    async fn worst_node(&self) -> Result<usize, String> {
+    async fn worst_node(&self) -> Result<usize> {
         let plan = &self.world.plan;
-        let classes = plan.settings.as_ref().unwrap().load()?.shard.classes;
+        let classes = plan.settings.as_ref().unwrap().load().map_err(|error| anyhow!(error))?.shard.classes;
         let partitions = plan.workload.topics.iter().map(|topic| classes.partition_of(topic));
         let partitions: Vec<Value> =
             partitions.map(|id| format!("{}/{}", id.class.0, id.index).into()).collect();
@@ -267,14 +267,14 @@ impl RealEvent<'_> {
                 leaders.push((status["role"] == "leader", node));
             }
         }
-        leaders.into_iter().max().map(|(_, node)| node).ok_or_else(|| "no topic has a leader".to_owned())
+        leaders.into_iter().max().map(|(_, node)| node).context("no topic has a leader")
     }
 
-    async fn status(&self, node: usize) -> Result<Value, String> {
+    async fn status(&self, node: usize) -> Result<Value> {
         Admin::new(self.layout).get(node, "/cluster").await?.json(self.layout.places[node].admin)
     }
 
-    async fn wait_until_healthy(&self) -> Result<(), String> {
+    async fn wait_until_healthy(&self) -> Result<()> {
         let admin = Admin::new(self.layout);
         let wait = async {
             for node in 0..NODES.into() {
@@ -285,11 +285,11 @@ impl RealEvent<'_> {
                 }
             }
         };
-        tokio::time::timeout(STEP_TIMEOUT, wait).await.map_err(|_| "the cluster is not healthy".to_owned())
+        tokio::time::timeout(STEP_TIMEOUT, wait).await.map_err(|_| anyhow!("the cluster is not healthy"))
     }
 
     /// Publishes to each topic, and waits until each subscription has got that message.
-    async fn read_last_messages(&self, publisher: &mut native::Publisher) -> Result<(), String> {
+    async fn read_last_messages(&self, publisher: &mut native::Publisher) -> Result<()> {
         let workload = &self.world.plan.workload;
         let start = self.world.history().len();
         for topic in 0..workload.topics.len() {

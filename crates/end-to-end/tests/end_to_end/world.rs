@@ -4,6 +4,7 @@
 //! its topics, in order and without a gap. The clients that see positions also write a history for the simulator's oracles.
 
 use crate::STEP_TIMEOUT;
+use anyhow::{Result, anyhow, bail};
 use multibeam::load::Stopwatch;
 use multibeam_sim::history::publish_of;
 use multibeam_sim::history::{Entry, PublishId, What};
@@ -63,20 +64,20 @@ impl World {
     }
 
     /// Waits until nothing is missing. Fails as soon as a client has seen a violation.
-    pub(crate) async fn wait_for(&self, missing: impl Fn() -> Option<String>) -> Result<(), String> {
+    pub(crate) async fn wait_for(&self, missing: impl Fn() -> Option<String>) -> Result<()> {
         let watch = Stopwatch::start();
         loop {
             self.check()?;
             let Some(missing) = missing() else { return Ok(()) };
             if watch.elapsed() > STEP_TIMEOUT {
-                return Err(format!("P10: after {} s, {missing}", STEP_TIMEOUT.as_secs()));
+                bail!("P10: after {} s, {missing}", STEP_TIMEOUT.as_secs());
             }
             tokio::time::sleep(LOOK_EACH).await;
         }
     }
 
-    pub(crate) fn check(&self) -> Result<(), String> {
-        self.state.borrow().failure.clone().map_or(Ok(()), Err)
+    pub(crate) fn check(&self) -> Result<()> {
+        self.state.borrow().failure.clone().map_or(Ok(()), |failure| Err(anyhow!(failure)))
     }
 
     pub(crate) fn fail(&self, failure: String) {
@@ -150,7 +151,7 @@ impl World {
     pub(crate) fn handle_message(&self, reader: usize, topic: &str, body: &[u8]) {
         let result = self.state.borrow_mut().receive(reader, topic, body);
         if let Err(violation) = result {
-            self.fail_reader(reader, &violation);
+            self.fail_reader(reader, &violation.to_string());
         }
     }
 
@@ -185,22 +186,22 @@ impl World {
 }
 
 impl State {
-    fn receive(&mut self, reader: usize, topic: &str, body: &[u8]) -> Result<(), String> {
+    fn receive(&mut self, reader: usize, topic: &str, body: &[u8]) -> Result<()> {
         let reader = &mut self.readers[reader];
         let Some(publish) = publish_of(body).filter(|_| matches(&reader.filter, topic)) else {
-            return Err(format!("received {:?} on {topic}", String::from_utf8_lossy(body)));
+            bail!("received {:?} on {topic}", String::from_utf8_lossy(body));
         };
         if !reader.received.insert(publish) {
             self.repeated += 1;
             return match reader.promise {
-                Promise::ExactlyOnce => Err(format!("received {publish:?} twice")),
+                Promise::ExactlyOnce => Err(anyhow!("received {publish:?} twice")),
                 Promise::AtLeastOnce => Ok(()),
             };
         }
         reader.awaited.remove(&publish);
         match reader.newest.insert((topic.to_owned(), publish.publisher), publish.number) {
             Some(newest) if newest > publish.number => {
-                Err(format!("first received {publish:?} on {topic} after number {newest}"))
+                Err(anyhow!("first received {publish:?} on {topic} after number {newest}"))
             }
             Some(_) | None => Ok(()),
         }

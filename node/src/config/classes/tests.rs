@@ -22,7 +22,8 @@ fn time_for_bursts_is_inherited_unless_the_class_conflates() {
 #[test]
 fn all_keys_of_a_class_are_applied() {
     let text = "[[class]]\npattern = 'chat.{room}.>'\npartitions = 3\noverflow = 'disconnect'\n\
-                retain_messages = 4\nretain_bytes = 5\nretain_seconds = 6\nburst_seconds = 7\non_connect = false\nclients_publish = false\n\
+                retain_messages = 4\nretain_bytes = 5\nretain_seconds = 6\nburst_seconds = 7\non_connect = \
+                false\nclients_publish = false\n\
                 hide_sender = true\nreplicas = 5\nmin_in_sync = 4\n\
                 [[class]]\npattern = '$notice.>'\non_connect = false\n\
                 [[class]]\npattern = 'news'\npartitions = 1\noverflow = 'conflate'\n\
@@ -61,7 +62,8 @@ fn missing_keys_of_a_new_pattern_are_taken_from_the_catch_all() {
     let found = classes("[[class]]\npattern = 'a.*'\nretain_messages = 7\n").remove(0);
     assert_eq!(found.retain, Retention { messages: 7, ..catch_all().retain });
     // A redefined catch-all counts even if it stands further down.
-    let text = "[[class]]\npattern = 'a.*'\nretain_bytes = 8\n[[class]]\npattern = 'b.*'\nretain_seconds = 'none'\n\
+    let text = "[[class]]\npattern = 'a.*'\nretain_bytes = 8\n[[class]]\npattern = \
+        'b.*'\nretain_seconds = 'none'\n\
                 [[class]]\npattern = '>'\noverflow = 'conflate'\nretain_seconds = 9\n\
                 on_connect = true\n[[class]]\npattern = '$notice.>'\non_connect = false";
     let found = classes(text);

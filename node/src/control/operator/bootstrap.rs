@@ -218,12 +218,11 @@ mod tests {
     use tokio::task::LocalSet;
 
     /// Runs `test` with a node that is the only initial voter and has no cluster yet.
-    fn with_node(name: &str, test: impl AsyncFnOnce(&Operator<OsPlatform>)) {
-        let dir = std::env::temp_dir().join(format!("multibeam-{name}-{}", std::process::id()));
-        let _ = std::fs::remove_dir_all(&dir);
+    fn with_node(test: impl AsyncFnOnce(&Operator<OsPlatform>)) {
+        let dir = tempfile::tempdir().unwrap();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         LocalSet::new().block_on(&runtime, async {
-            let platform = OsPlatform::open(&dir).unwrap();
+            let platform = OsPlatform::open(dir.path()).unwrap();
             let address = "127.0.0.1:7401".to_owned();
             let settings = ClusterSettings {
                 listen: Some(address.parse().unwrap()),
@@ -234,7 +233,7 @@ mod tests {
             let addresses = Addresses { links: address, clients: "127.0.0.1:7400".to_owned() };
             let (data_links, _new_links) = data_links();
             let (control, _requests, _from_shards) = crate::control::runtime::control();
-            let config = NodeConfig { cluster: settings, ..NodeConfig::with_data_dir(dir.clone()) };
+            let config = NodeConfig { cluster: settings, ..NodeConfig::with_data_dir(dir.path().to_owned()) };
             let certificates = Certificates::load(&config, platform.certificate_clock()).unwrap();
             let (current, _) = Current::cell(config, Default::default());
             let threads = OtherThreads {
@@ -253,12 +252,11 @@ mod tests {
             test(cluster.operator()).await;
             cluster.shutdown().await;
         });
-        std::fs::remove_dir_all(&dir).unwrap();
     }
 
     #[test]
     fn interrupted_bootstrap_is_completed_by_repeating_it() {
-        with_node("bootstrap", async |operator| {
+        with_node(async |operator| {
             let id = ClusterId(9);
             identity::store_cluster(&operator.base.store, id, Some(&[operator.base.own().disk])).unwrap();
             operator.base.joined(id);
@@ -272,7 +270,7 @@ mod tests {
 
     #[test]
     fn interrupted_recovery_is_completed_at_the_next_start() {
-        with_node("recovery", async |operator| {
+        with_node(async |operator| {
             let store = &operator.base.store;
             let mut metadata = ClusterMetadata::default();
             metadata.apply(&Batch { if_epoch: None, ops: vec![Op::SetClasses { classes: built_in() }] });

@@ -17,7 +17,7 @@ use std::time::Duration;
 const ELECTED_MAX: Duration = Duration::from_secs(8);
 
 /// What the operator has asked for.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RecoverOptions {
     /// Only report what would happen.

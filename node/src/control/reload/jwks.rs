@@ -29,7 +29,11 @@ impl<P: Platform> Reloader<P> {
                 self.base.platform.sleep(CHECK_INTERVAL).await;
                 continue;
             };
-            let fetched = self.base.platform.run_blocking("jwks", move || jwks.refresh()).await;
+            let fetched = self
+                .base
+                .platform
+                .run_blocking("jwks", move || jwks.refresh().map_err(|error| error.to_string()))
+                .await;
             match fetched.map_err(|error| error.to_string()).flatten() {
                 Ok(_) if std::mem::take(&mut has_failed) => {
                     tracing::info!("the identity provider is reachable again")

@@ -129,7 +129,11 @@ impl Calls {
         let is_spread = !caller.is_limited && matches!(call.request, CallRequest::Publish { .. });
         let shard = if is_spread { self.shard_for(&caller.slot.id()) } else { self.shard_for(&caller.user) };
         let (result, charge) = self.run(shard, call, Some(charge)).await.ok_or_else(|| {
-            Problem::refused(ErrorCode::Deadline, "this node did not finish the request in time and may be overloaded; try again, or check /healthz")
+            Problem::refused(
+                ErrorCode::Deadline,
+                "this node did not finish the request in time and may be overloaded; try \
+                 again, or check /healthz",
+            )
         })?;
         Ok((result, charge.expect("the charge returns with the result")))
     }
@@ -243,7 +247,7 @@ impl CallTask {
                 return;
             }
             let is_awaited =
-                |queued: &Queued| queued.pending.reply.as_ref().is_some_and(|it| !it.is_closed());
+                |queued: &Queued| queued.pending.reply.as_ref().is_some_and(|reply| !reply.is_closed());
             let next = self.unsent[shard].pop_front().filter(is_awaited);
             if let Some(Queued { call, pending, .. }) = next {
                 self.sent += 1;

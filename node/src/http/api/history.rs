@@ -34,6 +34,7 @@ pub(super) struct Options {
     limit: Option<u32>,
 }
 
+/// `GET /v1/history`: answers with one page of messages and gaps, and the cursor for the next page.
 pub(super) async fn history(
     State(admin): State<Admin>,
     caller: Caller,
@@ -56,6 +57,7 @@ pub(super) struct CursorOptions {
     topic: String,
 }
 
+/// `GET /v1/cursor`: answers with the cursor after the newest message of a topic or filter.
 pub(super) async fn current_cursor(
     State(admin): State<Admin>,
     caller: Caller,
@@ -114,7 +116,8 @@ impl Options {
             (None, None, None, Some(_)) => Ok(HistoryRange::Newest),
             (None, None, Some(before), _) => cursor(before).map(HistoryRange::Before),
             (Some(_), Some(_), ..) => Err(Problem::malformed(
-                "the parameters after and since can't be combined; use since for the first page, and after for the next ones",
+                "the parameters after and since can't be combined; use since for the first page, and \
+                 after for the next ones",
             )),
             _ => Err(Problem::malformed(
                 "after and since read forwards, but last and before read backwards; choose one direction",
@@ -126,7 +129,8 @@ impl Options {
         let (name, limit) = match (self.last, self.limit) {
             (Some(_), Some(_)) => {
                 return Err(Problem::malformed(
-                    "the parameters last and limit can't be combined, because both set the page size; use only one of them",
+                    "the parameters last and limit can't be combined, because both set the page size; \
+                     use only one of them",
                 ));
             }
             (Some(last), None) => ("last", last),

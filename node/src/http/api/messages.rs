@@ -8,7 +8,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use multibeam_proto::CallMessage;
 use multibeam_wire::limits::{DEDUP_WINDOW, KEYS_MAX, TOPIC_BYTES_MAX};
-use multibeam_wire::{ErrorCode, Headers, TopicName, fill_template};
+use multibeam_wire::{ErrorCode, Headers, TemplateError, TopicName, fill_template};
 use serde::de::{Error, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use smallvec::{SmallVec, smallvec};
@@ -163,19 +163,26 @@ impl Options {
     }
 }
 
-fn check_keys(template: &str, keys: &[String]) -> Result<(), String> {
+/// Why the keys of a message do not give a list of topics.
+#[derive(Debug, thiserror::Error)]
+enum KeysError {
+    #[error("the field keys must list 1 to {KEYS_MAX} keys; omit it to publish to a single topic")]
+    Count,
+    #[error("the topic is too long; the limit is {TOPIC_BYTES_MAX} bytes")]
+    TemplateTooLong,
+    #[error(transparent)]
+    Template(TemplateError),
+}
+
+fn check_keys(template: &str, keys: &[String]) -> Result<(), KeysError> {
     if !(1..=KEYS_MAX).contains(&keys.len()) {
-        return Err(format!(
-            "the field keys must list 1 to {KEYS_MAX} keys; omit it to publish to a single topic"
-        ));
+        return Err(KeysError::Count);
     }
     if template.len() > TOPIC_BYTES_MAX {
-        return Err(format!("the topic is too long; the limit is {TOPIC_BYTES_MAX} bytes"));
+        return Err(KeysError::TemplateTooLong);
     }
     let mut topic = String::new();
-    keys.iter()
-        .try_for_each(|key| fill_template(template, key, &mut topic))
-        .map_err(|error| error.to_string())
+    keys.iter().try_for_each(|key| fill_template(template, key, &mut topic)).map_err(KeysError::Template)
 }
 
 fn cut(topic: &str) -> &str {
@@ -283,7 +290,9 @@ mod tests {
     #[test]
     fn json_of_other_languages_is_accepted() {
         for headers in [json!(null), json!([])] {
-            let message = json!({"topic": "user.*.msg", "text": "", "keys": [42, "a"], "headers": headers, "last_value": null});
+            let message = json!({
+                "topic": "user.*.msg", "text": "", "keys": [42, "a"], "headers": headers, "last_value": null,
+            });
             let Checked { topics, message } =
                 batch(json!({ "messages": [message] }).to_string().as_bytes()).unwrap().remove(0);
             assert!(message.is_ok());
@@ -297,7 +306,8 @@ mod tests {
         let request = json!({"messages": [{"topic": topic, "text": "", "keys": vec!["k"; KEYS_MAX]}]});
         let Checked { topics, message } = batch(request.to_string().as_bytes()).unwrap().remove(0);
         assert_eq!(message.unwrap_err().body.code.unwrap().name, "KEYS_INVALID");
-        assert!(topics.len() == KEYS_MAX && topics.iter().all(|topic| topic.len() == TOPIC_BYTES_MAX));
+        assert_eq!(topics.len(), KEYS_MAX);
+        assert!(topics.iter().all(|topic| topic.len() == TOPIC_BYTES_MAX));
     }
 
     #[test]
@@ -311,7 +321,8 @@ mod tests {
             (json!({ "x".repeat(100_000): 1 }), "unknown field"),
         ] {
             let error = batch(request.to_string().as_bytes()).err().unwrap().body.error;
-            assert!(error.contains(part) && error.len() <= 1024, "{error}");
+            assert!(error.contains(part), "{error}");
+            assert!(error.len() <= 1024, "{error}");
         }
     }
 }

@@ -3,6 +3,7 @@
 use super::super::Admin;
 use super::super::caller::Caller;
 use super::super::problem::Problem;
+use super::super::types::{Presence, PresenceRequest, PresentSubscriber, PresentUser, sorted_json};
 use super::super::why::hex;
 use super::{query, respond_json};
 use crate::control::{ClusterAnswer, Request};
@@ -13,8 +14,6 @@ use axum::response::Response;
 use multibeam_proto::{LISTED_MAX, Query, QueryResult, Replica, Subscriber};
 use multibeam_token::{Action, Manage};
 use multibeam_wire::{ErrorCode, PRESENCE_PREFIX, TopicName};
-use serde::Deserialize;
-use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -23,19 +22,13 @@ const LISTED_DEFAULT: usize = 100;
 /// The charge for each subscriber that may be listed.
 const LISTED_BYTES: usize = 2048;
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(super) struct Options {
-    topic: String,
-    limit: Option<usize>,
-}
-
+/// Answers with a [`Presence`]. The caller needs the right to monitor, or to subscribe to the presence events of the topic.
 pub(super) async fn presence(
     State(admin): State<Admin>,
     caller: Caller,
-    options: Result<UrlQuery<Options>, QueryRejection>,
+    options: Result<UrlQuery<PresenceRequest>, QueryRejection>,
 ) -> Result<Response, Problem> {
-    let Options { topic, limit } = query(options)?;
+    let PresenceRequest { topic, limit } = query(options)?;
     TopicName::check(&topic).map_err(|error| Problem::refused(ErrorCode::TopicInvalid, error))?;
     let listed = Some(limit.unwrap_or(LISTED_DEFAULT)).filter(|limit| *limit <= LISTED_MAX);
     let listed = listed.ok_or_else(|| {
@@ -59,20 +52,28 @@ pub(super) async fn presence(
     let Some(QueryResult::Presence { count, subscribers }) = result else {
         return Err(Problem::no_node_answered());
     };
-    let with_node = |(node, subscriber): (Replica, Subscriber)| {
-        let mut value = subscriber.to_json();
-        value["node"] = node.label().into();
-        value
-    };
-    let subscribers: Vec<Value> = subscribers.into_iter().map(with_node).collect();
-    let user =
-        |it: &Value| Some((it["sub"].as_str()?.to_owned(), json!({ "sub": it["sub"], "info": it["info"] })));
-    let users: Value =
-        subscribers.iter().filter_map(user).collect::<BTreeMap<_, _>>().into_values().collect();
-    let silent: Value = silent.into_iter().map(hex).collect();
-    respond_json(
-        StatusCode::OK,
-        &json!({ "count": count, "users": users, "subscribers": subscribers, "silent_nodes": silent }),
-        charge,
-    )
+    let subscribers: Vec<_> = subscribers.into_iter().map(describe).collect();
+    let users = users_among(&subscribers);
+    let presence =
+        Presence { count, users, subscribers, silent_nodes: silent.into_iter().map(hex).collect() };
+    respond_json(StatusCode::OK, &sorted_json(&presence), charge)
+}
+
+fn describe((node, subscriber): (Replica, Subscriber)) -> PresentSubscriber {
+    PresentSubscriber {
+        id: format!("{:016x}", subscriber.id),
+        client: subscriber.client.to_string(),
+        sub: subscriber.subject,
+        info: subscriber.info.and_then(|info| serde_json::from_str(&info).ok()),
+        node: node.label(),
+    }
+}
+
+/// One entry for each subject, with the `info` of the last of its subscribers.
+fn users_among(subscribers: &[PresentSubscriber]) -> Vec<PresentUser> {
+    let infos: BTreeMap<_, _> = subscribers
+        .iter()
+        .filter_map(|subscriber| Some((subscriber.sub.as_ref()?, &subscriber.info)))
+        .collect();
+    infos.into_iter().map(|(sub, info)| PresentUser { sub: sub.clone(), info: info.clone() }).collect()
 }

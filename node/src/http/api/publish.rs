@@ -58,7 +58,7 @@ pub(super) fn encoded_topic(uri: &Uri) -> Option<&str> {
     uri.path().strip_prefix("/v1/publish/").filter(|topic| !topic.is_empty() && !topic.contains('/'))
 }
 
-/// Answers a request whose path has an [`encoded_topic`].
+/// `POST /v1/publish/{topic}`: stores the body as one message, and answers with its receipt. The path has an [`encoded_topic`].
 pub(super) async fn one(admin: &Admin, peer: &Peer, request: Request<Incoming>) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
     if parts.method != Method::POST {
@@ -98,6 +98,7 @@ fn idempotency_key(headers: &HeaderMap) -> Result<Option<Vec<u8>>, Problem> {
     }
 }
 
+/// `POST /v1/publish`: answers with a receipt or an error for each topic of a batch. The status is 207 unless all are stored.
 pub(super) async fn many(
     State(admin): State<Admin>,
     caller: Result<Caller, Problem>,
@@ -143,7 +144,8 @@ fn too_large(admin: &Admin, caller: &Caller, topic: Option<&str>, bytes: usize, 
     let what = topic
         .map_or_else(|| "the batch".to_owned(), |topic| format!("the message for the topic {topic:.255}"));
     let error = format!(
-        "{what} is too large: it has at least {bytes} bytes, but limits.message_bytes_max allows only {bytes_max}"
+        "{what} is too large: it has at least {bytes} bytes, but limits.message_bytes_max \
+         allows only {bytes_max}"
     );
     admin.log_refusal(caller.address, Problem::refused(ErrorCode::BodyTooLong, error))
 }
@@ -233,7 +235,7 @@ async fn store(
 ) -> Result<(Vec<Outcome>, Charge), Problem> {
     // The answer is charged first, because it can't be refused once the messages are stored. An error may quote the topic again.
     let answer_bytes =
-        checked.iter().flat_map(|it| &it.topics).map(|topic| OUTCOME_BYTES + 8 * topic.len()).sum();
+        checked.iter().flat_map(|message| &message.topics).map(|topic| OUTCOME_BYTES + 8 * topic.len()).sum();
     let has_key = key.is_some();
     charge.add(answer_bytes).map_err(unsent(has_key))?;
     let mut messages = Vec::with_capacity(checked.len());
@@ -291,13 +293,17 @@ async fn store(
 const fn sentence_with_key(code: ErrorCode) -> &'static str {
     match code {
         ErrorCode::NumberReused => {
-            "This Idempotency-Key was already used for a different message. Use a new key for each new request."
+            "This Idempotency-Key was already used for a different message. Use a new key \
+             for each new request."
         }
         ErrorCode::NumberPassed => {
-            "A later message of a request with this Idempotency-Key is already stored, so this message can't be stored with that key. Publish it in a new request with a new key."
+            "A later message of a request with this Idempotency-Key is already stored, so this message can't \
+             be stored with that key. Publish it in a new request with a new key."
         }
         ErrorCode::DedupExpired => {
-            "The partition can't tell whether this message is stored, because it has forgotten some idempotency keys. Send the request again with the same key, which causes a duplicate only if this key is among them."
+            "The partition can't tell whether this message is stored, because it has forgotten some \
+             idempotency keys. Send the request again with the same key, which causes a duplicate only if \
+             this key is among them."
         }
         _ => code.sentence(),
     }

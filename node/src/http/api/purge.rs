@@ -2,6 +2,7 @@
 
 use super::super::caller::Caller;
 use super::super::problem::Problem;
+use super::super::types::PurgeRequest;
 use super::super::{Admin, json, operator, read_json};
 use axum::body::Body;
 use axum::extract::State;
@@ -11,23 +12,17 @@ use multibeam_proto::{CallMessage, NOTICE_PATTERN};
 use multibeam_token::{Action, Manage};
 use multibeam_wire::limits::TOPIC_BYTES_MAX;
 use multibeam_wire::{ErrorCode, TopicFilter, TopicName};
-use serde::Deserialize;
 
 /// JSON may use six bytes for each byte of a text.
 const BODY_BYTES_MAX: usize = 8 * TOPIC_BYTES_MAX;
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Fields {
-    topic: String,
-}
-
+/// Answers with the receipt of the empty message that takes the place of the purged ones.
 pub(super) async fn purge(
     State(admin): State<Admin>,
     caller: Caller,
     body: Body,
 ) -> Result<Response, Problem> {
-    let Some(Fields { topic }) = read_json(body, BODY_BYTES_MAX).await else {
+    let Some(PurgeRequest { topic }) = read_json(body, BODY_BYTES_MAX).await else {
         return Err(Problem::malformed(r#"expected a body such as {"topic": "user.42.msg"}"#));
     };
     TopicName::check(&topic).map_err(|error| Problem::refused(ErrorCode::TopicInvalid, error))?;

@@ -2,7 +2,8 @@
 
 use super::super::caller::Caller;
 use super::super::problem::Problem;
-use super::super::{Admin, json, read_json};
+use super::super::types::{Disconnected, RevokeRequest, Unsubscribed};
+use super::super::{Admin, ok, read_json};
 use crate::control::{Request, RevokeError};
 use axum::body::Body;
 use axum::extract::State;
@@ -11,22 +12,12 @@ use axum::response::Response;
 use multibeam_token::{SUBJECT_BYTES_MAX, subject_of};
 use multibeam_wire::limits::TOPIC_BYTES_MAX;
 use multibeam_wire::{ErrorCode, TopicFilter};
-use serde::Deserialize;
-use serde_json::{Value, json};
 use smol_str::SmolStr;
 
 /// JSON may use six bytes for each byte of a text.
 const BODY_BYTES_MAX: usize = 8 * (SUBJECT_BYTES_MAX + TOPIC_BYTES_MAX);
 
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Fields {
-    sub: Value,
-    topic: Option<SmolStr>,
-    /// Seconds since 1970, like `iat`.
-    issued_up_to: Option<u64>,
-}
-
+/// `POST /v1/disconnect`: revokes the tokens of a subject, and answers with [`Disconnected`] once the cluster has agreed.
 pub(super) async fn disconnect(
     State(admin): State<Admin>,
     caller: Caller,
@@ -34,9 +25,10 @@ pub(super) async fn disconnect(
 ) -> Result<Response, Problem> {
     let Some((sub, None, issued_up_to)) = read(body).await else { return Err(malformed(r#"{"sub": "42"}"#)) };
     let issued_up_to = revoke(&admin, &caller, &sub, None, issued_up_to).await?;
-    Ok(json(StatusCode::OK, &json!({ "sub": sub, "issued_up_to": issued_up_to })))
+    Ok(ok(&Disconnected { sub, issued_up_to }))
 }
 
+/// `POST /v1/unsubscribe`: revokes them for some topics, waits until the nodes enforce that, and answers with [`Unsubscribed`].
 pub(super) async fn unsubscribe(
     State(admin): State<Admin>,
     caller: Caller,
@@ -48,20 +40,19 @@ pub(super) async fn unsubscribe(
     TopicFilter::check(&topic).map_err(|error| Problem::refused(ErrorCode::FilterInvalid, error))?;
     let issued_up_to = revoke(&admin, &caller, &sub, Some(topic.clone()), issued_up_to).await?;
     let confirmed = admin.cluster.ask(Request::AwaitEnforcement).await.unwrap_or(false);
-    Ok(json(
-        StatusCode::OK,
-        &json!({ "sub": sub, "topic": topic, "issued_up_to": issued_up_to, "confirmed": confirmed }),
-    ))
+    Ok(ok(&Unsubscribed { sub, topic, issued_up_to, confirmed }))
 }
 
+/// Returns the subject, the topic and `issued_up_to` of a [`RevokeRequest`], or `None` if it is malformed.
 async fn read(body: Body) -> Option<(String, Option<SmolStr>, Option<u64>)> {
-    let Fields { sub, topic, issued_up_to } = read_json(body, BODY_BYTES_MAX).await?;
+    let RevokeRequest { sub, topic, issued_up_to } = read_json(body, BODY_BYTES_MAX).await?;
     Some((subject_of(sub).filter(|sub| (1..=SUBJECT_BYTES_MAX).contains(&sub.len()))?, topic, issued_up_to))
 }
 
 fn malformed(example: &str) -> Problem {
     Problem::malformed(format!(
-        r#"expected a body such as {example}; "sub" must be 1 to {SUBJECT_BYTES_MAX} bytes long, and the optional "issued_up_to" is a Unix time in whole seconds"#
+        "expected a body such as {example}; \"sub\" must be 1 to {SUBJECT_BYTES_MAX} bytes long, and the \
+         optional \"issued_up_to\" is a Unix time in whole seconds"
     ))
 }
 

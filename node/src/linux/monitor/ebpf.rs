@@ -73,20 +73,25 @@ fn boot_ns() -> u64 {
     (time.tv_sec * 1_000_000_000 + time.tv_nsec).cast_unsigned()
 }
 
+/// Why connections can't be tracked by eBPF.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum EbpfError {
+    #[error("the process lacks CAP_BPF and CAP_PERFMON")]
+    NoCapabilities,
+    #[error("{}", innermost_cause(.0.as_ref()))]
+    Load(Box<dyn Error>),
+}
+
+/// The first line of the last error in a chain of sources.
+fn innermost_cause(error: &dyn Error) -> String {
+    let causes = std::iter::successors(Some(error), |error| (*error).source());
+    let innermost = causes.last().unwrap_or(error).to_string();
+    innermost.lines().next().unwrap_or_default().to_owned()
+}
+
 impl Ebpf {
-    /// An error is the innermost cause, on one line.
-    pub(super) fn load(listening: &[SocketAddr], connections_max: u32) -> Result<Self, String> {
-        Self::attach(listening, connections_max).map_err(|error| {
-            let causes = std::iter::successors(Some(&*error), |error: &&dyn Error| (*error).source());
-            causes
-                .last()
-                .map(ToString::to_string)
-                .unwrap_or_default()
-                .lines()
-                .next()
-                .unwrap_or_default()
-                .to_owned()
-        })
+    pub(super) fn load(listening: &[SocketAddr], connections_max: u32) -> Result<Self, EbpfError> {
+        Self::attach(listening, connections_max).map_err(EbpfError::Load)
     }
 
     fn attach(listening: &[SocketAddr], connections_max: u32) -> Result<Self, Box<dyn Error>> {

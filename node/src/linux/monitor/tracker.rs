@@ -4,7 +4,7 @@
 //! reads the whole table, as often as its share of a core allows. It finds zero windows and leaks, and all other
 //! troubles if eBPF is not available.
 
-use super::ebpf::{Ebpf, KernelCounts};
+use super::ebpf::{Ebpf, EbpfError, KernelCounts};
 use super::sock_diag::{self, Socket};
 use super::{MonitorSetup, lock};
 use crate::config::NodeConfig;
@@ -229,8 +229,8 @@ impl Task {
         let connections = files.min((config.limits.connections_max * config.shards) as u64);
         // Also for those that wait to be accepted, or that the kernel is still closing.
         let entries = u32::try_from(connections + connections / 4 + 1024).unwrap_or(u32::MAX);
-        let lacking = || Err("the process lacks CAP_BPF and CAP_PERFMON".to_owned());
-        match if may { Ebpf::load(&self.tracker.listening, entries) } else { lacking() } {
+        match if may { Ebpf::load(&self.tracker.listening, entries) } else { Err(EbpfError::NoCapabilities) }
+        {
             Ok(ebpf) => {
                 *lock(&self.tracker.ebpf) = Some(ebpf);
                 // Parsing the kernel's type information has taken tens of megabytes.
@@ -240,7 +240,7 @@ impl Task {
             }
             Err(reason) => {
                 tracing::info!(
-                    reason,
+                    reason = reason.to_string(),
                     "tracking connections by sock_diag because eBPF is unavailable; stuck connections are \
                      detected later, and lifetimes are not measured"
                 );

@@ -232,37 +232,32 @@ fn named(act: &str, path: &Path, error: &io::Error) -> io::Error {
 mod tests {
     use super::*;
 
-    fn scratch(name: &str) -> PathBuf {
-        let path = std::env::temp_dir().join(format!("multibeam-{name}-{}", std::process::id()));
-        let _ = std::fs::remove_dir_all(&path);
-        path
-    }
-
     #[test]
     fn data_directory_is_locked() {
-        let path = scratch("lock");
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("data");
         let first = DataDir::open(&path).unwrap();
         let error = DataDir::open(&path).unwrap_err().to_string();
         assert!(error.contains("another node uses") && error.contains(path.to_str().unwrap()), "{error}");
         drop(first);
         DataDir::open(&path).unwrap();
-        std::fs::remove_dir_all(&path).unwrap();
     }
 
     #[test]
     fn file_in_use_stays_locked_without_the_lock_file() {
-        let path = scratch("lock-deleted");
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("data");
         let disk = DataDir::open(&path).unwrap().open_disk("messages").unwrap();
         disk.keep().unwrap();
         std::fs::remove_file(path.join(LOCK_FILE)).unwrap();
         let error = DataDir::open(&path).unwrap().open_disk("messages").unwrap_err().to_string();
         assert!(error.contains("another node uses it"), "{error}");
-        std::fs::remove_dir_all(&path).unwrap();
     }
 
     #[test]
     fn disk_file_is_discarded_unless_kept() {
-        let path = scratch("kept");
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("data");
         let dir = DataDir::open(&path).unwrap();
         let open = || dir.open_disk("consensus").unwrap();
         open().set_len(7).unwrap();
@@ -275,12 +270,12 @@ mod tests {
         drop(disk);
         assert_eq!(open().len().unwrap(), 4);
         assert!(!path.join("consensus.new").exists());
-        std::fs::remove_dir_all(&path).unwrap();
     }
 
     #[test]
     fn job_that_waits_for_the_disk_does_not_block_the_caller() {
-        let path = scratch("writer");
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("data");
         let disk = DataDir::open(&path).unwrap().open_disk("consensus").unwrap();
         let (release, released) = std::sync::mpsc::channel::<()>();
         let (done, results) = std::sync::mpsc::channel();
@@ -293,18 +288,17 @@ mod tests {
         assert!(DataDir::open(&path).is_err(), "the file is still in use");
         release.send(()).unwrap();
         assert_eq!(results.iter().collect::<Vec<_>>(), [1, 2]);
-        std::fs::remove_dir_all(&path).unwrap();
     }
 
     #[test]
     fn errors_name_the_file() {
-        let path = scratch("names");
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("data");
         let dir = DataDir::open(&path).unwrap();
         std::fs::create_dir(path.join("consensus")).unwrap();
         let error = dir.open_disk("consensus").unwrap_err().to_string();
         assert!(error.contains(path.join("consensus").to_str().unwrap()), "{error}");
         let error = DataDir::open(&path.join("lock")).unwrap_err().to_string();
         assert!(error.contains("--data-dir"), "{error}");
-        std::fs::remove_dir_all(&path).unwrap();
     }
 }

@@ -33,6 +33,14 @@ pub const CONNECTIONS_FEW: usize = 10_000;
 
 const REMEDY: &str = "raise the limit of open files (ulimit -n, or LimitNOFILE= in the systemd unit)";
 
+/// The limit of open files leaves no socket for clients.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("this process may open {limit} files, and the node needs at least {least}; {REMEDY}")]
+pub struct TooFewDescriptors {
+    limit: usize,
+    least: usize,
+}
+
 /// Raises the limit of open files as far as this process may, and returns it. The usual soft limit of 1,024 is meant for
 /// programs that use `select`.
 pub fn raise_descriptor_limit() -> usize {
@@ -69,14 +77,12 @@ pub fn connections_fitting(limit: usize, config: &NodeConfig) -> usize {
 ///
 /// # Errors
 /// Too few for a node.
-pub(super) fn sockets_per_shard(limit: usize, config: &NodeConfig) -> Result<usize, String> {
+pub(super) fn sockets_per_shard(limit: usize, config: &NodeConfig) -> Result<usize, TooFewDescriptors> {
     let reserved = reserved(limit, config);
     let sockets = limit.saturating_sub(reserved) / config.shards;
     if sockets < SOCKETS_MIN {
         let least = reserved + SOCKETS_MIN * config.shards;
-        return Err(format!(
-            "this process may open {limit} files, and the node needs at least {least}; {REMEDY}"
-        ));
+        return Err(TooFewDescriptors { limit, least });
     }
     let fitting = config.limits.clone().within(sockets);
     let connections_max = fitting.connections_max * config.shards;
@@ -117,7 +123,7 @@ mod tests {
         member.cluster.listen = Some("127.0.0.1:7401".parse().unwrap());
         assert_eq!(sockets_per_shard(1024, &member), Ok((1024 - 106 - 664) / 2));
         assert_eq!(sockets_per_shard(110, &config(2)), Ok(2));
-        let error = sockets_per_shard(109, &config(2)).unwrap_err();
+        let error = sockets_per_shard(109, &config(2)).unwrap_err().to_string();
         assert!(
             error.contains("109 files") && error.contains("at least 110") && error.contains("ulimit -n"),
             "{error}"

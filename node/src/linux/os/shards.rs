@@ -4,7 +4,7 @@ use super::mailbox::{Mailboxes, RingMailbox};
 use crate::linux::clock::Clock;
 use crate::linux::epoll::{EpollIo, EpollKernel, ShardSockets, defer_accept, drive_epoll, listen_shards};
 use crate::linux::monitor::{Profile, Sampler};
-use crate::platform::{ShardsSetup, Started};
+use crate::platform::{ShardError, ShardsSetup, Started};
 use crate::shard::event_loop::Loop;
 use std::any::Any;
 use std::io;
@@ -20,12 +20,12 @@ type Kernel = EpollKernel<RingMailbox>;
 /// Completes when every shard has ended, or as soon as one has failed.
 #[derive(Debug)]
 pub struct ShardsEnded {
-    results: mpsc::Receiver<Result<(), String>>,
+    results: mpsc::Receiver<Result<(), ShardError>>,
     running: usize,
 }
 
 impl Future for ShardsEnded {
-    type Output = Result<(), String>;
+    type Output = Result<(), ShardError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         while self.running > 0 {
@@ -33,7 +33,7 @@ impl Future for ShardsEnded {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(Some(Ok(()))) => self.running -= 1,
                 Poll::Ready(Some(Err(error))) => return Poll::Ready(Err(error)),
-                Poll::Ready(None) => return Poll::Ready(Err("a shard ended without a result".to_owned())),
+                Poll::Ready(None) => return Poll::Ready(Err(ShardError::NoResult)),
             }
         }
         Poll::Ready(Ok(()))
@@ -87,11 +87,13 @@ where
             // Unwind safe: the loop is dropped here and not used again.
             let end = match catch_unwind(AssertUnwindSafe(shard)) {
                 Ok(Ok(())) => Ok(()),
-                Ok(Err(error)) => Err(format!("shard {index} failed: {error}")),
-                Err(panic) => Err(format!("shard {index} panicked: {}", panic_text(panic.as_ref()))),
+                Ok(Err(error)) => Err(ShardError::Failed { index, error }),
+                Err(panic) => {
+                    Err(ShardError::Panicked { index, message: panic_text(panic.as_ref()).to_owned() })
+                }
             };
             if let Err(error) = &end {
-                tracing::warn!(shard = index, error, "shard failed");
+                tracing::warn!(shard = index, error = error.to_string(), "shard failed");
             }
             let _ = result.try_send(end);
         })?;
@@ -131,7 +133,7 @@ mod tests {
         let started = start(clock, &Arc::new(Profile::new(clock)), &setup, usize::MAX, make)
             .expect("the system has descriptors");
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
-        let error = runtime.block_on(started.ended).expect_err("both have panicked");
+        let error = runtime.block_on(started.ended).expect_err("both have panicked").to_string();
         assert!(
             ["shard 0 panicked: injected in 0", "shard 1 panicked: injected in 1"].contains(&&*error),
             "{error}"

@@ -3,6 +3,7 @@
 
 use super::device::Device;
 use crate::progress::Progress;
+use anyhow::{Result, anyhow, bail};
 use multibeam::load::Stopwatch;
 use multibeam_wire::mqtt::Qos;
 use multibeam_wire::{
@@ -167,13 +168,13 @@ pub(super) struct Crowd {
     expects_closes: bool,
 }
 
-fn describe(error: impl Into<io::Error>) -> String {
-    format!("a client has failed: {}", error.into())
+fn describe(error: impl Into<io::Error>) -> anyhow::Error {
+    anyhow!("a client has failed: {}", error.into())
 }
 
 impl Crowd {
     /// Also lowers the priority of the calling thread.
-    pub(super) fn new(node: SocketAddr) -> Result<Self, String> {
+    pub(super) fn new(node: SocketAddr) -> Result<Self> {
         rustix::process::setpriority_process(Some(rustix::thread::gettid()), NICENESS).map_err(describe)?;
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC).map_err(describe)?;
         let events = Vec::with_capacity(512);
@@ -202,7 +203,7 @@ impl Crowd {
         self.expects_closes = true;
     }
 
-    pub(super) fn connect(&mut self, count: usize, is_mqtt: bool, progress: &Progress) -> Result<(), String> {
+    pub(super) fn connect(&mut self, count: usize, is_mqtt: bool, progress: &Progress) -> Result<()> {
         self.clients.reserve_exact(count);
         for number in 0..count {
             let client = if is_mqtt {
@@ -224,7 +225,7 @@ impl Crowd {
     }
 
     /// The first clients stay connected, but read nothing more, and each is sent several large messages.
-    pub(super) fn stop_reading(&mut self, count: usize) -> Result<(), String> {
+    pub(super) fn stop_reading(&mut self, count: usize) -> Result<()> {
         let stuck = 0..count.min(self.clients.len() / 2);
         for client in self.clients[stuck.clone()].iter().flatten() {
             epoll::delete(&self.epoll, client.stream()).map_err(describe)?;
@@ -240,20 +241,20 @@ impl Crowd {
             let body = [7; 60_000];
             publisher.send(&[Payload::Publish(Publish::new(number, &topic, &body))]).map_err(describe)?;
             // The window has room for only one of them, so the next one waits for the acknowledgement.
-            publisher.receive().map_err(describe)?.end.map_or(Ok(()), Err)?;
+            publisher.receive().map_err(describe)?.end.map_or(Ok(()), |reason| Err(anyhow!(reason)))?;
         }
         Ok(())
     }
 
-    fn device(&mut self, number: usize) -> Result<&mut Device, String> {
+    fn device(&mut self, number: usize) -> Result<&mut Device> {
         match &mut self.clients[number] {
             Some(Member::Mqtt(device)) => Ok(device),
-            Some(Member::Native(_)) | None => Err(format!("client {number} is not a connected device")),
+            Some(Member::Native(_)) | None => Err(anyhow!("client {number} is not a connected device")),
         }
     }
 
     /// The first devices subscribe to [`FIRMWARE`].
-    pub(super) fn subscribe_to_firmware(&mut self, devices: usize) -> Result<(), String> {
+    pub(super) fn subscribe_to_firmware(&mut self, devices: usize) -> Result<()> {
         let expected = self.deliveries + devices as u64;
         for number in 0..devices {
             self.device(number)?.subscribe(FIRMWARE, Qos::AtMostOnce).map_err(describe)?;
@@ -262,13 +263,13 @@ impl Crowd {
     }
 
     /// Publishes one message to [`FIRMWARE`], and waits until this many devices have it.
-    pub(super) fn send_firmware(&mut self, devices: usize, bytes: usize) -> Result<(), String> {
+    pub(super) fn send_firmware(&mut self, devices: usize, bytes: usize) -> Result<()> {
         let expected = self.deliveries + devices as u64;
         self.device(0)?.publish(FIRMWARE, &vec![7; bytes]).map_err(describe)?;
         self.serve_until(|crowd| crowd.deliveries >= expected)
     }
 
-    pub(super) fn reset_upper_half(&mut self) -> Result<(), String> {
+    pub(super) fn reset_upper_half(&mut self) -> Result<()> {
         let half = self.clients.len() / 2;
         for client in self.clients[half..].iter_mut().filter_map(Option::take) {
             sockopt::set_socket_linger(client.stream(), Some(Duration::ZERO)).map_err(describe)?;
@@ -277,18 +278,18 @@ impl Crowd {
         Ok(())
     }
 
-    pub(super) fn serve_for(&mut self, time: Duration) -> Result<(), String> {
+    pub(super) fn serve_for(&mut self, time: Duration) -> Result<()> {
         let watch = Stopwatch::start();
         self.serve_until(|_| watch.elapsed() >= time)
     }
 
     /// Reads and acknowledges until a condition holds.
-    pub(super) fn serve_until(&mut self, is_done: impl Fn(&Self) -> bool) -> Result<(), String> {
+    pub(super) fn serve_until(&mut self, is_done: impl Fn(&Self) -> bool) -> Result<()> {
         let mut watch = None;
         let pause = Timespec { tv_sec: 0, tv_nsec: 2_000_000 };
         while !is_done(self) {
             if watch.get_or_insert_with(Stopwatch::start).elapsed() > STEP_MAX {
-                return Err(format!("not complete after {} s", STEP_MAX.as_secs()));
+                bail!("not complete after {} s", STEP_MAX.as_secs());
             }
             let mut events = std::mem::take(&mut self.events);
             rustix::io::retry_on_intr(|| epoll::wait(&self.epoll, spare_capacity(&mut events), Some(&pause)))
@@ -299,11 +300,12 @@ impl Crowd {
         Ok(())
     }
 
-    fn serve(&mut self, number: usize) -> Result<(), String> {
+    fn serve(&mut self, number: usize) -> Result<()> {
         let Some(client) = &mut self.clients[number] else { return Ok(()) };
-        let received = client
-            .receive(&mut self.buffer)
-            .unwrap_or_else(|error| Received { end: Some(describe(error)), ..Received::default() });
+        let received = client.receive(&mut self.buffer).unwrap_or_else(|error| Received {
+            end: Some(describe(error).to_string()),
+            ..Received::default()
+        });
         self.deliveries += received.deliveries;
         self.len += usize::from(received.is_subscribed);
         match received.end {
@@ -311,7 +313,7 @@ impl Crowd {
                 self.clients[number] = None;
                 self.len -= 1;
             }
-            Some(reason) => return Err(reason),
+            Some(reason) => bail!(reason),
             None => {}
         }
         Ok(())

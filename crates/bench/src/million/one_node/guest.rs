@@ -5,6 +5,7 @@
 
 use crate::cores::{Cores, Side};
 use crate::million::MillionArgs;
+use anyhow::{Context as _, Result, anyhow, bail};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -25,29 +26,28 @@ const MAPPINGS_PER_CONNECTION: u32 = 1;
 const IS_GUEST: &str = "MULTIBEAM_BENCH_GUEST";
 
 /// Prints the progress and the report of the guest.
-pub(super) fn run(args: &MillionArgs, cores: &Cores) -> Result<(), String> {
+pub(super) fn run(args: &MillionArgs, cores: &Cores) -> Result<()> {
     if std::env::var_os(IS_GUEST).is_some() {
-        return Err("its limit is too low as well".to_owned());
+        bail!("its limit is too low as well");
     }
     let mappings = args.connections.saturating_mul(MAPPINGS_PER_CONNECTION);
     let mappings_max =
         fs::read_to_string("/proc/sys/vm/max_map_count").ok().and_then(|max| max.trim().parse().ok());
     if mappings_max.is_some_and(|max: u32| max < mappings) {
-        return Err(format!("it needs more memory mappings; run sysctl vm.max_map_count={mappings}"));
+        bail!("it needs more memory mappings; run sysctl vm.max_map_count={mappings}");
     }
     let folder = std::env::temp_dir().join(format!("multibeam-bench-guest-{}", std::process::id()));
     let report = boot(args, cores, &folder);
     let _ = fs::remove_dir_all(&folder);
-    io::Write::write_all(&mut io::stdout(), &report?)
-        .map_err(|error| format!("can't print the report: {error}"))
+    io::Write::write_all(&mut io::stdout(), &report?).context("can't print the report")
 }
 
-fn boot(args: &MillionArgs, cores: &Cores, folder: &Path) -> Result<Vec<u8>, String> {
+fn boot(args: &MillionArgs, cores: &Cores, folder: &Path) -> Result<Vec<u8>> {
     let init = folder.join("init");
     fs::create_dir(folder)
         .and_then(|()| fs::write(&init, init_script(args, folder)?))
         .and_then(|()| fs::set_permissions(&init, fs::Permissions::from_mode(0o700)))
-        .map_err(|error| format!("can't write {}: {error}", init.display()))?;
+        .with_context(|| format!("can't write {}", init.display()))?;
     let mut kernel = Command::new("linux.uml");
     let per_mib = if args.mqtt { DEVICES_PER_MIB } else { CONNECTIONS_PER_MIB };
     kernel.arg(format!("mem={}M", BASE_MIB + args.connections / per_mib));
@@ -59,8 +59,8 @@ fn boot(args: &MillionArgs, cores: &Cores, folder: &Path) -> Result<Vec<u8>, Str
     cores
         .spawn(Side::Server, &mut kernel)
         .and_then(|mut guest| guest.wait())
-        .map_err(|error| format!("can't run linux.uml: {error}; install the package user-mode-linux"))?;
-    fs::read(folder.join("report")).map_err(|_| "the benchmark has failed; see the lines above".to_owned())
+        .map_err(|error| anyhow!("can't run linux.uml: {error}; install the package user-mode-linux"))?;
+    fs::read(folder.join("report")).map_err(|_| anyhow!("the benchmark has failed; see the lines above"))
 }
 
 /// The first process of the guest. It leaves a file `report` in `folder` if the benchmark succeeds.

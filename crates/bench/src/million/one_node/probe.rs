@@ -1,6 +1,7 @@
 //! [`Probe`]: a client on a thread of its own that publishes to its own topic, and measures each round trip.
 
 use super::crowd::Client;
+use anyhow::{Result, anyhow};
 use multibeam::load::{Latencies, Percentiles, Stopwatch};
 use multibeam_wire::{Payload, Publish, SystemStart};
 use std::io;
@@ -25,7 +26,7 @@ pub(super) struct Probe {
 }
 
 impl Probe {
-    pub(super) fn start(node: SocketAddr) -> Result<Self, String> {
+    pub(super) fn start(node: SocketAddr) -> Result<Self> {
         let (requests, asked) = mpsc::channel();
         let (answers, results) = mpsc::channel();
         let thread = Some(std::thread::spawn(move || run(node, &asked, &answers)));
@@ -35,13 +36,13 @@ impl Probe {
     }
 
     /// The round trips since the last call, including the one in progress.
-    pub(super) fn take(&mut self) -> Result<Percentiles, String> {
+    pub(super) fn take(&mut self) -> Result<Percentiles> {
         let _ = self.requests.send(());
         self.results.recv().ok().and_then(|latencies| latencies.percentiles()).ok_or_else(|| {
             let error = self.thread.take().and_then(|thread| thread.join().ok()?.err());
-            format!(
+            anyhow!(
                 "the probe has failed: {}",
-                error.map_or("it has panicked".to_owned(), |error| error.to_string())
+                error.map_or("it has panicked".to_owned(), |error| format!("{error:#}"))
             )
         })
     }

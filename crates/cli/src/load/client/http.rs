@@ -1,6 +1,7 @@
 //! The part of a [`Client`] that publishes as a back end does, with one HTTP request at a time.
 
 use super::{Client, Context};
+use anyhow::{Context as _, Result, bail};
 use std::io::Write;
 
 const HEADERS_MAX: usize = 16;
@@ -22,18 +23,18 @@ impl Client {
     }
 
     /// Handles the response if it is complete, and returns its length.
-    pub(super) fn responses(&mut self, bytes: &[u8]) -> Result<usize, String> {
+    pub(super) fn responses(&mut self, bytes: &[u8]) -> Result<usize> {
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut response = httparse::Response::new(&mut headers);
-        let parsed = response.parse(bytes).map_err(|error| format!("invalid HTTP response: {error}"))?;
+        let parsed = response.parse(bytes).context("invalid HTTP response")?;
         let httparse::Status::Complete(head_bytes) = parsed else { return Ok(0) };
         let length =
             response.headers.iter().find(|header| header.name.eq_ignore_ascii_case("content-length"));
         let length = length.and_then(|header| str::from_utf8(header.value).ok()?.parse::<usize>().ok());
-        let length = length.ok_or("an HTTP response has no Content-Length")?;
+        let length = length.context("an HTTP response has no Content-Length")?;
         let Some(body) = bytes[head_bytes..].get(..length) else { return Ok(0) };
         if !matches!(response.code, Some(200..300)) {
-            return Err(format!("the server refused a publish: {}", String::from_utf8_lossy(body)));
+            bail!("the server refused a publish: {}", String::from_utf8_lossy(body));
         }
         self.answered = self.answered.next();
         Ok(head_bytes + length)

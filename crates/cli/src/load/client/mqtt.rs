@@ -1,6 +1,7 @@
 //! A client of the load that speaks MQTT 3.1.1, which every broker understands. It has a clean session, and no keep-alive.
 
 use super::{Client, Context};
+use anyhow::{Result, anyhow, bail};
 use multibeam_wire::mqtt::{
     Ack, AckKind, Connect, Filters, Options, Packet, Properties, Publish, Qos, Version, decode, names,
 };
@@ -44,11 +45,11 @@ impl Client {
     }
 
     /// Handles the complete packets, and returns their total length.
-    pub(super) fn mqtt_packets(&mut self, bytes: &[u8], context: &mut Context) -> Result<usize, String> {
+    pub(super) fn mqtt_packets(&mut self, bytes: &[u8], context: &mut Context) -> Result<usize> {
         let mut used = 0;
         while let Step::Frame(packet, length) =
             decode(&bytes[used..], Version::V3, Direction::ToClient, usize::MAX)
-                .map_err(|error| error.to_string())?
+                .map_err(|error| anyhow!("{error}"))?
         {
             self.mqtt_packet(&packet, context)?;
             used += length;
@@ -57,16 +58,16 @@ impl Client {
         self.flush().map(|()| used)
     }
 
-    fn mqtt_packet(&mut self, packet: &Packet<'_>, context: &mut Context) -> Result<(), String> {
+    fn mqtt_packet(&mut self, packet: &Packet<'_>, context: &mut Context) -> Result<()> {
         match *packet {
             Packet::ConnAck { reason: 0, .. } if self.topic.is_some() => {}
             Packet::ConnAck { reason: 0, .. } | Packet::SubAck { reasons: [0 | 1], .. } => {
                 self.open_foreign(context)
             }
             Packet::ConnAck { reason, .. } => {
-                return Err(format!("the broker refused the connection with the code {reason}"));
+                bail!("the broker refused the connection with the code {reason}");
             }
-            Packet::SubAck { .. } => return Err("the broker refused the subscription".to_owned()),
+            Packet::SubAck { .. } => bail!("the broker refused the subscription"),
             Packet::Publish(Publish { qos, id, payload, .. }) => {
                 if qos != Qos::AtMostOnce {
                     Ack::new(AckKind::PubAck, id).encode(Version::V3, &mut self.unsent);
@@ -81,7 +82,7 @@ impl Client {
             | Packet::UnsubAck { .. }
             | Packet::PingReq
             | Packet::PingResp
-            | Packet::Disconnect { .. } => return Err(format!("the broker sent {packet:?}")),
+            | Packet::Disconnect { .. } => bail!("the broker sent {packet:?}"),
         }
         Ok(())
     }
