@@ -80,7 +80,7 @@ pub fn websocket(bytes: &[u8]) {
         Ok(()) => assert!(client.close_status.is_some(), "no close frame"),
         Err(response) => {
             assert_eq!(first & 1, 1, "{response}");
-            assert!(response.starts_with("HTTP/1.1 "), "{response}");
+            assert!(response.to_string().starts_with("HTTP/1.1 "), "{response}");
         }
     }
 }
