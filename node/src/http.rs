@@ -15,6 +15,7 @@ mod console;
 mod exposition;
 mod flame;
 mod groups;
+mod log_level;
 mod notice;
 mod operator;
 mod origin;
@@ -94,6 +95,7 @@ const INDEX: &str = "Multibeam node
 /flame              the flame graph of the slowest turns, as JSON, like 'multibeam flame'
 /console            the topic on which this node publishes the state of the cluster for the next 30 s
 /reload             POST: read the settings again, like 'multibeam reload'
+/log-level          GET: the levels of the log; POST {\"levels\": \"mqtt=debug\"}: like 'multibeam log-level'
 /cluster/bootstrap  POST: bootstrap the cluster, like 'multibeam cluster bootstrap'
 /cluster/remove     POST {\"node\": \"ID or address\"}: remove a node, like 'multibeam cluster remove'
 /cluster/drain      POST {\"node\": \"ID or address\"}: let a node drain and stop, like \
@@ -335,6 +337,7 @@ fn router(admin: Admin) -> Router {
         .route("/timeseries", get(timeseries::list))
         .route("/groups", get(groups::list))
         .route("/sessions", get(sessions::list))
+        .route("/log-level", get(log_level::show))
         .route("/flame", get(flame::flame))
         .route("/console", get(console::request))
         .route_layer(middleware::from_fn_with_state(
@@ -355,6 +358,7 @@ fn router(admin: Admin) -> Router {
         .route("/sessions", delete(sessions::delete))
         .route("/publish", post(notice::publish))
         .route("/reload", post(reload::reload))
+        .route("/log-level", post(log_level::change))
         .route_layer(middleware::from_fn(origin::check_command))
         .route_layer(middleware::from_fn_with_state(Restricted::new(&admin, Manage::Admin), audit::record));
     // Only the beginning of a backup is audited.

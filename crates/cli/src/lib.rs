@@ -19,6 +19,7 @@ mod history;
 pub mod load;
 pub mod local_cluster;
 mod log;
+mod log_level;
 mod mark_restored;
 mod notice;
 mod output;
@@ -128,6 +129,8 @@ enum Command {
     CheckConfig(settings::CheckConfigArgs),
     /// Make a running node reload its settings, and print what has changed.
     Reload(settings::ReloadArgs),
+    /// Show or change the log levels of a running node, for example to debug one module.
+    LogLevel(log_level::LogLevelArgs),
     /// Check how many connections this machine can hold, and suggest what to change.
     Doctor(doctor::DoctorArgs),
     /// Exit with 0 if a node is ready to serve clients. Use it as the health check of a container.
@@ -208,6 +211,7 @@ pub fn run() -> ExitCode {
         Some(Command::Flame(args)) => flame::flame(&args),
         Some(Command::CheckConfig(args)) => settings::check_config(&args),
         Some(Command::Reload(args)) => settings::reload(&args),
+        Some(Command::LogLevel(args)) => log_level::log_level(&args),
         Some(Command::Doctor(args)) => doctor::doctor(&args),
         Some(Command::Ready(args)) => ready::ready(&args),
         Some(Command::Completions(args)) => completions::completions(&args),

@@ -2,7 +2,7 @@
 
 use super::log::LogArgs;
 use super::values;
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result};
 use clap::Args;
 use multibeam_node::Ready;
 use multibeam_node::config::{
@@ -125,7 +125,7 @@ impl ServeArgs {
 }
 
 pub(super) fn serve(args: ServeArgs) -> Result<()> {
-    args.log.install().map_err(|error| anyhow!(error))?;
+    let log = args.log.install()?;
     if args.with_parent {
         set_parent_process_death_signal(Some(Signal::TERM)).context("can't watch the parent process")?;
     }
@@ -133,6 +133,7 @@ pub(super) fn serve(args: ServeArgs) -> Result<()> {
         tracing::warn!("{warning}");
     }
     let mut config = args.node_config()?;
+    config.log = Some(log);
     let load = move || args.node_config().map_err(|error| LoadError::from(format!("{error:#}")));
     config.reload = Some(Reload { load: Arc::new(load), requested: Arc::default() });
     end_on_panic();

@@ -156,6 +156,36 @@ fn each_setting_that_can_change_is_changed_under_load() {
 }
 
 #[test]
+fn debug_log_of_one_module_is_switched_on_and_off_while_the_node_runs() {
+    let log = scratch("debug-log").join("log");
+    let mut command = multibeam(&["--log-level", "warn"]);
+    command.stderr(std::fs::File::create(&log).unwrap());
+    let node = NodeProcess::start(command, "");
+    let admin = node.admin().to_string();
+    let levels = |change: &[&str]| {
+        output(multibeam(&[&["log-level", "--admin", &admin], change].concat())).good().stdout
+    };
+    let subscribe = |topic| Subscriber::start(node.clients(), &[topic], &[]);
+
+    let _before = subscribe("before");
+    assert_eq!(levels(&["delivery=debug"]), "warn,delivery=debug\n");
+    assert_eq!(levels(&[]), "warn,delivery=debug\n");
+    let _during = subscribe("during");
+    output(client("pub", node.clients(), &["other", "1"])).good();
+    assert_eq!(levels(&["warn"]), "warn\n");
+    let _after = subscribe("after");
+    fails(&["log-level", "delivry=debug", "--admin", &admin], 2, &["no module", "delivery"]);
+
+    let log = std::fs::read_to_string(log).unwrap();
+    let is_logged = |topic| {
+        let parts = ["DEBUG", "shard-", "subscription started", &format!("topic={topic}")];
+        log.lines().any(|line| parts.iter().all(|part| line.contains(part)))
+    };
+    assert_eq!(["before", "during", "after"].map(is_logged), [false, true, false], "{log}");
+    assert!(!log.contains("closing a client"), "another module has logged: {log}");
+}
+
+#[test]
 fn reload_ends_only_subscriptions_without_a_right_and_is_audited() {
     let log = scratch("audit").join("log");
     let mut command = multibeam(&["--log-level", "warn"]);

@@ -20,12 +20,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The commands that an operator needs at a node without a cluster or without a quorum, or at one that has just been drained.
-const REPAIRS: [&str; 6] = [
+const REPAIRS: [&str; 7] = [
     "/cluster/bootstrap",
     "/cluster/drain-progress",
     "/cluster/recover",
     "/cluster/backup",
     "/cluster/restore",
+    "/log-level",
     "/reload",
 ];
 

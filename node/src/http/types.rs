@@ -95,6 +95,7 @@ endpoints! {
     Get "/console": ConsoleRequest => ConsoleFeed;
     Get "/groups": GroupsRequest => Groups;
     Get "/sessions": SessionsRequest => Sessions;
+    Get "/log-level": LogLevelsRequest => LogLevels;
     Delete "/groups": DeleteGroupRequest => DeletedGroup;
     Delete "/sessions": DeleteSessionRequest => DeletedSession;
     Post "/cluster/bootstrap": BootstrapRequest => BootstrappedCluster;
@@ -110,6 +111,7 @@ endpoints! {
     Post "/publish": NoticeRequest => Receipt;
     Post "/v1/purge": PurgeRequest => Receipt;
     Post "/reload": ReloadRequest => Reloaded;
+    Post "/log-level": LogLevels => LogLevels;
 }
 
 impl Endpoint for ApplyClassesRequest {

@@ -107,6 +107,17 @@ pub struct AppliedClasses {
     pub values_moving: Option<u64>,
 }
 
+/// `GET /log-level`.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub struct LogLevelsRequest {}
+
+/// The filter of a node's log. It is the body of `POST /log-level`, and the response to both requests.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct LogLevels {
+    /// A list such as `info,replication=debug`, see [`crate::config::LogFilter`].
+    pub levels: String,
+}
+
 /// `POST /reload`.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct ReloadRequest {}

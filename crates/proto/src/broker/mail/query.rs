@@ -12,7 +12,6 @@ use crate::ids::Replica;
 use multibeam_wire::Position;
 use multibeam_wire::link::NodeId;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
 use smol_str::SmolStr;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -308,16 +307,3 @@ pub struct Subscriber {
     pub info: Option<SmolStr>,
 }
 
-impl Subscriber {
-    /// The JSON form that the HTTP API uses.
-    #[must_use]
-    pub fn to_json(&self) -> Value {
-        let info = self.info.as_ref().and_then(|info| serde_json::from_str::<Value>(info).ok());
-        json!({
-            "id": format!("{:016x}", self.id),
-            "client": self.client.to_string(),
-            "sub": self.subject,
-            "info": info,
-        })
-    }
-}
