@@ -1,8 +1,7 @@
 //! Fuzz targets of the transports.
 
-use multibeam_proto::{
-    ConnectionId, Replica, Routes, Shard, ShardConfig, ShardId, ShardSetup, StreamRules, Time,
-};
+use multibeam_proto::shard::{Routes, Shard, ShardConfig, ShardSetup, StreamRules};
+use multibeam_proto::{ConnectionId, Replica, ShardId, Time};
 use multibeam_transport::client::{self, Client, REQUEST};
 use multibeam_transport::tls::{Resumption, Tickets, server_config};
 use multibeam_transport::{HELD_BYTES_MAX, Kind, Output, Settings, Transport};

@@ -1,4 +1,4 @@
-//! Thread of a shard: the event loop that moves bytes between client sockets and [`multibeam_proto::Shard`], and the
+//! Thread of a shard: the event loop that moves bytes between client sockets and [`multibeam_proto::shard::Shard`], and the
 //! values that it shares with other threads.
 
 pub mod close;

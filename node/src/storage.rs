@@ -19,11 +19,12 @@ pub use files::{CONSENSUS_FILE, DAMAGE_FILE, JOURNAL_FILE, MESSAGES_FILE};
 pub(crate) use files::{check_files, stop_reason};
 
 use crate::platform::{LinkThread, Platform, RuntimeMailbox};
-use multibeam_proto::latency::Histogram;
+use multibeam_proto::Time;
+use multibeam_proto::commands::{ShardCommand, StoreCommand};
 use multibeam_proto::store::{
     DiskState, ReadResult, Restored, StoreReply, StoreRequest, StoreStatus, Write, WriteFault, WriteHealth,
 };
-use multibeam_proto::{ShardCommand, StoreCommand, Time};
+use multibeam_proto::trace::latency::Histogram;
 use multibeam_store::{Disk, DiskJob, Entropy, MessageStore, StorageError, StoreMetrics, StoreSettings};
 use multibeam_wire::link::{Incarnation, StoreId};
 use std::collections::BTreeMap;

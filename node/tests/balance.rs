@@ -1,7 +1,8 @@
 //! Compares the balance of partition placement with the tables of `docs/internals/memory.md`.
 
+use multibeam_proto::NodeId;
+use multibeam_proto::class::{ClassId, PartitionId};
 use multibeam_proto::cluster::Placement;
-use multibeam_proto::{ClassId, NodeId, PartitionId};
 use multibeam_random::mix;
 use multibeam_testkit::example_classes;
 use std::collections::BTreeMap;

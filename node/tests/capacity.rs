@@ -5,7 +5,8 @@ use crate::wires::Node;
 use multibeam_node::config::NodeConfig;
 use multibeam_node::config::capacity::{BUDGET_BYTES, TLS_BYTES, TOKEN_BYTES, choose_sizes};
 use multibeam_node::shard::event_loop;
-use multibeam_proto::{Stat, footprint};
+use multibeam_proto::shard::footprint;
+use multibeam_proto::stats::Stat;
 use multibeam_testkit::{example_class_set, example_classes, shard_config};
 use multibeam_wire::Features;
 use multibeam_wire::limits::DEDUP_WINDOW;
@@ -30,7 +31,7 @@ fn idle_connection() -> Vec<Term> {
         ("descriptor", event_loop.socket, "`connections_max`"),
         (
             "number of its socket in the kernel",
-            size_of::<Option<multibeam_proto::SocketId>>(),
+            size_of::<Option<multibeam_proto::query::SocketId>>(),
             "`connections_max`",
         ),
         ("timer", 4, "`connections_max`"),
@@ -157,7 +158,7 @@ fn default_sizes_match_the_document() {
 fn reserved(messages: u64, body: usize) -> (u64, u64) {
     let mut config = shard_config();
     let mut classes = example_classes();
-    classes.last_mut().unwrap().retain = multibeam_proto::Retention {
+    classes.last_mut().unwrap().retain = multibeam_proto::class::Retention {
         messages: messages as u32,
         bytes: 64 << 20,
         age: None,

@@ -3,7 +3,7 @@
 use multibeam_node::linux::clock::Clock;
 use multibeam_node::linux::epoll::{EpollIo, EpollKernel, ShardSockets, defer_accept, listen_shards};
 use multibeam_node::shard::kernel::{self, Errno, Event, Io, Mailbox, Send, Token};
-use multibeam_proto::Command;
+use multibeam_proto::commands::Command;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::io::{ErrorKind, IoSlice, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};

@@ -7,7 +7,8 @@ use multibeam_node::peer::link_thread::{DataLinks, LinkEnd, LinkSetup, data_link
 use multibeam_node::peer::link_tls::MaybeTls;
 use multibeam_node::platform::LinkThread;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::{Command, LinksCommand, NodeId, PeerMessages, Replica, ShardCommand, Time};
+use multibeam_proto::commands::{Command, LinksCommand, PeerMessages, ShardCommand};
+use multibeam_proto::{NodeId, Replica, Time};
 use multibeam_wire::link::Incarnation;
 use std::io;
 use std::sync::Arc;

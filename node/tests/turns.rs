@@ -2,7 +2,8 @@
 
 use crate::wires::Node;
 use multibeam_node::shard::event_loop::Next;
-use multibeam_proto::{ShardConfig, Stat};
+use multibeam_proto::shard::ShardConfig;
+use multibeam_proto::stats::Stat;
 use multibeam_testkit::shard_config;
 use multibeam_wire::Features;
 use std::cell::Cell;

@@ -8,8 +8,10 @@ use crate::processes::this_program;
 use crate::report::print;
 use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
-use multibeam_proto::{ClassSet, ConnectionId, Replica, Routes, Shard, ShardConfig, ShardId, ShardSetup};
-use multibeam_proto::{Staged, Time, catch_all};
+use multibeam_proto::Time;
+use multibeam_proto::class::{ClassSet, catch_all};
+use multibeam_proto::shard::{Routes, Shard, ShardConfig, ShardSetup, Staged};
+use multibeam_proto::{ConnectionId, Replica, ShardId};
 use multibeam_random::Random;
 use multibeam_wire::{
     Decoder, Direction, Encoder, Features, Generation, Hello, Payload, ProducerId, Publish, Seq, Start, Step,
@@ -130,8 +132,8 @@ struct Node {
 
 impl Node {
     fn new() -> Self {
-        let inboxes = multibeam_proto::Class {
-            pattern: multibeam_proto::Pattern::new("user.{id}.msg").expect("the pattern is valid"),
+        let inboxes = multibeam_proto::class::Class {
+            pattern: multibeam_proto::class::Pattern::new("user.{id}.msg").expect("the pattern is valid"),
             partitions: 128,
             ..catch_all()
         };

@@ -7,7 +7,7 @@ use super::values::topic;
 use anyhow::Result;
 use clap::{Args, Subcommand};
 use multibeam_node::config::{NodeConfig, Overrides, overflow_word};
-use multibeam_proto::{Class, ClassSet, built_in_with_disk};
+use multibeam_proto::class::{Class, ClassSet, built_in_with_disk};
 use serde::Serialize;
 use std::io::Write;
 use std::path::{Path, PathBuf};

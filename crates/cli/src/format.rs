@@ -114,8 +114,8 @@ pub(super) fn unreachable(json: bool, name: &str, partitions: &[PartitionId]) ->
     format!("can't reach the nodes that store {what} of {name}; delivery continues when one of them is back")
 }
 
-pub(super) fn partition(partition: PartitionId) -> multibeam_proto::PartitionId {
-    multibeam_proto::PartitionId::from_number(partition.0)
+pub(super) fn partition(partition: PartitionId) -> multibeam_proto::class::PartitionId {
+    multibeam_proto::class::PartitionId::from_number(partition.0)
 }
 
 fn json_line(event: http::Event<'_>) -> String {

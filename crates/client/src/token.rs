@@ -44,7 +44,10 @@ impl TokenSource {
         Self {
             source: Source::Function(Arc::new(move || {
                 let call = function();
-                Box::pin(async move { call.await.map_err(|error| ConnectionError::TokenUnavailable { detail: error.to_string() }) })
+                Box::pin(async move {
+                    call.await
+                        .map_err(|error| ConnectionError::TokenUnavailable { detail: error.to_string() })
+                })
             })),
         }
     }

@@ -1,6 +1,6 @@
 //! Core of a node: all decisions, without I/O.
 //!
-//! [`Shard`] is the state machine of the data plane, [`cluster`] has that of the control plane. Input are
+//! [`shard::Shard`] is the state machine of the data plane, [`cluster`] has that of the control plane. Input are
 //! received bytes, commands of other threads and the time; output are bytes, commands and deadlines. Time and
 //! random seeds are arguments. There is no access to clocks, sockets, threads or files, and no result depends
 //! on the iteration order of a hash map.
@@ -8,7 +8,7 @@
 #![forbid(unsafe_code)]
 
 mod broker;
-mod class;
+pub mod class;
 pub mod cluster;
 pub mod http;
 mod ids;
@@ -16,29 +16,73 @@ pub mod monitoring;
 pub mod mutations;
 mod time;
 
-pub use broker::{
-    Access, AdminCommand, Budget, CACHE_LINE_BYTES, CALL_MAX, CONSOLE_PREFIX, Call, CallMessage, CallRequest,
-    CallResult, CallSender, ClientAddress, ClientId, ClientInfo, ClientName, Column, Command,
-    ConnectionFilter, ConnectionList, ConnectionRow, DeliveryNumber, Denial, Footprint, FrameRange,
-    GroupList, GroupName, GroupRow, HISTORY_BYTES_MAX, HISTORY_ENTRY_BYTES, HistoryRange, HistoryRequest,
-    LISTED_MAX, Lag, LinksCommand, Login, LoginResult, Loss, MemberRow, Memory, Needs, NodeCounters, Output,
-    PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES, PROBE_MAX, Page, PageRequest, PeerMessages, PendingCheck,
-    Predecessor, Probed, Properties, PublishRefusal, PublishRequest, Query, QueryResult, RESERVE_PART,
-    Received, Redirect, RequestNumber, Routes, RuntimeCommand, SESSION_SAVE_DELAY, Scheduler, SelfChecks,
-    SessionList, Shard, ShardCommand, ShardConfig, ShardSetup, SheddingQueue, SocketId, SpareCapacity,
-    Staged, Stall, Stat, StatKind, Stats, StoreCommand, Stored, StoredBytes, StoredCursor, StoredSessionRow,
-    StoredSubscription, StreamRules, Subscriber, SubscriptionsRow, TOPICS_LISTED_MAX, Table, TopicList,
-    TopicLogName, TopicLogState, TopicOrder, TopicRow, UnprotectedBacklogs, Usage, User, UserId, UserKey,
-    UserRow, Wake, bound_producer, footprint, progress_topics, session_topic,
-};
-pub use broker::{latency, replication, store, trace_event, why};
-pub use class::{
-    BURST_BYTES_MAX, BURST_DEFAULT, CLASSES_MAX, Class, ClassError, ClassId, ClassSet, DISK_RETAIN_BYTES_MAX,
-    DISK_RETAIN_MESSAGES_MAX, GroupOrder, LIVE_PATTERN, Lane, LaneId, NOTICE_PATTERN, OWN_PATTERN, Overflow,
-    PARTITIONS_MAX, PartitionId, Pattern, PatternError, REPLICAS_MAX, RETAIN_BYTES_MAX, RETAIN_MESSAGES_MAX,
-    Retention, Storage, USER_PATTERN, built_in, built_in_with, built_in_with_disk, catch_all, default_burst,
-    default_partitions, stable_hash,
-};
+pub use broker::{replication, store};
 pub use ids::{ConnectionId, Replica, ShardId, TopicLogId};
 pub use multibeam_wire::link::NodeId;
 pub use time::Time;
+
+/// The requests that an HTTP thread passes to a shard, and their results.
+pub mod calls {
+    pub use crate::broker::{
+        CALL_MAX, Call, CallMessage, CallRequest, CallResult, CallSender, HISTORY_BYTES_MAX, HistoryRange,
+        HistoryRequest,
+    };
+}
+
+/// Tables, queues and budgets that the event loop uses too.
+pub mod collections {
+    pub use crate::broker::{Budget, CACHE_LINE_BYTES, Column, Scheduler, SheddingQueue, Table, Usage};
+}
+
+/// What the threads of a node send each other through their rings.
+pub mod commands {
+    pub use crate::broker::{
+        AdminCommand, Command, LinksCommand, Login, LoginResult, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES,
+        PeerMessages, PendingCheck, Predecessor, PublishRefusal, PublishRequest, Redirect, RequestNumber,
+        RuntimeCommand, SelfChecks, ShardCommand, SpareCapacity, StoreCommand, Stored,
+    };
+}
+
+/// Who a client is, and which user pays for it.
+pub mod identity {
+    pub use crate::broker::{
+        ClientAddress, ClientId, ClientInfo, ClientName, User, UserId, UserKey, bound_producer,
+    };
+}
+
+/// The questions of operators to the shards, and their answers.
+pub mod query {
+    pub use crate::broker::{
+        ConnectionFilter, ConnectionList, ConnectionRow, GroupList, GroupName, GroupRow, LISTED_MAX, Lag,
+        MemberRow, PROBE_MAX, Probed, Query, QueryResult, SessionList, SocketId, StoredCursor,
+        StoredSessionRow, StoredSubscription, Subscriber, SubscriptionsRow, TOPICS_LISTED_MAX, TopicList,
+        TopicOrder, TopicRow, UserRow,
+    };
+}
+
+/// The state machine of one shard: its settings, and what it exchanges with the event loop.
+pub mod shard {
+    pub use crate::broker::{
+        Access, DeliveryNumber, Denial, Footprint, FrameRange, HISTORY_ENTRY_BYTES, Loss, Memory, Needs,
+        Output, RESERVE_PART, Received, Routes, SESSION_SAVE_DELAY, Shard, ShardConfig, ShardSetup, Staged,
+        Stall, StoredBytes, StreamRules, UnprotectedBacklogs, Wake, footprint,
+    };
+}
+
+/// The counters and gauges of a shard.
+pub mod stats {
+    pub use crate::broker::{NodeCounters, Stat, StatKind, Stats};
+}
+
+/// Topic logs and their pages, and the names of the topics that the node itself uses.
+pub mod topics {
+    pub use crate::broker::{
+        CONSOLE_PREFIX, Page, PageRequest, Properties, TopicLogName, TopicLogState, progress_topics,
+        session_topic,
+    };
+}
+
+/// What became of a message: its events, its latencies, and the answers of `why`.
+pub mod trace {
+    pub use crate::broker::{latency, trace_event, why};
+}

@@ -4,9 +4,9 @@
 //! a length of four bytes, followed by the encoded value with its checksum. The admin server returns one frame for each request.
 
 use crate::tables::{self, Key};
+use multibeam_proto::class::{ClassSet, PartitionId};
 use multibeam_proto::cluster::metadata::{Backup, BadBackup};
 use multibeam_proto::replication::{Ancestors, SnapshotChunk};
-use multibeam_proto::{ClassSet, PartitionId};
 use multibeam_wire::{Generation, Offset, Position};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -1,6 +1,6 @@
 //! The file interface of the consensus and of the message store, implemented by the operating system and by the simulator.
 
-use multibeam_proto::stable_hash;
+use multibeam_proto::class::stable_hash;
 use redb::StorageBackend;
 use std::sync::Arc;
 use std::{fmt, io};

@@ -25,8 +25,9 @@ use crate::error::StorageError;
 use crate::journal::{Batch, Journal};
 use crate::settings::{BACKLOG_JOURNALS_MAX, StoreSettings};
 use heads::Pressure;
+use multibeam_proto::Time;
+use multibeam_proto::class::{ClassId, PartitionId};
 use multibeam_proto::store::{self, LogExtents, Read, ReadResult, Space, StoreStatus, Write};
-use multibeam_proto::{ClassId, PartitionId, Time};
 use multibeam_wire::link::StoreId;
 use redb::Database;
 use source::{ReplicaSource, Unreadable};
@@ -78,7 +79,7 @@ impl MessageStore {
         &self.settings
     }
 
-    /// The cluster that its messages are from, see [`multibeam_proto::Routes::origin`]. `None` if it has no message.
+    /// The cluster that its messages are from, see [`multibeam_proto::shard::Routes::origin`]. `None` if it has no message.
     #[must_use]
     pub fn origin(&self) -> Option<u64> {
         let state = lock(&self.state);

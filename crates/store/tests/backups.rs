@@ -1,7 +1,7 @@
 //! Backups of a replica that keeps changing.
 
 use super::{GENERATION, KEEP_ALL, Node, PARTITION};
-use multibeam_proto::Retention;
+use multibeam_proto::class::Retention;
 use multibeam_proto::store::Change;
 use multibeam_store::backup::{Cursor, Section};
 use multibeam_wire::{Offset, Position};

@@ -8,11 +8,14 @@ mod expiry;
 mod journal;
 mod salvaging;
 
+use multibeam_proto::Time;
+use multibeam_proto::class::{Class, ClassSet, PartitionId, Retention, Storage, built_in};
+use multibeam_proto::identity::UserId;
 use multibeam_proto::replication::{Entry, Retained, SnapshotChunk};
 use multibeam_proto::store::{
     Change, Clock, Context, Limits, Read, ReadKind, ReadResult, Restored, Space, SweepLimits, Trim, Write,
 };
-use multibeam_proto::{Class, ClassSet, PartitionId, Properties, Retention, Storage, Time, UserId, built_in};
+use multibeam_proto::topics::Properties;
 use multibeam_random::Random;
 use multibeam_store::{Disk, Entropy, MemoryDisk, MessageStore, StorageError, StoreSettings, stored_blocks};
 use multibeam_wire::link::{Incarnation, StoreId};

@@ -26,15 +26,20 @@ pub use multibeam_proto::mutations::detects;
 
 /// Types of `multibeam-proto` that the simulator needs, which does not depend on that crate.
 pub mod core {
-    pub use multibeam_proto::{
+    pub use multibeam_proto::class::PartitionId;
+    pub use multibeam_proto::class::{
         Class, ClassSet, OWN_PATTERN, Overflow, Pattern, Retention, built_in, built_in_with, catch_all,
-        footprint,
     };
-    pub use multibeam_proto::{Command, Replica, Shard, ShardConfig, Stat, StatKind, Time};
-    pub use multibeam_proto::{
-        LIVE_PATTERN, ShardSetup, Storage, StoredBytes, monitoring, mutations, session_topic, store,
-    };
-    pub use multibeam_proto::{NodeId, PartitionId, cluster::NotRecoverable, cluster::metadata, replication};
+    pub use multibeam_proto::class::{LIVE_PATTERN, Storage};
+    pub use multibeam_proto::commands::Command;
+    pub use multibeam_proto::shard::footprint;
+    pub use multibeam_proto::shard::{Shard, ShardConfig};
+    pub use multibeam_proto::shard::{ShardSetup, StoredBytes};
+    pub use multibeam_proto::stats::{Stat, StatKind};
+    pub use multibeam_proto::topics::session_topic;
+    pub use multibeam_proto::{NodeId, cluster::NotRecoverable, cluster::metadata, replication};
+    pub use multibeam_proto::{Replica, Time};
+    pub use multibeam_proto::{monitoring, mutations, store};
 }
 
 /// The classes that most tests run with, all in memory. They have each kind of class: one partition and many, with and without a key,
@@ -50,9 +55,9 @@ pub fn example_classes() -> Vec<core::Class> {
             messages,
             bytes: 4 << 20,
             age: age_s.map(std::time::Duration::from_secs),
-            burst: multibeam_proto::default_burst(pattern, overflow),
+            burst: multibeam_proto::class::default_burst(pattern, overflow),
         },
-        ..multibeam_proto::catch_all()
+        ..multibeam_proto::class::catch_all()
     };
     vec![
         class("alarm.*", 1, Overflow::Gap, 1024, Some(600)),
@@ -76,8 +81,11 @@ pub fn example_class_set(configured: Vec<core::Class>) -> core::ClassSet {
 
 /// The default settings of a shard, with [`example_classes`].
 #[must_use]
-pub fn shard_config() -> multibeam_proto::ShardConfig {
-    multibeam_proto::ShardConfig { classes: example_class_set(Vec::new()).into(), ..Default::default() }
+pub fn shard_config() -> multibeam_proto::shard::ShardConfig {
+    multibeam_proto::shard::ShardConfig {
+        classes: example_class_set(Vec::new()).into(),
+        ..Default::default()
+    }
 }
 
 /// The built-in classes, with a retention of `messages` per topic, also in a burst.
@@ -85,13 +93,13 @@ pub fn shard_config() -> multibeam_proto::ShardConfig {
 /// # Panics
 /// If `messages` is out of range.
 #[must_use]
-pub fn classes_keeping(messages: u32) -> std::sync::Arc<multibeam_proto::ClassSet> {
+pub fn classes_keeping(messages: u32) -> std::sync::Arc<multibeam_proto::class::ClassSet> {
     let classes = example_classes().into_iter().map(|mut class| {
         class.retain.messages = messages;
         class.retain.burst = std::time::Duration::ZERO;
         class
     });
-    match multibeam_proto::ClassSet::complete(classes.collect()) {
+    match multibeam_proto::class::ClassSet::complete(classes.collect()) {
         Ok(classes) => std::sync::Arc::new(classes),
         Err(error) => panic!("{error}"),
     }

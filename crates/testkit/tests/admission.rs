@@ -2,7 +2,8 @@
 
 use crate::support::{Node, Peer, hello};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::{ConnectionId, Replica, Routes, Shard, ShardConfig, ShardId, ShardSetup, Time};
+use multibeam_proto::shard::{Routes, Shard, ShardConfig, ShardSetup};
+use multibeam_proto::{ConnectionId, Replica, ShardId, Time};
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{raw_client, shard_config};
 use multibeam_wire::{CloseCode, Features, Generation, Hello, Payload, Seq};

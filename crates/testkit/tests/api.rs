@@ -4,10 +4,13 @@ use crate::support::Node;
 use crate::tokens::{SECRET, START_S, access, claims, sign};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::{
-    AdminCommand, Call, CallMessage, CallRequest, CallResult, CallSender, ClassSet, HISTORY_BYTES_MAX,
-    HistoryRange, HistoryRequest, ShardCommand, ShardConfig, Stat,
+use multibeam_proto::calls::{
+    Call, CallMessage, CallRequest, CallResult, CallSender, HISTORY_BYTES_MAX, HistoryRange, HistoryRequest,
 };
+use multibeam_proto::class::ClassSet;
+use multibeam_proto::commands::{AdminCommand, ShardCommand};
+use multibeam_proto::shard::ShardConfig;
+use multibeam_proto::stats::Stat;
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{example_classes, shard_config};
 use multibeam_token::Claims;

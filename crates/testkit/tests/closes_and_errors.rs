@@ -2,7 +2,10 @@
 
 use crate::support::{Node, Peer, hello, publish, subscribe};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::{Access, ClassSet, Overflow, ShardConfig, Stat, Time};
+use multibeam_proto::Time;
+use multibeam_proto::class::{ClassSet, Overflow};
+use multibeam_proto::shard::{Access, ShardConfig};
+use multibeam_proto::stats::Stat;
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{example_class_set, example_classes, raw_client, shard_config};
 use multibeam_token::Policy;
@@ -164,7 +167,9 @@ const CLOSES: &[(CloseCode, Action)] = &[
     }),
     (CloseCode::Excluded, |node| {
         let peer = node.client();
-        node.command(multibeam_proto::ShardCommand::Redirect(multibeam_proto::Redirect::Closed));
+        node.command(multibeam_proto::commands::ShardCommand::Redirect(
+            multibeam_proto::commands::Redirect::Closed,
+        ));
         peer
     }),
     (CloseCode::TopicsMoved, |node| {

@@ -3,7 +3,10 @@
 use crate::support::{Node, Peer, publish};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::{PartitionId, ShardCommand, ShardConfig, Stat, Stored};
+use multibeam_proto::class::PartitionId;
+use multibeam_proto::commands::{ShardCommand, Stored};
+use multibeam_proto::shard::ShardConfig;
+use multibeam_proto::stats::Stat;
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{example_class_set, example_classes, shard_config};
 use multibeam_wire::Position;

@@ -3,8 +3,11 @@
 use crate::support::{Node, Peer, publish};
 use crate::{tokens, why};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::why::Verdict;
-use multibeam_proto::{Class, ClassSet, Overflow, Redirect, ShardCommand, ShardConfig, Stat};
+use multibeam_proto::class::{Class, ClassSet, Overflow};
+use multibeam_proto::commands::{Redirect, ShardCommand};
+use multibeam_proto::shard::ShardConfig;
+use multibeam_proto::stats::Stat;
+use multibeam_proto::trace::why::Verdict;
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{classes_keeping, example_class_set, example_classes, shard_config};
 use multibeam_transport::Settings;

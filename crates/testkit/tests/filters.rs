@@ -8,7 +8,9 @@ mod replays;
 
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::{Class, Overflow, Pattern, Retention, ShardConfig, Stat};
+use multibeam_proto::class::{Class, Overflow, Pattern, Retention};
+use multibeam_proto::shard::ShardConfig;
+use multibeam_proto::stats::Stat;
 use multibeam_random::Random;
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{example_class_set, example_classes, shard_config};

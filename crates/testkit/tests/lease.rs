@@ -3,7 +3,9 @@
 use crate::support;
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::{Redirect, Replica, Routes, ShardCommand, ShardConfig, Time};
+use multibeam_proto::commands::{Redirect, ShardCommand};
+use multibeam_proto::shard::{Routes, ShardConfig};
+use multibeam_proto::{Replica, Time};
 use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{Generation, Start};

@@ -6,11 +6,14 @@ use crate::tokens::{SECRET, START_S, access, claims, sign};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::event_loop::Next;
 use multibeam_node::shard::kernel::Mailbox;
+use multibeam_proto::calls::{Call, CallMessage, CallSender};
+use multibeam_proto::class::PartitionId;
+use multibeam_proto::commands::{Command, LinksCommand, Redirect, RuntimeCommand, ShardCommand};
+use multibeam_proto::query::{ConnectionFilter, Query};
 use multibeam_proto::replication::PartitionInfo;
-use multibeam_proto::{
-    Call, CallMessage, CallSender, Command, ConnectionFilter, LinksCommand, NodeId, PartitionId, Query,
-    Redirect, Replica, Routes, RuntimeCommand, ShardCommand, ShardConfig, Stat,
-};
+use multibeam_proto::shard::{Routes, ShardConfig};
+use multibeam_proto::stats::Stat;
+use multibeam_proto::{NodeId, Replica};
 use multibeam_testkit::raw_client::{self, RawClient};
 use multibeam_testkit::sockets::{Caps, SocketId};
 use multibeam_testkit::{example_classes, shard_config};
@@ -47,7 +50,7 @@ struct World {
     published: u64,
 }
 
-fn keys(with_crowd: bool) -> multibeam_proto::Access {
+fn keys(with_crowd: bool) -> multibeam_proto::shard::Access {
     let mut access = access(SECRET, START_S);
     let mut keys = Key::parse("neighbour", OTHER_SECRET).unwrap();
     keys.extend(access.policy.keys.iter().filter(|_| with_crowd).cloned());

@@ -2,8 +2,11 @@
 
 use crate::support::{Node, publish, subscribe};
 use multibeam_node::config::LoopLimits;
+use multibeam_proto::class::PartitionId;
+use multibeam_proto::commands::ShardCommand;
 use multibeam_proto::replication::PartitionInfo;
-use multibeam_proto::{NodeId, PartitionId, Replica, Routes, ShardCommand};
+use multibeam_proto::shard::Routes;
+use multibeam_proto::{NodeId, Replica};
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{example_class_set, shard_config};
 use multibeam_wire::link::Incarnation;

@@ -2,7 +2,9 @@
 
 use crate::support::{Node, publish};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::{ShardConfig, Stat, Time};
+use multibeam_proto::Time;
+use multibeam_proto::shard::ShardConfig;
+use multibeam_proto::stats::Stat;
 use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{Payload, Seq};

@@ -3,7 +3,9 @@
 use crate::support::{Node, Peer};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::{PendingCheck, RuntimeCommand, SelfChecks, ShardCommand, ShardConfig, Stat};
+use multibeam_proto::commands::{PendingCheck, RuntimeCommand, SelfChecks, ShardCommand};
+use multibeam_proto::shard::ShardConfig;
+use multibeam_proto::stats::Stat;
 use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::mqtt::{Connect, Packet, Publish, Version};

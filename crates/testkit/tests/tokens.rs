@@ -2,9 +2,12 @@
 
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::{
-    Access, CONSOLE_PREFIX, Class, Replica, Routes, ShardCommand, ShardConfig, Stat, Time, progress_topics,
-};
+use multibeam_proto::class::Class;
+use multibeam_proto::commands::ShardCommand;
+use multibeam_proto::shard::{Access, Routes, ShardConfig};
+use multibeam_proto::stats::Stat;
+use multibeam_proto::topics::{CONSOLE_PREFIX, progress_topics};
+use multibeam_proto::{Replica, Time};
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{example_class_set, example_classes, raw_client, shard_config};
 use multibeam_token::{Claims, Key, Limits, Manage, Policy, Revocation, Revocations, SigningKey};

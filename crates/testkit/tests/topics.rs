@@ -3,10 +3,11 @@
 use crate::support::{Node, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::{
-    ClientName, Query, QueryResult, RuntimeCommand, ShardCommand, ShardConfig, Stat, TOPICS_LISTED_MAX,
-    TopicList, TopicOrder,
-};
+use multibeam_proto::commands::{RuntimeCommand, ShardCommand};
+use multibeam_proto::identity::ClientName;
+use multibeam_proto::query::{Query, QueryResult, TOPICS_LISTED_MAX, TopicList, TopicOrder};
+use multibeam_proto::shard::ShardConfig;
+use multibeam_proto::stats::Stat;
 use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::Start;

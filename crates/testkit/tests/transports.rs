@@ -2,7 +2,8 @@
 
 use crate::support::{Node, Peer, hello, publish, subscribe};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::{ShardConfig, Stat};
+use multibeam_proto::shard::ShardConfig;
+use multibeam_proto::stats::Stat;
 use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_transport::Settings;

@@ -3,7 +3,10 @@
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::{PartitionId, ShardCommand, ShardConfig, Stat, Stored};
+use multibeam_proto::class::PartitionId;
+use multibeam_proto::commands::{ShardCommand, Stored};
+use multibeam_proto::shard::ShardConfig;
+use multibeam_proto::stats::Stat;
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{example_class_set, example_classes, raw_client, shard_config};
 use multibeam_wire::{ErrorCode, Generation, Keys, Payload, Position, Publish, Start};

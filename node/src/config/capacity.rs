@@ -1,7 +1,8 @@
 //! How a node divides its memory: the figures of `docs/internals/memory.md`, for the default sizes and for `multibeam doctor`.
 
 use crate::config::{LimitsFile, NodeConfig};
-use multibeam_proto::{Budget, RESERVE_PART, ShardConfig, ShardSetup, StoredBytes, footprint};
+use multibeam_proto::collections::Budget;
+use multibeam_proto::shard::{RESERVE_PART, ShardConfig, ShardSetup, StoredBytes, footprint};
 use multibeam_store::StoreSettings;
 use multibeam_transport::Transport;
 use std::ops::RangeInclusive;
@@ -182,7 +183,7 @@ fn other_bytes(config: &NodeConfig, memory_bytes: usize) -> usize {
     // The topics that other nodes follow have a budget of the same size.
     let topics = config.topics_bytes_max * if config.cluster.is_configured() { 2 } else { 1 }
         + config.topics_bytes_max / HEADS_PART;
-    let record = config.shard.history_entries * multibeam_proto::HISTORY_ENTRY_BYTES;
+    let record = config.shard.history_entries * multibeam_proto::shard::HISTORY_ENTRY_BYTES;
     let messages = config.messages_bytes_max / config.shards;
     let shard = SHARD_BYTES
         + record

@@ -7,7 +7,7 @@
 use super::layers::Source;
 use super::limits::Setting;
 use super::{ConfigError, KeyHelp};
-use multibeam_proto::{
+use multibeam_proto::class::{
     Class, ClassError, ClassSet, DISK_RETAIN_BYTES_MAX, DISK_RETAIN_MESSAGES_MAX, Overflow, PARTITIONS_MAX,
     Pattern, REPLICAS_MAX, RETAIN_BYTES_MAX, RETAIN_MESSAGES_MAX, Retention, Storage, built_in_with,
     built_in_with_disk, catch_all, default_burst, default_partitions,

@@ -3,7 +3,8 @@
 use crate::control::base::Base;
 use crate::control::requests;
 use crate::platform::Platform;
-use multibeam_proto::{NodeId, Query, QueryResult};
+use multibeam_proto::NodeId;
+use multibeam_proto::query::{Query, QueryResult};
 use serde::de::DeserializeOwned;
 use std::rc::Rc;
 use std::time::Duration;

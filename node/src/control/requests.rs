@@ -1,7 +1,7 @@
 //! Requests between nodes other than the RPCs of the consensus: their kinds and their encoding.
 
-use multibeam_proto::SpareCapacity;
 use multibeam_proto::cluster::{FenceTarget, FenceVote};
+use multibeam_proto::commands::SpareCapacity;
 use multibeam_wire::link::{Incarnation, NodeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -23,8 +23,8 @@ pub(super) const CHANGES: u16 = OWN_KINDS + 2;
 /// [`LoadAnswer`], or empty if the receiver is not the controller.
 pub(super) const LOAD: u16 = OWN_KINDS + 3;
 
-/// A node queries another one about its clients with a [`multibeam_proto::Query`]. The answer is a
-/// [`multibeam_proto::QueryResult`], or empty.
+/// A node queries another one about its clients with a [`multibeam_proto::query::Query`]. The answer is a
+/// [`multibeam_proto::query::QueryResult`], or empty.
 pub(super) const QUERY: u16 = OWN_KINDS + 4;
 
 /// A node asks another one for its `Overview`, with no bytes. The answer is that, or nothing.
@@ -83,8 +83,8 @@ mod tests {
     use multibeam_proto::cluster::metadata::Op;
     use multibeam_proto::cluster::{FenceRequest, LinkReport, Witness};
     use multibeam_proto::monitoring::Recording;
+    use multibeam_proto::query::{Query, QueryResult};
     use multibeam_proto::store::LogExtents;
-    use multibeam_proto::{Query, QueryResult};
     use std::fmt::Debug;
     use std::time::Duration;
 

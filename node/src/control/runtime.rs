@@ -12,12 +12,15 @@ mod queries;
 
 use crate::platform::{Platform, RuntimeMailbox};
 use crate::shard::kernel::Mailbox;
+use multibeam_proto::class::{ClassSet, PartitionId};
 use multibeam_proto::cluster::Surplus;
-use multibeam_proto::replication::{PROBATION_MAX, Proposal};
-use multibeam_proto::{
-    ClassSet, ConnectionId, Login, LoginResult, NodeCounters, PartitionId, Redirect, Replica, Routes,
-    RuntimeCommand, SelfChecks, ShardCommand, SpareCapacity, Time,
+use multibeam_proto::commands::{
+    Login, LoginResult, Redirect, RuntimeCommand, SelfChecks, ShardCommand, SpareCapacity,
 };
+use multibeam_proto::replication::{PROBATION_MAX, Proposal};
+use multibeam_proto::shard::Routes;
+use multibeam_proto::stats::NodeCounters;
+use multibeam_proto::{ConnectionId, Replica, Time};
 use queries::PendingQuery;
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::discriminant;
@@ -533,7 +536,7 @@ impl<M: Mailbox> MailboxTask<M> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use multibeam_proto::Command;
+    use multibeam_proto::commands::Command;
 
     /// A mailbox with one slot per ring, which is freed only by the test.
     #[derive(Default)]

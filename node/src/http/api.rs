@@ -33,7 +33,7 @@ use axum::middleware;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use hyper::body::Incoming;
-use multibeam_proto::CallResult;
+use multibeam_proto::calls::CallResult;
 use multibeam_token::Manage;
 use multibeam_wire::CloseCode;
 use serde::Serialize;

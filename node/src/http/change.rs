@@ -19,7 +19,8 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, RawQuery, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use multibeam_proto::{CLASSES_MAX, Stat};
+use multibeam_proto::class::CLASSES_MAX;
+use multibeam_proto::stats::Stat;
 use serde::Serialize;
 use std::time::Duration;
 

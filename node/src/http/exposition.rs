@@ -9,10 +9,12 @@ use crate::linux::monitor::{Source, Tracker, Trouble};
 use crate::shard::close::CloseReason;
 use crate::shard::metrics::ShardMetrics;
 use crate::storage::StorageWatch;
-use multibeam_proto::latency::{LatencyReport, Stage};
+use multibeam_proto::class::{ClassSet, GroupOrder};
 use multibeam_proto::monitoring::ThreadTime;
+use multibeam_proto::query::{GroupList, GroupName};
+use multibeam_proto::stats::{Stat, StatKind};
 use multibeam_proto::store::Space;
-use multibeam_proto::{ClassSet, GroupList, GroupName, GroupOrder, Stat, StatKind};
+use multibeam_proto::trace::latency::{LatencyReport, Stage};
 use std::fmt::Display;
 use std::sync::Arc;
 
@@ -378,7 +380,7 @@ fn write_cluster(out: &mut Writer, metrics: &ClusterMetrics) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use multibeam_proto::Stats;
+    use multibeam_proto::stats::Stats;
 
     #[test]
     fn each_shard_has_a_series_of_each_metric() {

@@ -11,9 +11,11 @@ use crate::control::{ClusterAnswer, Request};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::response::Response;
-use multibeam_proto::{
-    CallMessage, GroupList, GroupName, GroupOrder, GroupRow, MemberRow, NodeId, QueryResult, progress_topics,
-};
+use multibeam_proto::NodeId;
+use multibeam_proto::calls::CallMessage;
+use multibeam_proto::class::GroupOrder;
+use multibeam_proto::query::{GroupList, GroupName, GroupRow, MemberRow, QueryResult};
+use multibeam_proto::topics::progress_topics;
 use multibeam_wire::limits::DEDUP_WINDOW;
 use smol_str::SmolStr;
 use std::time::Duration;
@@ -98,8 +100,10 @@ pub(super) async fn for_metrics(admin: &Admin) -> Option<GroupList> {
 
 /// Returns the groups, and the nodes that did not answer.
 async fn ask(admin: &Admin, name: Option<SmolStr>) -> Result<(GroupList, Vec<NodeId>), Problem> {
-    let answer =
-        admin.cluster.ask(|reply| Request::Query(multibeam_proto::Query::Groups { name }, reply)).await;
+    let answer = admin
+        .cluster
+        .ask(|reply| Request::Query(multibeam_proto::query::Query::Groups { name }, reply))
+        .await;
     let ClusterAnswer { result: Some(QueryResult::Groups(list)), silent } =
         answer.map_err(Problem::unavailable)?
     else {

@@ -13,7 +13,8 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use multibeam_proto::{Lag, NodeId, QueryResult, SessionList, StoredSessionRow, StoredSubscription};
+use multibeam_proto::NodeId;
+use multibeam_proto::query::{Lag, QueryResult, SessionList, StoredSessionRow, StoredSubscription};
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
 
@@ -70,13 +71,13 @@ pub(super) async fn delete(
 
 /// Returns the sessions, and the nodes that did not answer.
 async fn find(admin: &Admin, prefix: SmolStr, after: SmolStr) -> Result<(SessionList, Vec<NodeId>), Problem> {
-    match ask(admin, multibeam_proto::Query::StoredSessions { prefix, after }).await? {
+    match ask(admin, multibeam_proto::query::Query::StoredSessions { prefix, after }).await? {
         ClusterAnswer { result: Some(QueryResult::StoredSessions(list)), silent } => Ok((list, silent)),
         ClusterAnswer { .. } => Err(Problem::no_node_answered()),
     }
 }
 
-async fn ask(admin: &Admin, query: multibeam_proto::Query) -> Result<ClusterAnswer, Problem> {
+async fn ask(admin: &Admin, query: multibeam_proto::query::Query) -> Result<ClusterAnswer, Problem> {
     admin.cluster.ask(|reply| Request::Query(query, reply)).await.map_err(Problem::unavailable)
 }
 
@@ -121,7 +122,7 @@ impl Unread {
     async fn count(admin: &Admin, list: &SessionList) -> Result<Self, Problem> {
         let subscriptions = list.rows.iter().flat_map(|row| &row.subscriptions);
         let cursors = subscriptions.flat_map(|subscription| subscription.cursors.iter().cloned()).collect();
-        match ask(admin, multibeam_proto::Query::Unread { cursors }).await?.result {
+        match ask(admin, multibeam_proto::query::Query::Unread { cursors }).await?.result {
             Some(QueryResult::Unread(by_cursor)) => Ok(Self { by_cursor, next: 0 }),
             Some(_) | None => Err(Problem::no_node_answered()),
         }

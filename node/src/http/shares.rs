@@ -16,7 +16,8 @@
 use super::lock;
 use super::problem::Problem;
 use axum::http::StatusCode;
-use multibeam_proto::{Budget, Usage, User};
+use multibeam_proto::collections::{Budget, Usage};
+use multibeam_proto::identity::User;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};

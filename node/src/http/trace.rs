@@ -11,8 +11,9 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query as UrlQuery, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use multibeam_proto::trace_event::{MessageReport, TimelineEntry, TraceEvent};
-use multibeam_proto::{ClassId, PartitionId, Query, QueryResult};
+use multibeam_proto::class::{ClassId, PartitionId};
+use multibeam_proto::query::{Query, QueryResult};
+use multibeam_proto::trace::trace_event::{MessageReport, TimelineEntry, TraceEvent};
 use multibeam_wire::Position;
 
 impl TraceRequest {

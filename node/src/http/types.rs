@@ -24,7 +24,7 @@ pub use load::*;
 pub use messages::*;
 
 use crate::control::{ClusterStatus, DrainProgress, MayStop, RecoverOptions, RecoveryReport, RestoreReport};
-use multibeam_proto::Class;
+use multibeam_proto::class::Class;
 use multibeam_proto::cluster::metadata::Backup;
 use multibeam_proto::http::Receipt;
 use multibeam_store::backup::Cursor;

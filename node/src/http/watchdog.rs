@@ -6,8 +6,8 @@
 use super::{Admin, lock};
 use crate::control::runtime::{Health, PROBE_TIMEOUT};
 use crate::platform::{Liveness, Supervisor};
+use multibeam_proto::commands::{PendingCheck, SelfChecks};
 use multibeam_proto::monitoring::{Watchdog, WatchdogSettings};
-use multibeam_proto::{PendingCheck, SelfChecks};
 use std::sync::Arc;
 use std::time::Duration;
 

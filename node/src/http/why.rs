@@ -8,8 +8,10 @@ use crate::control::{ClusterAnswer, Request};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query as UrlQuery, State};
 use axum::response::Response;
-use multibeam_proto::why::{Line, MESSAGES_MAX, Report, SessionReport, Verdict};
-use multibeam_proto::{ClientName, NodeId, Query, QueryResult};
+use multibeam_proto::NodeId;
+use multibeam_proto::identity::ClientName;
+use multibeam_proto::query::{Query, QueryResult};
+use multibeam_proto::trace::why::{Line, MESSAGES_MAX, Report, SessionReport, Verdict};
 use multibeam_token::SUBJECT_BYTES_MAX;
 use multibeam_wire::{ErrorCode, GapReason, TopicName, topic_segment};
 

@@ -44,11 +44,12 @@ use accepting::LimitLog;
 use closing::CloseState;
 use connections::{Connections, Flags};
 use memory::Peaks;
+use multibeam_proto::collections::{CACHE_LINE_BYTES, Scheduler, SheddingQueue};
+use multibeam_proto::commands::{Command, Redirect, ShardCommand};
 use multibeam_proto::mutations::{self, Mutation};
-use multibeam_proto::{
-    CACHE_LINE_BYTES, Command, FrameRange, Loss, Needs, Redirect, Scheduler, Shard, ShardCommand, ShardId,
-    SheddingQueue, Staged, Stat, Time, Wake,
-};
+use multibeam_proto::shard::{FrameRange, Loss, Needs, Shard, Staged, Wake};
+use multibeam_proto::stats::Stat;
+use multibeam_proto::{ShardId, Time};
 use multibeam_transport::HELD_BYTES_MAX;
 use multibeam_wire::HEADER_BYTES;
 use multibeam_wire::limits::PAYLOAD_BYTES_MAX;

@@ -8,7 +8,7 @@ use crate::values;
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
 use multibeam_node::http::types::{ApplyClassesRequest, ClassesRequest, Group, GroupsRequest, sorted_json};
-use multibeam_proto::{Class, ClassSet};
+use multibeam_proto::class::{Class, ClassSet};
 use serde::Serialize;
 use std::io::{BufRead, IsTerminal, Write};
 use std::path::PathBuf;
@@ -265,7 +265,7 @@ fn settings(before: &Class, after: &Class) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use multibeam_proto::{Pattern, Storage, built_in};
+    use multibeam_proto::class::{Pattern, Storage, built_in};
 
     #[test]
     fn difference_names_changes_and_topics_that_lose_their_messages() {

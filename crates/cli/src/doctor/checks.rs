@@ -5,7 +5,7 @@ use super::{Finding, Level};
 use multibeam_node::config::NodeConfig;
 use multibeam_node::config::capacity::{Ceilings, ceilings};
 use multibeam_node::linux::epoll::{BACKLOG, LINUX_MIN};
-use multibeam_proto::Storage;
+use multibeam_proto::class::Storage;
 use std::io::ErrorKind;
 use std::time::Duration;
 

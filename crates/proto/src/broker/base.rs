@@ -23,8 +23,7 @@ pub(crate) mod version_mark;
 pub(crate) mod wake;
 pub(crate) mod work;
 
-use crate::class::ClassId;
-use crate::class::PartitionId;
+use crate::class::{ClassId, PartitionId};
 use crate::ids::{ConnectionId, ShardId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -88,19 +87,19 @@ impl ShardSetup {
         Self::threads_for(self.shards.into())
     }
 
-    /// The thread that takes [`crate::RuntimeCommand::Propose`].
+    /// The thread that takes [`crate::commands::RuntimeCommand::Propose`].
     #[must_use]
     pub const fn runtime_thread(&self) -> ShardId {
         ShardId(self.shards)
     }
 
-    /// The thread that takes [`crate::LinksCommand::SendToPeer`].
+    /// The thread that takes [`crate::commands::LinksCommand::SendToPeer`].
     #[must_use]
     pub const fn link_thread(&self) -> ShardId {
         ShardId(self.shards + 1)
     }
 
-    /// The thread that takes [`crate::StoreCommand::ToStore`].
+    /// The thread that takes [`crate::commands::StoreCommand::ToStore`].
     #[must_use]
     pub const fn store_thread(&self) -> ShardId {
         // The admin thread has the number before this one.
@@ -117,7 +116,7 @@ pub(crate) struct Turn {
     pub(crate) random: Random,
     /// Work done for clients in this turn, see [`work`].
     pub(crate) work: u64,
-    /// See [`crate::Shard::advance_sweeps`].
+    /// See [`crate::shard::Shard::advance_sweeps`].
     pub(crate) output_capacity: usize,
     /// Start of the turn or of its commits, for whatever needs no exact time.
     pub(crate) now: Time,

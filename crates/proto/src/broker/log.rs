@@ -93,7 +93,7 @@ pub(crate) struct Logs {
     pub(crate) budgets: StoredBytes,
     /// What it could still borrow beyond those.
     pub(crate) borrowable: StoredBytes,
-    /// As in [`crate::ShardConfig`].
+    /// As in [`crate::shard::ShardConfig`].
     cache_messages_max: usize,
     /// Logs with messages that will expire, ordered by the tick of their next expiry.
     expiry: BTreeSet<(u32, LogSlot)>,

@@ -190,7 +190,7 @@ impl MqttState {
 }
 
 impl Mqtt<'_> {
-    /// See [`crate::Shard::open_mqtt`].
+    /// See [`crate::shard::Shard::open_mqtt`].
     pub(crate) fn open(&mut self, id: ConnectionId, first: &[u8], accepted_at: Time) {
         let version = connect_version(first);
         let nonce = self.broker.turn().random.next_u64();

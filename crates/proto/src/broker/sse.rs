@@ -218,7 +218,7 @@ impl SocketState for Stream {
 }
 
 impl Sse<'_> {
-    /// See [`crate::Shard::open_stream`].
+    /// See [`crate::shard::Shard::open_stream`].
     pub(crate) fn open(&mut self, id: ConnectionId, rules: StreamRules, now: Time) {
         let stream = Stream {
             step: Step::Requesting(rules),

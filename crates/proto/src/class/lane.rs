@@ -190,7 +190,7 @@ mod tests {
             pattern: Pattern::new(pattern).unwrap(),
             partitions,
             overflow,
-            retain: crate::Retention { burst: std::time::Duration::ZERO, ..everything.retain },
+            retain: crate::class::Retention { burst: std::time::Duration::ZERO, ..everything.retain },
             ..everything.clone()
         };
         ClassSet::new(vec![class("site.{id}.>", 16, Overflow::Gap), class("price.>", 1, Overflow::Conflate)])

@@ -338,7 +338,7 @@ pub(super) mod tests {
     #[test]
     fn disk_that_is_full_or_hangs_gets_replicas_only_if_no_other_one_can() {
         let mut cluster = Cluster::of(&[1, 2, 3, 4], 3);
-        cluster.apply([Op::SetClasses { classes: crate::built_in_with_disk() }]);
+        cluster.apply([Op::SetClasses { classes: crate::class::built_in_with_disk() }]);
         let on_disk_at_one = |cluster: &Cluster| {
             let mut placed = cluster.placed();
             assert!(placed.values().all(|nodes| nodes.len() == 3));
@@ -368,7 +368,7 @@ pub(super) mod tests {
     #[test]
     fn full_disk_is_not_replaced_by_a_nearly_full_one_and_its_replacement_outlasts_its_stop() {
         let mut cluster = Cluster::of(&[1, 2, 3, 4], 3);
-        cluster.apply([Op::SetClasses { classes: crate::built_in_with_disk() }]);
+        cluster.apply([Op::SetClasses { classes: crate::class::built_in_with_disk() }]);
         let mut placed = cluster.placed();
         placed.retain(|id, nodes| cluster.metadata.is_on_disk(*id) && !nodes.contains(&4));
         let [early, late] = [(); 2].map(|()| placed.pop_first().unwrap().0);
@@ -421,8 +421,10 @@ pub(super) mod tests {
     #[test]
     fn replicas_on_disk_wait_for_a_node_that_is_away_for_a_quarter_of_an_hour() {
         let mut cluster = Cluster::of(&[1, 2, 3, 4, 5], 3);
-        let classes =
-            built_in().into_iter().map(|class| Class { storage: crate::Storage::Disk, ..class }).collect();
+        let classes = built_in()
+            .into_iter()
+            .map(|class| Class { storage: crate::class::Storage::Disk, ..class })
+            .collect();
         cluster.apply([Op::SetClasses { classes }]);
         cluster.apply([remove(2)]);
         cluster.wait(14 * REPLACE_AFTER);

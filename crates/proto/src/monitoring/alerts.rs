@@ -10,8 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Gauges;
 use super::series::{Counters, Series, samples_in};
-use crate::latency::Histogram;
 use crate::time::Time;
+use crate::trace::latency::Histogram;
 use multibeam_wire::link::NodeId;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;

@@ -1,8 +1,8 @@
 //! The time series of a node, and the sums over the series of several nodes.
 
 use super::{Reading, ThreadLoad};
-use crate::latency::Histogram;
 use crate::time::Time;
+use crate::trace::latency::Histogram;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

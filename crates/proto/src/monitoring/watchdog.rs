@@ -4,7 +4,7 @@
 //! node nor a disk, and a single success within the limit is enough. So a lost quorum, a slow disk or overload do not trigger it. It counts
 //! rounds instead of reading a clock, so a suspended machine does not trigger it either.
 
-use crate::{PendingCheck, SelfChecks};
+use crate::commands::{PendingCheck, SelfChecks};
 use std::time::Duration;
 
 /// The times of a [`Watchdog`]. Only tests change them.

@@ -7,11 +7,12 @@ use super::source::ReplicaSource;
 use super::{MessageStore, for_log, lock};
 use crate::backup::{Cursor, Page, Section};
 use crate::error::StorageError;
+use multibeam_proto::Time;
+use multibeam_proto::class::PartitionId;
 use multibeam_proto::replication::{Entry, SnapshotChunk};
 use multibeam_proto::store::{
     Change, Clock, Context, Damage, Read, ReadKind, ReadResult, Source, Summary, Write,
 };
-use multibeam_proto::{PartitionId, Time};
 use multibeam_wire::{Generation, Offset};
 use redb::ReadableDatabase;
 use std::sync::Arc;

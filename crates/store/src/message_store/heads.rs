@@ -10,7 +10,7 @@ use crate::catalog::head_block_key;
 use crate::error::StorageError;
 use crate::journal::Batch;
 use crate::tables::Key;
-use multibeam_proto::PartitionId;
+use multibeam_proto::class::PartitionId;
 use multibeam_proto::store::{self, Context, FetchedHeads, HeadBlock, MissingHeads, Source};
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard};

@@ -13,7 +13,7 @@ use crate::error::StorageError;
 use crate::journal::{Ending, Journal, Mark};
 use crate::settings::StoreSettings;
 use crate::tables::{self, BLOCKS};
-use multibeam_proto::PartitionId;
+use multibeam_proto::class::PartitionId;
 use multibeam_proto::store::{Block, HeadBlock, SalvagedLog, StoredLog, Summary};
 use multibeam_wire::link::StoreId;
 use multibeam_wire::{Generation, Offset};

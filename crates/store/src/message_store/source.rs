@@ -9,7 +9,7 @@ use super::{MessageStore, for_log, lock};
 use crate::catalog::head_block_key;
 use crate::error::{StorageError, catch_damage};
 use crate::tables::{self, BLOCKS, Document};
-use multibeam_proto::PartitionId;
+use multibeam_proto::class::PartitionId;
 use multibeam_proto::store::{Block, Damage, HeadBlock, HeadBlockId, Source, StoredLog};
 use multibeam_wire::{Generation, Offset};
 use redb::ReadableDatabase;

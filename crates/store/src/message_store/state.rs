@@ -7,11 +7,12 @@ use crate::disk::Usage;
 use crate::error::StorageError;
 use crate::journal::{Batch, Mark};
 use crate::settings::StoreSettings;
+use multibeam_proto::Time;
+use multibeam_proto::class::{ClassSet, PartitionId};
 use multibeam_proto::replication::SnapshotChunk;
 use multibeam_proto::store::{
     Change, Context, Damage, FlushPace, Headroom, RefusedUsers, Space, StoreStatus, StoredLog,
 };
-use multibeam_proto::{ClassSet, PartitionId, Time};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tracing::debug;

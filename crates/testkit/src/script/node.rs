@@ -10,10 +10,10 @@ use multibeam_node::shard::event_loop::{Loop, Next};
 use multibeam_node::shard::kernel::Mailbox;
 use multibeam_node::shard::lease::LeaseCell;
 use multibeam_node::shard::metrics::ShardMetrics;
-use multibeam_proto::{
-    ConnectionId, Redirect, Replica, Routes, Shard, ShardCommand, ShardConfig, ShardId, ShardSetup, Stat,
-    Time,
-};
+use multibeam_proto::commands::{Redirect, ShardCommand};
+use multibeam_proto::shard::{Routes, Shard, ShardConfig, ShardSetup};
+use multibeam_proto::stats::Stat;
+use multibeam_proto::{ConnectionId, Replica, ShardId, Time};
 use multibeam_wire::Generation;
 use std::cell::RefCell;
 use std::rc::Rc;

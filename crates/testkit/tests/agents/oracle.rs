@@ -2,9 +2,10 @@
 
 use super::log::{Entry, LogEntry};
 use super::world::{MS, Machine, Reached, World};
+use multibeam_proto::NodeId;
+use multibeam_proto::class::PartitionId;
 use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Op, Outcome};
 use multibeam_proto::cluster::{FenceRequest, FenceTarget};
-use multibeam_proto::{NodeId, PartitionId};
 use multibeam_wire::link::{Incarnation, Lease, Voters};
 use std::collections::{BTreeMap, BTreeSet};
 

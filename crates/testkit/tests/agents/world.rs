@@ -8,11 +8,12 @@ use super::oracle::Oracle;
 use super::replication::Leader;
 use super::rng::Rng;
 use super::wires::{Connection, Message, Side};
+use multibeam_proto::class::Class;
 use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Outcome};
 use multibeam_proto::cluster::{
     Action, Agent, ClusterConfig, FenceRequest, FenceTarget, FenceVote, Isolation, NodeIdentity, Output,
 };
-use multibeam_proto::{Class, NodeId, Time};
+use multibeam_proto::{NodeId, Time};
 use multibeam_testkit::example_classes;
 use multibeam_wire::link::{ClusterId, DiskId, Incarnation, VoterSet};
 use std::collections::{BTreeMap, VecDeque};

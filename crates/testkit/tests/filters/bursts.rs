@@ -1,8 +1,10 @@
 //! P14: a topic keeps a burst beyond its limits while the messages are young, and gives the memory back afterwards.
 
 use super::{World, class};
+use multibeam_proto::class::{Class, Overflow, Retention};
 use multibeam_proto::mutations::Mutation;
-use multibeam_proto::{Class, Overflow, Retention, ShardConfig, Stat};
+use multibeam_proto::shard::ShardConfig;
+use multibeam_proto::stats::Stat;
 use multibeam_testkit::{detects, example_class_set, shard_config};
 use multibeam_wire::{GapReason, Position, Start};
 use std::sync::Arc;

@@ -1,7 +1,10 @@
 //! Subscriptions that begin with last values, with recent messages, at a time, or with the progress of a group.
 
 use super::{Subscriber, World, class};
-use multibeam_proto::{Access, Class, Overflow, ShardConfig, Stat, Time};
+use multibeam_proto::Time;
+use multibeam_proto::class::{Class, Overflow};
+use multibeam_proto::shard::{Access, ShardConfig};
+use multibeam_proto::stats::Stat;
 use multibeam_random::Random;
 use multibeam_testkit::{example_class_set, shard_config};
 use multibeam_wire::{

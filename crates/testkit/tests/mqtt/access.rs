@@ -2,7 +2,7 @@
 
 use super::*;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::{LoginResult, RuntimeCommand, ShardCommand};
+use multibeam_proto::commands::{LoginResult, RuntimeCommand, ShardCommand};
 use multibeam_token::Users;
 use std::sync::Arc;
 

@@ -3,7 +3,8 @@
 use super::{Device, Node, clean, message, session};
 use multibeam_node::config::LoopLimits;
 use multibeam_proto::mutations::Mutation;
-use multibeam_proto::{ShardConfig, Stat};
+use multibeam_proto::shard::ShardConfig;
+use multibeam_proto::stats::Stat;
 use multibeam_testkit::detects;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::mqtt::{Ack, AckKind, Packet, Publish, Qos};

@@ -1,10 +1,11 @@
 //! Rules of the partition records. Without one of them, acknowledged messages are lost or a partition stops for ever.
 //! Each test has the history in its documentation.
 
+use multibeam_proto::class::{ClassId, PartitionId};
 use multibeam_proto::cluster::metadata::{
     Batch, ClusterMetadata, Departure, Op, PartitionRecord, Refusal, RenewReason,
 };
-use multibeam_proto::{ClassId, NodeId, PartitionId, Replica};
+use multibeam_proto::{NodeId, Replica};
 use multibeam_wire::link::{DiskId, Incarnation};
 
 const P: PartitionId = PartitionId { class: ClassId(0), index: 0 };

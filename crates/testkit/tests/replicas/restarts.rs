@@ -6,13 +6,14 @@
 
 use super::disk::Disk;
 use super::network::{Network, index, node, tell};
+use multibeam_proto::class::{Class, PartitionId, Storage, catch_all};
 use multibeam_proto::cluster::metadata::{
     Batch, ClusterMetadata, Departure, Op, PartitionRecord, RenewReason,
 };
 use multibeam_proto::cluster::{MemberLogs, best_copy};
 use multibeam_proto::replication::{Entry, SlowReplicas};
 use multibeam_proto::store::{Change, Space, StoreStatus, Trim};
-use multibeam_proto::{Class, NodeId, PartitionId, Replica, Storage, catch_all};
+use multibeam_proto::{NodeId, Replica};
 use multibeam_random::Random;
 use multibeam_wire::link::DiskId;
 use std::panic::{AssertUnwindSafe, catch_unwind};

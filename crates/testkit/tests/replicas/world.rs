@@ -3,9 +3,10 @@
 //! The controller is any valid operation at any time. It removes a member only after its lease has ended (R7).
 
 use super::network::{Counts, Network, Process, index, node, tell};
+use multibeam_proto::class::{ClassId, PartitionId};
 use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Departure, Op, RenewReason};
 use multibeam_proto::replication::{Entry, PartitionInfo, Proposal, SlowReplicas};
-use multibeam_proto::{ClassId, NodeId, PartitionId, Replica};
+use multibeam_proto::{NodeId, Replica};
 use multibeam_random::Random;
 use multibeam_wire::link::DiskId;
 use multibeam_wire::{Generation, Offset, ProducerId};

@@ -5,9 +5,11 @@ use multibeam_node::shard::event_loop::{Loop, Next};
 use multibeam_node::shard::kernel::Mailbox;
 use multibeam_node::shard::lease::LeaseCell;
 use multibeam_node::shard::metrics::ShardMetrics;
-use multibeam_proto::{
-    ClassSet, Replica, Routes, Shard, ShardCommand, ShardConfig, ShardId, ShardSetup, Stat, Time,
-};
+use multibeam_proto::class::ClassSet;
+use multibeam_proto::commands::ShardCommand;
+use multibeam_proto::shard::{Routes, Shard, ShardConfig, ShardSetup};
+use multibeam_proto::stats::Stat;
+use multibeam_proto::{Replica, ShardId, Time};
 use multibeam_testkit::invariants::check_sleep;
 use multibeam_testkit::mailboxes::{Mailboxes, ModelMailbox};
 use multibeam_testkit::raw_client::{self, RawClient};
@@ -83,13 +85,13 @@ impl Node {
     }
 
     /// Replaces the keys for tokens and the wall clock, as a reload does.
-    pub(crate) fn set_access(&mut self, access: multibeam_proto::Access) {
+    pub(crate) fn set_access(&mut self, access: multibeam_proto::shard::Access) {
         self.reload(access);
         self.run();
     }
 
     /// As [`Node::set_access`], without running the shard.
-    pub(crate) fn reload(&mut self, access: multibeam_proto::Access) {
+    pub(crate) fn reload(&mut self, access: multibeam_proto::shard::Access) {
         let mut next = Current::clone(self.settings.current());
         next.config.shard.access = access;
         self.settings.publish(Arc::new(next)).unwrap();

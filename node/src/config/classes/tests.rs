@@ -39,7 +39,7 @@ fn all_keys_of_a_class_are_applied() {
         on_connect: false,
         clients_publish: false,
         hide_sender: true,
-        storage: multibeam_proto::Storage::Memory,
+        storage: multibeam_proto::class::Storage::Memory,
         replicas: 5,
         min_in_sync: 4,
     };
@@ -84,7 +84,7 @@ fn one_line_puts_all_classes_of_the_application_on_disk() {
     let found = classes("storage = 'disk'\n[[class]]\npattern = 'a.*'");
     let in_memory = found.iter().filter(|class| class.storage == Storage::Memory);
     let patterns: Vec<_> = in_memory.map(|class| class.pattern.as_str()).collect();
-    assert_eq!(patterns, ["$presence.>", "$connections.>", multibeam_proto::LIVE_PATTERN]);
+    assert_eq!(patterns, ["$presence.>", "$connections.>", multibeam_proto::class::LIVE_PATTERN]);
 }
 
 #[test]
@@ -132,8 +132,8 @@ fn too_many_classes_are_rejected() {
     let tables = |count: usize| {
         (0..count).map(|number| format!("[[class]]\npattern = 'n{number}'\n")).collect::<String>()
     };
-    let most = multibeam_proto::CLASSES_MAX - built_in_with_disk().len();
-    assert_eq!(classes(&tables(most)).len(), multibeam_proto::CLASSES_MAX);
+    let most = multibeam_proto::class::CLASSES_MAX - built_in_with_disk().len();
+    assert_eq!(classes(&tables(most)).len(), multibeam_proto::class::CLASSES_MAX);
     let error = parse(&tables(most + 1)).unwrap_err();
     assert!(error.contains("line 116: there are more than 64 topic classes"), "{error}");
 }

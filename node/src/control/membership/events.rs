@@ -3,9 +3,10 @@
 //! It compares the state with that of the last call. Events that happen at one place in the code are logged there.
 
 use crate::peer::hex;
+use multibeam_proto::Replica;
+use multibeam_proto::class::Class;
 use multibeam_proto::cluster::RaftState;
 use multibeam_proto::cluster::metadata::{ClusterMetadata, Departure, Refusal};
-use multibeam_proto::{Class, Replica};
 use multibeam_wire::link::{DiskId, VoterSet};
 use std::sync::Arc;
 

@@ -137,7 +137,7 @@ impl<P: Platform> ControlPlane for Rc<Membership<P>> {
                 None => Reply::Close,
             },
             requests::QUERY => {
-                match requests::decode(bytes).filter(multibeam_proto::Query::is_for_all_nodes) {
+                match requests::decode(bytes).filter(multibeam_proto::query::Query::is_for_all_nodes) {
                     // It may be a query of a later build.
                     None => Reply::Bytes(Vec::new()),
                     Some(query) => Reply::Bytes(

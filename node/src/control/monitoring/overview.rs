@@ -4,8 +4,10 @@ use super::Monitoring;
 use crate::control::requests;
 use crate::linux::monitor::{Troubled, warnings};
 use crate::platform::Platform;
-use multibeam_proto::latency::{Histogram, Stage, Timed};
-use multibeam_proto::{NodeId, Query, QueryResult, Stat, Time};
+use multibeam_proto::query::{Query, QueryResult};
+use multibeam_proto::stats::Stat;
+use multibeam_proto::trace::latency::{Histogram, Stage, Timed};
+use multibeam_proto::{NodeId, Time};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -6,8 +6,9 @@
 use super::Monitoring;
 use crate::control::requests;
 use crate::platform::Platform;
+use multibeam_proto::NodeId;
 use multibeam_proto::monitoring::{Latencies, Reading, Recording};
-use multibeam_proto::{NodeId, Query, QueryResult};
+use multibeam_proto::query::{Query, QueryResult};
 use std::rc::Rc;
 use std::time::Duration;
 

@@ -222,7 +222,7 @@ mod tests {
     use crate::linux::os::OsPlatform;
     use crate::peer::link_thread::data_links;
     use crate::shard::lease::LeaseCell;
-    use multibeam_proto::built_in;
+    use multibeam_proto::class::built_in;
     use multibeam_proto::cluster::metadata::{Batch, Op};
     use std::sync::Arc;
     use tokio::task::LocalSet;

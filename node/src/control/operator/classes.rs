@@ -3,8 +3,8 @@
 use super::Operator;
 use crate::control::proposals::APPLIED_MAX;
 use crate::platform::Platform;
+use multibeam_proto::class::{Class, ClassError, ClassSet};
 use multibeam_proto::cluster::metadata::Op;
-use multibeam_proto::{Class, ClassError, ClassSet};
 
 /// Why the topic classes were not changed.
 #[derive(Debug, thiserror::Error)]

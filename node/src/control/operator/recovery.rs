@@ -6,7 +6,7 @@
 use super::Operator;
 use crate::peer::hex;
 use crate::platform::Platform;
-use multibeam_proto::PartitionId;
+use multibeam_proto::class::PartitionId;
 use multibeam_proto::cluster::NotRecoverable;
 use multibeam_proto::cluster::metadata::{ClusterMetadata, PartitionRecord, Recovery};
 use multibeam_wire::link::DiskId;

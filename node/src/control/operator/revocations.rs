@@ -3,8 +3,9 @@
 use super::Operator;
 use crate::control::proposals::APPLIED_MAX;
 use crate::platform::Platform;
+use multibeam_proto::Time;
 use multibeam_proto::cluster::metadata::{ClusterMetadata, Op, Refusal};
-use multibeam_proto::{Query, QueryResult, Time};
+use multibeam_proto::query::{Query, QueryResult};
 use multibeam_token::{Revocation, Revocations};
 use multibeam_wire::link::ClusterId;
 use smol_str::SmolStr;

@@ -2,7 +2,7 @@
 
 use super::Reloader;
 use crate::platform::Platform;
-use multibeam_proto::Stat;
+use multibeam_proto::stats::Stat;
 use std::rc::Rc;
 use std::time::Duration;
 

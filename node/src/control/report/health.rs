@@ -4,12 +4,13 @@ use super::Reporter;
 use crate::control::base::millis;
 use crate::peer::hex;
 use crate::platform::Platform;
+use multibeam_proto::Time;
+use multibeam_proto::class::PartitionId;
 use multibeam_proto::cluster::metadata::{
     ClusterMetadata, Departed, Departure, MemberState, PartitionRecord,
 };
 use multibeam_proto::cluster::{Agent, ClusterConfig, Health};
 use multibeam_proto::store::DiskState;
-use multibeam_proto::{PartitionId, Time};
 use multibeam_wire::link::{DiskId, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

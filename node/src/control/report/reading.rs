@@ -4,9 +4,10 @@ use super::Reporter;
 use crate::linux::monitor::Trouble;
 use crate::platform::Platform;
 use crate::shard::metrics::ShardMetrics;
+use multibeam_proto::class::PartitionId;
 use multibeam_proto::monitoring::{Budgets, Counters, DiskGauges, Gauges, Latencies, Reading, ShardLoad};
+use multibeam_proto::stats::Stat;
 use multibeam_proto::store::Space;
-use multibeam_proto::{PartitionId, Stat};
 use std::sync::Arc;
 
 impl<P: Platform> Reporter<P> {

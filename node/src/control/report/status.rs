@@ -7,10 +7,11 @@ use crate::control::routes::{PartitionCounts, PartitionStatus};
 use crate::peer::hex;
 use crate::platform::Platform;
 use multibeam_consensus::{Role, Status};
+use multibeam_proto::Replica;
 use multibeam_proto::cluster::Contact;
 use multibeam_proto::cluster::metadata::MemberState;
+use multibeam_proto::stats::Stat;
 use multibeam_proto::store::Space;
-use multibeam_proto::{Replica, Stat};
 use multibeam_wire::link::{DiskId, NodeId};
 use serde::{Deserialize, Serialize};
 

@@ -1,8 +1,10 @@
 //! The states of partitions as operators see them, derived from the routes.
 
 use crate::peer::hex;
+use multibeam_proto::Replica;
+use multibeam_proto::class::PartitionId;
 use multibeam_proto::replication::PartitionInfo;
-use multibeam_proto::{PartitionId, Replica, Routes};
+use multibeam_proto::shard::Routes;
 use serde::{Deserialize, Serialize};
 
 /// Partition counts.

@@ -11,10 +11,8 @@ use super::super::caller::Caller;
 use super::super::problem::Problem;
 use super::super::shares::Charge;
 use crate::platform::RuntimeMailbox;
-use multibeam_proto::{
-    AdminCommand, CALL_MAX, Call, CallMessage, CallRequest, CallResult, CallSender, PublishRefusal,
-    ShardCommand, Stored,
-};
+use multibeam_proto::calls::{CALL_MAX, Call, CallMessage, CallRequest, CallResult, CallSender};
+use multibeam_proto::commands::{AdminCommand, PublishRefusal, ShardCommand, Stored};
 use multibeam_wire::{ErrorCode, Outcome};
 use smol_str::SmolStr;
 use std::collections::{BTreeMap, VecDeque};

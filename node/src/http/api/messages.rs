@@ -6,7 +6,7 @@
 use super::super::problem::Problem;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use multibeam_proto::CallMessage;
+use multibeam_proto::calls::CallMessage;
 use multibeam_wire::limits::{DEDUP_WINDOW, KEYS_MAX, TOPIC_BYTES_MAX};
 use multibeam_wire::{ErrorCode, Headers, TemplateError, TopicName, fill_template};
 use serde::de::{Error, MapAccess, SeqAccess, Visitor};

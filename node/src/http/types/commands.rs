@@ -2,7 +2,7 @@
 //!
 //! The field `node` of a request is the id of a node, or the address of its links.
 
-use multibeam_proto::Class;
+use multibeam_proto::class::Class;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 

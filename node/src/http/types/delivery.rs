@@ -4,7 +4,7 @@
 
 use super::ClientIdentity;
 use multibeam_proto::Time;
-use multibeam_proto::latency::Timed;
+use multibeam_proto::trace::latency::Timed;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 

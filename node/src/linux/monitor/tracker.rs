@@ -10,9 +10,10 @@ use super::{MonitorSetup, lock};
 use crate::config::NodeConfig;
 use crate::linux::clock::Clock;
 use crate::shard::refusal_log::RefusalLog;
-use multibeam_proto::{
-    ClientInfo, ConnectionFilter, ConnectionList, Query, QueryResult, SocketId, Stat, Time,
-};
+use multibeam_proto::Time;
+use multibeam_proto::identity::ClientInfo;
+use multibeam_proto::query::{ConnectionFilter, ConnectionList, Query, QueryResult, SocketId};
+use multibeam_proto::stats::Stat;
 use rustix::thread::CapabilitySet;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,7 +3,8 @@
 use crate::linux::epoll::Doorbell;
 use crate::platform::RuntimeMailbox;
 use crate::shard::kernel::Mailbox;
-use multibeam_proto::{Command, ShardSetup};
+use multibeam_proto::commands::Command;
+use multibeam_proto::shard::ShardSetup;
 use multibeam_rings::{Endpoint, Lane, Quota, Wake, mesh};
 use std::sync::Arc;
 use tokio::sync::Notify;
@@ -120,7 +121,7 @@ impl RuntimeMailbox for RingMailbox {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use multibeam_proto::{RuntimeCommand, ShardCommand};
+    use multibeam_proto::commands::{RuntimeCommand, ShardCommand};
 
     #[test]
     fn notification_of_free_capacity_prevents_sleep_once() {

@@ -1,6 +1,7 @@
 //! Port: the queues and flags that the router shares with the task of one connection.
 
-use multibeam_proto::{PEER_PREFIX_BYTES, PeerMessages, Replica, ShardId};
+use multibeam_proto::commands::{PEER_PREFIX_BYTES, PeerMessages};
+use multibeam_proto::{Replica, ShardId};
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;

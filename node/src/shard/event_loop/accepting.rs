@@ -5,7 +5,9 @@ use super::Loop;
 use super::connections::Flags;
 use crate::shard::close::CloseReason;
 use crate::shard::kernel::{Errno, Kernel};
-use multibeam_proto::{ClientAddress, Stat, Time};
+use multibeam_proto::Time;
+use multibeam_proto::identity::ClientAddress;
+use multibeam_proto::stats::Stat;
 use multibeam_wire::CloseCode;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -147,7 +149,7 @@ impl<K: Kernel> Loop<K> {
         self.refresh(token.slot(), now);
     }
 
-    /// Closes a connection that is not admitted; see [`multibeam_proto::Shard::displace_pending`]. Returns `None` if none has to give way.
+    /// Closes a connection that is not admitted; see [`multibeam_proto::shard::Shard::displace_pending`]. Returns `None` if none has to give way.
     fn displace_pending(&mut self, new_address: Option<ClientAddress>, now: Time) -> Option<CloseCode> {
         let (id, code) = self.shard.displace_pending(new_address, now)?;
         debug!(

@@ -6,7 +6,8 @@
 use super::partial_frames::{ENTRY_BYTES, PartialId};
 use super::socket_buffers::Buffered;
 use crate::shard::kernel::Token;
-use multibeam_proto::{Column, ConnectionId, Table, Time};
+use multibeam_proto::collections::{Column, Table};
+use multibeam_proto::{ConnectionId, Time};
 use multibeam_transport::Transport;
 
 /// State flags of a connection.

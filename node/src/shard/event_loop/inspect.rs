@@ -97,7 +97,7 @@ impl<K: Kernel> Loop<K> {
     }
 
     #[must_use]
-    pub fn shard(&self) -> &multibeam_proto::Shard {
+    pub fn shard(&self) -> &multibeam_proto::shard::Shard {
         &self.shard
     }
 
@@ -107,7 +107,7 @@ impl<K: Kernel> Loop<K> {
     }
 
     /// Counters and gauges, brought up to date.
-    pub fn stats(&mut self) -> &multibeam_proto::Stats {
+    pub fn stats(&mut self) -> &multibeam_proto::stats::Stats {
         self.shard.refresh_stats()
     }
 }

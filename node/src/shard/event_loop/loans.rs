@@ -2,7 +2,7 @@
 
 use super::Loop;
 use crate::shard::kernel::Kernel;
-use multibeam_proto::{ShardConfig, StoredBytes};
+use multibeam_proto::shard::{ShardConfig, StoredBytes};
 use multibeam_rings::Reserve;
 use std::sync::Arc;
 

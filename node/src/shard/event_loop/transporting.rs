@@ -6,7 +6,9 @@
 use super::connections::Flags;
 use super::{Loop, StagedSend};
 use crate::shard::kernel::Kernel;
-use multibeam_proto::{Stat, StreamRules, Time};
+use multibeam_proto::Time;
+use multibeam_proto::shard::StreamRules;
+use multibeam_proto::stats::Stat;
 use multibeam_token::CertificateChain;
 use multibeam_transport::tls::ClientCertificate;
 use multibeam_transport::{Decoded, End, EventRequest, Output};

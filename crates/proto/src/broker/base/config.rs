@@ -14,9 +14,9 @@ pub(crate) const RATE_UNLIMITED: u32 = 1_000_000_000;
 /// Settings of the sessions and topics of a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardConfig {
-    /// The topic classes that apply until [`crate::Routes`] provides those of the cluster.
+    /// The topic classes that apply until [`crate::shard::Routes`] provides those of the cluster.
     pub classes: Arc<ClassSet>,
-    /// The access policy that applies until [`crate::Shard::configure`] replaces it.
+    /// The access policy that applies until [`crate::shard::Shard::configure`] replaces it.
     pub access: Access,
     /// Memory of this shard for stored messages and their indexes. At the limit, the oldest messages are
     /// evicted.

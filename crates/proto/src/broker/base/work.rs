@@ -1,7 +1,7 @@
 //! Units of work: an estimate of the processor time that clients cause, since the core cannot read a clock.
 //!
 //! One unit is about 20 ns on current machines. An iteration of the event loop handles input up to a limit, and the rest waits
-//! for the next iteration; see [`crate::ShardConfig::turn_work_max`]. So a client that causes expensive work delays others by a
+//! for the next iteration; see [`crate::shard::ShardConfig::turn_work_max`]. So a client that causes expensive work delays others by a
 //! few iterations at most, and mainly delays its own input.
 
 use std::time::Duration;

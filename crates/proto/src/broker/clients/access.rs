@@ -68,7 +68,7 @@ impl Affected {
 
 #[derive(Debug, Default)]
 pub(super) struct AccessChecks {
-    /// See [`crate::Shard::set_metadata_current_until`].
+    /// See [`crate::shard::Shard::set_metadata_current_until`].
     current_until: Time,
     /// The clients whose rights may have shrunk since the present check began.
     due: Affected,

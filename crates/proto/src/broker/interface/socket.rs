@@ -1,6 +1,6 @@
 //! What a protocol with sockets implements, so that the shard can pass it the events of the event loop.
 //!
-//! Its output is not part of these traits, because the native protocol sends in two steps. See [`crate::Shard::stage`].
+//! Its output is not part of these traits, because the native protocol sends in two steps. See [`crate::shard::Shard::stage`].
 
 use crate::broker::clients::ClientView;
 use crate::ids::ConnectionId;
@@ -11,7 +11,7 @@ use std::time::Duration;
 /// may turn out to be empty.
 pub(crate) const UNREAD_GRACE: Duration = Duration::from_millis(250);
 
-/// Result of [`crate::Shard::received`].
+/// Result of [`crate::shard::Shard::received`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Received {
     /// Bytes of handled frames. The rest must be passed again.
@@ -20,16 +20,16 @@ pub struct Received {
     pub needed: usize,
 }
 
-/// Result of [`crate::Shard::needs`]: what the event loop has to do for a connection.
+/// Result of [`crate::shard::Shard::needs`]: what the event loop has to do for a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Needs {
     /// The session has a close code, or the client has shut down its sending direction.
     pub is_ending: bool,
-    /// As [`crate::Shard::wants_to_send`].
+    /// As [`crate::shard::Shard::wants_to_send`].
     pub wants_to_send: bool,
-    /// See [`crate::Shard::stalled`].
+    /// See [`crate::shard::Shard::stalled`].
     pub is_stalled: bool,
-    /// When [`crate::Shard::timeout`] has to be called.
+    /// When [`crate::shard::Shard::timeout`] has to be called.
     pub deadline: Option<Time>,
 }
 
@@ -65,16 +65,16 @@ pub(crate) trait SocketState {
 
 /// The connections of one protocol on a shard. The functions panic if the connection is gone, or has another protocol.
 pub(crate) trait SocketProtocol {
-    /// See [`crate::Shard::received`].
+    /// See [`crate::shard::Shard::received`].
     fn handle_input(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received;
 
-    /// See [`crate::Shard::peer_ended`].
+    /// See [`crate::shard::Shard::peer_ended`].
     fn handle_end_of_input(&mut self, id: ConnectionId, now: Time);
 
     /// Handles the deadlines that have passed. `is_unread` means that the socket may have unread input. Returns true if the connection can be dropped, because its client has ended its input and the time for answers is over.
     fn handle_timeout(&mut self, id: ConnectionId, is_unread: bool, now: Time) -> bool;
 
-    /// See [`crate::Shard::restart_timeouts`].
+    /// See [`crate::shard::Shard::restart_timeouts`].
     fn restart_timeouts(&mut self, id: ConnectionId, now: Time);
 
     /// The client may have new answers, and the event loop is about to check what it needs.

@@ -181,7 +181,7 @@ pub enum ShardCommand {
     SpareCapacity(SpareCapacity),
     /// Runtime → shard: the statistics of the node, for MQTT clients.
     Counters(Arc<NodeCounters>),
-    /// Runtime → shard: wakes the event loop, which reads the new settings and calls [`crate::Shard::configure`].
+    /// Runtime → shard: wakes the event loop, which reads the new settings and calls [`crate::shard::Shard::configure`].
     SettingsChanged,
     /// Runtime → shard: a query and its id.
     Query(u64, Arc<Query>),

@@ -109,7 +109,7 @@ pub enum QueryResult {
     Unread(BTreeMap<u32, Lag>),
     Commits(BTreeMap<PartitionId, Position>),
     Saves {
-        /// An MQTT client has connected since the start. Its session may wait for [`crate::SESSION_SAVE_DELAY`] before it is saved.
+        /// An MQTT client has connected since the start. Its session may wait for [`crate::shard::SESSION_SAVE_DELAY`] before it is saved.
         has_had_mqtt_clients: bool,
         /// A save may be in progress. If none is, no save is queued either.
         is_saving: bool,
@@ -306,4 +306,3 @@ pub struct Subscriber {
     /// The claim `info` of its token, as JSON.
     pub info: Option<SmolStr>,
 }
-

@@ -40,7 +40,7 @@ pub enum StoreReply {
 pub struct Context {
     /// The epoch of the cluster metadata that the other fields come from.
     pub epoch: u64,
-    /// See [`crate::Routes::origin`].
+    /// See [`crate::shard::Routes::origin`].
     pub origin: u64,
     pub classes: Arc<ClassSet>,
     pub clock: Clock,
@@ -98,7 +98,7 @@ pub struct Read {
     pub generation: Generation,
     /// The result has no message after this offset.
     pub end: Offset,
-    /// Limits the work and the size of the result, see [`crate::ShardConfig::scan_step`].
+    /// Limits the work and the size of the result, see [`crate::shard::ShardConfig::scan_step`].
     pub step: u32,
     pub kind: ReadKind,
 }

@@ -47,7 +47,7 @@ const PATIENCE: u8 = 8;
 #[derive(Debug)]
 pub(super) struct Request {
     pub(super) key: SessionKey,
-    /// See [`crate::StoredSessionRow::name`].
+    /// See [`crate::query::StoredSessionRow::name`].
     pub(super) name: SmolStr,
     pub(super) is_clean: bool,
     pub(super) expiry_s: u32,

@@ -35,7 +35,7 @@ use multibeam_wire::{CloseCode, Gap, Payload, Progress, Seq, flow};
 use staged::{Effect, Framing, OutputBuilder};
 use std::collections::BTreeMap;
 
-/// Result of [`crate::Shard::stage`].
+/// Result of [`crate::shard::Shard::stage`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Output {
     /// Bytes appended to the caller's buffer.
@@ -98,7 +98,7 @@ impl Native<'_> {
         }
     }
 
-    /// See [`crate::Shard::stage`].
+    /// See [`crate::shard::Shard::stage`].
     #[inline]
     pub(crate) fn stage(
         &mut self,

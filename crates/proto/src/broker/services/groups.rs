@@ -1,4 +1,4 @@
-//! Consumer groups: the members of a group divide the [lanes](crate::Lane) of a topic or filter, at any node.
+//! Consumer groups: the members of a group divide the [lanes](crate::class::Lane) of a topic or filter, at any node.
 //!
 //! There is no coordinator. Each shard with members publishes a *roster* of them, and all shards compute the same assignment from the
 //! rosters. A roster is valid while its node's incarnation is in the cluster metadata, so no heartbeats are needed.

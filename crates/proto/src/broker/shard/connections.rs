@@ -85,7 +85,7 @@ impl Shard {
         self.clients.set_address(id, address);
     }
 
-    /// The user of the connection in a slot, for a [`crate::Scheduler`]. It changes when a token is accepted.
+    /// The user of the connection in a slot, for a [`crate::collections::Scheduler`]. It changes when a token is accepted.
     #[must_use]
     #[inline]
     pub fn user_key(&self, slot: u32) -> UserKey {

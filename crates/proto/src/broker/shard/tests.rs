@@ -81,8 +81,8 @@ fn partition() -> (PartitionId, impl Iterator<Item = String>) {
 
 /// The built-in classes, with a catch-all that has partitions on both shards.
 fn classes() -> ClassSet {
-    let retain = crate::Retention { messages: 256, ..crate::catch_all().retain };
-    ClassSet::new(vec![crate::Class { partitions: 16, retain, ..crate::catch_all() }]).unwrap()
+    let retain = crate::class::Retention { messages: 256, ..crate::class::catch_all().retain };
+    ClassSet::new(vec![crate::class::Class { partitions: 16, retain, ..crate::class::catch_all() }]).unwrap()
 }
 
 fn config() -> ShardConfig {
@@ -94,7 +94,7 @@ fn topic() -> String {
 }
 
 fn name(text: &str, partition: PartitionId) -> TopicLogName {
-    TopicLogName::of_lane(text.into(), crate::LaneId { partition, lane: crate::Lane::WHOLE })
+    TopicLogName::of_lane(text.into(), crate::class::LaneId { partition, lane: crate::class::Lane::WHOLE })
 }
 
 fn copy(slot: u32) -> TopicLogId {
@@ -244,7 +244,7 @@ impl Nodes {
             ShardCommand::Follow {
                 topic_log: copy(slot),
                 name: name(text, self.partition),
-                share: crate::UserKey::NONE,
+                share: crate::identity::UserKey::NONE,
                 user_bytes: 0,
             },
         );

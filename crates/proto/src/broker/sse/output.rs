@@ -32,7 +32,7 @@ struct Writer<'a> {
 }
 
 impl Sse<'_> {
-    /// See [`crate::Shard::stage`]. It exceeds `bytes_max` by at most one step: the start of the stream, a short message with its gaps,
+    /// See [`crate::shard::Shard::stage`]. It exceeds `bytes_max` by at most one step: the start of the stream, a short message with its gaps,
     /// or one piece of a long message.
     pub(crate) fn stage(
         &mut self,

@@ -101,7 +101,10 @@ fn topic_name(topic: usize) -> String {
 }
 
 fn name_of(text: &str) -> TopicLogName {
-    TopicLogName::of_lane(text.into(), crate::LaneId { partition: PARTITION, lane: crate::Lane::WHOLE })
+    TopicLogName::of_lane(
+        text.into(),
+        crate::class::LaneId { partition: PARTITION, lane: crate::class::Lane::WHOLE },
+    )
 }
 
 const fn position(offset: Offset) -> Position {

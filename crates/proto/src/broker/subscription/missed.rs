@@ -20,7 +20,7 @@ pub struct Loss {
     /// The topic or filter of the subscription.
     pub topic: SmolStr,
     pub reason: &'static str,
-    /// See [`crate::Stat::MessagesLost`].
+    /// See [`crate::stats::Stat::MessagesLost`].
     pub messages: u64,
 }
 

@@ -4,10 +4,9 @@
 use super::apply::advanced;
 use super::codec::EPOCH_MAX;
 use super::{Batch, ClusterMetadata, Departure, FEATURE_LEVEL, NO_LINKS, Op};
-use crate::class::{Class, ClassError, ClassSet, PartitionId};
+use crate::class::{Class, ClassError, ClassSet, PartitionId, stable_hash};
 use crate::ids::Replica;
 use crate::replication::Ancestors;
-use crate::stable_hash;
 use multibeam_token::Revocations;
 use multibeam_wire::Generation;
 use multibeam_wire::link::{ClusterId, DiskId, Identity, Incarnation, NodeId, StoreId};

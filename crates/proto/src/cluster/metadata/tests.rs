@@ -644,9 +644,9 @@ proptest! {
 
 /// Nodes 1 and 2 have a partition on disk. Node 1 joins again with this store, and the in-sync set after that is returned.
 fn in_sync_after_restart(new_store: u64) -> Vec<Replica> {
-    let classes = crate::built_in()
+    let classes = crate::class::built_in()
         .into_iter()
-        .map(|class| crate::Class { storage: crate::Storage::Disk, ..class })
+        .map(|class| crate::class::Class { storage: crate::class::Storage::Disk, ..class })
         .collect();
     let mut metadata = ClusterMetadata::default();
     let ops = vec![

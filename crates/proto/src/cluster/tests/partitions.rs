@@ -119,8 +119,11 @@ fn offline_timer_restarts_after_a_replica_was_back() {
 
 #[test]
 fn partition_on_disk_waits_for_its_replicas_however_long_they_are_away() {
-    let class =
-        crate::Class { storage: crate::Storage::Disk, partitions: 1, ..crate::built_in().pop().unwrap() };
+    let class = crate::class::Class {
+        storage: crate::class::Storage::Disk,
+        partitions: 1,
+        ..crate::class::built_in().pop().unwrap()
+    };
     let create = Op::Create { partition: P, leader: NodeId(2), in_sync: vec![replica(2)] };
     let first =
         [join(1, 1, 101), join(2, 1, 102), join(3, 1, 103), Op::SetClasses { classes: vec![class] }, create];

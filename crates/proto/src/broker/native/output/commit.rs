@@ -15,7 +15,7 @@ use crate::time::Time;
 use std::time::Duration;
 
 impl Native<'_> {
-    /// See [`crate::Shard::commit`].
+    /// See [`crate::shard::Shard::commit`].
     #[inline]
     pub(crate) fn commit(&mut self, id: ConnectionId, taken: usize, staged: &[Staged], now: Time) -> usize {
         let jittered_interval = self.jittered_heartbeat();

@@ -39,7 +39,10 @@ mod tests {
 
     fn lanes(count: u32) -> Vec<LaneId> {
         (0..count)
-            .map(|number| LaneId { partition: crate::PartitionId::from_number(number), ..LaneId::default() })
+            .map(|number| LaneId {
+                partition: crate::class::PartitionId::from_number(number),
+                ..LaneId::default()
+            })
             .collect()
     }
 

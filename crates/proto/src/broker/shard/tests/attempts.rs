@@ -1,7 +1,7 @@
 //! Late messages and repeated publishes between two nodes, in histories that random runs hardly find.
 
 use super::*;
-use crate::{Predecessor, PublishRefusal, PublishRequest, Stored};
+use crate::commands::{Predecessor, PublishRefusal, PublishRequest, Stored};
 use multibeam_wire::{Outcome, ProducerId};
 
 const A: u64 = 1;

@@ -1,7 +1,7 @@
 //! The readiness probe of a node whose messages are not acknowledged, because its peer does not answer.
 
 use super::*;
-use crate::{PROBE_MAX, Probed, Query, QueryResult};
+use crate::query::{PROBE_MAX, Probed, Query, QueryResult};
 
 /// Routes of node 1 in which each partition needs both of its replicas.
 fn probe_routes(epoch: u64, in_sync: [u64; 2], absent: &[u64]) -> Arc<Routes> {

@@ -46,7 +46,8 @@ fn proxy_reads_pages_from_its_upstream_node() {
     nodes.set_link(1, 2, None);
     nodes.command(2, READER, ShardCommand::ReadPage(8, request));
     nodes.run();
-    let offsets = |page: &crate::Page| page.messages.iter().map(|(offset, _)| offset.0).collect::<Vec<_>>();
+    let offsets =
+        |page: &crate::topics::Page| page.messages.iter().map(|(offset, _)| offset.0).collect::<Vec<_>>();
     let pages = nodes.read[&2].iter().filter_map(|command| {
         if let ShardCommand::Page(number, page) = command {
             Some((*number, page.as_deref().map(offsets)))
@@ -261,7 +262,12 @@ fn upstream_refuses_the_topics_of_large_users_first() {
         nodes.command(
             2,
             READER,
-            ShardCommand::Follow { topic_log: copy(slot), name, share: crate::UserKey::NONE, user_bytes },
+            ShardCommand::Follow {
+                topic_log: copy(slot),
+                name,
+                share: crate::identity::UserKey::NONE,
+                user_bytes,
+            },
         );
         nodes.run();
         let is_refusal =
@@ -355,7 +361,7 @@ fn invalid_messages_of_the_upstream_node_are_ignored() {
             topic_log: copy(0),
             text: String::new(),
             filter: true,
-            lane: crate::Lane::WHOLE,
+            lane: crate::class::Lane::WHOLE,
             after: None,
             user_bytes: 0,
         }]),

@@ -7,7 +7,15 @@ use crate::broker::mail::command::PublishRequest;
 use crate::broker::mail::store::{StoreReply, StoreStatus};
 
 fn follow(slot: u32, name: TopicLogName, user: u32) -> (ShardId, ShardCommand) {
-    (READER, ShardCommand::Follow { topic_log: copy(slot), name, share: crate::UserKey(user), user_bytes: 0 })
+    (
+        READER,
+        ShardCommand::Follow {
+            topic_log: copy(slot),
+            name,
+            share: crate::identity::UserKey(user),
+            user_bytes: 0,
+        },
+    )
 }
 
 /// For each message among these commands, its copy and its offset. Lost messages are errors.
@@ -171,7 +179,7 @@ fn filters_at_different_messages_share_the_entries_for_their_readers() {
 
 #[test]
 fn requests_for_pages_are_answered_while_the_disk_hangs() {
-    let on_disk = |class| crate::Class { storage: crate::Storage::Disk, ..class };
+    let on_disk = |class| crate::class::Class { storage: crate::class::Storage::Disk, ..class };
     let classes = Arc::new(
         ClassSet::complete(classes().iter().map(|(_, class)| class.clone()).map(on_disk).collect()).unwrap(),
     );

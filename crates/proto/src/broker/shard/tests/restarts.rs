@@ -27,7 +27,8 @@ fn restarted_node() -> Nodes {
 
 /// Starts node 1 with a class on disk. The first node of `in_sync` leads.
 fn start_on_disk(nodes: &mut Nodes, restored: Restored, in_sync: &[u64]) {
-    let class = crate::Class { storage: Storage::Disk, ..classes().class(nodes.partition.class).clone() };
+    let class =
+        crate::class::Class { storage: Storage::Disk, ..classes().class(nodes.partition.class).clone() };
     let classes = Arc::new(ClassSet::new(vec![class]).unwrap());
     let config = ShardConfig { classes: Arc::clone(&classes), ..config() };
     *nodes.shard(1) = shard(config, routes(1, 0, [])).with_restored(restored);
