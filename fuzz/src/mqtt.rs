@@ -1,6 +1,7 @@
 //! The codec of MQTT, compared with the independent decoder of the crate `mqttbytes`.
 //!
-//! That decoder checks fewer rules, so the comparison goes one way: a packet that a node accepts has to mean the same to both.
+//! That decoder checks fewer rules, so the comparison goes one way: a packet that a node accepts has to mean
+//! the same to both.
 
 use bytes::BytesMut;
 use mqttbytes::{v4, v5};
@@ -45,8 +46,8 @@ pub fn mqtt(bytes: &[u8]) {
     }
 }
 
-/// The fields of a packet as text. `None` for what the other decoder does not support: MQTT 3.1, bridges, binary passwords and subscription
-/// identifiers. Packets without a message or options are not compared.
+/// The fields of a packet as text. `None` for what the other decoder does not support: MQTT 3.1, bridges,
+/// binary passwords and subscription identifiers. Packets without a message or options are not compared.
 fn describe(packet: &Packet<'_>, whole: &[u8]) -> Option<String> {
     Some(match packet {
         Packet::Connect(Connect {

@@ -54,8 +54,8 @@ impl Server {
     }
 }
 
-/// The first byte chooses the length of reads, and whether a valid request for WebSocket precedes the stream. Otherwise the
-/// stream completes a request, which may ask for server-sent events.
+/// The first byte chooses the length of reads, and whether a valid request for WebSocket precedes the stream.
+/// Otherwise the stream completes a request, which may ask for server-sent events.
 ///
 /// # Panics
 /// If the result depends on how the stream is cut, or the node's answer is not valid.
@@ -130,8 +130,8 @@ fn join_chunks(mut body: &str) -> String {
     content
 }
 
-/// A script for a TLS client, the node, and an attacker between them. The first byte chooses WebSocket, early data and
-/// short records; each further pair of bytes is a step.
+/// A script for a TLS client, the node, and an attacker between them. The first byte chooses WebSocket, early
+/// data and short records; each further pair of bytes is a step.
 ///
 /// # Panics
 /// If one side gets bytes that the other has not sent, or without an attack not all of them.

@@ -97,7 +97,8 @@ pub struct NodeConfig {
     pub data_dir: PathBuf,
     /// Commands that one thread may have waiting in the ring of another.
     pub ring_commands: usize,
-    /// Memory for stored messages of the node. [`NodeConfig::load`] divides it among the shards, which lend each other half of it.
+    /// Memory for stored messages of the node. [`NodeConfig::load`] divides it among the shards, which lend
+    /// each other half of it.
     pub messages_bytes_max: usize,
     /// Memory for last values of the node, which is divided in the same way.
     pub values_bytes_max: usize,
@@ -111,7 +112,8 @@ pub struct NodeConfig {
     pub limits: LoopLimits,
     /// The store for classes on disk.
     pub store: StoreSettings,
-    /// HTTP proxies in front of the admin server. A load balancer for TCP passes on any header, so `trusted_proxies` do not count there.
+    /// HTTP proxies in front of the admin server. A load balancer for TCP passes on any header, so
+    /// `trusted_proxies` do not count there.
     pub admin_proxies: Vec<Network>,
     /// Connections of the admin server and the HTTP API.
     pub http_connections_max: usize,
@@ -209,8 +211,8 @@ pub enum ConfigError {
 }
 
 impl NodeConfig {
-    /// Reads the configuration file, if there is one, and applies the environment and the command line. Sizes that
-    /// none of them gives follow the memory of this machine. `environment` looks up a variable.
+    /// Reads the configuration file, if there is one, and applies the environment and the command line. Sizes
+    /// that none of them gives follow the memory of this machine. `environment` looks up a variable.
     ///
     /// # Errors
     /// See [`ConfigError`].

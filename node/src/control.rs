@@ -6,11 +6,12 @@
 //!  admin ───────────────┘ (process_outputs)     └─► Isolated ──────────► shards
 //! ```
 //!
-//! All tasks run on the node's runtime thread. No decisions are made here; durable state is in the consensus store.
+//! All tasks run on the node's runtime thread. No decisions are made here; durable state is in the consensus
+//! store.
 //!
-//! The state is divided among *owners*, one in each module. An owner keeps its state private, and holds the owners that it
-//! calls, which are always below it in the order of `docs/internals/architecture.md`. [`Cluster`] only creates the owners,
-//! starts their tasks, and passes calls on to them.
+//! The state is divided among *owners*, one in each module. An owner keeps its state private, and holds the
+//! owners that it calls, which are always below it in the order of `docs/internals/architecture.md`.
+//! [`Cluster`] only creates the owners, starts their tasks, and passes calls on to them.
 
 mod backups;
 mod balance;
@@ -443,7 +444,8 @@ impl<P: Platform> Cluster<P> {
         self.drain.requested().await;
     }
 
-    /// Gives this node's partitions and clients to other nodes before a stop, as far as that is possible in time.
+    /// Gives this node's partitions and clients to other nodes before a stop, as far as that is possible in
+    /// time.
     pub async fn drain(&self) {
         self.drain.drain().await;
     }
@@ -515,7 +517,8 @@ impl Opened {
         Ok(identity::store_restoring(&self.store)?)
     }
 
-    /// Lets the next start of the node create a cluster that begins with `metadata`, and has this node as its only voter.
+    /// Lets the next start of the node create a cluster that begins with `metadata`, and has this node as its
+    /// only voter.
     pub(crate) fn begin_cluster(
         &self,
         platform: &impl Platform,

@@ -1,8 +1,9 @@
-//! Admin server: health, metrics, cluster status, commands of operators, a page for browsers, and the HTTP API.
+//! Admin server: health, metrics, cluster status, commands of operators, a page for browsers, and the HTTP
+//! API.
 //!
-//! Health checks and the files of the page are open; everything else needs a right (see `caller`). Without keys for
-//! tokens, every caller has all rights. In that case [`crate::config`] accepts only loopback addresses for the server,
-//! and requests of other web pages are rejected (see `origin`).
+//! Health checks and the files of the page are open; everything else needs a right (see `caller`). Without
+//! keys for tokens, every caller has all rights. In that case [`crate::config`] accepts only loopback
+//! addresses for the server, and requests of other web pages are rejected (see `origin`).
 
 mod alerts;
 mod api;
@@ -134,7 +135,8 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The state of all handlers on one thread. axum clones it several times for each request.
 pub type Admin = Arc<AdminState>;
 
-/// What the admin server reads and controls. Each of its threads has its own `calls`, `turn` and `verified_tokens`.
+/// What the admin server reads and controls. Each of its threads has its own `calls`, `turn` and
+/// `verified_tokens`.
 #[derive(Clone, Debug)]
 pub struct AdminState {
     pub control: Control,
@@ -177,7 +179,8 @@ type LastProbe = Option<(Instant, Option<Probed>)>;
 const PROBE_KEPT: Duration = Duration::from_millis(250);
 
 impl AdminState {
-    /// Requests that wait together share one check, so that no number of them is too many. `None` if the node is ending.
+    /// Requests that wait together share one check, so that no number of them is too many. `None` if the node
+    /// is ending.
     async fn health(&self) -> Option<Health> {
         let asked_at = Instant::now();
         let mut last = self.checked.lock().await;
@@ -275,7 +278,8 @@ pub fn spawn_api_threads<P: Platform>(
     Ok(threads)
 }
 
-/// Runs the admin thread until `stop` is sent or dropped, and then waits for the responses in progress on all threads.
+/// Runs the admin thread until `stop` is sent or dropped, and then waits for the responses in progress on all
+/// threads.
 ///
 /// # Errors
 /// This thread can't take over a listener.
@@ -308,7 +312,8 @@ struct AllEndpoints {
     router: Router,
 }
 
-/// The checks that apply to every publish are plain calls, because a middleware costs each request several allocations.
+/// The checks that apply to every publish are plain calls, because a middleware costs each request several
+/// allocations.
 impl Endpoints for AllEndpoints {
     async fn respond(&self, peer: Peer, request: hyper::Request<Incoming>) -> Response {
         if let Some(refusal) = refusal(&peer, &request) {
@@ -438,7 +443,8 @@ async fn receive_in_time<T>(receive: impl Future<Output = T>) -> Result<T, Probl
     })
 }
 
-/// Body of a command, which `audit` has received already. `None` if it is malformed or longer than `bytes_max`.
+/// Body of a command, which `audit` has received already. `None` if it is malformed or longer than
+/// `bytes_max`.
 async fn read_json<T: DeserializeOwned>(body: Body, bytes_max: usize) -> Option<T> {
     let body = to_bytes(body, bytes_max).await.ok()?;
     serde_json::from_slice(&body).ok()
@@ -457,7 +463,8 @@ const fn ok_if(ok: bool) -> StatusCode {
     if ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
 }
 
-/// `GET /healthz`: answers 200 if all shards respond or the node is drained, and 503 if it is stuck or stopping or a shard is silent.
+/// `GET /healthz`: answers 200 if all shards respond or the node is drained, and 503 if it is stuck or
+/// stopping or a shard is silent.
 async fn healthz(State(admin): State<Admin>) -> Response {
     if let Some(reason) = lock(&admin.stuck).clone() {
         let report = HealthReport { status: "stuck".to_owned(), detail: Some(reason), probe: None };
@@ -497,7 +504,8 @@ fn health_trouble(health: &Health) -> Option<&'static str> {
     }
 }
 
-/// `GET /readyz`: answers 200 if the node accepts clients and a probe message is delivered, and otherwise 503 with the reason.
+/// `GET /readyz`: answers 200 if the node accepts clients and a probe message is delivered, and otherwise 503
+/// with the reason.
 async fn readyz(State(admin): State<Admin>) -> Response {
     let health = admin.health().await;
     let mut lease = admin.cluster.ask(Request::LeaseStatus).await.ok();
@@ -539,7 +547,8 @@ const fn undelivered(probed: Option<Probed>) -> Option<&'static str> {
     }
 }
 
-/// `GET /metrics`: answers with the metrics as OpenMetrics if the caller accepts that, and otherwise in the text format of Prometheus.
+/// `GET /metrics`: answers with the metrics as OpenMetrics if the caller accepts that, and otherwise in the
+/// text format of Prometheus.
 async fn metrics(State(admin): State<Admin>, headers: HeaderMap) -> Response {
     // Without an answer of the cluster task, the metrics of the shards are still returned.
     let cluster = admin.cluster.ask(Request::Metrics).await.ok();

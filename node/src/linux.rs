@@ -1,5 +1,5 @@
-//! Code that needs Linux: [`os`] implements the platform, [`epoll`] the kernel of the event loop, and [`monitor`] watches
-//! connections and stacks through the operating system.
+//! Code that needs Linux: [`os`] implements the platform, [`epoll`] the kernel of the event loop, and
+//! [`monitor`] watches connections and stacks through the operating system.
 
 pub mod clock;
 pub mod epoll;

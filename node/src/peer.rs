@@ -1,5 +1,5 @@
-//! Links to other nodes. `links` dials and accepts connections, and runs the control connections on the runtime thread.
-//! [`link_thread`] runs the data connections. [`link_tls`] secures both kinds.
+//! Links to other nodes. `links` dials and accepts connections, and runs the control connections on the
+//! runtime thread. [`link_thread`] runs the data connections. [`link_tls`] secures both kinds.
 
 pub mod link_thread;
 pub mod link_tls;

@@ -38,8 +38,8 @@ pub struct ShardsSetup {
 pub struct Started<M, E> {
     /// The bound client address.
     pub listening: SocketAddr,
-    /// The runtime's mailbox. Threads are numbered: shards from 0 to `shards - 1`, then the runtime, the link thread,
-    /// the admin thread, the store thread and the API threads.
+    /// The runtime's mailbox. Threads are numbered: shards from 0 to `shards - 1`, then the runtime, the link
+    /// thread, the admin thread, the store thread and the API threads.
     pub mailbox: M,
     /// The link thread's mailbox.
     pub links_mailbox: M,
@@ -118,7 +118,8 @@ pub trait HttpListener: axum::serve::Listener<Addr = SocketAddr> + Sized {
     /// The system has no memory left to watch it.
     fn adopt_stream(stream: Self::Io) -> io::Result<Self::Io>;
 
-    /// Waits for input, and copies its beginning without consuming it. Returns the number of bytes, which is 0 at the end.
+    /// Waits for input, and copies its beginning without consuming it. Returns the number of bytes, which is
+    /// 0 at the end.
     fn peek(stream: &mut Self::Io, bytes: &mut [u8]) -> impl Future<Output = io::Result<usize>>;
 }
 
@@ -160,8 +161,8 @@ pub trait Platform: Clone + 'static {
 
     fn background(&self) -> Arc<dyn Background>;
 
-    /// Milliseconds since 1970. Numbers incarnations, tells the age of tokens, and is displayed. It reaches the metadata
-    /// only as part of the median of the clocks of all voters.
+    /// Milliseconds since 1970. Numbers incarnations, tells the age of tokens, and is displayed. It reaches
+    /// the metadata only as part of the median of the clocks of all voters.
     fn wall_ms(&self) -> u64;
 
     /// Fills `out` with random bytes.
@@ -195,15 +196,15 @@ pub trait Platform: Clone + 'static {
         }
     }
 
-    /// Creates a function that waits until a time, for a task that does so all the time. Each wait wakes the thread
-    /// once; [`Platform::sleep`] may wake it twice.
+    /// Creates a function that waits until a time, for a task that does so all the time. Each wait wakes the
+    /// thread once; [`Platform::sleep`] may wake it twice.
     ///
     /// # Errors
     /// No descriptor or memory left.
     fn timer(&self) -> io::Result<impl AsyncFnMut(Time) -> io::Result<()>>;
 
-    /// Allows the current thread to ignore its sockets, timers and signals until this time. Other threads still wake
-    /// it.
+    /// Allows the current thread to ignore its sockets, timers and signals until this time. Other threads
+    /// still wake it.
     fn defer_input(&self, until: Option<Time>);
 
     /// Starts a task on the current thread.
@@ -234,8 +235,8 @@ pub trait Platform: Clone + 'static {
     /// Names the address.
     fn bind_links(&self, address: SocketAddr) -> impl Future<Output = io::Result<Self::LinkListener>>;
 
-    /// Looks up the addresses of `host:port`. This may take many seconds, and occupies a thread until it ends even if the
-    /// future is dropped, so the caller limits the number of look-ups.
+    /// Looks up the addresses of `host:port`. This may take many seconds, and occupies a thread until it ends
+    /// even if the future is dropped, so the caller limits the number of look-ups.
     fn look_up(&self, name: &str) -> impl Future<Output = io::Result<Vec<SocketAddr>>>;
 
     /// Connects to the link port of another node. The caller sets the timeout.
@@ -247,7 +248,8 @@ pub trait Platform: Clone + 'static {
         backend: &Backend,
     ) -> impl Future<Output = Result<Self::BackendClient, BackendError>>;
 
-    /// Posts JSON to the back end. Returns the status and the body of its response, or why there is none after a few seconds.
+    /// Posts JSON to the back end. Returns the status and the body of its response, or why there is none
+    /// after a few seconds.
     fn post_to_backend(
         &self,
         client: &Self::BackendClient,

@@ -1,7 +1,8 @@
-//! Restore: turns backups with messages into the data directory of the first node of a new cluster. The node does not run meanwhile.
+//! Restore: turns backups with messages into the data directory of the first node of a new cluster. The node
+//! does not run meanwhile.
 //!
-//! Messages keep their offsets, but their partitions begin a new generation. Its record names the former one, so that groups,
-//! sessions and cursors go on from where they were (D21).
+//! Messages keep their offsets, but their partitions begin a new generation. Its record names the former one,
+//! so that groups, sessions and cursors go on from where they were (D21).
 
 use crate::config::NodeConfig;
 use crate::control;
@@ -37,7 +38,8 @@ impl<R: Read> BackupFile<R> {
         Ok(Self { name, manifest: read_manifest(&mut input)?, pages: input })
     }
 
-    /// Reads the whole backup as a restore would, but writes nothing. `progress` gets the number of messages so far.
+    /// Reads the whole backup as a restore would, but writes nothing. `progress` gets the number of messages
+    /// so far.
     ///
     /// # Errors
     /// The backup can't be read, is incomplete, or is damaged.
@@ -87,8 +89,8 @@ impl<R: Read> BackupFile<R> {
     }
 }
 
-/// Restores backups of one cluster into an empty data directory. A partition is taken from the backup that has most of it. `progress` gets
-/// the number of messages so far.
+/// Restores backups of one cluster into an empty data directory. A partition is taken from the backup that
+/// has most of it. `progress` gets the number of messages so far.
 ///
 /// # Errors
 /// The directory is in use, a backup is damaged, the backups do not belong together, or the disk fails.
@@ -127,8 +129,9 @@ pub fn restore<P: Platform, R: Read>(
         .map_err(|error| format!("{error}; empty {directory} before you use it again").into())
 }
 
-/// Marks the data directory of a stopped node as restored from a snapshot of its volume. Once all nodes have started with this mark,
-/// each partition on disk continues with its best copy in a new generation (D19). Returns the number of replicas that have messages.
+/// Marks the data directory of a stopped node as restored from a snapshot of its volume. Once all nodes have
+/// started with this mark, each partition on disk continues with its best copy in a new generation (D19).
+/// Returns the number of replicas that have messages.
 ///
 /// # Errors
 /// The directory has no store, the store is damaged, or the disk fails.

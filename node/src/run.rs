@@ -43,7 +43,8 @@ pub use multibeam_proto::cluster::metadata::NO_LINKS;
 /// Time for which a drained node still answers, so that a command that asks this node sees the result.
 const DRAINED_LINGER: Duration = Duration::from_secs(2);
 
-/// Time without progress after which a stopping node gives up the last values that it moves. It covers a failover.
+/// Time without progress after which a stopping node gives up the last values that it moves. It covers a
+/// failover.
 const MOVE_STALL_MAX: Duration = Duration::from_secs(5);
 const MOVE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -267,8 +268,8 @@ pub async fn run<P: Platform>(
     result
 }
 
-/// Waits for a request to stop, from this process or the cluster, and gives partitions and clients to other nodes. Returns
-/// whether the node was drained for good, without a signal.
+/// Waits for a request to stop, from this process or the cluster, and gives partitions and clients to other
+/// nodes. Returns whether the node was drained for good, without a signal.
 async fn drained<P: Platform>(
     platform: &P,
     cluster: &Cluster<P>,
@@ -294,8 +295,8 @@ async fn drained<P: Platform>(
     is_for_good
 }
 
-/// Waits until the shards have stored the last values that a change of the classes has moved, because only this process has them.
-/// Gives up when their number has not fallen for [`MOVE_STALL_MAX`].
+/// Waits until the shards have stored the last values that a change of the classes has moved, because only
+/// this process has them. Gives up when their number has not fallen for [`MOVE_STALL_MAX`].
 async fn await_moved_values<P: Platform>(platform: &P, metrics: &[Arc<ShardMetrics>], node: &str) {
     let moving = || metrics.iter().map(|shard| shard.load(Stat::ValuesMoving)).sum::<u64>();
     let mut values = moving();

@@ -149,7 +149,8 @@ struct StoreTask<M> {
     waiting_since: Option<Time>,
     /// The number of requests that a shard may have here at a time.
     reply_slots: usize,
-    /// By shard: since when a read has held its only reply slot. The shard's writes wait behind such a read, unseen by this task.
+    /// By shard: since when a read has held its only reply slot. The shard's writes wait behind such a read,
+    /// unseen by this task.
     blocked_since: BTreeMap<usize, Time>,
     health: WriteHealth,
     /// When the batch that is being written began.
@@ -195,7 +196,8 @@ pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
         let now = thread.now();
         let can_wait = task.start_jobs(now) == Next::Sleep;
         let wake_at = Time::earliest(task.next_maintenance(), task.health.next_update());
-        // Setting the timer costs two system calls, and each write has a deadline. So a timer that expires early enough is kept.
+        // Setting the timer costs two system calls, and each write has a deadline. So a timer that expires
+        // early enough is kept.
         if let Some(at) = wake_at.filter(|at| timer_at.is_none_or(|set| *at < set)) {
             timer.set(sleep_until(&thread, at));
             timer_at = Some(at);
@@ -339,9 +341,10 @@ impl<M: RuntimeMailbox> StoreTask<M> {
     /// Records the end of a job, and replies to the shards that wait for it.
     fn handle_done(&mut self, done: Done, now: Time) {
         // The status goes first, because the job may have added a damaged block to it. A shard that gets
-        // `ReadResult::Damaged` while its status lists no such block concludes that the block has been repaired
-        // meanwhile, and reads it again at once. With the status first, it waits for the repair instead. If a full
-        // ring delays the status, the shard only repeats its read, and `start_jobs` sends the status later.
+        // `ReadResult::Damaged` while its status lists no such block concludes that the block has been
+        // repaired meanwhile, and reads it again at once. With the status first, it waits for the repair
+        // instead. If a full ring delays the status, the shard only repeats its read, and `start_jobs` sends
+        // the status later.
         self.send_status(now);
         let mut reply =
             |shard, reply| self.mailbox.send_to_shard(shard, ShardCommand::FromStore(Box::new(reply)));

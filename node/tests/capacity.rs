@@ -232,7 +232,8 @@ fn measured_memory_of_connections_matches_the_sum() {
     assert!((sum - lists..=sum + reserve()).contains(&each), "{each} bytes, not {sum}");
 }
 
-/// Shows that the ledger charges at least what subscriptions take, including their logs on other shards and the index of filters.
+/// Shows that the ledger charges at least what subscriptions take, including their logs on other shards and
+/// the index of filters.
 #[test]
 fn measured_memory_of_subscriptions_is_charged() {
     for tail in [String::new(), ".a".repeat(12) + ".*", format!(".{}.*", "a".repeat(200))] {

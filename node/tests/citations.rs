@@ -7,7 +7,8 @@
 //! | `decision 11`, `decisions/0011` | a file in `docs/internals/decisions` |
 //! | `lease.rs`, `cluster/lease.rs`, `docs/internals/cluster.md`, `deploy/multibeam.toml` | the end of a file's path |
 //!
-//! A path may be cut short at its front. When a file moves or gets another name, the test finds all that cite it.
+//! A path may be cut short at its front. When a file moves or gets another name, the test finds all that cite
+//! it.
 
 use std::collections::BTreeSet;
 use std::fs;

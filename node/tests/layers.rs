@@ -1,5 +1,5 @@
-//! Checks the layers of `docs/internals/architecture.md`: dependencies of the packages, and words that a layer must not
-//! use.
+//! Checks the layers of `docs/internals/architecture.md`: dependencies of the packages, and words that a
+//! layer must not use.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -214,7 +214,8 @@ fn unsafe_code_is_only_in_the_listed_files() {
     }
 }
 
-/// Whether `before` ends inside a tuple that begins a statement, a match arm or a closure, and so is no pattern of a `let`.
+/// Whether `before` ends inside a tuple that begins a statement, a match arm or a closure, and so is no
+/// pattern of a `let`.
 fn ends_in_tuple_of_places(before: &str) -> bool {
     let mut depth = 1;
     for (at, character) in before.char_indices().rev() {
@@ -505,7 +506,8 @@ fn owners_of_the_control_plane_import_in_one_direction() {
             !code.contains(&"super::".repeat(name.split('/').count())),
             "{name} leaves its folder by super"
         );
-        // An import that names no module is refused too, because `control.rs` has `Cluster` and exports items of all owners.
+        // An import that names no module is refused too, because `control.rs` has `Cluster` and exports items
+        // of all owners.
         for import in code.split("crate::control::").skip(1) {
             let line = import.lines().next().unwrap_or_default();
             assert!(rank(import).is_some_and(|other| other <= own), "{name} imports crate::control::{line}");
@@ -525,7 +527,8 @@ fn cluster_has_no_state_beside_its_owners() {
     }
 }
 
-/// The type `Command` can hold a command for any kind of thread, so all other code has to use the enum of the receiver.
+/// The type `Command` can hold a command for any kind of thread, so all other code has to use the enum of the
+/// receiver.
 #[test]
 fn only_the_mailboxes_of_the_node_push_and_pop_commands_of_any_kind() {
     for path in sources("node/src") {
@@ -539,8 +542,8 @@ fn only_the_mailboxes_of_the_node_push_and_pop_commands_of_any_kind() {
     }
 }
 
-/// The owners in `crates/proto/src/broker`. Each one imports only itself and those that are listed before it, except those after its
-/// name.
+/// The owners in `crates/proto/src/broker`. Each one imports only itself and those that are listed before it,
+/// except those after its name.
 const OWNERS: [(&str, &[&str]); 19] = [
     ("base", &[]),
     ("trace", &[]),

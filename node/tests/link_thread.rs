@@ -1,4 +1,5 @@
-//! Link threads of two nodes with real mailboxes between them and their shards. The connections are in memory.
+//! Link threads of two nodes with real mailboxes between them and their shards. The connections are in
+//! memory.
 
 use multibeam_node::linux::clock::Clock;
 use multibeam_node::linux::epoll::Doorbell;

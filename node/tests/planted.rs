@@ -1,6 +1,8 @@
-//! Faults that are planted in a running shard show in flame graphs, and in the comparison with the kernel's table.
+//! Faults that are planted in a running shard show in flame graphs, and in the comparison with the kernel's
+//! table.
 //!
-//! They run within the shard's calls to the log. A process has one subscriber of the log, so this test has its own.
+//! They run within the shard's calls to the log. A process has one subscriber of the log, so this test has
+//! its own.
 
 use multibeam_client::{Client, Config, TcpConnector};
 use multibeam_node::Ready;
@@ -66,7 +68,8 @@ fn planted_disk_wait() {
     }
 }
 
-/// If the C library has no frame pointers, a sample lacks the function that calls it. That must not be the planted one.
+/// If the C library has no frame pointers, a sample lacks the function that calls it. That must not be the
+/// planted one.
 #[inline(never)]
 fn write_and_sync(file: &mut std::fs::File) {
     file.write_all(&[0; 1 << 16]).and_then(|()| file.sync_all()).expect("the disk has room");
@@ -120,8 +123,9 @@ async fn planted_delays_and_a_leaked_descriptor_are_found() {
         load(8000).await;
         plant(&node, fault);
     }
-    // The shard hands over its samples at the end of a turn, after it has sent its answers. Only a further answer shows
-    // that it has done so; otherwise the last fault could arrive between the requests for the two graphs.
+    // The shard hands over its samples at the end of a turn, after it has sent its answers. Only a further
+    // answer shows that it has done so; otherwise the last fault could arrive between the requests for the
+    // two graphs.
     for _ in 0..2 {
         tokio::time::sleep(Duration::from_millis(200)).await;
         load(1).await;

@@ -1,4 +1,5 @@
-//! Tests the replacement of the files of links while a node runs, and the warnings before certificates expire.
+//! Tests the replacement of the files of links while a node runs, and the warnings before certificates
+//! expire.
 
 use crate::certificates::{Cluster, ManualClock, NOW, YEAR};
 use multibeam_node::config::{LinkTlsFiles, NodeConfig};

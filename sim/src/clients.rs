@@ -1,6 +1,8 @@
-//! The clients of a run: the [`workload`], [`hostile`] clients, the stories of the [`scenarios`], and the [`operator`].
+//! The clients of a run: the [`workload`], [`hostile`] clients, the stories of the [`scenarios`], and the
+//! [`operator`].
 //!
-//! Clients record what they see in the history, and the oracles judge it. A client fails a run itself only for a wrong answer to its own request.
+//! Clients record what they see in the history, and the oracles judge it. A client fails a run itself only
+//! for a wrong answer to its own request.
 
 pub(crate) mod availability;
 pub mod hostile;
@@ -41,7 +43,8 @@ pub struct Shared {
     pub(crate) controls: Controls,
     pub(crate) processes: Processes,
     saved: Saved,
-    /// What the stories and the operator still wait for, by their names. The recovery of a run is not complete until this is empty.
+    /// What the stories and the operator still wait for, by their names. The recovery of a run is not
+    /// complete until this is empty.
     pub(crate) awaited: RefCell<BTreeMap<String, Awaited>>,
     pub(crate) service_check: ServiceCheck,
 }

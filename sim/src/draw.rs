@@ -1,8 +1,8 @@
 //! Draws a plan from a seed.
 //!
-//! An even seed gives a [production plan](PlanKind::Production), and an odd one a [stress plan](PlanKind::Stress). Both kinds get their
-//! [features](Feature) independently of each other. Each plan has a random subset of the possible faults, because some bugs show only
-//! when little else happens.
+//! An even seed gives a [production plan](PlanKind::Production), and an odd one a [stress
+//! plan](PlanKind::Stress). Both kinds get their [features](Feature) independently of each other. Each plan
+//! has a random subset of the possible faults, because some bugs show only when little else happens.
 
 mod cluster;
 mod disasters;

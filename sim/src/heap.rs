@@ -1,7 +1,8 @@
 //! Counting allocator: tells how much of the heap the shards of each node hold.
 //!
-//! Each block has one more byte at its end, which names the [`Account`] that was current when the block was allocated. So a block is
-//! given back to its account whoever frees it. A run has a thread of its own, and with it its own accounts.
+//! Each block has one more byte at its end, which names the [`Account`] that was current when the block was
+//! allocated. So a block is given back to its account whoever frees it. A run has a thread of its own, and
+//! with it its own accounts.
 #![allow(unsafe_code, reason = "it wraps the allocator of the system")]
 
 use std::alloc::{GlobalAlloc, Layout, System};
@@ -77,7 +78,8 @@ unsafe fn enter(block: *mut u8, size: usize) -> *mut u8 {
     block
 }
 
-// SAFETY: each block comes from `System`, and goes back to it with the same extended layout. Its user has all but the last byte.
+// SAFETY: each block comes from `System`, and goes back to it with the same extended layout. Its user has all
+// but the last byte.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let Some(extended) = extended(layout.size(), layout.align()) else { return std::ptr::null_mut() };

@@ -1,5 +1,5 @@
-//! History of a run: everything that clients did and observed, in order, and the [`Facts`] of what has happened to the
-//! machines. The oracles look at nothing else.
+//! History of a run: everything that clients did and observed, in order, and the [`Facts`] of what has
+//! happened to the machines. The oracles look at nothing else.
 //!
 //! A *subscription* outlives the process of its client: the next process resumes it after the last position
 //! that the application had received.
@@ -73,8 +73,8 @@ impl History {
         self.entries.borrow_mut().push(Entry { time_us, what });
     }
 
-    /// Records a fact that holds during the present step. The hosts take each step one after the other, so their times within it
-    /// say nothing about what came first.
+    /// Records a fact that holds during the present step. The hosts take each step one after the other, so
+    /// their times within it say nothing about what came first.
     pub fn note(&self, fact: Fact) {
         let step_us = self.step_us.get();
         self.facts.record(fact, Period::new(step_us, step_us + self.tick_us));
@@ -217,7 +217,8 @@ pub enum MqttEvent {
     Retained { publish: PublishId },
     /// A publish is sent again on a new connection.
     Repeated { publish: PublishId },
-    /// The subscriber has no earlier session, and begins to subscribe. `session` is the partition of its session.
+    /// The subscriber has no earlier session, and begins to subscribe. `session` is the partition of its
+    /// session.
     Subscribe { subscription: usize, session: u32 },
     /// It has got the first SUBACK in this session.
     Subscribed { subscription: usize },
@@ -236,7 +237,8 @@ pub enum MqttEvent {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SessionEvent {
-    /// A CONNACK says that the client had no session. The client began this attempt to connect at `attempt_us`.
+    /// A CONNACK says that the client had no session. The client began this attempt to connect at
+    /// `attempt_us`.
     Began { partition: u32, attempt_us: u64 },
     /// A node has answered a packet after that CONNACK, so it has stored the session.
     Confirmed,

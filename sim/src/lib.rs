@@ -3,7 +3,8 @@
 //! [`draw::plan`] draws a plan from a seed, and [`run::run_plan`] runs it. Each simulated host runs either
 //! `multibeam_node::run`, the same function as the binary, or real and hostile clients.
 //!
-//! The modules are layers. Each imports only those that are listed before it, and `node/tests/layers.rs` checks that.
+//! The modules are layers. Each imports only those that are listed before it, and `node/tests/layers.rs`
+//! checks that.
 //!
 //! | module | role |
 //! | --- | --- |

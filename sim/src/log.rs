@@ -1,13 +1,13 @@
-//! Log of one run: a `tracing` subscriber that stamps the events of nodes with simulated time and the name of their
-//! host, and merges them with the faults and client events of the simulator.
+//! Log of one run: a `tracing` subscriber that stamps the events of nodes with simulated time and the name of
+//! their host, and merges them with the faults and client events of the simulator.
 //!
 //! ```text
 //!   3.120 s  fault: CutOff { node: 1, for_ms: 4000 }
 //!   3.530 s  node-b  INFO lease lost epoch=17
 //! ```
 //!
-//! It is installed for the thread of a run, and only if the log is wanted: a sweep has no subscriber, so its events
-//! cost one comparison each. It draws no random numbers and has no part in the trace.
+//! It is installed for the thread of a run, and only if the log is wanted: a sweep has no subscriber, so its
+//! events cost one comparison each. It draws no random numbers and has no part in the trace.
 
 use multibeam_node::config::LogFilter;
 use std::cmp::Reverse;
@@ -19,7 +19,8 @@ use tracing::level_filters::LevelFilter;
 use tracing::subscriber::NoSubscriber;
 use tracing::{Dispatch, Event, Level, Metadata, Subscriber, span};
 
-/// Lines that are kept. A run at level INFO has some hundred; DEBUG events of a busy run must not fill the memory.
+/// Lines that are kept. A run at level INFO has some hundred; DEBUG events of a busy run must not fill the
+/// memory.
 const LINES_MAX: usize = 100_000;
 
 /// Targets of the simulator's own events.
@@ -62,8 +63,9 @@ impl RunLog {
     /// A log of the nodes' events that pass `filter`. Faults and client events are always in it.
     #[must_use]
     pub fn new(filter: &LogFilter) -> Self {
-        // While only one subscriber exists, `tracing` asks the current thread whether a call site is of interest, and caches
-        // the answer for all threads. A run without a log would then disable events of a run beside it.
+        // While only one subscriber exists, `tracing` asks the current thread whether a call site is of
+        // interest, and caches the answer for all threads. A run without a log would then disable events of a
+        // run beside it.
         static SECOND_SUBSCRIBER: LazyLock<Dispatch> = LazyLock::new(|| Dispatch::new(NoSubscriber::new()));
         LazyLock::force(&SECOND_SUBSCRIBER);
         let mut filter: Targets =

@@ -1,7 +1,9 @@
-//! Monitors: checks that look into the running nodes, because what clients see can hide a fault for a long time.
+//! Monitors: checks that look into the running nodes, because what clients see can hide a fault for a long
+//! time.
 //!
-//! [`Monitors`] is told of each turn of a shard and of each byte on a client connection. [`ClusterMonitor`] reads the control
-//! planes between two steps. Both also record the [facts](crate::history::Fact) that only the nodes can show.
+//! [`Monitors`] is told of each turn of a shard and of each byte on a client connection. [`ClusterMonitor`]
+//! reads the control planes between two steps. Both also record the [facts](crate::history::Fact) that only
+//! the nodes can show.
 
 pub mod client_connections;
 pub mod cluster;

@@ -1,5 +1,5 @@
-//! Oracles: one file per guarantee. They are functions of the settings in a plan and of the history, and share no code
-//! with the node. They accept an anomaly only through an [`Excuse`].
+//! Oracles: one file per guarantee. They are functions of the settings in a plan and of the history, and
+//! share no code with the node. They accept an anomaly only through an [`Excuse`].
 
 pub mod devices;
 pub mod excuses;

@@ -77,10 +77,12 @@ pub struct Plan {
     /// Whether MQTT clients run beside the workload.
     #[serde(default)]
     pub has_devices: bool,
-    /// At the end, all clients vanish, and the run goes on until the nodes have freed what they kept for them.
+    /// At the end, all clients vanish, and the run goes on until the nodes have freed what they kept for
+    /// them.
     #[serde(default)]
     pub has_departure: bool,
-    /// The operator of a cluster changes the limits of its classes on disk while a node is down, unless a fault changes classes.
+    /// The operator of a cluster changes the limits of its classes on disk while a node is down, unless a
+    /// fault changes classes.
     #[serde(default)]
     pub may_vary_retention: bool,
     /// The size of the crowd of idle devices among them.
@@ -92,7 +94,8 @@ pub struct Plan {
     /// What an operator does at the admin servers meanwhile.
     #[serde(default)]
     pub operator: Vec<Duty>,
-    /// What an operator does with the nodes after the other faults. A plan has either these or lasting faults.
+    /// What an operator does with the nodes after the other faults. A plan has either these or lasting
+    /// faults.
     #[serde(default)]
     pub routine: Vec<Procedure>,
     /// The event that takes the place of all other faults.
@@ -104,10 +107,11 @@ pub struct Plan {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum PlanKind {
-    /// The settings that users run, under faults that the guarantees promise to survive. Nothing may be lost, and the published
-    /// times apply.
+    /// The settings that users run, under faults that the guarantees promise to survive. Nothing may be lost,
+    /// and the published times apply.
     Production,
-    /// Tiny limits and all faults. A loss needs an excuse, and after the faults each backlog has to keep shrinking.
+    /// Tiny limits and all faults. A loss needs an excuse, and after the faults each backlog has to keep
+    /// shrinking.
     Stress,
     /// One event with the settings of an operator. A loss or a pause is a result, and not a failure.
     Rehearsal,
@@ -204,7 +208,8 @@ pub struct PublisherPlan {
     pub burst: u64,
     /// Longest body.
     pub body_bytes: usize,
-    /// Share of messages with about the size of a frame or more, in percent. They are not limited by `body_bytes`.
+    /// Share of messages with about the size of a frame or more, in percent. They are not limited by
+    /// `body_bytes`.
     #[serde(default)]
     pub large_percent: u64,
     /// Share of publishes with several keys, in percent, where the topics permit it.

@@ -1,5 +1,5 @@
-//! Platform of a simulated node: [`multibeam_node::platform::Platform`] over the kernel model and the simulated
-//! network.
+//! Platform of a simulated node: [`multibeam_node::platform::Platform`] over the kernel model and the
+//! simulated network.
 //!
 //! ```text
 //!   simulated TCP ──► relay ──► model socket ──► event loop (one task per shard)
@@ -168,7 +168,8 @@ impl SimPlatform {
         Self { world: Rc::clone(world), node, incarnation, random, spare_disks: None }
     }
 
-    /// A platform for a tool that works on a data directory, which is empty and has no faults. It has the clock of the first node.
+    /// A platform for a tool that works on a data directory, which is empty and has no faults. It has the
+    /// clock of the first node.
     pub(crate) fn on_spare_disks(world: &Rc<World>) -> Self {
         Self {
             world: Rc::clone(world),
@@ -306,7 +307,8 @@ impl Platform for SimPlatform {
                 None => disk
                     .set_delay(0..=self.world.plan.node.store.as_ref().map_or(0, |store| store.delay_ms_max)),
             }
-            // What a failed process has not synced may be lost, whether or not the machine has lost its power.
+            // What a failed process has not synced may be lost, whether or not the machine has lost its
+            // power.
             disk.lose_power();
             self.incarnation.exit_expected.update(|is_expected| is_expected || disk.is_failing());
             return Ok(disk.open());

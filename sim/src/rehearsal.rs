@@ -1,12 +1,14 @@
-//! Rehearsal: runs an operator's own settings through a fixed catalogue of [events](Event), and tells what clients notice of each.
+//! Rehearsal: runs an operator's own settings through a fixed catalogue of [events](Event), and tells what
+//! clients notice of each.
 //!
 //! ```text
 //!   Settings, Setup, Event ──► Plan ──► run ──► history ──► Effect on each class ──► Remedy
 //!                                        └────► Timeline          └──► Report: table, JSON, HTML
 //! ```
 //!
-//! A seed judges the server, and a rehearsal judges the settings. A loss or a long pause is therefore a result here, and not a
-//! failure of the run. The oracles for order, gaps, duplicates, leaders and metadata still apply.
+//! A seed judges the server, and a rehearsal judges the settings. A loss or a long pause is therefore a
+//! result here, and not a failure of the run. The oracles for order, gaps, duplicates, leaders and metadata
+//! still apply.
 
 mod effects;
 
@@ -42,7 +44,8 @@ pub struct Rehearsal {
 }
 
 impl Rehearsal {
-    /// Rehearses the classes with these patterns. Without any, it rehearses all classes whose topics do not begin with `$`.
+    /// Rehearses the classes with these patterns. Without any, it rehearses all classes whose topics do not
+    /// begin with `$`.
     ///
     /// # Errors
     /// The settings are invalid, they do not fit the setup, or a pattern is not that of a class.
@@ -90,8 +93,8 @@ impl Rehearsal {
 
     /// Runs an event until it has hit each class.
     ///
-    /// The failure of a node says little about a class of which that node leads no partition. Such classes get a further run, in
-    /// which another node fails.
+    /// The failure of a node says little about a class of which that node leads no partition. Such classes
+    /// get a further run, in which another node fails.
     #[must_use]
     pub fn run(&self, event: Event, options: Options) -> Vec<EventRun> {
         self.run_from(self.plan(event, &self.classes), event, options)

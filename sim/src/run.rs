@@ -42,7 +42,8 @@ use turmoil::Sim;
 /// A run fails long before this if it makes no progress.
 const SIMULATED_MAX: Duration = Duration::from_secs(900);
 
-/// A run in which fewer faults had an effect fails, because it tests too little. Faults of a node that is down have none.
+/// A run in which fewer faults had an effect fails, because it tests too little. Faults of a node that is
+/// down have none.
 const HITS_MIN: u64 = 1;
 
 /// Name of the failure of a run with too few deliveries or faults.

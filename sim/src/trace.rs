@@ -1,8 +1,9 @@
 //! Trace of a run, reduced to a hash: runs with equal hashes are identical. Readable lines are kept on
 //! request.
 //!
-//! A run has two traces. The full one includes the statistics of each turn of a shard. The [`ExternalTrace`] has only what can
-//! be seen from outside the nodes, so it stays the same when a change affects only their internals.
+//! A run has two traces. The full one includes the statistics of each turn of a shard. The [`ExternalTrace`]
+//! has only what can be seen from outside the nodes, so it stays the same when a change affects only their
+//! internals.
 
 use std::fmt::Write as _;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,4 +1,5 @@
-//! The table of excuses in the documents is the one in the code, and each excuse cites a sentence that the guarantees have.
+//! The table of excuses in the documents is the one in the code, and each excuse cites a sentence that the
+//! guarantees have.
 
 use multibeam_sim::oracles::Excuse;
 use std::fmt::Write as _;

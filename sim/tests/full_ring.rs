@@ -1,8 +1,9 @@
-//! P11 in a full ring: one user has 2,000 filters that match the same topic, and floods it. A neighbour on the same shard
-//! subscribes to a quiet topic with the same home shard. They connect from different addresses, which makes them different users.
+//! P11 in a full ring: one user has 2,000 filters that match the same topic, and floods it. A neighbour on
+//! the same shard subscribes to a quiet topic with the same home shard. They connect from different
+//! addresses, which makes them different users.
 //!
-//! Each turn of an event loop takes a millisecond here and the ring is small, so the neighbour's simulated latency shows how many
-//! commands are ahead of its messages.
+//! Each turn of an event loop takes a millisecond here and the ring is small, so the neighbour's simulated
+//! latency shows how many commands are ahead of its messages.
 
 use crate::single_node::{add_node, client};
 use multibeam_client::{Client, Event, Start, Subscription};

@@ -1,4 +1,5 @@
-//! The command `rehearse`: its input, its output and its exit codes. The command `cases` has the rehearsals of bad configurations.
+//! The command `rehearse`: its input, its output and its exit codes. The command `cases` has the rehearsals
+//! of bad configurations.
 
 use multibeam_sim::rehearsal::Settings;
 use serde_json::Value;

@@ -32,8 +32,8 @@ impl Accounts {
         Self { proc: PathBuf::from(format!("/proc/{pid}")) }
     }
 
-    /// CPU time so far in nanoseconds: all threads, user and system. Exact while the process sleeps; the scheduler
-    /// updates a running thread at its ticks.
+    /// CPU time so far in nanoseconds: all threads, user and system. Exact while the process sleeps; the
+    /// scheduler updates a running thread at its ticks.
     ///
     /// # Errors
     /// The process has ended.

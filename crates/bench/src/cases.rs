@@ -29,7 +29,8 @@ const MONITORING_OFF: &str =
 /// CPU time of a node whose budgets are full, relative to an empty one.
 const FULL_TARGET: f64 = 1.15;
 
-/// CPU time of the path of a web application relative to nchan, for a broadcast and for a message to one user.
+/// CPU time of the path of a web application relative to nchan, for a broadcast and for a message to one
+/// user.
 const WEB_FANOUT_TARGET: f64 = 1.0;
 const WEB_UNICAST_TARGET: f64 = 1.2;
 
@@ -39,7 +40,8 @@ const CONNECT_ROUNDS: usize = 1000;
 /// Rough CPU time of a send including the receiver's part, for estimates and the size of turns.
 const SEND_NS: u64 = 11_000;
 
-/// Duration of a turn: far above the resolution of CPU times, and short beside changes of the machine's speed.
+/// Duration of a turn: far above the resolution of CPU times, and short beside changes of the machine's
+/// speed.
 const TURN_NS: u64 = 80_000_000;
 
 /// Rough time of a round trip between two sleeping processes.
@@ -164,8 +166,8 @@ pub(crate) struct Setting<'a> {
     pub(crate) progress: &'a Progress,
     /// Shards of each node.
     pub(crate) shards: &'a [usize],
-    /// The servers that the node is compared with: another build, other brokers, this build without monitoring, and this build with
-    /// full budgets.
+    /// The servers that the node is compared with: another build, other brokers, this build without
+    /// monitoring, and this build with full budgets.
     pub(crate) beside: Option<&'a Path>,
     pub(crate) peers: &'a [Program],
     pub(crate) is_unmonitored: bool,

@@ -1,7 +1,8 @@
 //! Comparison: servers take turns at the same load. A *pair* has some turns of each, whose sum is one sample.
 //!
-//! A contender is a server with its own clients. All are connected at the same time, and while one works the others
-//! sleep. The order changes from turn to turn, so that changes of the machine's speed affect all alike.
+//! A contender is a server with its own clients. All are connected at the same time, and while one works the
+//! others sleep. The order changes from turn to turn, so that changes of the machine's speed affect all
+//! alike.
 
 use crate::BODY_BYTES;
 use crate::accounting::Accounts;
@@ -22,7 +23,8 @@ const WARM_UP_SHARE: usize = 8;
 /// Draws the users that messages go to; the same for all contenders.
 const SEED: u64 = 0x4D42;
 
-/// Contenders take turns at connecting this many clients, so that their sockets are in the same kind of the kernel's memory.
+/// Contenders take turns at connecting this many clients, so that their sockets are in the same kind of the
+/// kernel's memory.
 const CONNECT_STEP: usize = 10;
 
 /// Messages that the class of `user.{id}.msg` retains for each topic.
@@ -104,8 +106,8 @@ impl Contender {
         self.generator.order(order, progress).with_context(|| format!("{}", self.name))
     }
 
-    /// Runs until the record of deliveries is full, and topic logs evict as much as they get. Their buffers hold up to twice
-    /// the retained messages, and each page costs a fault when it is first written.
+    /// Runs until the record of deliveries is full, and topic logs evict as much as they get. Their buffers
+    /// hold up to twice the retained messages, and each page costs a fault when it is first written.
     fn warm_up(&mut self, rounds: usize) -> Result<()> {
         let needed = match self.pattern {
             Pattern::Unicast { users, outstanding } | Pattern::Requests { users, outstanding } => {
@@ -116,7 +118,8 @@ impl Contender {
             }
             Pattern::PingPong | Pattern::Idle => rounds,
         };
-        // The clients must not be paused while the other servers warm up, which can take longer than the time-outs of a node.
+        // The clients must not be paused while the other servers warm up, which can take longer than the
+        // time-outs of a node.
         self.run_as(needed.min(100 * rounds), Amount { rate: None, is_continued: false, ..self.amount })?;
         Ok(())
     }
@@ -171,8 +174,8 @@ pub(crate) fn prepare(contenders: &mut [Contender], effort: Effort, progress: &P
     Samples::default().add_pair(contenders, Effort { turns: 2, ..effort })
 }
 
-/// Which contender has its turn at this place of a pair. Over as many pairs as there are orders, each contender comes
-/// before each other equally often.
+/// Which contender has its turn at this place of a pair. Over as many pairs as there are orders, each
+/// contender comes before each other equally often.
 pub(crate) const fn turn_of(pair: usize, place: usize, contenders: usize) -> usize {
     let turned = if (pair / contenders).is_multiple_of(2) { place } else { contenders - 1 - place };
     (turned + pair) % contenders
@@ -249,7 +252,8 @@ impl Samples {
         let mut samples = contenders.iter().map(begin).collect::<Result<Vec<_>, _>>()?;
         for turn in 0..effort.turns {
             for place in 0..contenders.len() {
-                // Of three or more, some have longer pauses between their turns, so the roles change from pair to pair.
+                // Of three or more, some have longer pauses between their turns, so the roles change from
+                // pair to pair.
                 let index = (turn_of(turn, place, contenders.len()) + pair) % contenders.len();
                 contenders[index].turn(effort.rounds, &mut samples[index])?;
             }

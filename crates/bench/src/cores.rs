@@ -1,6 +1,7 @@
 //! Processors: servers run on one, load generators and this process on the other.
 //!
-//! Only one server works at a time, so each has the same processor for itself. With a single processor nothing is pinned.
+//! Only one server works at a time, so each has the same processor for itself. With a single processor
+//! nothing is pinned.
 
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use serde::Serialize;

@@ -1,7 +1,7 @@
 //! `during`: a load of SDK clients on nodes that are running, while a command of the user restarts them.
 //!
-//! New connections are counted by `multibeam_accepted_total` of each node. `MULTIBEAM_TOKEN` needs the topics `rolling.*`
-//! and the right `monitor`.
+//! New connections are counted by `multibeam_accepted_total` of each node. `MULTIBEAM_TOKEN` needs the topics
+//! `rolling.*` and the right `monitor`.
 
 use crate::report::print;
 use crate::sdk_load::{Load, Served, Topics};

@@ -1,4 +1,5 @@
-//! `failover`: how long clients are without service when a node is killed, stopped or cut off, and whether they lose messages.
+//! `failover`: how long clients are without service when a node is killed, stopped or cut off, and whether
+//! they lose messages.
 //!
 //! Three nodes run on hosts of their own (network namespaces). One run:
 //!
@@ -8,8 +9,8 @@
 //!                                                 │          └─ next delivery
 //! ```
 //!
-//! The node that fails leads the partition of the load. It is the controller as well, or another node. Each client publishes
-//! and subscribes to the same topic, and a third of them is connected to each node.
+//! The node that fails leads the partition of the load. It is the controller as well, or another node. Each
+//! client publishes and subscribes to the same topic, and a third of them is connected to each node.
 
 mod report;
 
@@ -39,8 +40,8 @@ const CLIENTS_EACH: usize = 2;
 /// Topics among which one is led by the node that fails.
 const TOPICS: usize = 24;
 
-/// The heartbeat interval of clients, by which they notice a node that is silent, and messages that are kept until they
-/// have another one.
+/// The heartbeat interval of clients, by which they notice a node that is silent, and messages that are kept
+/// until they have another one.
 const SETTINGS: &str = "\n[limits]\nheartbeat_interval_ms = 1000\n\n[[class]]\npattern = \"failover.*\"\npartitions = 16\nretain_messages = 65536\n\
      retain_bytes = 67108864\n";
 
@@ -71,7 +72,8 @@ pub(super) struct FailoverArgs {
     /// Only these victims.
     #[arg(long, value_enum, num_args = 1..)]
     victim: Vec<Victim>,
-    /// Also kills and stops the leader of a JetStream stream with three replicas, in a new cluster for each run.
+    /// Also kills and stops the leader of a JetStream stream with three replicas, in a new cluster for each
+    /// run.
     #[arg(long, value_name = "nats-server")]
     nats: Option<PathBuf>,
     /// Prints one JSON document.

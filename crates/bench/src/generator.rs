@@ -1,6 +1,7 @@
 //! Load generator as a child process: takes orders on its standard input and answers on its standard output.
 //!
-//! Between orders the clients stay connected: they read, acknowledge and send heartbeats, unless their run is paused.
+//! Between orders the clients stay connected: they read, acknowledge and send heartbeats, unless their run is
+//! paused.
 
 use crate::protocol::{Order, Reply, ServerKind, Setup};
 use anyhow::{Context as _, Result, bail};
@@ -73,8 +74,8 @@ fn reply(reply: &Reply) -> Result<()> {
     out.write_all(line.as_bytes()).and_then(|()| out.flush()).context("can't write a reply")
 }
 
-/// The next line of the standard input; `None` at its end. Reads no byte after the line: what is left in the pipe wakes
-/// [`LoadGenerator::idle`].
+/// The next line of the standard input; `None` at its end. Reads no byte after the line: what is left in the
+/// pipe wakes [`LoadGenerator::idle`].
 fn next_line() -> Result<Option<Vec<u8>>> {
     let mut line = Vec::new();
     let mut byte = [0];

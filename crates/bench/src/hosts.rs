@@ -45,7 +45,8 @@ pub(crate) async fn status(layout: &Layout, index: usize) -> Result<ClusterStatu
     layout.ask(place, &Question::Look("/cluster")).await?.json(place.admin)
 }
 
-/// Waits until the cluster has that many members, and each partition the replicas and the leader that it should have.
+/// Waits until the cluster has that many members, and each partition the replicas and the leader that it
+/// should have.
 pub(crate) async fn settled(layout: &Layout, nodes: &mut Nodes<'_>, members: usize) -> Result<ClusterStatus> {
     let is_placed =
         |record: &PartitionStatus| record.state == "served" && record.placed.first() == Some(&record.leader);

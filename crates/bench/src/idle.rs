@@ -1,8 +1,8 @@
 //! Idle clients: memory of a connection, and CPU time of heartbeats.
 //!
-//! Memory is measured of a new node each time: after a few clients have connected and disconnected, with two sevenths of
-//! the clients, with all of them, and after all have disconnected. The bytes of a connection are the slope between the two
-//! numbers of clients.
+//! Memory is measured of a new node each time: after a few clients have connected and disconnected, with two
+//! sevenths of the clients, with all of them, and after all have disconnected. The bytes of a connection are
+//! the slope between the two numbers of clients.
 
 use crate::cases::{Setting, node_name};
 use crate::comparison::Contender;

@@ -1,5 +1,5 @@
-//! `inboxes`: a node whose history on disk is ten times as large as its memory for messages. It is killed and started again. Then some
-//! users read their inboxes from the disk, while others get live messages.
+//! `inboxes`: a node whose history on disk is ten times as large as its memory for messages. It is killed and
+//! started again. Then some users read their inboxes from the disk, while others get live messages.
 
 use crate::BODY_BYTES;
 use crate::cores::Cores;
@@ -74,7 +74,8 @@ pub(crate) fn inboxes(args: &InboxesArgs) -> Result<()> {
     let mut live = runtime.block_on(Live::connect(&server))?;
     let watch = Stopwatch::start();
     let quiet_ms = runtime.block_on(live.measure(|| watch.elapsed() > Duration::from_secs(5)))?;
-    // The readers have a thread of their own, so that their messages do not delay the live ones in this process.
+    // The readers have a thread of their own, so that their messages do not delay the live ones in this
+    // process.
     let (connected, have_connected) = std::sync::mpsc::channel();
     let (catch_up_seconds, during_catch_up_ms) = std::thread::scope(|scope| {
         let readers = scope.spawn(|| crate::runtime()?.block_on(catch_up(&server, args.readers, connected)));

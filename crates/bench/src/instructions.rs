@@ -1,7 +1,8 @@
 //! `instructions`: counts the instructions that the core executes for a native message to one user.
 //!
-//! The program runs itself under Valgrind's callgrind. The child drives one [`Shard`] as the event loop would, with simulated time and
-//! without sockets. So the count is the same in each run of a build, however noisy the machine is.
+//! The program runs itself under Valgrind's callgrind. The child drives one [`Shard`] as the event loop
+//! would, with simulated time and without sockets. So the count is the same in each run of a build, however
+//! noisy the machine is.
 
 use crate::BODY_BYTES;
 use crate::processes::this_program;

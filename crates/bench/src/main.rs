@@ -1,8 +1,8 @@
-//! Benchmarks for developers: CPU time, memory and latency of nodes beside other builds and other brokers; how long clients are
-//! without service when a node fails; and the instructions of a message.
+//! Benchmarks for developers: CPU time, memory and latency of nodes beside other builds and other brokers;
+//! how long clients are without service when a node fails; and the instructions of a message.
 //!
-//! This process starts servers and load generators as child processes, gives the generators orders and reads from
-//! `/proc` what the servers used. While it measures, it sleeps.
+//! This process starts servers and load generators as child processes, gives the generators orders and reads
+//! from `/proc` what the servers used. While it measures, it sleeps.
 //!
 //! ```text
 //!        ┌─ orders ─► generate (many clients) ◄─────► serve
@@ -51,8 +51,8 @@ use std::process::ExitCode;
 /// Bytes of each message.
 const BODY_BYTES: usize = 128;
 
-/// Measures nodes that it starts beside other servers, or a cluster in which nodes fail. `multibeam bench` puts
-/// load on nodes that are running.
+/// Measures nodes that it starts beside other servers, or a cluster in which nodes fail. `multibeam bench`
+/// puts load on nodes that are running.
 #[derive(Debug, Parser)]
 #[command(name = "multibeam-bench", version)]
 enum Bench {
@@ -68,22 +68,28 @@ enum Bench {
     Connect(ConnectArgs),
     /// All of these, with one shard and with two.
     All(Options),
-    /// A cluster of which a node is killed, stopped or cut off: time until clients are served again, and lost messages.
+    /// A cluster of which a node is killed, stopped or cut off: time until clients are served again, and lost
+    /// messages.
     Failover(failover::FailoverArgs),
     /// Load on running nodes while a command restarts them: lost messages, and the peak of new connections.
     During(during::DuringArgs),
-    /// Many clients that lose their node at once: time until they are back, refusals, and the latency of the others.
+    /// Many clients that lose their node at once: time until they are back, refusals, and the latency of the
+    /// others.
     Storm(storm::StormArgs),
     /// Publishes to a cluster of three nodes, beside NATS with JetStream: CPU time and latency.
     Replication(replication::ReplicationArgs),
-    /// A cluster with a million clients: time to connect, memory, idle CPU time, a broadcast, unicast, and the loss of a node.
-    /// With --one-node, one node with that many: the longest wait of a client during broadcasts and the commands of an operator.
+    /// A cluster with a million clients: time to connect, memory, idle CPU time, a broadcast, unicast, and
+    /// the loss of a node. With --one-node, one node with that many: the longest wait of a client during
+    /// broadcasts and the commands of an operator.
     Million(million::MillionArgs),
-    /// A node with far more history on disk than in memory: its start after a kill, and live latency while others catch up.
+    /// A node with far more history on disk than in memory: its start after a kill, and live latency while
+    /// others catch up.
     Inboxes(inboxes::InboxesArgs),
-    /// The message store alone, filled with many gigabytes: the times of syncs, flushes, a start after a crash, and cold reads.
+    /// The message store alone, filled with many gigabytes: the times of syncs, flushes, a start after a
+    /// crash, and cold reads.
     Store(store::StoreArgs),
-    /// The core without I/O, under Valgrind: the instructions for a message to one user. It fails if they have become more.
+    /// The core without I/O, under Valgrind: the instructions for a message to one user. It fails if they
+    /// have become more.
     Instructions(instructions::InstructionsArgs),
     #[command(flatten)]
     Child(Child),
@@ -105,7 +111,8 @@ struct Options {
     /// Prints one JSON document.
     #[arg(long)]
     json: bool,
-    /// Shards of the node, all on one processor; several numbers are measured side by side [default: 1; with all: 1 2].
+    /// Shards of the node, all on one processor; several numbers are measured side by side [default: 1; with
+    /// all: 1 2].
     #[arg(long, value_name = "N", num_args = 1.., value_parser = clap::value_parser!(u8).range(1..=16))]
     shards: Vec<u8>,
     /// Times that the servers are started anew, and measured.
@@ -117,8 +124,8 @@ struct Options {
     /// Compares the CPU time with that of this other `multibeam`, such as an earlier build.
     #[arg(long, value_name = "FILE")]
     beside: Option<PathBuf>,
-    /// Compares it with those of these brokers: nats-server, redis-server, or the program uwebsockets that crates/bench/peer/build
-    /// makes. With --web, the only one is nginx, which needs the module nchan.
+    /// Compares it with those of these brokers: nats-server, redis-server, or the program uwebsockets that
+    /// crates/bench/peer/build makes. With --web, the only one is nginx, which needs the module nchan.
     #[arg(long, value_name = "FILE", num_args = 1.., value_parser = peer::Program::parse)]
     peer: Vec<peer::Program>,
     /// Compares it with that of a node without tracking, stamps and sampling.
@@ -133,10 +140,12 @@ struct Options {
     /// Bodies are longer by 0 to this many bytes, in turn, so that consecutive messages differ in length.
     #[arg(long, value_name = "BYTES", default_value_t = 0, value_parser = clap::value_parser!(u16).range(..=64))]
     spread: u16,
-    /// Publishes this many messages per second, without waiting for deliveries. Latencies count from when a message was due.
+    /// Publishes this many messages per second, without waiting for deliveries. Latencies count from when a
+    /// message was due.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
-    /// Clients set TCP_QUICKACK after each ACK frame, so that the load's processor handles TCP's acknowledgements, as with --peer.
+    /// Clients set TCP_QUICKACK after each ACK frame, so that the load's processor handles TCP's
+    /// acknowledgements, as with --peer.
     #[arg(long)]
     quick_acks: bool,
 }

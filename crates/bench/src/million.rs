@@ -1,11 +1,12 @@
-//! `million`: a cluster of as many nodes as the limit of open files demands, whose clients each have a topic of their own.
+//! `million`: a cluster of as many nodes as the limit of open files demands, whose clients each have a topic
+//! of their own.
 //!
 //! ```text
 //!  connect ─► hold ─► one broadcast to all ─► unicast at a rate ─► kill the last node ─► its clients have a new message
 //! ```
 //!
-//! Each node has the clients of one load generator, except the last one. Its clients are those of the SDK, in this process,
-//! so that they reconnect and resume as applications do.
+//! Each node has the clients of one load generator, except the last one. Its clients are those of the SDK, in
+//! this process, so that they reconnect and resume as applications do.
 //!
 //! With `--one-node`, all clients use one node; see [`one_node`].
 
@@ -45,7 +46,8 @@ const LOOK_EACH: Duration = Duration::from_millis(10);
 /// Generators that connect their clients at the same time.
 const CONNECTING_MAX: usize = 2;
 
-/// Of shards, link threads and generators. Dozens of them share each processor here, and would delay the heartbeats between nodes.
+/// Of shards, link threads and generators. Dozens of them share each processor here, and would delay the
+/// heartbeats between nodes.
 const NICENESS: i32 = 15;
 
 /// Nodes on each processor that keep their leases under load. Each of them sends keep-alives to all others.
@@ -59,8 +61,9 @@ pub(super) struct MillionArgs {
     /// Clients that subscribe. With both ends on this machine, each takes about 10 KB.
     #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(MEMBERS_MAX as i64..))]
     connections: u32,
-    /// Connects all clients to one node, and reports how long another client waits in each phase. If the limit of open files is too
-    /// low, this runs in a guest kernel, which needs the packages user-mode-linux and iproute2.
+    /// Connects all clients to one node, and reports how long another client waits in each phase. If the
+    /// limit of open files is too low, this runs in a guest kernel, which needs the packages user-mode-linux
+    /// and iproute2.
     #[arg(long, conflicts_with_all = ["nodes", "rate", "patience", "base_port"])]
     one_node: bool,
     /// With --one-node, the clients are MQTT devices with persistent sessions and wills.
@@ -78,10 +81,12 @@ pub(super) struct MillionArgs {
     /// Seconds for which the connections are held idle, and for which messages are sent at a steady rate.
     #[arg(long, value_name = "N", default_value_t = 30, value_parser = clap::value_parser!(u16).range(1..=150))]
     seconds: u16,
-    /// Heartbeat interval of the clients. This machine sends and answers all heartbeats, so it is longer than that of a node.
+    /// Heartbeat interval of the clients. This machine sends and answers all heartbeats, so it is longer than
+    /// that of a node.
     #[arg(long, value_name = "N", default_value_t = 300_000, value_parser = clap::value_parser!(u32).range(1000..=600_000))]
     heartbeat_interval_ms: u32,
-    /// Multiplies the heartbeat interval and the time-outs between nodes [default: 1 for each five nodes of a processor].
+    /// Multiplies the heartbeat interval and the time-outs between nodes [default: 1 for each five nodes of a
+    /// processor].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=20))]
     patience: Option<u32>,
     /// First of the ports of the nodes, which take 20 each.

@@ -1,6 +1,7 @@
 //! [`Peer`]: another broker beside which a node is measured, with the clients' side of its protocol.
 //!
-//! Except for nchan, none of them stores, numbers or acknowledges a message. Their clients send neither acknowledgements nor heartbeats.
+//! Except for nchan, none of them stores, numbers or acknowledges a message. Their clients send neither
+//! acknowledgements nor heartbeats.
 
 mod nats;
 mod redis;
@@ -70,8 +71,8 @@ impl Peer {
             Self::UWebSockets => vec![port],
             Self::Nchan => unreachable!("nginx takes its ports from a file"),
             Self::Nats => vec!["--addr", "127.0.0.1", "--port", port],
-            // It lowers the number of clients to the limit of open files. Its protected mode would refuse the other loopback addresses
-            // that clients connect from.
+            // It lowers the number of clients to the limit of open files. Its protected mode would refuse the
+            // other loopback addresses that clients connect from.
             Self::Redis => {
                 vec![
                     "--bind",

@@ -1,7 +1,8 @@
-//! `replication`: publishes that three nodes have, beside a NATS cluster whose JetStream keeps three replicas in memory.
+//! `replication`: publishes that three nodes have, beside a NATS cluster whose JetStream keeps three replicas
+//! in memory.
 //!
-//! Both clusters run all the time, and take turns at the same load. At each node one publisher sends to the same topic, so
-//! a third of all publishes come to the node that leads it. There are no subscribers.
+//! Both clusters run all the time, and take turns at the same load. At each node one publisher sends to the
+//! same topic, so a third of all publishes come to the node that leads it. There are no subscribers.
 //!
 //! ```text
 //!  publishers (this process) ─► node 1, 2, 3        one turn: each publisher keeps some publishes unanswered,
@@ -45,7 +46,8 @@ pub(super) struct ReplicationArgs {
     /// The server to compare with; without it only Multibeam is measured.
     #[arg(long, value_name = "nats-server")]
     nats: Option<PathBuf>,
-    /// Stores the messages on disk. NATS then has file storage, and syncs every message (`sync_interval: always`).
+    /// Stores the messages on disk. NATS then has file storage, and syncs every message
+    /// (`sync_interval: always`).
     #[arg(long)]
     disk: bool,
     /// Turns of each cluster.

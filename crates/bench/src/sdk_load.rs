@@ -1,5 +1,5 @@
-//! Load of SDK clients that publish and subscribe while nodes fail, restart or join. It measures how long they are without
-//! service, and counts messages that are lost or repeated.
+//! Load of SDK clients that publish and subscribe while nodes fail, restart or join. It measures how long
+//! they are without service, and counts messages that are lost or repeated.
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use multibeam::load::Stopwatch;
@@ -208,8 +208,8 @@ impl Load {
         services.map(longest).max().unwrap_or_default()
     }
 
-    /// Calls `fail`, which lets the node at `server` fail, and waits until all clients are served again. Returns the longest
-    /// times among the clients of other nodes, and among those of that node.
+    /// Calls `fail`, which lets the node at `server` fail, and waits until all clients are served again.
+    /// Returns the longest times among the clients of other nodes, and among those of that node.
     pub(crate) async fn recovery_from(
         &self,
         server: &str,

@@ -9,8 +9,9 @@ const CONFIDENCE: f64 = 0.95;
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub(crate) struct Summary {
     pub(crate) median: f64,
-    /// Interval that contains the true median with a probability of at least 95 %, for any distribution: two order
-    /// statistics, by the sign test. Of fewer than six values it is the smallest and the largest, which cover less.
+    /// Interval that contains the true median with a probability of at least 95 %, for any distribution: two
+    /// order statistics, by the sign test. Of fewer than six values it is the smallest and the largest, which
+    /// cover less.
     pub(crate) low: f64,
     pub(crate) high: f64,
     pub(crate) quartile_1: f64,
@@ -38,9 +39,9 @@ impl Summary {
     }
 }
 
-/// How many of `count` sorted values can be left out at each end, so that the rest covers the median with [`CONFIDENCE`].
-/// The number of values below the median is binomial with p = 1/2; with `cut` left out, the interval misses the median if
-/// at most `cut` values are below it, or at most `cut` above.
+/// How many of `count` sorted values can be left out at each end, so that the rest covers the median with
+/// [`CONFIDENCE`]. The number of values below the median is binomial with p = 1/2; with `cut` left out, the
+/// interval misses the median if at most `cut` values are below it, or at most `cut` above.
 fn sign_test_cut(count: usize) -> usize {
     let all = 2f64.powi(i32::try_from(count).unwrap_or(i32::MAX));
     let mut ways = 1.0;

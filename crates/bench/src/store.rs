@@ -1,4 +1,5 @@
-//! `store`: how the message store behaves once it is large. It runs in this process, without a node and without replication.
+//! `store`: how the message store behaves once it is large. It runs in this process, without a node and
+//! without replication.
 
 use crate::report::print;
 use crate::statistics::quantile;
@@ -47,7 +48,8 @@ pub(super) struct StoreArgs {
     json: bool,
 }
 
-/// Each list has the median, the 99th percentile and the maximum. Syncs and flushes are those of the last tenth of the messages.
+/// Each list has the median, the 99th percentile and the maximum. Syncs and flushes are those of the last
+/// tenth of the messages.
 #[derive(Debug, Serialize)]
 struct StoreReport {
     messages: u64,

@@ -1,7 +1,7 @@
 //! `storm`: many clients lose their node at once, and the other two admit them at a set rate.
 //!
-//! Clients that stay measure round trips meanwhile, on a thread of their own. Their topics have one replica, at a node that
-//! survives, so that the round trips show the storm and not the takeover.
+//! Clients that stay measure round trips meanwhile, on a thread of their own. Their topics have one replica,
+//! at a node that survives, so that the round trips show the storm and not the takeover.
 
 use crate::cores::Cores;
 use anyhow::{Result, anyhow, bail};

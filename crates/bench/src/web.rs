@@ -1,6 +1,8 @@
-//! The path that a web application deploys: a back end publishes over HTTP with a token, and browsers subscribe over WebSocket with TLS.
+//! The path that a web application deploys: a back end publishes over HTTP with a token, and browsers
+//! subscribe over WebSocket with TLS.
 //!
-//! The peer for this path is nginx with nchan. It keeps 1,000 messages for each topic too, but does not check the token.
+//! The peer for this path is nginx with nchan. It keeps 1,000 messages for each topic too, but does not check
+//! the token.
 
 use crate::protocol::ServerKind;
 use anyhow::{Context as _, Result};
@@ -20,7 +22,8 @@ use std::sync::{Arc, LazyLock};
 
 const SECRET: &str = "the-key-of-the-benchmark-is-no-secret";
 
-/// A certificate for the name `node` and its key. That is one for ECDSA, because OpenSSL can't read the Ed25519 keys that ring writes.
+/// A certificate for the name `node` and its key. That is one for ECDSA, because OpenSSL can't read the
+/// Ed25519 keys that ring writes.
 static PEM: LazyLock<[String; 2]> = LazyLock::new(|| {
     let created = rcgen::generate_simple_self_signed(["node".to_owned()]).expect("ring supports ECDSA");
     [created.cert.pem(), created.signing_key.serialize_pem()]

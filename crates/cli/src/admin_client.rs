@@ -1,9 +1,10 @@
 //! HTTP client for the admin server of a node.
 //!
-//! Each request has a time-out; each error names the address. A node that refuses a request gives the reason in the
-//! field `error` of its JSON response.
+//! Each request has a time-out; each error names the address. A node that refuses a request gives the reason
+//! in the field `error` of its JSON response.
 //!
-//! Commands send the requests of [`multibeam_node::http::types`] with [`ask`], whose [`Reply`] has the matching type of response.
+//! Commands send the requests of [`multibeam_node::http::types`] with [`ask`], whose [`Reply`] has the
+//! matching type of response.
 
 use super::{output, values};
 use anyhow::{Context as _, Result, anyhow, bail};
@@ -23,8 +24,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// Maximum size of a response. The status of a cluster with the maximum number of partitions has about 4 MB, and a page of
-/// a backup may end with a message of 16 MiB.
+/// Maximum size of a response. The status of a cluster with the maximum number of partitions has about 4 MB,
+/// and a page of a backup may end with a message of 16 MiB.
 const ANSWER_BYTES_MAX: usize = 32 << 20;
 
 /// Options of all commands that use an admin server.
@@ -33,7 +34,8 @@ pub(super) struct AdminArgs {
     /// Address of the node's admin server [default: 127.0.0.1:7480].
     #[arg(long, value_name = "IP:PORT", value_parser = values::address)]
     admin: Option<SocketAddr>,
-    /// Connect with HTTPS, and trust the CA certificates in this PEM file. The node's certificate must name its IP address.
+    /// Connect with HTTPS, and trust the CA certificates in this PEM file. The node's certificate must name
+    /// its IP address.
     #[arg(long, value_name = "FILE", value_parser = values::tls_roots)]
     tls_ca: Option<TlsConnector<TcpConnector>>,
     /// Fail if the node has not answered after this time, such as 500ms, 30s or 5m.
@@ -61,7 +63,8 @@ impl AdminArgs {
     }
 }
 
-/// A request to the admin server, without the type of its response. [`Question::of`] makes one of a typed request.
+/// A request to the admin server, without the type of its response. [`Question::of`] makes one of a typed
+/// request.
 #[derive(Clone, Debug)]
 pub enum Question {
     /// GET this path.
@@ -136,7 +139,8 @@ impl Answer {
     }
 }
 
-/// A successful response. It is decoded only on demand, so that `--json` prints it unchanged even if the node has another version.
+/// A successful response. It is decoded only on demand, so that `--json` prints it unchanged even if the node
+/// has another version.
 #[derive(Debug)]
 pub(super) struct Reply<T> {
     node: SocketAddr,
@@ -178,7 +182,8 @@ impl<T: DeserializeOwned> Reply<T> {
     }
 }
 
-/// Sends one request, and blocks until it is answered. Fails with the reason that the node gives, unless the request has succeeded.
+/// Sends one request, and blocks until it is answered. Fails with the reason that the node gives, unless the
+/// request has succeeded.
 pub(super) fn ask<E: Endpoint>(args: &AdminArgs, endpoint: &E) -> Result<Reply<E::Response>> {
     block_on(args.ask(endpoint))
 }

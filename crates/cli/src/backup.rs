@@ -22,7 +22,8 @@ const BACKUP_EXAMPLES: &str = "Examples:
   multibeam backup - --admin 127.0.0.1:7490
   multibeam backup --metadata-only cluster.json";
 
-/// Interval between the lines that tell the progress. They are also printed without a terminal, for the log of a scheduled job.
+/// Interval between the lines that tell the progress. They are also printed without a terminal, for the log
+/// of a scheduled job.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A page is requested again for this long, which outlasts a failover or the repair of a block.
@@ -35,9 +36,11 @@ pub(super) const STANDARD: &str = "-";
 #[derive(Debug, Args)]
 #[command(after_help = BACKUP_EXAMPLES)]
 pub(super) struct BackupArgs {
-    /// New file to write the backup to, or - for standard output. The backup contains no keys, and no messages of classes in memory.
+    /// New file to write the backup to, or - for standard output. The backup contains no keys, and no
+    /// messages of classes in memory.
     file: PathBuf,
-    /// Save only the topic classes and revocations. The file may be an earlier backup of this kind, which is then replaced.
+    /// Save only the topic classes and revocations. The file may be an earlier backup of this kind, which is
+    /// then replaced.
     #[arg(long)]
     metadata_only: bool,
     /// With --metadata-only, replace the file even if it holds a newer backup, or one of another cluster.

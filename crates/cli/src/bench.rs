@@ -50,7 +50,8 @@ enum Bench {
 
 #[derive(Debug, Args)]
 struct LoadArgs {
-    /// Address of a node's client port. With several addresses, separated by commas, the clients are spread evenly.
+    /// Address of a node's client port. With several addresses, separated by commas, the clients are spread
+    /// evenly.
     #[arg(
         long,
         value_name = "HOST:PORT,…",

@@ -1,4 +1,5 @@
-//! `multibeam classes`: prints topic classes, or the class and partition of topics, and changes those of a cluster.
+//! `multibeam classes`: prints topic classes, or the class and partition of topics, and changes those of a
+//! cluster.
 
 pub(crate) mod apply;
 

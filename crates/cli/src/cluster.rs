@@ -23,7 +23,8 @@ pub(super) struct ClusterArgs {
 
 #[derive(Debug, Subcommand)]
 enum ClusterCommand {
-    /// Create a new cluster from the nodes listed in cluster.initial_voters. Run it once, on one of those nodes.
+    /// Create a new cluster from the nodes listed in cluster.initial_voters. Run it once, on one of those
+    /// nodes.
     Bootstrap(bootstrap::BootstrapArgs),
     /// Show the problems, nodes and partitions of the cluster, as one node sees them.
     Status(status::StatusArgs),
@@ -33,7 +34,8 @@ enum ClusterCommand {
     MayStop(may_stop::MayStopArgs),
     /// Remove a node that is permanently gone, so that another node can replace it as a voter.
     Remove(remove::RemoveArgs),
-    /// Bring offline partitions back into service without their in-sync replicas. Those on disk keep the best copy that is left.
+    /// Bring offline partitions back into service without their in-sync replicas. Those on disk keep the best
+    /// copy that is left.
     Abandon(abandon::AbandonArgs),
     /// Rebuild the cluster from a surviving node after most voters have been lost permanently.
     Recover(recover::RecoverArgs),

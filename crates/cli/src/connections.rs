@@ -19,8 +19,9 @@ const EXAMPLES: &str = "Examples:
 pub(super) struct ConnectionsArgs {
     /// Only connections in this TCP state, such as established, or with this problem.
     ///
-    /// The problems are half_closed (only one side has closed the connection), unanswered (the client does not acknowledge
-    /// packets), zero_window (the client does not read) and leaked (the socket is open, but the node no longer uses it).
+    /// The problems are half_closed (only one side has closed the connection), unanswered (the client does
+    /// not acknowledge packets), zero_window (the client does not read) and leaked (the socket is open, but
+    /// the node no longer uses it).
     #[arg(long)]
     state: Option<String>,
     /// Only this client: the subject of its token, its IP address, or its id.

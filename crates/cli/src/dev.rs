@@ -1,7 +1,7 @@
 //! `multibeam dev`: runs a cluster of several nodes on this machine.
 //!
-//! Writes a configuration for each node, starts one process each, bootstraps the cluster, prints the addresses and
-//! reports nodes that exit. Ctrl-C stops the processes it started.
+//! Writes a configuration for each node, starts one process each, bootstraps the cluster, prints the
+//! addresses and reports nodes that exit. Ctrl-C stops the processes it started.
 
 use super::local_cluster::{BASE_PORTS, FEW_SHARDS, Layout, NODES, Nodes, POLL_INTERVAL, begin};
 use super::serve::command_name;
@@ -29,8 +29,8 @@ pub(super) struct DevArgs {
     nodes: u16,
     /// Client port of the first node.
     ///
-    /// That node uses port P + 1 for links to other nodes and P + 80 for its admin server. The ports of each further node are
-    /// 10 higher.
+    /// That node uses port P + 1 for links to other nodes and P + 80 for its admin server. The ports of each
+    /// further node are 10 higher.
     #[arg(
         long,
         value_name = "P",
@@ -38,7 +38,8 @@ pub(super) struct DevArgs {
         value_parser = clap::value_parser!(u16).range(BASE_PORTS)
     )]
     base_port: u16,
-    /// Directory for configurations, data and logs. Use it again to restart the same cluster [default: a temporary one].
+    /// Directory for configurations, data and logs. Use it again to restart the same cluster [default: a
+    /// temporary one].
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// File with further settings for all nodes, such as topic classes.
@@ -46,7 +47,8 @@ pub(super) struct DevArgs {
     /// It must not set addresses, directories, or anything in the sections `[cluster]` and `[auth]`.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// File with a key that verifies tokens. Clients then need a token to publish or subscribe, but the admin commands do not.
+    /// File with a key that verifies tokens. Clients then need a token to publish or subscribe, but the admin
+    /// commands do not.
     #[arg(long, value_name = "FILE")]
     token_key: Option<PathBuf>,
     /// Restart a node 3 s after it has exited.

@@ -27,7 +27,8 @@ pub(super) struct FlameArgs {
         value_parser = clap::value_parser!(u64).range(1..=60)
     )]
     seconds: u64,
-    /// Also sample waits for locks, disks and the processor. Sampling then starts now, instead of using past samples.
+    /// Also sample waits for locks, disks and the processor. Sampling then starts now, instead of using past
+    /// samples.
     #[arg(long)]
     off_cpu: bool,
     /// File for the SVG.

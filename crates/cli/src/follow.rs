@@ -1,4 +1,5 @@
-//! Parts of the client commands: several subscriptions as one stream, output of lines, and reports of lost connections.
+//! Parts of the client commands: several subscriptions as one stream, output of lines, and reports of lost
+//! connections.
 
 use anyhow::{Result, anyhow};
 use multibeam_client::{

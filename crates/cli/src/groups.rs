@@ -41,7 +41,8 @@ pub(super) struct GroupsArgs {
 
 #[derive(Debug, Subcommand)]
 enum GroupsCommand {
-    /// Delete the progress of a consumer group, so that its next member begins with the oldest retained messages.
+    /// Delete the progress of a consumer group, so that its next member begins with the oldest retained
+    /// messages.
     Delete(DeleteArgs),
 }
 

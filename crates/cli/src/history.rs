@@ -10,10 +10,12 @@ use multibeam_client::{Client, Cursor, Event, HistoryError, HistoryPage, History
 use multibeam_wire::limits::RECENT_MAX;
 use std::time::{Duration, SystemTime};
 
-/// Messages that one request asks for at most. The client needs one more to tell whether there are older ones.
+/// Messages that one request asks for at most. The client needs one more to tell whether there are older
+/// ones.
 const PAGE_MESSAGES_MAX: usize = RECENT_MAX as usize - 1;
 
-/// A partition is unreachable for a moment while its node starts or its leader changes, so the request for a page is repeated.
+/// A partition is unreachable for a moment while its node starts or its leader changes, so the request for a
+/// page is repeated.
 const RETRIES_MAX: u32 = 20;
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
@@ -89,7 +91,8 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Ends with the page that passes the message that was newest at the start, so fast publishers can't keep it going.
+    /// Ends with the page that passes the message that was newest at the start, so fast publishers can't keep
+    /// it going.
     async fn forwards(&mut self) -> Result<()> {
         let end = newest_time(&self.page(HistoryRange::Newest, 1).await?);
         let mut range = self.args.since.map_or(HistoryRange::Oldest, HistoryRange::Since);

@@ -52,8 +52,8 @@ use std::time::Duration;
 const EXIT_FAILED: u8 = 1;
 const EXIT_USAGE: u8 = 2;
 
-/// How long `pub` and `sub` wait for the server to accept the connection. WELCOME has the longer limit of the SDK,
-/// because HELLO may wait for 3 s in the admission queue of a node.
+/// How long `pub` and `sub` wait for the server to accept the connection. WELCOME has the longer limit of the
+/// SDK, because HELLO may wait for 3 s in the admission queue of a node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 const AFTER_HELP: &str = "To try it, run each of these in its own terminal:
@@ -64,7 +64,8 @@ const AFTER_HELP: &str = "To try it, run each of these in its own terminal:
 If the node requires a token, put it in the environment variable MULTIBEAM_TOKEN.
 Run 'multibeam COMMAND --help' for the options and examples of a command.";
 
-/// Multibeam is a push server that delivers messages to many connected clients. Without a command, it runs a node.
+/// Multibeam is a push server that delivers messages to many connected clients. Without a command, it runs a
+/// node.
 #[derive(Debug, Parser)]
 #[command(
     name = "multibeam",
@@ -109,7 +110,8 @@ enum Command {
     Restore(restore::RestoreArgs),
     /// Repair or shrink the message store of a stopped node, by copying all that is readable in it.
     Salvage(salvage::SalvageArgs),
-    /// Mark a data directory that was restored from a volume snapshot. Run it on every node before you start any of them.
+    /// Mark a data directory that was restored from a volume snapshot. Run it on every node before you start
+    /// any of them.
     MarkRestored(mark_restored::MarkRestoredArgs),
     /// Run a cluster of several nodes on this machine, for development.
     Dev(dev::DevArgs),
@@ -151,7 +153,8 @@ struct ClientArgs {
         value_parser = values::server
     )]
     server: Vec<String>,
-    /// Connect with TLS, and trust the CA certificates in this PEM file, such as /etc/ssl/certs/ca-certificates.crt.
+    /// Connect with TLS, and trust the CA certificates in this PEM file, such as
+    /// /etc/ssl/certs/ca-certificates.crt.
     #[arg(long, value_name = "FILE", value_parser = values::tls_roots)]
     tls_ca: Option<TlsConnector<TcpConnector>>,
     /// Fail if the command has not finished after this time, such as 500ms, 30s or 5m.

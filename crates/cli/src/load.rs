@@ -1,8 +1,8 @@
 //! Load generator: many clients on one thread, which publish, subscribe and check every delivery.
 //!
-//! `multibeam bench` runs it against servers that are up; the developers' benchmarks in `crates/bench` run it in a
-//! process beside the node that they measure. Between two calls of [`LoadGenerator::run`] the clients stay connected as long as
-//! [`LoadGenerator::idle`] runs.
+//! `multibeam bench` runs it against servers that are up; the developers' benchmarks in `crates/bench` run it
+//! in a process beside the node that they measure. Between two calls of [`LoadGenerator::run`] the clients
+//! stay connected as long as [`LoadGenerator::idle`] runs.
 //!
 //! ```text
 //!   epoll ─► Client (frames, rules of the SDK) ─► Chain    is this the next message, unchanged?
@@ -77,11 +77,13 @@ pub struct Plan {
     /// If set, publishers connect to this server instead.
     pub publish_at: Option<SocketAddr>,
     pub pattern: Pattern,
-    /// The topic. If each client has its own topic, this is a template whose `*` stands for the client's index.
+    /// The topic. If each client has its own topic, this is a template whose `*` stands for the client's
+    /// index.
     pub topic: String,
     /// Added to the number in the name of each topic, so that several generators have different ones.
     pub first_topic: u64,
-    /// Subscribers also get the messages of `$notice.>`, as those of the SDK do; see [`LoadGenerator::await_notice`].
+    /// Subscribers also get the messages of `$notice.>`, as those of the SDK do; see
+    /// [`LoadGenerator::await_notice`].
     pub has_notices: bool,
     /// Size of a message in bytes, at least [`BODY_BYTES_MIN`].
     pub body_bytes: usize,
@@ -117,7 +119,8 @@ pub trait Tunnel {
     fn unsent(&mut self) -> &mut Vec<u8>;
 }
 
-/// The path of a web application: a back end publishes with HTTP requests, and the subscribers connect through a tunnel.
+/// The path of a web application: a back end publishes with HTTP requests, and the subscribers connect
+/// through a tunnel.
 pub struct Web {
     /// The token of all clients.
     pub token: String,
@@ -155,7 +158,8 @@ impl Stopwatch {
     }
 }
 
-/// Raises the limit of file descriptors as far as this process may, and checks that it allows this many clients.
+/// Raises the limit of file descriptors as far as this process may, and checks that it allows this many
+/// clients.
 ///
 /// # Errors
 /// The limit is too low.
@@ -213,12 +217,14 @@ impl LoadGenerator {
         self.context.mqtt_qos = Some(qos);
     }
 
-    /// Lets the clients take the path of a web application. This has to be called before any of them connects.
+    /// Lets the clients take the path of a web application. This has to be called before any of them
+    /// connects.
     pub fn use_web(&mut self, web: Web) {
         self.context.web = Some(web);
     }
 
-    /// Connects clients until this many are subscribed. `progress` is called with the number of clients that are ready.
+    /// Connects clients until this many are subscribed. `progress` is called with the number of clients that
+    /// are ready.
     ///
     /// # Errors
     /// A client can't connect, or a server refuses it.
@@ -299,12 +305,12 @@ impl LoadGenerator {
         Ok(())
     }
 
-    /// Publishes, and waits until everything is delivered and acknowledged, or until the run stalls. `progress` is called
-    /// once per second with the number of published messages.
+    /// Publishes, and waits until everything is delivered and acknowledged, or until the run stalls.
+    /// `progress` is called once per second with the number of published messages.
     ///
     /// # Errors
-    /// A server closes a connection, refuses a request or breaks the protocol. Deliveries that are missing, repeated
-    /// or damaged are no error here but counted.
+    /// A server closes a connection, refuses a request or breaks the protocol. Deliveries that are missing,
+    /// repeated or damaged are no error here but counted.
     pub fn run(&mut self, amount: Amount, mut progress: impl FnMut(u64)) -> Result<RunReport> {
         let watch = self.context.watch;
         self.context.tally = Tally::default();
@@ -358,7 +364,8 @@ impl LoadGenerator {
         Ok(())
     }
 
-    /// Stops the clock of the clients during `wait`, so that short runs cause as many acknowledgements as one long run.
+    /// Stops the clock of the clients during `wait`, so that short runs cause as many acknowledgements as one
+    /// long run.
     pub fn pause<T>(&mut self, wait: impl FnOnce() -> T) -> T {
         let pause = Stopwatch::start();
         let result = wait();
@@ -366,7 +373,8 @@ impl LoadGenerator {
         result
     }
 
-    /// Waits until each subscriber has had a message of `$notice.>`, whose body is [`machine_ns`] in decimal digits.
+    /// Waits until each subscriber has had a message of `$notice.>`, whose body is [`machine_ns`] in decimal
+    /// digits.
     ///
     /// # Errors
     /// As those of [`Self::run`], or not all have it after `timeout`.
@@ -509,8 +517,9 @@ impl LoadGenerator {
     }
 }
 
-/// Source address of a client; `None` lets the system choose. On loopback each process uses its own addresses, because the
-/// ports of an earlier run are blocked for a minute, and the kernel searches longer when few ports are free.
+/// Source address of a client; `None` lets the system choose. On loopback each process uses its own
+/// addresses, because the ports of an earlier run are blocked for a minute, and the kernel searches longer
+/// when few ports are free.
 fn source(server: SocketAddr, index: usize) -> Option<IpAddr> {
     let loopback = server.is_ipv4() && server.ip().is_loopback();
     // Address 1 and all of 127.0 are used by other programs.

@@ -1,4 +1,5 @@
-//! A cluster of several nodes on this machine, each a process of this program. `multibeam dev` and the benchmarks use it.
+//! A cluster of several nodes on this machine, each a process of this program. `multibeam dev` and the
+//! benchmarks use it.
 //!
 //! ```text
 //!  Layout   ports, configurations, folders       Nodes   processes: started, watched, killed, stopped
@@ -51,7 +52,8 @@ pub async fn begin(layout: &Layout, nodes: &mut Nodes<'_>, timeout: Duration) ->
     begun.unwrap_or_else(|_| late())
 }
 
-/// The fields of `GET /cluster` that are needed here. The nodes may run another build, whose other fields differ.
+/// The fields of `GET /cluster` that are needed here. The nodes may run another build, whose other fields
+/// differ.
 #[derive(Deserialize)]
 struct Joined {
     cluster: String,

@@ -81,7 +81,8 @@ impl LogControl for InstalledFilter {
     }
 
     fn change(&self, change: &LogFilter) {
-        // The lock is held during the reload, so that the last of two simultaneous changes is also the one that is reported.
+        // The lock is held during the reload, so that the last of two simultaneous changes is also the one
+        // that is reported.
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         *current = self.at_start.with(change);
         self.handle.reload(targets(&current)).expect("the global subscriber is never dropped");

@@ -14,8 +14,9 @@ const EXAMPLES: &str = "Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct LogLevelArgs {
-    /// A level, or MODULE=LEVEL, or a list of those. It replaces the previous change, and lasts until the node restarts. The modules
-    /// are clients, delivery, retention, replication, store, mqtt, services, cluster, links and raft.
+    /// A level, or MODULE=LEVEL, or a list of those. It replaces the previous change, and lasts until the
+    /// node restarts. The modules are clients, delivery, retention, replication, store, mqtt, services,
+    /// cluster, links and raft.
     #[arg(value_parser = checked)]
     levels: Option<String>,
     #[command(flatten)]

@@ -1,4 +1,5 @@
-//! `multibeam mark-restored`: the step that makes it safe to restore all nodes from snapshots of their volumes.
+//! `multibeam mark-restored`: the step that makes it safe to restore all nodes from snapshots of their
+//! volumes.
 
 use crate::output::print_result;
 use anyhow::{Result, anyhow};

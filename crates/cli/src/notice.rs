@@ -13,7 +13,8 @@ const EXAMPLES: &str = "Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct NoticeArgs {
-    /// Topic of the notice, such as $notice.news. It must belong to the class with on_connect = true, which is $notice.> by default.
+    /// Topic of the notice, such as $notice.news. It must belong to the class with on_connect = true, which
+    /// is $notice.> by default.
     #[arg(value_parser = topic)]
     topic: String,
     /// Text of the notice.

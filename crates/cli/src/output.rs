@@ -4,7 +4,8 @@ use multibeam_node::http::types::sorted_json;
 use serde::Serialize;
 use std::io::Write;
 
-/// Writes to standard output. An error is ignored, because a reader that has closed the pipe does not make the command fail.
+/// Writes to standard output. An error is ignored, because a reader that has closed the pipe does not make
+/// the command fail.
 pub(super) fn print(text: &str) {
     let _ = std::io::stdout().write_all(text.as_bytes());
 }
@@ -14,8 +15,8 @@ pub(super) fn print_result(result: &impl Serialize, is_json: bool, in_words: imp
     print(&if is_json { format!("{}\n", sorted_json(result)) } else { in_words() });
 }
 
-/// Makes a name safe for the terminal. Users choose their subjects, so control characters are escaped, and also those that change the
-/// direction of the text.
+/// Makes a name safe for the terminal. Users choose their subjects, so control characters are escaped, and
+/// also those that change the direction of the text.
 pub(super) fn escaped(text: &str) -> String {
     let is_unsafe =
         |c: char| c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');

@@ -300,8 +300,8 @@ impl Sender<'_> {
         }
     }
 
-    /// The reason to stop reading after a message has timed out without a connection: each further message would
-    /// time out as well.
+    /// The reason to stop reading after a message has timed out without a connection: each further message
+    /// would time out as well.
     fn cut_off(&self, error: &PublishError) -> Option<String> {
         let status = self.client.status();
         let waited = matches!(error, PublishError::TimedOut | PublishError::Unknown);

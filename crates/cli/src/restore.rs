@@ -33,7 +33,8 @@ type Input = Box<dyn BufRead>;
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct RestoreArgs {
-    /// A file written by 'multibeam backup', or - for standard input. Of several files from one cluster, each partition is taken from the latest.
+    /// A file written by 'multibeam backup', or - for standard input. Of several files from one cluster, each
+    /// partition is taken from the latest.
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
     /// Only check that the backup is complete and intact. This needs no node, and changes nothing.
@@ -55,7 +56,8 @@ pub(super) struct RestoreArgs {
     json: bool,
 }
 
-/// The one field that the backups of all versions have. It is read first, so that a newer backup is not reported as malformed.
+/// The one field that the backups of all versions have. It is read first, so that a newer backup is not
+/// reported as malformed.
 #[derive(Deserialize)]
 struct Versioned {
     format: u32,
@@ -133,7 +135,8 @@ fn restore_messages(args: &RestoreArgs, backups: Vec<BackupFile<Input>>) -> Resu
     Ok(())
 }
 
-/// Checks a backup of the topic classes and revocations, and loads it into a running node unless the check is all that is wanted.
+/// Checks a backup of the topic classes and revocations, and loads it into a running node unless the check is
+/// all that is wanted.
 fn restore_metadata(args: &RestoreArgs, file: &str, input: Input) -> Result<()> {
     let text = io::read_to_string(input).with_context(|| format!("can't read {file}"))?;
     if let Ok(Versioned { format }) = serde_json::from_str(&text) {

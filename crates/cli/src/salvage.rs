@@ -39,7 +39,8 @@ pub(super) struct SalvageArgs {
     /// The data directory, in place of the one in the configuration.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
-    /// Leave the data directory as it is, and write a new file for 'multibeam restore'. This works without the file 'consensus'.
+    /// Leave the data directory as it is, and write a new file for 'multibeam restore'. This works without
+    /// the file 'consensus'.
     #[arg(long, value_name = "FILE")]
     backup: Option<PathBuf>,
     /// Print JSON.
@@ -79,7 +80,8 @@ fn random() -> Result<u64> {
     Ok(u64::from_le_bytes(bytes))
 }
 
-/// redb panics at each damaged page, which is expected here. Any other panic ends the process, so that it is not taken for damage.
+/// redb panics at each damaged page, which is expected here. Any other panic ends the process, so that it is
+/// not taken for damage.
 fn hide_caught_panics() {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

@@ -21,7 +21,8 @@ use std::sync::Arc;
 pub(super) struct ServeArgs {
     /// Configuration file in TOML format [default: $MULTIBEAM_CONFIG].
     ///
-    /// Environment variables such as MULTIBEAM_LIMITS_STOP_DEADLINE_MS override the file, and command-line options override both.
+    /// Environment variables such as MULTIBEAM_LIMITS_STOP_DEADLINE_MS override the file, and command-line
+    /// options override both.
     #[arg(long, value_name = "FILE")]
     pub(super) config: Option<PathBuf>,
     /// Override any setting, such as limits.stop_deadline_ms=500. Can be repeated.
@@ -42,22 +43,25 @@ pub(super) struct ServeArgs {
     pub(super) shards: Option<usize>,
     /// Directory for the node's identity, the cluster metadata and the messages of classes on disk.
     ///
-    /// The default is $XDG_DATA_HOME/multibeam, or else $HOME/.local/share/multibeam, or else ./multibeam-data.
+    /// The default is $XDG_DATA_HOME/multibeam, or else $HOME/.local/share/multibeam, or else
+    /// ./multibeam-data.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
     /// Also accept TLS connections, using a self-signed certificate in the data directory. For testing only.
     #[arg(long)]
     tls_self_signed: bool,
-    /// File with a key that verifies tokens: a shared secret, a public key (PEM) or a key set (JWKS). Can be repeated.
+    /// File with a key that verifies tokens: a shared secret, a public key (PEM) or a key set (JWKS). Can be
+    /// repeated.
     #[arg(long, value_name = "FILE")]
     token_key: Vec<String>,
     /// What clients may do without a token, such as 'all' or 'subscribe news.>, publish chat.*'.
     ///
-    /// By default they may do everything if the node listens on a loopback address and has no token keys. Otherwise they may do
-    /// nothing.
+    /// By default they may do everything if the node listens on a loopback address and has no token keys.
+    /// Otherwise they may do nothing.
     #[arg(long, value_name = "RIGHTS")]
     anonymous: Option<String>,
-    /// Start even if that deletes messages on disk, because the topic classes have changed or retain less, or the store is missing.
+    /// Start even if that deletes messages on disk, because the topic classes have changed or retain less, or
+    /// the store is missing.
     ///
     /// This applies only to a node without a cluster. Otherwise use 'multibeam classes apply --discard'.
     #[arg(long)]
@@ -108,8 +112,8 @@ impl ServeArgs {
         Ok(NodeConfig::load(self.config.as_deref(), overrides, |name| std::env::var_os(name))?)
     }
 
-    /// As [`ServeArgs::settings`], with the self-signed certificate, which may have to be created. It logs unsafe
-    /// settings, at the start and at each reload.
+    /// As [`ServeArgs::settings`], with the self-signed certificate, which may have to be created. It logs
+    /// unsafe settings, at the start and at each reload.
     fn node_config(&self) -> Result<NodeConfig> {
         let mut config = self.settings()?;
         config.cluster.discards = self.discard;
@@ -145,8 +149,9 @@ pub(super) fn serve(args: ServeArgs) -> Result<()> {
     Ok(multibeam_server::serve(config, Box::new(announce))?)
 }
 
-/// Makes a panic end the process. Tokio would end only the task, and a node without its heartbeat or lease task looks
-/// alive. Shards catch their panics, and so does the message store for those of redb. The node then stops with an error.
+/// Makes a panic end the process. Tokio would end only the task, and a node without its heartbeat or lease
+/// task looks alive. Shards catch their panics, and so does the message store for those of redb. The node
+/// then stops with an error.
 fn end_on_panic() {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {

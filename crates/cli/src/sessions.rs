@@ -1,4 +1,5 @@
-//! `multibeam sessions`: lists, shows and deletes the persistent sessions of MQTT through the admin server of a node.
+//! `multibeam sessions`: lists, shows and deletes the persistent sessions of MQTT through the admin server of
+//! a node.
 
 use super::admin_client::{AdminArgs, ask};
 use super::table::table;

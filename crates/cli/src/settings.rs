@@ -1,4 +1,5 @@
-//! `multibeam check-config` and `multibeam reload`: the settings that a node would start with, and changing them while it runs.
+//! `multibeam check-config` and `multibeam reload`: the settings that a node would start with, and changing
+//! them while it runs.
 
 use super::admin_client::{AdminArgs, ask};
 use super::serve::ServeArgs;

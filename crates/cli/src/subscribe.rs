@@ -41,14 +41,15 @@ pub(super) struct SubscribeArgs {
     count: Option<u64>,
     /// Where to start reading.
     ///
-    /// 'new' starts with the next message that is published. 'last' starts with the most recent message of each topic, and
-    /// 'first' with the oldest retained message. 'values' starts with the last value of each topic.
+    /// 'new' starts with the next message that is published. 'last' starts with the most recent message of
+    /// each topic, and 'first' with the oldest retained message. 'values' starts with the last value of each
+    /// topic.
     #[arg(long, value_name = "new|last|first|values", default_value = "new", value_parser = start)]
     start: Start,
     /// Start with the first message after this cursor.
     ///
-    /// For a topic, a cursor is a position such as 3:17. For a filter, it has a position for each partition, such as
-    /// 0/0=3:17,0/1=3:9.
+    /// For a topic, a cursor is a position such as 3:17. For a filter, it has a position for each partition,
+    /// such as 0/0=3:17,0/1=3:9.
     #[arg(long, value_name = "CURSOR", value_parser = cursor, conflicts_with = "start")]
     after: Option<Cursor>,
     /// Start with the messages from this time on, such as 2026-12-24T18:00:00Z, or 10m for ten minutes ago.
@@ -56,12 +57,14 @@ pub(super) struct SubscribeArgs {
     since: Option<SystemTime>,
     /// Save the cursor in this file, and resume from it on the next run.
     ///
-    /// The file name must end in .cursor. --start, --after and --since apply only if the file does not exist yet.
+    /// The file name must end in .cursor. --start, --after and --since apply only if the file does not exist
+    /// yet.
     #[arg(long, value_name = "FILE", value_parser = cursor_file)]
     cursor_file: Option<CursorFile>,
     /// Join this consumer group.
     ///
-    /// The members of a group share the messages, so that each message goes to one of them. The cluster stores their progress.
+    /// The members of a group share the messages, so that each message goes to one of them. The cluster
+    /// stores their progress.
     #[arg(
         long,
         value_name = "NAME",

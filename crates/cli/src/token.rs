@@ -53,7 +53,8 @@ pub(super) struct TokenArgs {
     /// Grant a management right: monitor, revoke, backend or admin. Can be repeated.
     #[arg(long, value_name = "RIGHT")]
     manage: Vec<Manage>,
-    /// Limit the messages that the user may publish per second. The limit applies to each shard (thread) of a node.
+    /// Limit the messages that the user may publish per second. The limit applies to each shard (thread) of a
+    /// node.
     #[arg(long, value_name = "COUNT")]
     publishes_per_second: Option<NonZeroU32>,
     /// Limit the memory that the user may occupy. The limit applies to each shard of a node.

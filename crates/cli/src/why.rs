@@ -1,4 +1,5 @@
-//! `multibeam why` and `multibeam presence`: query all nodes about their clients, through the admin server of one node.
+//! `multibeam why` and `multibeam presence`: query all nodes about their clients, through the admin server of
+//! one node.
 
 use super::admin_client::{AdminArgs, ask};
 use super::table::table;
@@ -21,8 +22,9 @@ const EXAMPLES: &str = "Examples:
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct WhyArgs {
-    /// The client to look for: the subject of its token, its IP address, or its id as 'multibeam presence' prints it.
-    /// An MQTT client can also be named by its client id, as SUBJECT/CLIENT-ID if it has a subject.
+    /// The client to look for: the subject of its token, its IP address, or its id as 'multibeam presence'
+    /// prints it. An MQTT client can also be named by its client id, as SUBJECT/CLIENT-ID if it has a
+    /// subject.
     #[arg(required_unless_present_any = ["message", "slowest"], requires = "topic")]
     client: Option<String>,
     /// The topic whose messages the client should have received.

@@ -1,4 +1,5 @@
-//! Access to real nodes: the proofs that listeners require, revocation lists, limited keys, and refusals in the audit log.
+//! Access to real nodes: the proofs that listeners require, revocation lists, limited keys, and refusals in
+//! the audit log.
 
 use crate::command_line::{PROGRAM, multibeam, output, scratch};
 use crate::mqtt::{Device, PASSWORDS};

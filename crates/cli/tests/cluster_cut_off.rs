@@ -136,7 +136,8 @@ fn isolated_node_redirects_clients_and_recovers() {
     assert!(metadata(2).0 > before.0);
     lone.wait_for("it is served again", |status| status.state == State::Connected);
     lone.publish("after");
-    // It keeps trying its server's address on a second connection, and moves there if that one reports the lease first.
+    // It keeps trying its server's address on a second connection, and moves there if that one reports the
+    // lease first.
     assert_eq!(lone.stats().connects, 1 + lone.stats().redirects, "it was never without a connection");
     user.publish("after");
     assert_eq!((user.stats().connects, user.stats().redirects), (2, 1), "and this one left once");

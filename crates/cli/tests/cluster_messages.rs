@@ -1,4 +1,5 @@
-//! Messages in a cluster: every node serves them, killing a node loses none, and a restarted node gets them all back.
+//! Messages in a cluster: every node serves them, killing a node loses none, and a restarted node gets them
+//! all back.
 
 use crate::command_line::{PROGRAM, client, multibeam, output, publish, wait_until};
 use crate::node_process::NodeProcess;

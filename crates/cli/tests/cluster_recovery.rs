@@ -1,4 +1,5 @@
-//! Disasters on real processes: a lost quorum, backups of the metadata, and data directories that go back in time.
+//! Disasters on real processes: a lost quorum, backups of the metadata, and data directories that go back in
+//! time.
 
 use crate::cluster_messages::history;
 use crate::command_line::{
@@ -165,7 +166,8 @@ fn subscriber_that_was_ahead_of_the_survivor_gets_a_gap_and_all_later_messages()
     let mut nodes = populated(&voters, &voters);
     nodes[0].signal(rustix::process::Signal::STOP);
     agree(&[&nodes[1], &nodes[2]], 2);
-    // A message is acknowledged only after the stopped node has left the in-sync set, so the next one is not sent to it.
+    // A message is acknowledged only after the stopped node has left the in-sync set, so the next one is not
+    // sent to it.
     publish(&nodes[1], &["many.0", "lost"]);
     let stored = publish(&nodes[1], &["many.0", "lost", "--json"]).json().remove(0);
     nodes.truncate(1);

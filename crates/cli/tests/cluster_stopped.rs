@@ -1,5 +1,5 @@
-//! A node whose process is stopped (SIGSTOP) for longer than its lease. When it continues, it answers the requests in its
-//! sockets only after it has a new lease.
+//! A node whose process is stopped (SIGSTOP) for longer than its lease. When it continues, it answers the
+//! requests in its sockets only after it has a new lease.
 
 use crate::command_line::wait_until;
 use crate::node_process::NodeProcess;
@@ -26,7 +26,8 @@ fn stand_still(node: &NodeProcess) {
     wait_until("it stands still", || node.stands_still());
 }
 
-/// A stopped process sends no reset, like a machine that has vanished. Heartbeats alone would show that after half an hour.
+/// A stopped process sends no reset, like a machine that has vanished. Heartbeats alone would show that after
+/// half an hour.
 #[test]
 #[ignore = "slow; run it with `just test-slow`"]
 fn subscriber_of_a_steady_stream_leaves_a_stopped_node() {

@@ -1,4 +1,5 @@
-//! Compatibility between versions, on real processes. The tests in this file give the fixtures of each version to this build.
+//! Compatibility between versions, on real processes. The tests in this file give the fixtures of each
+//! version to this build.
 
 mod newer_data;
 mod recorder;
@@ -56,7 +57,8 @@ fn publish_once(node: &NodeProcess) -> Value {
     receipt["position"].take()
 }
 
-/// Checks that each message has the fields that the recording version has printed for it, except for those in `ignored`.
+/// Checks that each message has the fields that the recording version has printed for it, except for those in
+/// `ignored`.
 fn check_messages(node: &NodeProcess, version: &Path, ignored: &[&str]) {
     let recorded = read(&version.join("messages.jsonl"));
     let recorded: Vec<Value> = recorded.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
@@ -75,7 +77,8 @@ fn all_messages(node: &NodeProcess) -> Vec<Value> {
     ["order.1", "order.2", "order.3", "price.oil", "user.1.msg"].into_iter().flat_map(messages).collect()
 }
 
-/// Checks what a data directory and a backup both keep beside their messages. `gaps` are the reasons of those that a group gets.
+/// Checks what a data directory and a backup both keep beside their messages. `gaps` are the reasons of those
+/// that a group gets.
 fn check_state(node: &NodeProcess, gaps: &[&str]) {
     for (topic, value) in [("price.oil", "71.5"), ("price.gas", "3.2")] {
         assert_eq!(receive(node, 1, &[topic, "--start", "values"]).bodies(), [value]);

@@ -1,4 +1,5 @@
-//! What a node does with its default classes: how it shares its memory, what it says about losses, and how a class with a key is added.
+//! What a node does with its default classes: how it shares its memory, what it says about losses, and how a
+//! class with a key is added.
 
 use crate::command_line::{
     PROGRAM, Subscriber, client, multibeam, node, output, publish, scratch, wait_until,

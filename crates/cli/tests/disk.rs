@@ -29,7 +29,8 @@ pub(crate) fn receive(node: &NodeProcess, count: usize, args: &[&str]) -> Ended 
     receive_with_gaps(node, count, args, &[])
 }
 
-/// Subscribes until `count` messages have arrived, and checks that there were exactly the gaps with these reasons.
+/// Subscribes until `count` messages have arrived, and checks that there were exactly the gaps with these
+/// reasons.
 #[track_caller]
 pub(crate) fn receive_with_gaps(node: &NodeProcess, count: usize, args: &[&str], reasons: &[&str]) -> Ended {
     let count = count.to_string();
@@ -45,7 +46,8 @@ pub(crate) fn history(node: &NodeProcess, topic: &str) -> Vec<String> {
     output(client("history", node.clients(), &[topic, "--json"])).good().bodies()
 }
 
-/// Checks that a node with these files and this configuration stops with an error that contains all of `parts`.
+/// Checks that a node with these files and this configuration stops with an error that contains all of
+/// `parts`.
 #[track_caller]
 pub(crate) fn start_fails(data_dir: &Path, config: &str, parts: &[&str]) {
     let file = data_dir.join("node.toml");

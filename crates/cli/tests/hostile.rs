@@ -151,8 +151,8 @@ async fn close_code(server: SocketAddr, bytes: Vec<u8>) -> u16 {
     tokio::time::timeout(CLOSE_TIMEOUT, exchange).await.expect("the node does not close the connection")
 }
 
-/// Subscribes with a large window and sends heartbeats, but never reads while megabytes are published to its topic. It
-/// can't get a BYE, so the metrics of the node must show the close.
+/// Subscribes with a large window and sends heartbeats, but never reads while megabytes are published to its
+/// topic. It can't get a BYE, so the metrics of the node must show the close.
 async fn never_reads(node: &NodeProcess) {
     let closed = || node.metric("multibeam_closed_by_reason_total", CloseCode::AckTimeout.label());
     let mut stream = TcpStream::connect(node.clients()).await.unwrap();
@@ -174,7 +174,8 @@ async fn never_reads(node: &NodeProcess) {
     flood.abort();
 }
 
-/// Publishes and subscribes until `stopped`: each message must come back in time and in order, on one connection.
+/// Publishes and subscribes until `stopped`: each message must come back in time and in order, on one
+/// connection.
 async fn well_behaved(server: SocketAddr, mut stopped: oneshot::Receiver<()>) -> u64 {
     let client = Client::connect(Config::new(server.to_string()), TcpConnector);
     let mut events = client.subscribe("neighbour.news", Start::New).unwrap();

@@ -402,7 +402,8 @@ impl Drop for ForgedLink {
     }
 }
 
-/// `GET /cluster` shows all ids. Later incarnations replace earlier ones, so a forged one could keep the node out.
+/// `GET /cluster` shows all ids. Later incarnations replace earlier ones, so a forged one could keep the node
+/// out.
 #[test]
 fn forged_incarnation_does_not_keep_a_node_out() {
     let voters = free_addresses(3);

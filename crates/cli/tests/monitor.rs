@@ -1,4 +1,5 @@
-//! Connection tracking and `multibeam connections` with real sockets: with two capabilities, and with none. Also `multibeam top`.
+//! Connection tracking and `multibeam connections` with real sockets: with two capabilities, and with none.
+//! Also `multibeam top`.
 
 use crate::command_line::{PROGRAM, multibeam, output, wait_until};
 use crate::node_process::NodeProcess;

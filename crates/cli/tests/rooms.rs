@@ -1,4 +1,5 @@
-//! What a chat needs, on real nodes with the Rust SDK: tokens of subscriptions, removal, presence and connection events.
+//! What a chat needs, on real nodes with the Rust SDK: tokens of subscriptions, removal, presence and
+//! connection events.
 
 use crate::command_line::{PROGRAM, client, output, wait_until};
 use crate::http_api::{Events, ask, publish, refusal, secret, token};

@@ -108,7 +108,8 @@ fn openssl_resumes_its_session_at_another_node() {
         openssl.args(["s_client", "-ign_eof", "-connect", &node.clients().to_string(), option]).arg(&session);
         let mut child =
             openssl.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
-        // The node answers this with BYE, after the ticket. For less than a whole header, it would wait until its time-out.
+        // The node answers this with BYE, after the ticket. For less than a whole header, it would wait until
+        // its time-out.
         let _ = child.stdin.take().unwrap().write_all(&[0xff; 32]);
         String::from_utf8_lossy(&child.wait_with_output().unwrap().stdout).into_owned()
     };

@@ -56,12 +56,13 @@ impl Client {
         Self { handle: Arc::new(Handle { shared }), subscription_token: None }
     }
 
-    /// Returns a clone whose subscriptions, groups, history and presence each get a token of their own from `source`. That gives a user
-    /// access to a topic that the token of the connection does not allow, and lets the client publish within the rights of that token
-    /// while the subscription lasts.
+    /// Returns a clone whose subscriptions, groups, history and presence each get a token of their own from
+    /// `source`. That gives a user access to a topic that the token of the connection does not allow, and
+    /// lets the client publish within the rights of that token while the subscription lasts.
     ///
-    /// The function is called before the subscription begins, before its token expires, and after the token was revoked. If it returns
-    /// an empty token, the subscription ends with [`ErrorCode::Forbidden`](crate::ErrorCode::Forbidden). An error is retried.
+    /// The function is called before the subscription begins, before its token expires, and after the token
+    /// was revoked. If it returns an empty token, the subscription ends with
+    /// [`ErrorCode::Forbidden`](crate::ErrorCode::Forbidden). An error is retried.
     ///
     /// ```no_run
     /// use multibeam_client::{Start, TokenSource};
@@ -78,11 +79,13 @@ impl Client {
         Self { handle: Arc::clone(&self.handle), subscription_token: Some(source) }
     }
 
-    /// Gets a new token from the function in [`Config::token`] now, for example after a login or a change of the user's rights. Later
-    /// requests have the rights of that token. The tokens of subscriptions are replaced too, but this call does not wait for those.
+    /// Gets a new token from the function in [`Config::token`] now, for example after a login or a change of
+    /// the user's rights. Later requests have the rights of that token. The tokens of subscriptions are
+    /// replaced too, but this call does not wait for those.
     ///
-    /// The call takes effect at once, and later publishes wait for the new token. If that is for another user, the client reconnects, and
-    /// the unfinished publishes of the former user end with [`UserChanged`](crate::PublishError::UserChanged).
+    /// The call takes effect at once, and later publishes wait for the new token. If that is for another
+    /// user, the client reconnects, and the unfinished publishes of the former user end with
+    /// [`UserChanged`](crate::PublishError::UserChanged).
     ///
     /// # Errors
     /// The function has failed. The client keeps the previous token, and calls the function again later.
@@ -101,8 +104,8 @@ impl Client {
         }
     }
 
-    /// Follows the users who subscribe to `topic`, at any node. The topic must match the setting `presence` of the nodes, and the
-    /// client needs the right to subscribe to `$presence.TOPIC`.
+    /// Follows the users who subscribe to `topic`, at any node. The topic must match the setting `presence`
+    /// of the nodes, and the client needs the right to subscribe to `$presence.TOPIC`.
     ///
     /// # Errors
     /// As for [`Self::subscribe`]. `topic` must not be a filter.
@@ -123,13 +126,14 @@ impl Client {
     /// resolves when the cluster has stored it. Messages are sent, and stored within a topic, in the order of
     /// the calls.
     ///
-    /// While the queue of the client is full, the message waits for capacity. Use [`Publishing::accepted`] for
-    /// back-pressure when sending many messages without waiting for each result.
+    /// While the queue of the client is full, the message waits for capacity. Use [`Publishing::accepted`]
+    /// for back-pressure when sending many messages without waiting for each result.
     ///
     /// # Errors
-    /// The future returns [`PublishError`](crate::PublishError); its `is_not_stored` tells whether the message
-    /// is certainly not stored. Every publish ends: at its [deadline](crate::Config::publish_deadline), when
-    /// its time to live is over, or when the client is closed.
+    /// The future returns [`PublishError`](crate::PublishError); its `is_not_stored` tells whether the
+    /// message is certainly not stored. Every publish ends: at its
+    /// [deadline](crate::Config::publish_deadline), when its time to live is over, or when the client is
+    /// closed.
     pub fn publish_with(&self, publish: Publish) -> Publishing {
         let shared = &self.handle.shared;
         shared.with(|locked, now_ms| enqueue(shared, locked, publish, now_ms))
@@ -158,13 +162,14 @@ impl Client {
         self.subscriber().open(topic, |session| session.subscribe(topic, start.into()))
     }
 
-    /// Joins the consumer group `group` of a topic or filter. Its members, on any nodes, divide the topics among
-    /// themselves, and each topic stays in order. The unit of work is a lane, which is a part of a partition. Each
-    /// [`Event::Subscribed`](crate::Event::Subscribed) lists all lanes that this member has now.
+    /// Joins the consumer group `group` of a topic or filter. Its members, on any nodes, divide the topics
+    /// among themselves, and each topic stays in order. The unit of work is a lane, which is a part of a
+    /// partition. Each [`Event::Subscribed`](crate::Event::Subscribed) lists all lanes that this member has
+    /// now.
     ///
-    /// The cluster keeps the progress of the group, so the subscription has no cursor. Delivery is at-least-once: the
-    /// group gets a message again if it was not acknowledged when its member left or lost the connection. To leave without
-    /// a repeated message, call [`Subscription::close`] or [`Self::close`].
+    /// The cluster keeps the progress of the group, so the subscription has no cursor. Delivery is
+    /// at-least-once: the group gets a message again if it was not acknowledged when its member left or lost
+    /// the connection. To leave without a repeated message, call [`Subscription::close`] or [`Self::close`].
     ///
     /// ```no_run
     /// # async fn example(client: multibeam_client::Client) -> Result<(), multibeam_client::SubscribeError> {
@@ -182,8 +187,9 @@ impl Client {
         self.subscriber().open(topic, |session| session.subscribe_group(topic, group))
     }
 
-    /// As [`Self::subscribe_group`], but the members also share the messages of a single topic, as workers share a queue of jobs. They get
-    /// the messages in no particular order. An ordered group with the same name is a different group.
+    /// As [`Self::subscribe_group`], but the members also share the messages of a single topic, as workers
+    /// share a queue of jobs. They get the messages in no particular order. An ordered group with the same
+    /// name is a different group.
     ///
     /// # Errors
     /// As for [`Self::subscribe_group`].
@@ -228,11 +234,12 @@ impl Client {
         Ok(StoredSubscription::new(subscription, name, store, interval))
     }
 
-    /// Reads one page of the stored messages of a topic or filter: at most `limit`, which is 1 to 1,000. A page also ends once its
-    /// bodies exceed 1 MiB.
+    /// Reads one page of the stored messages of a topic or filter: at most `limit`, which is 1 to 1,000. A
+    /// page also ends once its bodies exceed 1 MiB.
     ///
-    /// The call continues over reconnects and has no time limit. Cancel-safe. It shares the
-    /// [receive window](crate::Config::window_bytes) with the subscriptions of the client, so it waits while their unread messages fill that.
+    /// The call continues over reconnects and has no time limit. Cancel-safe. It shares the [receive
+    /// window](crate::Config::window_bytes) with the subscriptions of the client, so it waits while their
+    /// unread messages fill that.
     ///
     /// ```no_run
     /// use multibeam_client::HistoryRange;
@@ -258,11 +265,12 @@ impl Client {
         history::read(&self.subscriber(), topic, range, limit).await
     }
 
-    /// Returns the cursor after the newest message of a topic or filter. A subscription that begins there gets every message that is
-    /// published after this call.
+    /// Returns the cursor after the newest message of a topic or filter. A subscription that begins there
+    /// gets every message that is published after this call.
     ///
-    /// To give a client a snapshot of some data and then its changes, get the cursor first and read the snapshot afterwards. The client
-    /// may then get a change that the snapshot has already, but it misses none.
+    /// To give a client a snapshot of some data and then its changes, get the cursor first and read the
+    /// snapshot afterwards. The client may then get a change that the snapshot has already, but it misses
+    /// none.
     ///
     /// # Errors
     /// As for [`Self::history`].
@@ -270,8 +278,8 @@ impl Client {
         history::current_cursor(&self.subscriber(), topic).await
     }
 
-    /// Subscribes to the system messages of the connected node (topics `$notice.>`), from now on. Some nodes send
-    /// none.
+    /// Subscribes to the system messages of the connected node (topics `$notice.>`), from now on. Some nodes
+    /// send none.
     ///
     /// Without this subscription the client acknowledges and drops them, and counts them in
     /// [`ClientStats::system_dropped`].
@@ -284,18 +292,21 @@ impl Client {
         Ok(Subscription::new(Arc::clone(shared), id, ""))
     }
 
-    /// Subscribes to each topic or filter that the token lists, and returns a handle that receives these subscriptions. Without a
-    /// handle none are made. Of several handles, one gets each, and the arguments of the latest call apply.
+    /// Subscribes to each topic or filter that the token lists, and returns a handle that receives these
+    /// subscriptions. Without a handle none are made. Of several handles, one gets each, and the arguments of
+    /// the latest call apply.
     ///
-    /// `saved` has topics and filters with the [cursors](Subscription::cursor) that an earlier process has saved for them. Their
-    /// subscriptions resume there, and all others begin at `start_if_none`.
+    /// `saved` has topics and filters with the [cursors](Subscription::cursor) that an earlier process has
+    /// saved for them. Their subscriptions resume there, and all others begin at `start_if_none`.
     ///
-    /// A subscription continues over reconnects and renewals, and ends after its queued events when a later token
-    /// does not list its topic. One that was dropped or refused is made again from the same start when a node next accepts a token.
+    /// A subscription continues over reconnects and renewals, and ends after its queued events when a later
+    /// token does not list its topic. One that was dropped or refused is made again from the same start when
+    /// a node next accepts a token.
     ///
     /// # Errors
-    /// If `saved` has an invalid topic or filter, or a cursor of the other kind. [`SubscribeError::CursorMismatch`] also if
-    /// `start_if_none` is a cursor, because a cursor belongs to one topic.
+    /// If `saved` has an invalid topic or filter, or a cursor of the other kind.
+    /// [`SubscribeError::CursorMismatch`] also if `start_if_none` is a cursor, because a cursor belongs to
+    /// one topic.
     pub fn token_subscriptions(
         &self,
         saved: impl IntoIterator<Item = (String, Cursor)>,
@@ -309,8 +320,9 @@ impl Client {
     ///
     /// # Errors
     /// The last error, once an attempt with each configured server has failed since the last connection, or
-    /// if the client is closed. Unless closed, the client continues to connect. A node that [rejects](ConnectionError::Rejected)
-    /// the client does not count as a failure: this method waits until the client may retry.
+    /// if the client is closed. Unless closed, the client continues to connect. A node that
+    /// [rejects](ConnectionError::Rejected) the client does not count as a failure: this method waits until
+    /// the client may retry.
     pub async fn wait_connected(&self) -> Result<(), ConnectionError> {
         let servers = self.handle.shared.with(|locked, _| locked.session.servers().max(1));
         let servers = u32::try_from(servers).unwrap_or(u32::MAX);
@@ -365,8 +377,8 @@ impl Client {
     /// sent, and with [`Closed`](crate::PublishError::Closed) if not. To avoid this, wait for them before
     /// closing.
     ///
-    /// The last event that a member of a [group](Self::subscribe_group) has returned counts as processed, unless it needs a
-    /// manual ack.
+    /// The last event that a member of a [group](Self::subscribe_group) has returned counts as processed,
+    /// unless it needs a manual ack.
     pub async fn close(&self) {
         self.handle.shared.with(|locked, now_ms| {
             locked.session.auto_ack_groups(now_ms);

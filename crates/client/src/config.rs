@@ -8,8 +8,8 @@ use std::time::Duration;
 /// Settings of a [`crate::Client`].
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Addresses to try in turn, as `host:port`. The client learns those of other nodes when it connects, and tries them
-    /// after these.
+    /// Addresses to try in turn, as `host:port`. The client learns those of other nodes when it connects, and
+    /// tries them after these.
     pub servers: Vec<String>,
     /// The token, for a cluster that asks for one. A node without keys ignores it.
     pub token: Option<TokenSource>,
@@ -24,9 +24,9 @@ pub struct Config {
     pub window_unit: WindowUnit,
     /// Whether to use compact frame headers if the node supports them.
     pub compact: bool,
-    /// For simulations and tests only: derives the producer id and all jitter from this number, so that a run can be
-    /// repeated. Two clients with the same seed lose each other's messages as duplicates. By default each client gets
-    /// random numbers from the operating system.
+    /// For simulations and tests only: derives the producer id and all jitter from this number, so that a run
+    /// can be repeated. Two clients with the same seed lose each other's messages as duplicates. By default
+    /// each client gets random numbers from the operating system.
     pub simulation_seed: Option<u64>,
     /// Shortest pause before another attempt to connect.
     pub backoff_min: Duration,
@@ -36,14 +36,15 @@ pub struct Config {
     pub connect_timeout: Duration,
     /// Time limit for the node's answer to HELLO.
     pub handshake_timeout: Duration,
-    /// If a node answers no request for this time while some are open, the client looks for another node, with a random
-    /// delay of up to a third of it. A healthy node usually takes up to 2 s while a partition gets another leader. It is also the
-    /// time limit for the answer to a PING, unless the heartbeat interval is shorter. Default 3 s.
+    /// If a node answers no request for this time while some are open, the client looks for another node,
+    /// with a random delay of up to a third of it. A healthy node usually takes up to 2 s while a partition
+    /// gets another leader. It is also the time limit for the answer to a PING, unless the heartbeat interval
+    /// is shorter. Default 3 s.
     pub answer_timeout: Duration,
     /// Whether to ask for the position of each stored message; see [`Published`](crate::Published).
     pub receipts: bool,
-    /// Whether to ask for system messages, which [`Client::subscribe_system`](crate::Client::subscribe_system)
-    /// needs.
+    /// Whether to ask for system messages, which
+    /// [`Client::subscribe_system`](crate::Client::subscribe_system) needs.
     pub system_messages: bool,
     /// Time limit for a publish, counted from the call and over reconnects; `None` for no limit. Default 30
     /// s, which is longer than a node takes to restart and accept its clients again.
@@ -52,9 +53,9 @@ pub struct Config {
     /// counts. At most 256, the size of the deduplication window. A single publish with more keys than this
     /// limit is sent alone.
     pub publish_in_flight_max: usize,
-    /// Maximum number of messages in the publish queue, sent or not. Further publishes wait until there
-    /// is capacity. Default 4,096, which is 16 times the deduplication window: enough for a reconnect of one or two
-    /// seconds at usual rates.
+    /// Maximum number of messages in the publish queue, sent or not. Further publishes wait until there is
+    /// capacity. Default 4,096, which is 16 times the deduplication window: enough for a reconnect of one or
+    /// two seconds at usual rates.
     pub publish_queue_messages_max: usize,
     /// Maximum size of the publish queue: bodies, topics and keys. Default 4 MiB; at least 64 KiB, the size
     /// of the longest message.

@@ -5,7 +5,8 @@ use std::io;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-/// Opens connections for a client. The feature `tls` adds one for TLS; tests implement it for a transport in memory.
+/// Opens connections for a client. The feature `tls` adds one for TLS; tests implement it for a transport in
+/// memory.
 pub trait Connector: Send + Sync + 'static {
     /// The byte stream of a connection.
     type Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static;

@@ -17,17 +17,20 @@ pub enum Start {
     /// With the first message stored from now on.
     #[default]
     New,
-    /// With the newest stored message, if there is one. A filter begins with the newest message of each topic that it matches.
+    /// With the newest stored message, if there is one. A filter begins with the newest message of each topic
+    /// that it matches.
     Last,
     /// With the oldest message that the cluster still has.
     First,
-    /// With the [last value](crate::Publish::last_value) of each topic, and then with all messages stored from now on.
+    /// With the [last value](crate::Publish::last_value) of each topic, and then with all messages stored
+    /// from now on.
     ///
-    /// The replay continues over reconnects, but a [`Cursor`] does not record it. A subscription that begins after a cursor from the
-    /// middle of the replay gets the retained messages after it, and a gap for the others.
+    /// The replay continues over reconnects, but a [`Cursor`] does not record it. A subscription that begins
+    /// after a cursor from the middle of the replay gets the retained messages after it, and a gap for the
+    /// others.
     Values,
-    /// With the first message whose [time](crate::Message::time) is at or after this one, rounded down to milliseconds. A gap comes first
-    /// if such messages may have been evicted.
+    /// With the first message whose [time](crate::Message::time) is at or after this one, rounded down to
+    /// milliseconds. A gap comes first if such messages may have been evicted.
     Since(SystemTime),
     /// After a cursor of the same topic or filter.
     After(Cursor),
@@ -47,8 +50,8 @@ impl From<Position> for Start {
 
 /// Position of a subscription: one position for a topic, one for each partition of a filter.
 ///
-/// The text form (`Display` and `FromStr`) has no white space, and at most 54 bytes for each partition. It contains everything
-/// needed to resume, so an application can store it with its own data.
+/// The text form (`Display` and `FromStr`) has no white space, and at most 54 bytes for each partition. It
+/// contains everything needed to resume, so an application can store it with its own data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cursor {
     saved: SavedCursor,
@@ -122,8 +125,8 @@ impl Cursor {
         *position = to;
     }
 
-    /// Removes the partitions of a filter for which `keep` returns false. If none would remain, it removes nothing and
-    /// returns false.
+    /// Removes the partitions of a filter for which `keep` returns false. If none would remain, it removes
+    /// nothing and returns false.
     pub(crate) fn retain(&mut self, keep: impl Fn(PartitionId) -> bool) -> bool {
         let SavedCursor::Filter(positions) = &mut self.saved else { return true };
         let has_kept = positions.keys().any(|&partition| keep(partition));

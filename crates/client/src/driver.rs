@@ -68,7 +68,8 @@ async fn fetch_tokens(shared: &Shared, token: Option<TokenSource>) {
     }
 }
 
-/// Calls the token functions of subscriptions whenever the session asks for it, several at a time. Never returns.
+/// Calls the token functions of subscriptions whenever the session asks for it, several at a time. Never
+/// returns.
 async fn fetch_subscription_tokens(shared: &Shared, token_timeout: Duration) {
     let mut calls = JoinSet::new();
     loop {
@@ -287,7 +288,8 @@ async fn serve<C: Connector>(shared: &Shared, connector: &C, stream: C::Stream) 
     }
 }
 
-/// Waits up to [`CLOSING_MAX`] for the last step of a connection. Publishes still end at their deadlines meanwhile.
+/// Waits up to [`CLOSING_MAX`] for the last step of a connection. Publishes still end at their deadlines
+/// meanwhile.
 async fn await_closing(shared: &Shared, closing: impl Future<Output = io::Result<()>>) {
     let mut closing = std::pin::pin!(timeout(CLOSING_MAX, closing));
     loop {

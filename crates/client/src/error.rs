@@ -1,7 +1,7 @@
 //! Errors, grouped by the call that returns them.
 //!
-//! `is_not_stored` tells whether a request certainly had no effect, `is_retryable` whether the same request may
-//! succeed later.
+//! `is_not_stored` tells whether a request certainly had no effect, `is_retryable` whether the same request
+//! may succeed later.
 
 mod connection;
 mod keys;
@@ -36,8 +36,8 @@ impl RefusalError {
         matches!(self.outcome, Outcome::NotStored)
     }
 
-    /// Whether the same request may succeed later. That is the case if a limit or a deadline was the cause, or the
-    /// producer sequence number of the message, since another attempt takes a new one.
+    /// Whether the same request may succeed later. That is the case if a limit or a deadline was the cause,
+    /// or the producer sequence number of the message, since another attempt takes a new one.
     #[must_use]
     pub const fn is_retryable(&self) -> bool {
         match self.code {
@@ -148,7 +148,8 @@ pub enum PublishError {
     /// The message is not stored for every key.
     #[error(transparent)]
     Keys(#[from] KeysError),
-    /// The message was sent, but the answer did not arrive before the deadline or the end of the client. It may or may not be stored.
+    /// The message was sent, but the answer did not arrive before the deadline or the end of the client. It
+    /// may or may not be stored.
     #[error("the publish was sent but not confirmed; it may or may not be stored")]
     Unknown,
     /// The message could not be sent before the deadline. It is not stored.
@@ -157,7 +158,8 @@ pub enum PublishError {
     /// The time to live was over before the message could be sent. It is not stored.
     #[error("the message expired before it could be sent; it is not stored")]
     Expired,
-    /// The client's user changed before the publish had ended. Do not repeat it, because it would get the new user as its sender.
+    /// The client's user changed before the publish had ended. Do not repeat it, because it would get the new
+    /// user as its sender.
     #[error(
         "the user changed before the publish had ended; the message {}",
         if *.was_sent { "may or may not be stored" } else { "is not stored" }
@@ -172,8 +174,8 @@ pub enum PublishError {
 }
 
 impl PublishError {
-    /// The error code of the protocol that describes this error, also if the client found it without asking a node.
-    /// With several keys, it is the code of the first key that failed.
+    /// The error code of the protocol that describes this error, also if the client found it without asking a
+    /// node. With several keys, it is the code of the first key that failed.
     #[must_use]
     pub fn code(&self) -> Option<ErrorCode> {
         match self {

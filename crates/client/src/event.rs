@@ -13,12 +13,13 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Event {
-    /// The subscription has begun. Sent before any message, and not repeated after a reconnect. Another one follows for
-    /// partitions that were [unreachable](Self::Unreachable), and for those that are new to a filter.
-    /// [`crate::Client::subscribe_system`] gets it only if called before the client first connects.
+    /// The subscription has begun. Sent before any message, and not repeated after a reconnect. Another one
+    /// follows for partitions that were [unreachable](Self::Unreachable), and for those that are new to a
+    /// filter. [`crate::Client::subscribe_system`] gets it only if called before the client first connects.
     ///
-    /// A member of a [group](crate::Client::subscribe_group) gets one whenever its lanes change, and after a reconnect.
-    /// It lists all reachable lanes that the member has now, possibly none. Positions may go back after it.
+    /// A member of a [group](crate::Client::subscribe_group) gets one whenever its lanes change, and after a
+    /// reconnect. It lists all reachable lanes that the member has now, possibly none. Positions may go back
+    /// after it.
     Subscribed {
         /// Where the subscription begins: one entry for a topic, one for each partition of a filter.
         parts: Vec<Part>,
@@ -44,8 +45,8 @@ pub enum Event {
         reason: GapReason,
     },
     /// The subscription has no further message up to a position, and has lost none there. Only a subscription
-    /// [with progress](crate::Subscription::with_progress) gets this event. The replay of a partition is complete once a message, a
-    /// gap or progress has reached its [`Part::head`].
+    /// [with progress](crate::Subscription::with_progress) gets this event. The replay of a partition is
+    /// complete once a message, a gap or progress has reached its [`Part::head`].
     Progress {
         /// The partition.
         partition: PartitionId,
@@ -68,11 +69,11 @@ pub struct Part {
     /// Position of the newest message when the subscription began. Messages up to here are replayed, later
     /// ones are live.
     pub head: Position,
-    /// Number of messages to replay. An estimate: some may be reported as a gap instead. It is 0 if the node finds the
-    /// messages only as it reads them, as it does for a filter.
+    /// Number of messages to replay. An estimate: some may be reported as a gap instead. It is 0 if the node
+    /// finds the messages only as it reads them, as it does for a filter.
     pub replay_count: u64,
-    /// Whether the cluster no longer has all messages after the requested cursor. An [`Event::Gap`] follows. A gap
-    /// may also come without this notice.
+    /// Whether the cluster no longer has all messages after the requested cursor. An [`Event::Gap`] follows.
+    /// A gap may also come without this notice.
     pub gap: bool,
 }
 
@@ -89,8 +90,8 @@ pub(crate) fn start_of(generation: wire::Generation) -> SystemTime {
 }
 
 impl Part {
-    /// The time since which the cluster knows the history of the partition. Earlier messages, if there were any, are lost, for example
-    /// because they were in memory when the only node was restarted.
+    /// The time since which the cluster knows the history of the partition. Earlier messages, if there were
+    /// any, are lost, for example because they were in memory when the only node was restarted.
     #[must_use]
     pub fn history_since(&self) -> SystemTime {
         start_of(self.head.generation)
@@ -117,20 +118,23 @@ pub struct Message {
     pub position: Position,
     /// Offset of the previous message of this topic or filter.
     pub prev: Offset,
-    /// Whether this message replaces older ones of its topic, or of the topics of its filter (conflation). If any of those were new to the
-    /// subscription, an [`Event::Gap`] came before this message.
+    /// Whether this message replaces older ones of its topic, or of the topics of its filter (conflation). If
+    /// any of those were new to the subscription, an [`Event::Gap`] came before this message.
     pub skipped: bool,
     /// How often this message was delivered, this time included. Above 1 only after it was dropped without an
     /// ack.
     pub attempt: u32,
-    /// When the leader of the partition accepted the message, in whole milliseconds. It does not decrease within a generation of
-    /// the partition, unless a wrong clock has dated a message more than ten minutes ahead.
+    /// When the leader of the partition accepted the message, in whole milliseconds. It does not decrease
+    /// within a generation of the partition, unless a wrong clock has dated a message more than ten minutes
+    /// ahead.
     pub time: SystemTime,
-    /// The verified subject of the publisher's token. `None` if there was no token, or if the class of the topic hides senders.
+    /// The verified subject of the publisher's token. `None` if there was no token, or if the class of the
+    /// topic hides senders.
     pub sender: Option<Arc<str>>,
     /// The headers of the message.
     pub headers: Headers,
-    /// Whether the message has set the [last value](crate::Publish::last_value) of its topic, or has deleted it if the body is empty.
+    /// Whether the message has set the [last value](crate::Publish::last_value) of its topic, or has deleted
+    /// it if the body is empty.
     pub last_value: bool,
     /// The published bytes.
     pub body: Arc<[u8]>,

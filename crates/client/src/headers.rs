@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 /// The headers of a [`Message`](crate::Message): names with text values. Cloning is cheap.
 ///
-/// The publisher sets them with [`Publish::header`](crate::Publish::header). Names that begin with `$` come from the server.
+/// The publisher sets them with [`Publish::header`](crate::Publish::header). Names that begin with `$` come
+/// from the server.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Headers {
     encoded: Option<Arc<[u8]>>,

@@ -10,7 +10,8 @@ use multibeam_wire::page::{self, Direction, Gap, Item, Limits, Source};
 use std::task::{Context, Poll};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Size of the bodies at which a page takes no further message. Bounds its memory; 1,000 messages could have 62 MiB.
+/// Size of the bodies at which a page takes no further message. Bounds its memory; 1,000 messages could have
+/// 62 MiB.
 const PAGE_BYTES_MAX: usize = 1 << 20;
 
 /// Which page [`Client::history`](crate::Client::history) reads.
@@ -31,12 +32,14 @@ pub enum HistoryRange {
 /// A page of stored messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HistoryPage {
-    /// [`Event::Message`] and [`Event::Gap`], oldest first in both directions: by time, then partition, then position.
+    /// [`Event::Message`] and [`Event::Gap`], oldest first in both directions: by time, then partition, then
+    /// position.
     pub events: Vec<Event>,
-    /// Where the next page begins: use [`HistoryRange::Before`] if this one was read backwards, and else [`HistoryRange::After`].
-    /// A subscription can begin after it too.
+    /// Where the next page begins: use [`HistoryRange::Before`] if this one was read backwards, and else
+    /// [`HistoryRange::After`]. A subscription can begin after it too.
     pub cursor: Option<Cursor>,
-    /// Whether there are further messages in this direction. After 1,000 messages read backwards it is always true.
+    /// Whether there are further messages in this direction. After 1,000 messages read backwards it is always
+    /// true.
     pub more: bool,
     /// The cluster knows nothing about the messages before this time. See [`Part::history_since`].
     pub history_since: SystemTime,
@@ -83,7 +86,8 @@ pub(crate) async fn current_cursor(subscriber: &Subscriber, topic: &str) -> Resu
     }
 }
 
-/// The next event, or an error if the page waits for a partition that the filter has lost in a change of classes.
+/// The next event, or an error if the page waits for a partition that the filter has lost in a change of
+/// classes.
 fn poll_event(
     subscription: &Subscription,
     page: &Page,

@@ -22,10 +22,11 @@
 //! [`Client::connect`] returns at once, connects in the background, and reconnects until the client is closed
 //! or dropped. When a node redirects its clients, the client connects to another node first and then closes
 //! the old connection. A node that is cut off from the majority of its cluster can't serve its clients; the
-//! client reports [`State::Stale`] and stays connected until it finds a better node. A node that is overloaded
-//! [rejects](ConnectionError::Rejected) the client and gives it a retry-after time, at which the client returns. If a node vanishes
-//! without closing the connection, the client finds it [silent](ConnectionError::Silent) and moves to another one: within 10 s
-//! if it was receiving a steady stream or publishing, otherwise within the heartbeat interval and 5 s.
+//! client reports [`State::Stale`] and stays connected until it finds a better node. A node that is
+//! overloaded [rejects](ConnectionError::Rejected) the client and gives it a retry-after time, at which the
+//! client returns. If a node vanishes without closing the connection, the client finds it
+//! [silent](ConnectionError::Silent) and moves to another one: within 10 s if it was receiving a steady
+//! stream or publishing, otherwise within the heartbeat interval and 5 s.
 //!
 //! # Publishing
 //!
@@ -45,25 +46,28 @@
 //! - An application that saves [`Subscription::cursor`] in the same transaction as its own data gets
 //!   exactly-once processing.
 //!
-//! With [`Client::subscribe_group`], several processes share the work of one subscription, and the cluster keeps their progress.
+//! With [`Client::subscribe_group`], several processes share the work of one subscription, and the cluster
+//! keeps their progress.
 //!
 //! # Last values and history
 //!
-//! A message published with [`Publish::last_value`] is kept until the next one replaces it, and [`Start::Values`] begins a
-//! subscription with these values. [`Start::Since`] begins at a time. [`Client::history`] reads stored messages page by page,
-//! forwards or backwards.
+//! A message published with [`Publish::last_value`] is kept until the next one replaces it, and
+//! [`Start::Values`] begins a subscription with these values. [`Start::Since`] begins at a time.
+//! [`Client::history`] reads stored messages page by page, forwards or backwards.
 //!
 //! # Presence
 //!
-//! [`Client::presence`] keeps the list of the users who subscribe to a topic, also over reconnects and the loss of a node.
+//! [`Client::presence`] keeps the list of the users who subscribe to a topic, also over reconnects and the
+//! loss of a node.
 //!
 //! # Tokens
 //!
-//! A cluster with keys needs a token in [`Config::token`]. With [`TokenSource::from_fn`] the client renews the
-//! token on the open connection before it expires, and gets a new one if a node refuses it. With
+//! A cluster with keys needs a token in [`Config::token`]. With [`TokenSource::from_fn`] the client renews
+//! the token on the open connection before it expires, and gets a new one if a node refuses it. With
 //! [`TokenSource::fixed`], or without a token, a refusal closes the client; [`Status::last_error`] has the
-//! reason. A request that the token does not allow fails with [`ErrorCode::Forbidden`]; a subscription is first tried once more
-//! with a new token. [`Client::with_subscription_token`] gives single subscriptions their own tokens.
+//! reason. A request that the token does not allow fails with [`ErrorCode::Forbidden`]; a subscription is
+//! first tried once more with a new token. [`Client::with_subscription_token`] gives single subscriptions
+//! their own tokens.
 //!
 //! ```no_run
 //! use multibeam_client::{Client, Config, Start, TcpConnector, TokenSource};

@@ -1,7 +1,8 @@
 //! Presence: the list of the users who subscribe to a topic.
 //!
-//! Nodes keep a last value under `$presence.TOPIC` for each user and shard. [`Presence`] replays these values, follows their changes,
-//! and replays them again after a gap. The application only sees how the list of users changes.
+//! Nodes keep a last value under `$presence.TOPIC` for each user and shard. [`Presence`] replays these
+//! values, follows their changes, and replays them again after a gap. The application only sees how the list
+//! of users changes.
 
 use crate::cursor::Start;
 use crate::error::{RefusalError, SubscribeError};
@@ -20,7 +21,8 @@ pub struct Member {
     pub sub: Option<String>,
     /// The id of a client without a token.
     pub client: Option<String>,
-    /// The claim `info` of its token, or null. If its connections have different ones, this is the one that was published last.
+    /// The claim `info` of its token, or null. If its connections have different ones, this is the one that
+    /// was published last.
     pub info: Value,
 }
 
@@ -28,7 +30,8 @@ pub struct Member {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum PresenceEvent {
-    /// The list is complete for the first time. This is the first event, and those who are in the list have no event `Joined`.
+    /// The list is complete for the first time. This is the first event, and those who are in the list have
+    /// no event `Joined`.
     Ready,
     /// A user has subscribed with its first connection.
     Joined(Member),
@@ -43,12 +46,14 @@ pub enum PresenceEvent {
 /// The subject of a member, or else its client id.
 type MemberId = (Option<String>, Option<String>);
 
-/// The users who subscribe to a topic; see [`Client::presence`](crate::Client::presence). Dropping it unsubscribes.
+/// The users who subscribe to a topic; see [`Client::presence`](crate::Client::presence). Dropping it
+/// unsubscribes.
 #[derive(Debug)]
 pub struct Presence {
     subscriber: Subscriber,
     subscription: Subscription,
-    /// While the values are replayed, the position at which that ends in each unfinished partition. `None` before it has begun.
+    /// While the values are replayed, the position at which that ends in each unfinished partition. `None`
+    /// before it has begun.
     replay: Option<BTreeMap<PartitionId, Position>>,
     /// The member of each value, and the values of each member, oldest first.
     owners: BTreeMap<String, MemberId>,
@@ -72,7 +77,8 @@ impl Presence {
         self.members.iter().flat_map(BTreeMap::values)
     }
 
-    /// Waits for the next change. Returns `None` after [`PresenceEvent::Ended`], and when the client is closed. Cancel-safe.
+    /// Waits for the next change. Returns `None` after [`PresenceEvent::Ended`], and when the client is
+    /// closed. Cancel-safe.
     pub async fn next(&mut self) -> Option<PresenceEvent> {
         loop {
             if self.replay.as_ref().is_some_and(BTreeMap::is_empty)

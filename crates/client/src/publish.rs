@@ -71,26 +71,28 @@ impl Publish {
         Self { deadline: Some(deadline), ..self }
     }
 
-    /// Sets a key of 1 to 255 bytes that identifies this publish among those of the user. If it is repeated with the same key and content,
-    /// by any client of that user or over HTTP, the message is stored only once and has the same receipt. Without a token, the user is
-    /// the client's IP address. By default, a key lasts for at least two minutes.
+    /// Sets a key of 1 to 255 bytes that identifies this publish among those of the user. If it is repeated
+    /// with the same key and content, by any client of that user or over HTTP, the message is stored only
+    /// once and has the same receipt. Without a token, the user is the client's IP address. By default, a key
+    /// lasts for at least two minutes.
     ///
-    /// The client needs no key for its own retries. Use one if the application repeats a publish, for example after a restart. Wait
-    /// for the result before the next publish if their order matters.
+    /// The client needs no key for its own retries. Use one if the application repeats a publish, for example
+    /// after a restart. Wait for the result before the next publish if their order matters.
     pub fn idempotency_key(self, key: impl Into<String>) -> Self {
         Self { idempotency_key: Some(key.into()), ..self }
     }
 
-    /// Adds a header. A message has up to 32, of 4 KiB together, which count against the size limit of the body. Names are
-    /// case-sensitive and unique, have 1 to 64 printable ASCII characters, and don't begin with `$`. Otherwise the publish fails
-    /// with [`PublishError::Headers`].
+    /// Adds a header. A message has up to 32, of 4 KiB together, which count against the size limit of the
+    /// body. Names are case-sensitive and unique, have 1 to 64 printable ASCII characters, and don't begin
+    /// with `$`. Otherwise the publish fails with [`PublishError::Headers`].
     pub fn header(mut self, name: impl AsRef<str>, value: impl AsRef<str>) -> Self {
         Headers::encode([(name.as_ref(), value.as_ref())], &mut self.headers);
         self
     }
 
-    /// Also makes the message the last value of its topic, which [`crate::Start::Values`] delivers to later subscribers. The
-    /// value stays until it is replaced or its [time to live](Self::ttl) is over. A message with an empty body deletes it.
+    /// Also makes the message the last value of its topic, which [`crate::Start::Values`] delivers to later
+    /// subscribers. The value stays until it is replaced or its [time to live](Self::ttl) is over. A message
+    /// with an empty body deletes it.
     pub fn last_value(self) -> Self {
         Self { is_last_value: true, ..self }
     }
@@ -189,8 +191,8 @@ impl Publish {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Published {
-    /// Where the message is stored; with keys, one entry for each, in their order. Empty for a message without
-    /// keys if the node does not send receipts; see [`crate::Config::receipts`].
+    /// Where the message is stored; with keys, one entry for each, in their order. Empty for a message
+    /// without keys if the node does not send receipts; see [`crate::Config::receipts`].
     pub receipts: Vec<Receipt>,
 }
 

@@ -1,7 +1,7 @@
 //! State machine of a client over all its connections, without I/O or clock.
 //!
-//! [`crate::Client`] drives it; tests and simulations can do the same. Equal calls with equal times and `simulation_seed`
-//! produce equal bytes. A driver
+//! [`crate::Client`] drives it; tests and simulations can do the same. Equal calls with equal times and
+//! `simulation_seed` produce equal bytes. A driver
 //!
 //! 1. asks [`Session::poll_dial`] whether to open a connection, and reports the result with
 //!    [`Session::handle_connected`] or [`Session::handle_disconnected`];
@@ -10,8 +10,8 @@
 //! 3. calls [`Session::poll_replacement`] before each wait, for the second connection that a redirect needs;
 //! 4. drains [`Session::poll_output`] and [`Session::poll_notice`] after each call;
 //! 5. with a token function, asks [`Session::poll_token_fetch`] at the start and after each
-//!    [`Notice::TokenFetch`], and reports the result of the call with [`Session::handle_token`]. The tokens of
-//!    subscriptions have [`Session::poll_subscription_token_fetch`] for that.
+//!    [`Notice::TokenFetch`], and reports the result of the call with [`Session::handle_token`]. The tokens
+//!    of subscriptions have [`Session::poll_subscription_token_fetch`] for that.
 //!
 //! Times are milliseconds on a monotonic clock.
 
@@ -149,7 +149,8 @@ impl Session {
     /// Returns whether to open a connection.
     pub fn poll_dial(&mut self, now_ms: u64) -> Dial {
         self.state.credentials.expire(now_ms);
-        // A token with a short lifetime would otherwise expire during each pause, and the client would never reconnect.
+        // A token with a short lifetime would otherwise expire during each pause, and the client would never
+        // reconnect.
         if self.was_token_refused
             && matches!(self.link, Link::Waiting { retry_at_ms } if retry_at_ms <= now_ms)
         {
@@ -178,7 +179,8 @@ impl Session {
         }
         let servers = self.known_servers();
         let mut index = self.dials.checked_rem(servers.len())?;
-        // Skip the next server in the rotation if it has just been silent; a redirect may have led the client to it.
+        // Skip the next server in the rotation if it has just been silent; a redirect may have led the client
+        // to it.
         if let Some(ConnectionError::Silent { server, .. }) = &self.status.last_error
             && server == servers[index]
         {
@@ -318,8 +320,8 @@ impl Session {
         link.into_iter().chain(publish).chain(redirect).chain(answer).chain(token).min()
     }
 
-    /// Ends the publishes whose deadline has passed, and returns the next such deadline. A driver calls this in place of
-    /// [`Self::handle_timeout`] while it closes a connection.
+    /// Ends the publishes whose deadline has passed, and returns the next such deadline. A driver calls this
+    /// in place of [`Self::handle_timeout`] while it closes a connection.
     pub(crate) fn expire_publishes(&mut self, now_ms: u64) -> Option<u64> {
         self.state.publishes.expire(now_ms, &mut self.state.notices);
         self.state.publishes.next_deadline_ms()

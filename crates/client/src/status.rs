@@ -30,8 +30,9 @@ pub struct Status {
     pub server: Option<String>,
     /// Number of the session on that server, while connected.
     pub session: Option<u64>,
-    /// Consecutive attempts that failed before the handshake was complete. A [rejection](ConnectionError::Rejected)
-    /// resets it, and attempts before its retry-after time do not count.
+    /// Consecutive attempts that failed before the handshake was complete. A
+    /// [rejection](ConnectionError::Rejected) resets it, and attempts before its retry-after time do not
+    /// count.
     pub failures_in_row: u32,
     /// Why the last attempt failed or the last connection ended. Kept after a reconnect.
     pub last_error: Option<ConnectionError>,

@@ -26,7 +26,8 @@ pub struct Subscription {
     topic: Arc<str>,
 }
 
-/// Makes subscriptions, each with a token of its own if there is a source for that. It does not keep the client open.
+/// Makes subscriptions, each with a token of its own if there is a source for that. It does not keep the
+/// client open.
 #[derive(Debug)]
 pub(crate) struct Subscriber {
     pub(crate) shared: Arc<Shared>,
@@ -58,28 +59,30 @@ impl Subscription {
     /// Switches to manual acks: a message is processed when [`Message::ack`](crate::Message::ack) is called,
     /// in any order and from any task. A message that is dropped without an ack is delivered again.
     ///
-    /// The receive window limits how many messages can be unacknowledged. If a member of a group acknowledges nothing for
-    /// `ack_timeout_ms`, the node closes the connection, and the group gets its messages again. Events other than
-    /// messages are still acknowledged automatically.
+    /// The receive window limits how many messages can be unacknowledged. If a member of a group acknowledges
+    /// nothing for `ack_timeout_ms`, the node closes the connection, and the group gets its messages again.
+    /// Events other than messages are still acknowledged automatically.
     #[must_use]
     pub fn with_manual_acks(self) -> Self {
         self.shared.with(|locked, _| locked.session.set_manual_acks(self.id));
         self
     }
 
-    /// Leaves out the messages that this client and its clones publish from now on. They count as processed. Messages of other clients
-    /// still arrive, also those of the same user. This has no effect on a member of a consumer group.
+    /// Leaves out the messages that this client and its clones publish from now on. They count as processed.
+    /// Messages of other clients still arrive, also those of the same user. This has no effect on a member of
+    /// a consumer group.
     ///
-    /// To recognize its messages, the client gives them the header `multibeam-origin` with random digits, for as long as it has such a
-    /// subscription. A publish with an [idempotency key](crate::Publish::idempotency_key) gets no such header, and is not left out.
+    /// To recognize its messages, the client gives them the header `multibeam-origin` with random digits, for
+    /// as long as it has such a subscription. A publish with an [idempotency
+    /// key](crate::Publish::idempotency_key) gets no such header, and is not left out.
     #[must_use]
     pub fn without_echo(self) -> Self {
         self.shared.with(|locked, _| locked.session.skip_own_messages(self.id));
         self
     }
 
-    /// Also returns [`Event::Progress`], by which an application can tell when the replay of stored messages is complete. The cursors move
-    /// with that progress either way.
+    /// Also returns [`Event::Progress`], by which an application can tell when the replay of stored messages
+    /// is complete. The cursors move with that progress either way.
     #[must_use]
     pub fn with_progress(self) -> Self {
         self.shared.with(|locked, _| locked.session.report_progress(self.id));
@@ -87,7 +90,8 @@ impl Subscription {
     }
 
     /// Waits for the next event. Returns `None` after [`Event::Ended`], or when no events are queued and the
-    /// client is closed or the [token](crate::Client::token_subscriptions) no longer lists the topic. Cancel-safe.
+    /// client is closed or the [token](crate::Client::token_subscriptions) no longer lists the topic.
+    /// Cancel-safe.
     pub async fn next(&mut self) -> Option<Event> {
         std::future::poll_fn(|context| self.poll_event(context)).await
     }
@@ -110,7 +114,8 @@ impl Subscription {
     }
 
     /// Unsubscribes. The last event counts as processed, unless it needs a manual ack. If a member of a
-    /// [group](crate::Client::subscribe_group) is dropped instead, as after an error or a panic, the group gets that event again.
+    /// [group](crate::Client::subscribe_group) is dropped instead, as after an error or a panic, the group
+    /// gets that event again.
     pub fn close(self) {
         self.shared.with(|locked, now_ms| locked.session.auto_ack(self.id, now_ms));
     }

@@ -8,8 +8,8 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName};
 use tokio_rustls::rustls::{ClientConfig, RootCertStore, crypto, version};
 
-/// Secures the connections of another connector, usually [`crate::TcpConnector`]. The certificate of a node must be for
-/// the host of its address. The client resumes its TLS session when it reconnects to that host.
+/// Secures the connections of another connector, usually [`crate::TcpConnector`]. The certificate of a node
+/// must be for the host of its address. The client resumes its TLS session when it reconnects to that host.
 #[derive(Clone, Debug)]
 pub struct TlsConnector<C> {
     inner: C,
@@ -17,7 +17,8 @@ pub struct TlsConnector<C> {
 }
 
 impl<C> TlsConnector<C> {
-    /// Trusts the certificates in `roots`, which is PEM: those of a CA or of the system, or a self-signed one.
+    /// Trusts the certificates in `roots`, which is PEM: those of a CA or of the system, or a self-signed
+    /// one.
     ///
     /// # Errors
     /// `roots` has no usable certificate.

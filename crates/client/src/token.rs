@@ -9,7 +9,8 @@ use std::sync::Arc;
 /// A call of the application's function. Its error is [`ConnectionError::TokenUnavailable`].
 pub(crate) type TokenFuture = Pin<Box<dyn Future<Output = Result<String, ConnectionError>> + Send>>;
 
-/// Where a client gets its token; see [`Config::token`](crate::Config::token). `Debug` does not show the token.
+/// Where a client gets its token; see [`Config::token`](crate::Config::token). `Debug` does not show the
+/// token.
 #[derive(Clone)]
 pub struct TokenSource {
     pub(crate) source: Source,

@@ -69,7 +69,8 @@ async fn publish_ends_at_its_deadline_while_the_connection_is_closing() {
     let publish = client.publish("a.b", "1");
     server.next_publish().await;
     tokio::time::sleep(SECOND * 9 / 2).await;
-    // The client closes the connection after this protocol error, and waits in vain for the node to do the same.
+    // The client closes the connection after this protocol error, and waits in vain for the node to do the
+    // same.
     let ack = server.node.acks(100);
     server.send(&ack).await;
     assert_eq!(publish.await, Err(PublishError::Unknown));

@@ -1,4 +1,5 @@
-//! Runner of the conformance scripts, which every SDK must pass. `clients/conformance/README.md` describes their format.
+//! Runner of the conformance scripts, which every SDK must pass. `clients/conformance/README.md` describes
+//! their format.
 
 mod frames;
 mod line;

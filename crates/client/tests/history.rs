@@ -28,7 +28,8 @@ fn read(client: &Client, topic: &'static str, range: HistoryRange, limit: usize)
     })
 }
 
-/// Waits for the next SUBSCRIBE and acknowledges it with the next frame. Other starts than a replay count as one of everything.
+/// Waits for the next SUBSCRIBE and acknowledges it with the next frame. Other starts than a replay count as
+/// one of everything.
 async fn request(server: &mut ServerEnd) -> (SubscriptionId, Replay, Vec<wire::Cursor>) {
     loop {
         let frame = server.next().await.expect("a request");
@@ -79,7 +80,8 @@ fn gap(partition: u32, from: Position, to: Position) -> Payload<'static> {
     Payload::Gap(Gap { channel: filter_channel(partition), from, to, reason: GapReason::Overflow })
 }
 
-/// Answers one request from [`TIMES`], one partition after the other, each with a live message after its head.
+/// Answers one request from [`TIMES`], one partition after the other, each with a live message after its
+/// head.
 async fn serve(server: &mut ServerEnd) {
     let (id, replay, cursors) = request(server).await;
     let cursor = |partition| cursors.iter().find(|it| it.partition == partition);

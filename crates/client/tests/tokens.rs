@@ -1,4 +1,5 @@
-//! Tokens through the client API, with paused time. The conformance scripts cover the decisions of the session.
+//! Tokens through the client API, with paused time. The conformance scripts cover the decisions of the
+//! session.
 
 use crate::support::{ClientFrame, ServerEnd, accept, client, config};
 use multibeam_client::{

@@ -50,8 +50,8 @@ pub struct Setup {
     pub rpcs: mpsc::Sender<Rpc>,
 }
 
-/// A future on the heap. With it the many generic functions of openraft are compiled in this crate, and not again
-/// in each one that waits for a result.
+/// A future on the heap. With it the many generic functions of openraft are compiled in this crate, and not
+/// again in each one that waits for a result.
 pub type Boxed<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// The consensus of one node; see [the crate](crate). Clones share their state.
@@ -306,7 +306,8 @@ impl Consensus {
         self.inner.published.metadata()
     }
 
-    /// The changes of the metadata since an epoch, encoded, and the epoch that they lead to. `None` if they are not kept.
+    /// The changes of the metadata since an epoch, encoded, and the epoch that they lead to. `None` if they
+    /// are not kept.
     #[must_use]
     pub fn changes_since(&self, epoch: u64) -> Option<(u64, Vec<u8>)> {
         self.inner.published.changes_since(epoch)
@@ -340,8 +341,9 @@ impl Consensus {
         })
     }
 
-    /// Starts an election, unless this node leads or has no vote. The consensus starts none by itself, except when it is
-    /// initialized. A voter that is asked for its vote does not check whether it has a leader, so the caller has to.
+    /// Starts an election, unless this node leads or has no vote. The consensus starts none by itself, except
+    /// when it is initialized. A voter that is asked for its vote does not check whether it has a leader, so
+    /// the caller has to.
     pub fn stand(&self) -> Boxed<'_, ()> {
         // `Consensus::failed` reports if openraft has stopped.
         Box::pin(async move { drop(self.inner.raft.trigger().elect().await) })

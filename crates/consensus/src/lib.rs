@@ -3,7 +3,8 @@
 //!
 //! [`Consensus`] is one voter or learner: it proposes batches, applies committed entries and reports its
 //! status. It opens no sockets: RPCs to other nodes leave as [`Rpc`]s, and theirs arrive in
-//! [`Consensus::handle_rpc`]. Durable state is in a [`Store`], on a [`multibeam_store::Disk`] that the caller provides.
+//! [`Consensus::handle_rpc`]. Durable state is in a [`Store`], on a [`multibeam_store::Disk`] that the caller
+//! provides.
 //!
 //! ```text
 //!  propose ─► openraft ─► log ─► Store ─► Disk          Rpc ─► link ─► handle_rpc, on the other node

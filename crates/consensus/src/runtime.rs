@@ -1,13 +1,14 @@
 //! Tokio runtime for openraft, with seeded randomness and with times of its own.
 //!
-//! openraft draws one random number when a node starts, before it first awaits anything. [`start`] seeds it, which makes
-//! simulated runs repeatable.
+//! openraft draws one random number when a node starts, before it first awaits anything. [`start`] seeds it,
+//! which makes simulated runs repeatable.
 //!
-//! openraft 0.9 derives its tick and the time-out of an append from one setting. So a disk or a network that is slower than a
-//! heartbeat would keep it from ever committing. This runtime separates the two: ticks come every [`TICK`], and an RPC has at
-//! least [`crate::Settings::timeout`].
+//! openraft 0.9 derives its tick and the time-out of an append from one setting. So a disk or a network that
+//! is slower than a heartbeat would keep it from ever committing. This runtime separates the two: ticks come
+//! every [`TICK`], and an RPC has at least [`crate::Settings::timeout`].
 //!
-//! Only a leader acts on a tick, by sending heartbeats. The other nodes have none, which saves their wake-ups.
+//! Only a leader acts on a tick, by sending heartbeats. The other nodes have none, which saves their
+//! wake-ups.
 
 use crate::types::Raft;
 use multibeam_random::Random;
@@ -23,7 +24,8 @@ use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Interval of a leader's heartbeats. They tell it whether a majority still follows, and bring a restarted node up to date.
+/// Interval of a leader's heartbeats. They tell it whether a majority still follows, and bring a restarted
+/// node up to date.
 const TICK: Duration = Duration::from_millis(200);
 
 /// What the runtime knows of a node.

@@ -9,8 +9,8 @@ pub const PAYLOAD_ENTRIES_MAX: u64 = 16;
 /// Settings of the consensus. They should be the same on all nodes of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// Time in which another node must receive, store and acknowledge a vote, entries or a snapshot. The links notice a dead
-    /// node much sooner, so it only has to allow for slow disks and networks.
+    /// Time in which another node must receive, store and acknowledge a vote, entries or a snapshot. The
+    /// links notice a dead node much sooner, so it only has to allow for slow disks and networks.
     pub timeout: Duration,
     /// Number of entries after which a snapshot is made.
     pub snapshot_entries: u64,
@@ -47,9 +47,9 @@ impl Settings {
     pub(crate) fn config(&self) -> Config {
         Config {
             cluster_name: "multibeam".into(),
-            // The node decides when to stand for election, and `crate::runtime` stretches ticks and the time-outs of RPCs.
-            // These times then only set the period in which a voter refuses all candidates, which should be as short as
-            // possible.
+            // The node decides when to stand for election, and `crate::runtime` stretches ticks and the
+            // time-outs of RPCs. These times then only set the period in which a voter refuses all
+            // candidates, which should be as short as possible.
             enable_elect: false,
             heartbeat_interval: 1,
             election_timeout_min: 2,

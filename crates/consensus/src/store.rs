@@ -7,14 +7,14 @@
 //!  facts     name           -> bytes: properties of the node
 //! ```
 //!
-//! Writes are synced before the call returns. The exception is `committed`, which a node can find out again. A running
-//! node writes with [`Store::in_background`], because a disk may take seconds. After the first error every operation
-//! fails, and [`Store::fault`] returns that error.
+//! Writes are synced before the call returns. The exception is `committed`, which a node can find out again.
+//! A running node writes with [`Store::in_background`], because a disk may take seconds. After the first
+//! error every operation fails, and [`Store::fault`] returns that error.
 //!
-//! A commit in two phases lets redb tell a damaged last commit from one that a power loss has interrupted. Only the identity of
-//! the node is written that way. The writes of a running voter take one sync, because a failover waits for nine of them in
-//! sequence. If the last of them is damaged, redb falls back to the commit before it, and peers notice by [`Store::writes`] that
-//! the disk has gone back.
+//! A commit in two phases lets redb tell a damaged last commit from one that a power loss has interrupted.
+//! Only the identity of the node is written that way. The writes of a running voter take one sync, because a
+//! failover waits for nine of them in sequence. If the last of them is damaged, redb falls back to the commit
+//! before it, and peers notice by [`Store::writes`] that the disk has gone back.
 
 mod log;
 mod snapshot;
@@ -48,7 +48,8 @@ const FORMAT: u8 = 2;
 /// when a node starts or lags behind.
 const CACHE_BYTES: usize = 8 * 1024 * 1024;
 
-/// Space that is allocated after the end of the file. A node ends when a write to this store fails, so a full volume must not cause that.
+/// Space that is allocated after the end of the file. A node ends when a write to this store fails, so a full
+/// volume must not cause that.
 const SPARE_BYTES: u64 = 8 * 1024 * 1024;
 
 const ENTRIES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("entries");
@@ -113,7 +114,8 @@ struct Inner {
     counted_writes: Mutex<u64>,
     /// The newest snapshot, cached to send the same bytes to each node.
     snapshot: Mutex<Option<StoredSnapshot>>,
-    /// The number of entries that the stored snapshot contains. Its receivers are also woken when the store fails.
+    /// The number of entries that the stored snapshot contains. Its receivers are also woken when the store
+    /// fails.
     snapshot_entries: watch::Sender<u64>,
     disk: Arc<dyn Disk>,
 }
@@ -221,7 +223,8 @@ impl Store {
         })
     }
 
-    /// Sets a property with one sync. Damage to the file can undo that without notice, so no guarantee may depend on it.
+    /// Sets a property with one sync. Damage to the file can undo that without notice, so no guarantee may
+    /// depend on it.
     ///
     /// # Errors
     /// As [`Store::put_properties`].
@@ -240,7 +243,8 @@ impl Store {
         self.write_counted("writing properties", Durability::Immediate, work)
     }
 
-    /// Number of durable writes that other nodes may rely on: votes, log entries, snapshots and counted properties.
+    /// Number of durable writes that other nodes may rely on: votes, log entries, snapshots and counted
+    /// properties.
     #[must_use]
     pub fn writes(&self) -> u64 {
         *lock(&self.inner.counted_writes)
@@ -262,8 +266,8 @@ impl Store {
         Ok(())
     }
 
-    /// Runs `work` where it may wait for the disk, and waits for its result without blocking the thread. It runs even if
-    /// the caller stops waiting. Jobs run one after the other, in the order of the calls.
+    /// Runs `work` where it may wait for the disk, and waits for its result without blocking the thread. It
+    /// runs even if the caller stops waiting. Jobs run one after the other, in the order of the calls.
     ///
     /// # Errors
     /// Those of `work`.
@@ -275,7 +279,8 @@ impl Store {
         self.queue(work).await
     }
 
-    /// As [`Store::in_background`], for work that does not sync and so says nothing about the speed of the disk.
+    /// As [`Store::in_background`], for work that does not sync and so says nothing about the speed of the
+    /// disk.
     async fn queue<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> Result<T, StoreError> + Send + 'static,
@@ -284,7 +289,8 @@ impl Store {
         let (finished, is_finished) = oneshot::channel();
         let store = self.clone();
         self.inner.disk.run(Box::new(move || drop(done.send(work(&store)))));
-        // The work has ended when the next job begins. By then it has dropped its clone, so the caller may close the store.
+        // The work has ended when the next job begins. By then it has dropped its clone, so the caller may
+        // close the store.
         self.inner.disk.run(Box::new(move || finished.send(()).unwrap_or_default()));
         let ended = |_| {
             self.failed(StoreError::Failed {
@@ -296,8 +302,8 @@ impl Store {
         result.await.map_err(ended)?
     }
 
-    /// Duration of the last [`Store::in_background`], or the age of the oldest one in progress if that is longer. It includes the
-    /// wait for earlier ones.
+    /// Duration of the last [`Store::in_background`], or the age of the oldest one in progress if that is
+    /// longer. It includes the wait for earlier ones.
     #[must_use]
     pub fn write_time(&self) -> Duration {
         let writes = lock(&self.inner.writes);

@@ -1,7 +1,7 @@
 //! Data plane of a node: clients, topic logs and partitions.
 //!
-//! The state of a shard is divided among *owners*. Each has a module here, and only imports the modules that are listed before its own.
-//! `docs/internals/architecture.md` follows a publish and a failover through them.
+//! The state of a shard is divided among *owners*. Each has a module here, and only imports the modules that
+//! are listed before its own. `docs/internals/architecture.md` follows a publish and a failover through them.
 //!
 //! | module | owns |
 //! | --- | --- |
@@ -23,8 +23,8 @@
 //! | `query` | the answers for `why`, `connections` and presence lists |
 //! | `shard` | the owners, and the order of a turn |
 //!
-//! An owner that works on others has two types, as the streams of quinn have: `FeedsState` is its state, and `Feeds<'_>` borrows that
-//! state together with the owners that it may use.
+//! An owner that works on others has two types, as the streams of quinn have: `FeedsState` is its state, and
+//! `Feeds<'_>` borrows that state together with the owners that it may use.
 
 mod api;
 mod base;

@@ -4,8 +4,9 @@
 //! pattern matches; the last pattern matches everything. The class and a stable hash of the key determine the
 //! partition of a topic, so the list is part of the cluster metadata.
 //!
-//! Each class has an id that is never used again. A changed list gives a new id to each class that would get topics
-//! or partitions it did not have: its partitions begin anew, so a topic that moves gets a later generation.
+//! Each class has an id that is never used again. A changed list gives a new id to each class that would get
+//! topics or partitions it did not have: its partitions begin anew, so a topic that moves gets a later
+//! generation.
 
 mod defaults;
 mod hash;
@@ -54,11 +55,13 @@ impl PartitionId {
         Self { class: ClassId((number >> 16) as u16), index: number as u16 }
     }
 
-    /// Home shard on a node with `shards` shards. The partitions of a class are assigned round-robin, so that they use as many as possible.
+    /// Home shard on a node with `shards` shards. The partitions of a class are assigned round-robin, so that
+    /// they use as many as possible.
     #[must_use]
     pub fn home(self, shards: u16) -> ShardId {
         let shards = u64::from(shards);
-        // A hash chooses the first shard of a class, so that classes with one partition do not all share shard 0.
+        // A hash chooses the first shard of a class, so that classes with one partition do not all share
+        // shard 0.
         let first = stable_hash(&Self { index: 0, ..self }.number().to_be_bytes()) % shards;
         ShardId(((first + u64::from(self.index)) % shards) as u16)
     }
@@ -105,8 +108,8 @@ impl Storage {
 
 /// Retention limits of a topic. The last message is only evicted because of its age.
 ///
-/// A topic keeps a message that is within `messages` and `bytes`. It also keeps one that is younger than `burst` and within its last
-/// [`BURST_BYTES_MAX`]. Such a message beyond the other two limits is *surplus*.
+/// A topic keeps a message that is within `messages` and `bytes`. It also keeps one that is younger than
+/// `burst` and within its last [`BURST_BYTES_MAX`]. Such a message beyond the other two limits is *surplus*.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Retention {
     /// Number of messages.
@@ -115,7 +118,8 @@ pub struct Retention {
     pub bytes: u32,
     /// Maximum age of a message; `None` for no limit.
     pub age: Option<Duration>,
-    /// The limits of `messages` and `bytes` do not evict a message that is younger than this. It is zero for a class that conflates.
+    /// The limits of `messages` and `bytes` do not evict a message that is younger than this. It is zero for
+    /// a class that conflates.
     pub burst: Duration,
 }
 
@@ -144,8 +148,8 @@ pub struct Class {
 /// Maximum number of partitions of a class. Each has a table of producers on its home shard.
 pub const PARTITIONS_MAX: u16 = 1024;
 
-/// Most partitions of all classes together. Each has a record in the metadata, which is sent as a whole to nodes
-/// without a vote (about 35 KB for 4,096).
+/// Most partitions of all classes together. Each has a record in the metadata, which is sent as a whole to
+/// nodes without a vote (about 35 KB for 4,096).
 const ALL_PARTITIONS_MAX: usize = multibeam_wire::limits::PARTITIONS_MAX;
 
 /// Most replicas of a partition: each publish waits for all that are in sync.
@@ -175,8 +179,8 @@ pub const BURST_DEFAULT: Duration = Duration::from_secs(300);
 /// Pattern of the class for the topics through which nodes run consumer groups.
 pub const OWN_PATTERN: &str = "$.{key}.>";
 
-/// Pattern of the class for readiness probes and the console, which must work whatever the state of the disks. Without this class,
-/// their topics belong to that of [`OWN_PATTERN`].
+/// Pattern of the class for readiness probes and the console, which must work whatever the state of the
+/// disks. Without this class, their topics belong to that of [`OWN_PATTERN`].
 pub const LIVE_PATTERN: &str = "$.{key}.live.*";
 
 /// Whether nodes use a topic or filter for their own purposes. Clients can't publish there.
@@ -191,7 +195,8 @@ pub(crate) fn is_session_record(topic: &str) -> bool {
     is_internal(topic) && topic.ends_with(SESSION_SUFFIX)
 }
 
-/// The beginning of the topics of all groups. No other internal topic has it, so a list of the groups does not scan the MQTT sessions.
+/// The beginning of the topics of all groups. No other internal topic has it, so a list of the groups does
+/// not scan the MQTT sessions.
 pub(crate) const GROUP_KEY_PREFIX: &str = "$.group-";
 
 /// Pattern of the built-in class for the messages of users.
@@ -261,7 +266,8 @@ impl ClassSet {
         Self::with_defaults(configured, built_in())
     }
 
-    /// Combines the `configured` classes, in their order, with the `defaults` whose pattern is not configured.
+    /// Combines the `configured` classes, in their order, with the `defaults` whose pattern is not
+    /// configured.
     ///
     /// # Errors
     /// The first rule that is broken.
@@ -288,8 +294,8 @@ impl ClassSet {
         Ok(Self { first_added: set.next, ..set })
     }
 
-    /// The set of these classes after this one. A class keeps its id, and with it its partitions, unless their number
-    /// changes or other topics may come to it.
+    /// The set of these classes after this one. A class keeps its id, and with it its partitions, unless
+    /// their number changes or other topics may come to it.
     ///
     /// # Errors
     /// The first rule that is broken.
@@ -309,8 +315,8 @@ impl ClassSet {
         Ok(set)
     }
 
-    /// The id of the class in this set that `class` continues, if any. It must have the same partitions, and must have had
-    /// all topics that `class` gets when the classes `before` it take precedence.
+    /// The id of the class in this set that `class` continues, if any. It must have the same partitions, and
+    /// must have had all topics that `class` gets when the classes `before` it take precedence.
     fn kept_id(&self, class: &Class, before: &[Class]) -> Option<ClassId> {
         let is_same = |other: &Class| {
             (&other.pattern, other.partitions, other.storage)
@@ -409,13 +415,14 @@ impl ClassSet {
         self.class(id).storage == Storage::Disk
     }
 
-    /// The classes on disk that lose messages if `next`, a result of [`ClassSet::replaced_by`], replaces this set: those that begin
-    /// anew, and those from which another class takes topics (D13).
+    /// The classes on disk that lose messages if `next`, a result of [`ClassSet::replaced_by`], replaces this
+    /// set: those that begin anew, and those from which another class takes topics (D13).
     pub fn discarded_by<'a>(&'a self, next: &'a Self) -> impl Iterator<Item = (ClassId, &'a Class)> {
         self.losing_topics_to(next).filter(|(_, class)| class.storage == Storage::Disk)
     }
 
-    /// The classes on disk that keep their messages in `next`, which is a later set, but retain fewer of them.
+    /// The classes on disk that keep their messages in `next`, which is a later set, but retain fewer of
+    /// them.
     pub fn retaining_less_in<'a>(&'a self, next: &'a Self) -> impl Iterator<Item = (ClassId, &'a Class)> {
         self.iter().filter(move |(id, class)| {
             let is_lower = |Retention { messages, bytes, age, burst }| {
@@ -450,7 +457,8 @@ impl ClassSet {
         class >= self.next
     }
 
-    /// Whether a change of the classes has added this class, so that its topics may have had messages in another one.
+    /// Whether a change of the classes has added this class, so that its topics may have had messages in
+    /// another one.
     pub(crate) fn is_added_later(&self, class: ClassId) -> bool {
         class >= self.first_added
     }

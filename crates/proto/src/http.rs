@@ -1,4 +1,5 @@
-//! The JSON form of events, receipts and errors, which the HTTP API, event streams and the command line all use.
+//! The JSON form of events, receipts and errors, which the HTTP API, event streams and the command line all
+//! use.
 //!
 //! The module also maps codes to HTTP statuses, and finds the token in a request.
 
@@ -142,7 +143,8 @@ pub struct SinceError;
 /// `EventSource` can't set headers, so a token may be in this cookie.
 const COOKIE: &str = "multibeam_token=";
 
-/// The token in the value of `Authorization`. Anything else counts as a malformed token, and not as a missing one.
+/// The token in the value of `Authorization`. Anything else counts as a malformed token, and not as a missing
+/// one.
 #[must_use]
 pub fn bearer_token(value: &[u8]) -> &str {
     match str::from_utf8(value).ok().and_then(|value| value.trim().split_once(' ')) {
@@ -314,7 +316,8 @@ pub(crate) fn put(out: &mut Vec<u8>, text: fmt::Arguments<'_>) {
     Bytes(out).write_fmt(text).expect("a vector takes any text");
 }
 
-/// Appends the field `history_since` to an object. A generation is the time at which it began, in milliseconds since 1970.
+/// Appends the field `history_since` to an object. A generation is the time at which it began, in
+/// milliseconds since 1970.
 pub(crate) fn write_history_since(generation: Generation, out: &mut Vec<u8>) {
     put(out, format_args!(r#","history_since":"{}""#, time_text(generation.0)));
 }

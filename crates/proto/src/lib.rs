@@ -1,9 +1,9 @@
 //! Core of a node: all decisions, without I/O.
 //!
-//! [`shard::Shard`] is the state machine of the data plane, [`cluster`] has that of the control plane. Input are
-//! received bytes, commands of other threads and the time; output are bytes, commands and deadlines. Time and
-//! random seeds are arguments. There is no access to clocks, sockets, threads or files, and no result depends
-//! on the iteration order of a hash map.
+//! [`shard::Shard`] is the state machine of the data plane, [`cluster`] has that of the control plane. Input
+//! are received bytes, commands of other threads and the time; output are bytes, commands and deadlines. Time
+//! and random seeds are arguments. There is no access to clocks, sockets, threads or files, and no result
+//! depends on the iteration order of a hash map.
 
 #![forbid(unsafe_code)]
 

@@ -5,7 +5,8 @@
 //!                                  └─► active alerts ─────► Alert::merge ─► GET /alerts
 //! ```
 //!
-//! Each node records only itself. The node that serves the console asks all members for their [`Recording`]s and merges them.
+//! Each node records only itself. The node that serves the console asks all members for their [`Recording`]s
+//! and merges them.
 //!
 //! The [`Watchdog`] is independent of this. It decides when a node is stuck and has to be restarted.
 
@@ -85,8 +86,8 @@ pub struct Recording {
 }
 
 impl Recording {
-    /// Converts the times to another node's clock, which showed `time_ms` at the same moment. Samples move by whole
-    /// intervals, so a small difference has no effect.
+    /// Converts the times to another node's clock, which showed `time_ms` at the same moment. Samples move by
+    /// whole intervals, so a small difference has no effect.
     pub fn shift_to(&mut self, time_ms: u64) {
         let half_interval_ms = SAMPLE_INTERVAL.as_millis() as u64 / 2;
         let shift_s =
@@ -111,7 +112,8 @@ pub struct Recorder {
 }
 
 impl Recorder {
-    /// Returns true once in each [`SAMPLE_INTERVAL`]. The caller then passes a reading to [`Recorder::handle_reading`].
+    /// Returns true once in each [`SAMPLE_INTERVAL`]. The caller then passes a reading to
+    /// [`Recorder::handle_reading`].
     ///
     /// Intervals begin at multiples of the wall clock, so that the samples of different nodes can be added.
     pub fn poll_due(&mut self, time_ms: u64) -> bool {
@@ -119,8 +121,8 @@ impl Recorder {
         std::mem::replace(&mut self.requested_s, interval_s) != interval_s
     }
 
-    /// The latencies of the previous reading, if no message has been published or delivered since. They are then still current, and
-    /// the caller does not have to wake its shards.
+    /// The latencies of the previous reading, if no message has been published or delivered since. They are
+    /// then still current, and the caller does not have to wake its shards.
     #[must_use]
     pub fn unchanged_latencies(&self, counters: &Counters) -> Option<Latencies> {
         let previous = self.series.counters()?;

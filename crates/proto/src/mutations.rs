@@ -1,9 +1,11 @@
 //! Mutations: bugs that tests inject on purpose, to show that a check notices them.
 //!
-//! Each one tests one oracle of the simulator, or one rule of a model, which no other mutation tests. Any other test is checked by
-//! breaking the code once by hand, because each switch interrupts the reader. `multibeam-sim mutations --list` prints this list.
+//! Each one tests one oracle of the simulator, or one rule of a model, which no other mutation tests. Any
+//! other test is checked by breaking the code once by hand, because each switch interrupts the reader.
+//! `multibeam-sim mutations --list` prints this list.
 //!
-//! Outside of tests and without the feature `mutations`, [`on`] is a constant `false`, and the compiler removes them all.
+//! Outside of tests and without the feature `mutations`, [`on`] is a constant `false`, and the compiler
+//! removes them all.
 
 macro_rules! mutations {
     ($($(#[doc = $doc:literal])* $name:ident $label:literal,)*) => {

@@ -22,8 +22,9 @@ impl Time {
         self.0.saturating_sub(earlier.0) / 1000
     }
 
-    /// The next multiple of `interval`, at most that long after `self`. Periodic work that is due at such times shares
-    /// one wake-up with other work, also with that of other nodes if the driver has aligned the clocks.
+    /// The next multiple of `interval`, at most that long after `self`. Periodic work that is due at such
+    /// times shares one wake-up with other work, also with that of other nodes if the driver has aligned the
+    /// clocks.
     ///
     /// # Panics
     /// If `interval` is less than a microsecond.

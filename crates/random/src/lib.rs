@@ -1,4 +1,5 @@
-//! SplitMix64 (Steele et al. 2014): a small generator of seeded random numbers for jitter, tests and simulation.
+//! SplitMix64 (Steele et al. 2014): a small generator of seeded random numbers for jitter, tests and
+//! simulation.
 //!
 //! Equal seeds give equal sequences. Not for secrets.
 

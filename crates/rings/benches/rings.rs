@@ -1,7 +1,7 @@
 //! Benchmarks of the MPSC ring beside the queues of two other crates. Run them with `just bench-rings`.
 //!
-//! Each producer has a thread of its own, and the benchmark's thread is the consumer. All of them spin while they wait, so
-//! the figures are only meaningful if each thread has an idle processor.
+//! Each producer has a thread of its own, and the benchmark's thread is the consumer. All of them spin while
+//! they wait, so the figures are only meaningful if each thread has an idle processor.
 
 use crossbeam_queue::ArrayQueue;
 use disruptor::{BusySpin, Producer as _};
@@ -111,8 +111,8 @@ fn array_queue(bencher: Bencher<'_, '_>, load: Load) {
     measure(bencher, load, vec![send; load.producers], drain);
 }
 
-/// Measures the time until [`MESSAGES`] messages have arrived. Each sender sends one batch per call, and `drain` returns
-/// the number of messages that it has taken.
+/// Measures the time until [`MESSAGES`] messages have arrived. Each sender sends one batch per call, and
+/// `drain` returns the number of messages that it has taken.
 fn measure(
     bencher: Bencher<'_, '_>,
     load: Load,

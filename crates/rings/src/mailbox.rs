@@ -1,9 +1,9 @@
 //! Mesh of mailboxes: every thread of a group can send to every other, and to itself.
 //!
 //! Each thread owns one [`Endpoint`]: the consumer of its own ring, and a producer for the ring of each
-//! participant. Pushed items are collected per destination and published in batches. A push cannot
-//! fail: the caller checks [`free_capacity`](Endpoint::free_capacity) *before* it builds a command, and postpones the work if
-//! there is none.
+//! participant. Pushed items are collected per destination and published in batches. A push cannot fail: the
+//! caller checks [`free_capacity`](Endpoint::free_capacity) *before* it builds a command, and postpones the
+//! work if there is none.
 //!
 //! One turn of a thread:
 //!
@@ -90,10 +90,11 @@ impl<T, W: Wake> Endpoint<T, W> {
         self.outboxes[usize::from(to)].free_capacity()
     }
 
-    /// Requests a wake-up when there is free capacity for a command to `to`, after flushing what was collected for it.
+    /// Requests a wake-up when there is free capacity for a command to `to`, after flushing what was
+    /// collected for it.
     ///
-    /// True: there is free capacity already. False: as soon as `to` has released slots, this endpoint is rung, is not
-    /// [empty](Self::is_empty), and returns `to` from [`granted`](Self::granted).
+    /// True: there is free capacity already. False: as soon as `to` has released slots, this endpoint is
+    /// rung, is not [empty](Self::is_empty), and returns `to` from [`granted`](Self::granted).
     #[must_use]
     pub fn want_capacity(&mut self, to: u16) -> bool {
         self.flush_to(to);
@@ -108,8 +109,8 @@ impl<T, W: Wake> Endpoint<T, W> {
         false
     }
 
-    /// A destination that has free capacity after [`want_capacity`](Self::want_capacity) returned false. Each request is
-    /// granted once.
+    /// A destination that has free capacity after [`want_capacity`](Self::want_capacity) returned false. Each
+    /// request is granted once.
     pub fn granted(&mut self) -> Option<u16> {
         for to in 0..self.participants() {
             if self.waiting == 0 {
@@ -134,7 +135,8 @@ impl<T, W: Wake> Endpoint<T, W> {
     /// That slot may be used for another request as soon as the reply is popped.
     ///
     /// # Panics
-    /// If a command is pushed without [`free_capacity`](Self::free_capacity); at the flush, if a reply has no reserved slot.
+    /// If a command is pushed without [`free_capacity`](Self::free_capacity); at the flush, if a reply has no
+    /// reserved slot.
     #[inline]
     pub fn push(&mut self, to: u16, lane: Lane, item: T) {
         let outbox = &mut self.outboxes[usize::from(to)];
@@ -179,8 +181,8 @@ impl<T, W: Wake> Endpoint<T, W> {
         self.inbox.pop()
     }
 
-    /// Releases the slots of all popped items, and rings the participants that wait for capacity. To be called
-    /// after a drain; free if nothing was popped.
+    /// Releases the slots of all popped items, and rings the participants that wait for capacity. To be
+    /// called after a drain; free if nothing was popped.
     pub fn released(&mut self) {
         let Self { index, inbox, outboxes, .. } = self;
         inbox.release(|from| {
@@ -282,8 +284,8 @@ impl<T, W> Outbox<T, W> {
         free - self.commands
     }
 
-    /// Whether the destination has answered the request for capacity. It answers before it rings, so the fences
-    /// of the doorbell order this check like the check of the ring.
+    /// Whether the destination has answered the request for capacity. It answers before it rings, so the
+    /// fences of the doorbell order this check like the check of the ring.
     fn is_answered(&self) -> bool {
         self.waiting && !self.producer.is_waiting()
     }

@@ -20,19 +20,19 @@
 //! without reading shared words. The other slots of the range get the same number, so that no word is older
 //! than one lap.
 //!
-//! **Writers.** Producers write `tail`, slots and their own `wants_capacity`. The consumer writes the released
-//! counters, once per drain, and clears `wants_capacity`. It never writes to a slot.
+//! **Writers.** Producers write `tail`, slots and their own `wants_capacity`. The consumer writes the
+//! released counters, once per drain, and clears `wants_capacity`. It never writes to a slot.
 //!
-//! **Reservation** needs no call. Capacity that a producer has seen stays available until it pushes, because no
-//! other thread uses its quota. A reply slot is reserved by having at most [`Quota::replies`] requests open
-//! at a time.
+//! **Reservation** needs no call. Capacity that a producer has seen stays available until it pushes, because
+//! no other thread uses its quota. A reply slot is reserved by having at most [`Quota::replies`] requests
+//! open at a time.
 //!
 //! **Why a claimed slot is free.** Producer `j` has claimed at most `released[j] + quota[j]` items, by the
 //! counter that it loaded before its claim. (Any earlier value is a valid bound too, so it caches the value
-//! and reloads it only when the cached one leaves no free capacity.) Summed over all claims before mine, position
-//! `tail - capacity` was popped before one of these counters was stored. Each claim is an acquire-release
-//! operation on `tail`, so my claim has seen everything that the claims before it had seen: the pop of the
-//! item whose slot I overwrite happened before my write.
+//! and reloads it only when the cached one leaves no free capacity.) Summed over all claims before mine,
+//! position `tail - capacity` was popped before one of these counters was stored. Each claim is an
+//! acquire-release operation on `tail`, so my claim has seen everything that the claims before it had seen:
+//! the pop of the item whose slot I overwrite happened before my write.
 #![allow(
     unsafe_code,
     reason = "slots are written and read through raw cells; each access says why it is exclusive"
@@ -131,9 +131,10 @@ impl<T> Producer<T> {
 
     /// Requests a wake-up when there is free capacity.
     ///
-    /// True: there is free capacity already, and the request is withdrawn. False: a later release passes this producer
-    /// to its `wake` callback. The producer then checks [`free_capacity`](Self::free_capacity) and, if there is none, calls
-    /// this again: the release may have answered an earlier request, with free capacity that was used since.
+    /// True: there is free capacity already, and the request is withdrawn. False: a later release passes this
+    /// producer to its `wake` callback. The producer then checks [`free_capacity`](Self::free_capacity) and,
+    /// if there is none, calls this again: the release may have answered an earlier request, with free
+    /// capacity that was used since.
     #[must_use]
     pub fn want_capacity(&self) -> bool {
         let wants = &self.credit().wants_capacity;
@@ -149,16 +150,17 @@ impl<T> Producer<T> {
         true
     }
 
-    /// Whether a request for capacity is not answered yet. To be checked between arming a doorbell and sleeping.
-    /// Once this is false, [`free_capacity`](Self::free_capacity) includes the slots of the release that answered.
+    /// Whether a request for capacity is not answered yet. To be checked between arming a doorbell and
+    /// sleeping. Once this is false, [`free_capacity`](Self::free_capacity) includes the slots of the release
+    /// that answered.
     #[must_use]
     pub fn is_waiting(&self) -> bool {
         // Partner: the swap in `Consumer::release`, which follows the stores of the released counters.
         self.credit().wants_capacity.load(ord("mpsc.waiting.load", Ordering::Acquire))
     }
 
-    /// Whether there is [`free_capacity`](Self::free_capacity) for this many commands. Reloads the released counters only if
-    /// the cached ones leave too little.
+    /// Whether there is [`free_capacity`](Self::free_capacity) for this many commands. Reloads the released
+    /// counters only if the cached ones leave too little.
     #[must_use]
     #[inline]
     pub fn has_capacity(&mut self, commands: usize) -> bool {
@@ -372,8 +374,8 @@ impl<T> Consumer<T> {
     }
 
     /// Returns the slots of popped items to their producers, and calls `wake` for each producer that
-    /// [requested capacity](Producer::want_capacity) and now has some. To be called once after a drain: it costs two
-    /// stores per producer and one fence.
+    /// [requested capacity](Producer::want_capacity) and now has some. To be called once after a drain: it
+    /// costs two stores per producer and one fence.
     pub fn release(&mut self, mut wake: impl FnMut(u16)) {
         self.count_pops();
         if self.unreleased.is_empty() {

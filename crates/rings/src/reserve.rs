@@ -17,7 +17,8 @@ impl Reserve {
 
     /// Takes `wanted`, or what is left if that is less. Returns the amount taken.
     pub fn borrow(&self, wanted: usize) -> usize {
-        // Relaxed: the number orders no other memory. An empty reserve is only read, so that asking again is cheap.
+        // Relaxed: the number orders no other memory. An empty reserve is only read, so that asking again is
+        // cheap.
         let granted = |borrowed: usize| wanted.min(self.size - borrowed);
         let take = |borrowed: usize| (borrowed < self.size).then(|| borrowed + granted(borrowed));
         self.borrowed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).map_or(0, granted)

@@ -1,4 +1,5 @@
-//! Model test of the MPSC ring: compares items and free capacity of each producer with a `VecDeque`, on one thread.
+//! Model test of the MPSC ring: compares items and free capacity of each producer with a `VecDeque`, on one
+//! thread.
 
 use std::collections::VecDeque;
 

@@ -1,7 +1,8 @@
 //! A Multibeam node, compiled for Linux.
 //!
-//! [`multibeam_node::run()`] is generic over its platform, so its code is compiled in the crate that chooses one. This crate
-//! chooses Linux, once for all binaries and tests. The simulator chooses its own platform and does not depend on this crate.
+//! [`multibeam_node::run()`] is generic over its platform, so its code is compiled in the crate that chooses
+//! one. This crate chooses Linux, once for all binaries and tests. The simulator chooses its own platform and
+//! does not depend on this crate.
 
 #![forbid(unsafe_code)]
 

@@ -1,7 +1,8 @@
 //! The format of a backup with messages.
 //!
-//! A backup is a sequence of frames: a [`Manifest`], and then the [`Page`]s of each partition that it lists, in that order. A frame is
-//! a length of four bytes, followed by the encoded value with its checksum. The admin server returns one frame for each request.
+//! A backup is a sequence of frames: a [`Manifest`], and then the [`Page`]s of each partition that it lists,
+//! in that order. A frame is a length of four bytes, followed by the encoded value with its checksum. The
+//! admin server returns one frame for each request.
 
 use crate::tables::{self, Key};
 use multibeam_proto::class::{ClassSet, PartitionId};
@@ -26,7 +27,8 @@ pub struct Manifest {
     pub metadata: Backup,
     /// The classes of the metadata, with the ids by which partitions name them.
     pub classes: ClassSet,
-    /// The partitions on disk of which an in-sync replica has answered, each with its commit position when the backup began.
+    /// The partitions on disk of which an in-sync replica has answered, each with its commit position when
+    /// the backup began.
     pub partitions: Vec<(PartitionId, Position)>,
     /// The ancestors of those partitions that have any.
     pub ancestors: BTreeMap<PartitionId, Ancestors>,
@@ -73,13 +75,14 @@ impl fmt::Display for Counts {
     }
 }
 
-/// Where a page begins. It has all that is needed to read the page, so each page may come from another replica.
+/// Where a page begins. It has all that is needed to read the page, so each page may come from another
+/// replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor {
     pub partition: PartitionId,
     pub generation: Generation,
-    /// The backup has the messages up to here. It moves while last values are read, because none of those may be after it, and if a
-    /// sweep may have run since.
+    /// The backup has the messages up to here. It moves while last values are read, because none of those may
+    /// be after it, and if a sweep may have run since.
     pub end: Offset,
     pub section: Section,
 }
@@ -88,8 +91,8 @@ pub struct Cursor {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Section {
     Start,
-    /// The values of the topics after one name, up to the last name that had a value at the start. By name, a value that keeps being
-    /// replaced is still read only once.
+    /// The values of the topics after one name, up to the last name that had a value at the start. By name, a
+    /// value that keeps being replaced is still read only once.
     Values {
         after: String,
         last: String,
@@ -114,7 +117,8 @@ pub struct Page {
     pub chunks: Vec<SnapshotChunk>,
     /// `None` in the last page of the partition.
     pub next: Option<Cursor>,
-    /// In a page of last values: the commit offset at which they were read. Any later ones are among the messages.
+    /// In a page of last values: the commit offset at which they were read. Any later ones are among the
+    /// messages.
     pub values_at: Offset,
 }
 

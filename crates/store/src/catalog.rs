@@ -41,11 +41,13 @@ pub(crate) struct Catalog {
     pub(crate) cell_key: CellKey,
     /// `None` until the file of the journal has been created.
     pub(crate) ring: Option<Ring>,
-    /// Whether the store was closed in order, so that the journal has no acknowledged batch that this file lacks.
+    /// Whether the store was closed in order, so that the journal has no acknowledged batch that this file
+    /// lacks.
     pub(crate) is_journal_obsolete: bool,
     /// The epoch and the classes of the cluster metadata, so that a salvage can write a backup without that.
     pub(crate) classes: Option<(u64, Arc<ClassSet>)>,
-    /// The id that the cluster knows the store by. It is replaced when the volume is restored from a snapshot.
+    /// The id that the cluster knows the store by. It is replaced when the volume is restored from a
+    /// snapshot.
     pub(crate) store_id: u64,
     /// The last process that has closed the store in order with proven replicas, and their partitions (D18).
     pub(crate) closed: Option<(Incarnation, BTreeSet<PartitionId>)>,
@@ -162,7 +164,8 @@ impl Listed {
     }
 
     /// Whether its summaries should be merged. A checkpoint rewrites the whole state, so for the sake of
-    /// space it waits until the later summaries are larger than the last checkpoint, and larger than `bytes_min`.
+    /// space it waits until the later summaries are larger than the last checkpoint, and larger than
+    /// `bytes_min`.
     pub(crate) fn needs_checkpoint(&self, bytes_min: usize) -> bool {
         let count = self.summaries.end - self.summaries.start;
         self.has_damage || count > SUMMARIES_MAX || self.later_bytes > self.checkpoint_bytes.max(bytes_min)

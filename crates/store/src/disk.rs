@@ -1,4 +1,5 @@
-//! The file interface of the consensus and of the message store, implemented by the operating system and by the simulator.
+//! The file interface of the consensus and of the message store, implemented by the operating system and by
+//! the simulator.
 
 use multibeam_proto::class::stable_hash;
 use redb::StorageBackend;
@@ -38,8 +39,8 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
     /// Fills `out` from `offset` on, including data that is not synced yet.
     ///
     /// # Errors
-    /// Those of the file system. The kind is `UnexpectedEof` if the file is too short, and `InvalidData` if the disk can't read a
-    /// sector.
+    /// Those of the file system. The kind is `UnexpectedEof` if the file is too short, and `InvalidData` if
+    /// the disk can't read a sector.
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()>;
 
     /// Truncates the file, or extends it with zeros.
@@ -62,13 +63,15 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
     /// Those of the file system; the file may be marked or not.
     fn keep(&self) -> io::Result<()>;
 
-    /// Runs jobs in the order of the calls, on a thread where they may block on the disk. The caller must not block, so
-    /// this returns before a slow job is done. The default implementation is for disks that never block.
+    /// Runs jobs in the order of the calls, on a thread where they may block on the disk. The caller must not
+    /// block, so this returns before a slow job is done. The default implementation is for disks that never
+    /// block.
     fn run(&self, job: DiskJob) {
         job();
     }
 
-    /// As [`Disk::run`], for a job that only reads. Such jobs may run at the same time as each other and as those of [`Disk::run`].
+    /// As [`Disk::run`], for a job that only reads. Such jobs may run at the same time as each other and as
+    /// those of [`Disk::run`].
     fn run_read(&self, job: DiskJob) {
         self.run(job);
     }
@@ -81,12 +84,12 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
         Ok(None)
     }
 
-    /// Tries to allocate the whole length of the file and `spare_bytes` after its end, so that writing to it succeeds when the volume
-    /// is full. Truncating the file releases the spare space.
+    /// Tries to allocate the whole length of the file and `spare_bytes` after its end, so that writing to it
+    /// succeeds when the volume is full. Truncating the file releases the spare space.
     fn allocate(&self, _spare_bytes: u64) {}
 
-    /// Removes the synced pages of the file from the kernel's cache. After large reads and writes, the kernel keeps them in large
-    /// units, and would count a whole unit for each small write.
+    /// Removes the synced pages of the file from the kernel's cache. After large reads and writes, the kernel
+    /// keeps them in large units, and would count a whole unit for each small write.
     fn evict_from_cache(&self) {}
 
     /// Writes `data` at `offset`, within the length of the file.
@@ -128,9 +131,9 @@ const CHECKSUM_BYTES: usize = size_of::<u64>();
 
 /// Adapter for redb.
 ///
-/// redb has checksums for all pages, but not for the part of its header that says which of its two last commits is
-/// the newer one. With that bit flipped, the last vote or log entry would be lost without notice. So the adapter adds
-/// a checksum to each write of the header, in the same sector.
+/// redb has checksums for all pages, but not for the part of its header that says which of its two last
+/// commits is the newer one. With that bit flipped, the last vote or log entry would be lost without notice.
+/// So the adapter adds a checksum to each write of the header, in the same sector.
 #[derive(Debug)]
 pub struct Backend {
     disk: Arc<dyn Disk>,
@@ -143,7 +146,8 @@ impl Backend {
         Self { disk, spare_bytes: None }
     }
 
-    /// Keeps the whole file allocated, and so many bytes after its end. The database can then be written on a full volume.
+    /// Keeps the whole file allocated, and so many bytes after its end. The database can then be written on a
+    /// full volume.
     #[must_use]
     pub fn with_spare_space(disk: Arc<dyn Disk>, spare_bytes: u64) -> Self {
         disk.allocate(spare_bytes);

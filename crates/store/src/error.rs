@@ -18,7 +18,8 @@ pub enum StorageError {
         "the message store has format {0}, which this version cannot read; start the version that wrote it"
     )]
     Format(u8),
-    /// A call of the file system has failed. It is never repeated, because the data of a failed sync may be lost for good.
+    /// A call of the file system has failed. It is never repeated, because the data of a failed sync may be
+    /// lost for good.
     #[error(
         "the message store has failed: {0}; check whether the disk is full or broken, and start the node \
          again"
@@ -50,7 +51,8 @@ thread_local! {
     static IS_CATCHING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether a panic comes from redb, and will be turned into [`StorageError::Damaged`]. A panic hook must not end the process then.
+/// Whether a panic comes from redb, and will be turned into [`StorageError::Damaged`]. A panic hook must not
+/// end the process then.
 #[must_use]
 pub fn is_panic_caught(panic: &PanicHookInfo<'_>) -> bool {
     // A panic in the code of this workspace is a bug, and says nothing about the file.

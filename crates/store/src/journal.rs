@@ -1,8 +1,9 @@
 //! [`Journal`]: the batches of changes that are synced and not flushed yet.
 //!
-//! The file is a ring of sectors. A batch begins and ends at a page of 4 KiB, so a small one costs one write of one page, and no
-//! write touches a page of an earlier batch. The file has its full length from the start, and every sector in it has a valid
-//! checksum. A sync therefore changes no metadata of the file system, and a torn write can be told from damage (D15).
+//! The file is a ring of sectors. A batch begins and ends at a page of 4 KiB, so a small one costs one write
+//! of one page, and no write touches a page of an earlier batch. The file has its full length from the start,
+//! and every sector in it has a valid checksum. A sync therefore changes no metadata of the file system, and
+//! a torn write can be told from damage (D15).
 //!
 //! ```text
 //!          flushed            end
@@ -95,7 +96,8 @@ impl Ring {
         self.sectors * SECTOR_BYTES as u64
     }
 
-    /// The ranges of the file, in sectors, that `count` sectors take from `first` on. There are two if they wrap around.
+    /// The ranges of the file, in sectors, that `count` sectors take from `first` on. There are two if they
+    /// wrap around.
     fn ranges(self, first: u64, count: u64) -> impl Iterator<Item = Range<u64>> {
         let start = first % self.sectors;
         let end = self.sectors.min(start + count);
@@ -133,8 +135,8 @@ impl Journal {
 
     /// Reads a journal, and passes its complete batches from `flushed` on to `replay`. It writes nothing.
     ///
-    /// The next batch skips a number, because the sectors of two torn attempts could otherwise combine into one batch. The catalog
-    /// has to store [`Journal::end`] before anything is appended.
+    /// The next batch skips a number, because the sectors of two torn attempts could otherwise combine into
+    /// one batch. The catalog has to store [`Journal::end`] before anything is appended.
     pub(crate) fn open(
         disk: Arc<dyn Disk>,
         ring: Ring,
@@ -151,12 +153,14 @@ impl Journal {
         let ending = scan.ending(end);
         tracing::debug!(first = flushed.batch, next = end.batch, ?ending, "replayed the journal");
         end.batch += 1;
-        // The page before the end may be cleared, or may be outdated in a journal that was not needed any more.
+        // The page before the end may be cleared, or may be outdated in a journal that was not needed any
+        // more.
         end.previous = 0;
         Ok((Self { disk, ring, end, damaged_pages: scan.damaged_pages() }, ending))
     }
 
-    /// Keeps some space allocated after the end of the file. A start releases it, so that its flush succeeds on a full volume.
+    /// Keeps some space allocated after the end of the file. A start releases it, so that its flush succeeds
+    /// on a full volume.
     pub(crate) fn hold_spare_space(&self) {
         self.disk.allocate(self.ring.bytes() / SPARE_PART);
     }
@@ -165,8 +169,8 @@ impl Journal {
         Ok(self.disk.set_len(self.ring.bytes())?)
     }
 
-    /// Overwrites the damaged pages, so that a later torn write is not taken for damage. All batches have to be flushed, and the
-    /// file needs its full length, which [`Journal::release_spare_space`] restores.
+    /// Overwrites the damaged pages, so that a later torn write is not taken for damage. All batches have to
+    /// be flushed, and the file needs its full length, which [`Journal::release_spare_space`] restores.
     pub(crate) fn clear_damage(&mut self) -> Result<(), StorageError> {
         if !self.damaged_pages.is_empty() {
             for first in std::mem::take(&mut self.damaged_pages) {

@@ -1,13 +1,15 @@
-//! The files of a node: the [`Disk`] interface, and the [`MessageStore`] for the partitions of classes on disk.
+//! The files of a node: the [`Disk`] interface, and the [`MessageStore`] for the partitions of classes on
+//! disk.
 //!
 //! ```text
 //!  write ──► journal ── sync ──► memory ── flush ──► messages ◄── sweeps, checkpoints, repairs
 //!                                  └───────► read ◄──────┘
 //! ```
 //!
-//! The store has two files. The *journal* takes each batch of changes with one sync. The redb file of *messages* gets many batches at
-//! once, sorted by partition. What the changes and reads mean is decided in [`multibeam_proto::store`]. All calls block, and the caller
-//! provides the threads. `docs/internals/storage.md` explains the design and its rules.
+//! The store has two files. The *journal* takes each batch of changes with one sync. The redb file of
+//! *messages* gets many batches at once, sorted by partition. What the changes and reads mean is decided in
+//! [`multibeam_proto::store`]. All calls block, and the caller provides the threads.
+//! `docs/internals/storage.md` explains the design and its rules.
 
 #![forbid(unsafe_code)]
 

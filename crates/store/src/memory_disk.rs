@@ -1,5 +1,5 @@
-//! A [`Disk`] in memory, for the simulator and for tests. Synced writes survive a loss of power; each unsynced write survives,
-//! is lost, or is torn between its sectors.
+//! A [`Disk`] in memory, for the simulator and for tests. Synced writes survive a loss of power; each
+//! unsynced write survives, is lost, or is torn between its sectors.
 
 use crate::disk::{Disk, DiskJob};
 use crate::disk::{SECTOR_BYTES, Usage};
@@ -71,7 +71,8 @@ impl MemoryDisk {
         self.shared.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Opens the disk for the next process, whose jobs run at once. Handles of earlier processes fail from now on.
+    /// Opens the disk for the next process, whose jobs run at once. Handles of earlier processes fail from
+    /// now on.
     #[must_use]
     pub fn open(&self) -> OpenMemoryDisk {
         self.open_with(|job| job())
@@ -100,7 +101,8 @@ impl MemoryDisk {
         self.state().process += 1;
     }
 
-    /// The machine loses power: `survives` decides for each unsynced write whether it is stored, lost or torn.
+    /// The machine loses power: `survives` decides for each unsynced write whether it is stored, lost or
+    /// torn.
     pub fn lose_power(&self, mut survives: impl FnMut() -> bool) {
         let mut state = self.state();
         state.process += 1;
@@ -110,7 +112,8 @@ impl MemoryDisk {
                 Change::Write(offset, data) => {
                     let first_bytes = (SECTOR_BYTES - offset as usize % SECTOR_BYTES).min(data.len());
                     let (first, rest) = data.split_at(first_bytes);
-                    // Most writes survive as a whole or not at all. The others are torn between their sectors.
+                    // Most writes survive as a whole or not at all. The others are torn between their
+                    // sectors.
                     let whole = (survives() || survives()).then(&mut survives);
                     let mut at = offset;
                     for sector in [first].into_iter().chain(rest.chunks(SECTOR_BYTES)) {
@@ -295,7 +298,8 @@ impl Disk for OpenMemoryDisk {
     }
 }
 
-/// The stored bytes of each block in a [copy](MemoryDisk::copy) of a file of messages, so that a test can find and damage them.
+/// The stored bytes of each block in a [copy](MemoryDisk::copy) of a file of messages, so that a test can
+/// find and damage them.
 ///
 /// # Errors
 /// The file is empty or damaged.

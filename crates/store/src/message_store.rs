@@ -42,8 +42,9 @@ const SPACE_CHECK_PART: usize = 16;
 
 /// The message store of a node.
 ///
-/// Three kinds of calls wait for the disk, and they can do so at the same time: [`MessageStore::write`], [`MessageStore::read`] and
-/// [`MessageStore::maintain`]. After an error of any of them, the store must not be used any more.
+/// Three kinds of calls wait for the disk, and they can do so at the same time: [`MessageStore::write`],
+/// [`MessageStore::read`] and [`MessageStore::maintain`]. After an error of any of them, the store must not
+/// be used any more.
 #[derive(Debug)]
 pub struct MessageStore {
     id: StoreId,
@@ -79,7 +80,8 @@ impl MessageStore {
         &self.settings
     }
 
-    /// The cluster that its messages are from, see [`multibeam_proto::shard::Routes::origin`]. `None` if it has no message.
+    /// The cluster that its messages are from, see [`multibeam_proto::shard::Routes::origin`]. `None` if it
+    /// has no message.
     #[must_use]
     pub fn origin(&self) -> Option<u64> {
         let state = lock(&self.state);
@@ -191,7 +193,8 @@ impl MessageStore {
         }
     }
 
-    /// Whether these writes have to wait for a flush, which bounds the memory of unflushed messages and of heads.
+    /// Whether these writes have to wait for a flush, which bounds the memory of unflushed messages and of
+    /// heads.
     #[must_use]
     pub fn has_backlog<'a>(&self, writes: impl Iterator<Item = &'a Write>) -> bool {
         let state = lock(&self.state);
@@ -204,8 +207,8 @@ impl MessageStore {
             return state.unflushed_bytes >= BACKLOG_JOURNALS_MAX * state.paced(state.journal_bytes_max)
                 || pressure == Some(Pressure::Full);
         }
-        // The volume has no space for a flush. A batch that does not fit into the ring would need one, and its
-        // failure would end the process.
+        // The volume has no space for a flush. A batch that does not fit into the ring would need one, and
+        // its failure would end the process.
         let bytes: usize = writes.flat_map(|write| &write.changes).map(|(_, change)| change.bytes()).sum();
         state.ring_used_bytes() + 2 * bytes as u64 >= state.ring_bytes / 4 * 3
     }
@@ -244,7 +247,8 @@ impl MessageStore {
         state.set_usage(usage, &self.settings, now);
         state.next_space_check = now + SPACE_INTERVAL;
         state.checked_bytes = state.metrics.written_bytes;
-        // While publishes are refused there is no write, so only the maintenance can notice that the volume has space again.
+        // While publishes are refused there is no write, so only the maintenance can notice that the volume
+        // has space again.
         if state.status.space > Space::Enough {
             state.next_maintenance = state.next_maintenance.min(state.next_space_check);
         }

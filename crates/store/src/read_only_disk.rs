@@ -1,7 +1,8 @@
 //! [`ReadOnlyDisk`]: lets redb read a damaged file without changing it.
 //!
-//! redb normally loads the state of its allocator, or rebuilds that from all pages, and one bad page prevents either. Only a reader
-//! beside a running writer needs no allocator. So this backend grants every lock, and claims that such a writer exists.
+//! redb normally loads the state of its allocator, or rebuilds that from all pages, and one bad page prevents
+//! either. Only a reader beside a running writer needs no allocator. So this backend grants every lock, and
+//! claims that such a writer exists.
 
 use crate::disk::{Backend, Disk, read_or_zero};
 use crate::error::{StorageError, catch_damage};
@@ -60,7 +61,8 @@ impl StorageBackend for ReadOnlyDisk {
         Ok(())
     }
 
-    /// A reader asks for one byte to learn whether a writer runs, and for a range to learn whether another version of redb does.
+    /// A reader asks for one byte to learn whether a writer runs, and for a range to learn whether another
+    /// version of redb does.
     fn query_lock_range(&self, start: Bound<u64>, end: Bound<u64>) -> Result<bool, BackendError> {
         Ok(start == end)
     }

@@ -6,24 +6,27 @@ use std::time::Duration;
 /// Writes wait while the journal has this many times the bytes at which it is flushed.
 pub(crate) const BACKLOG_JOURNALS_MAX: usize = 2;
 
-/// A step of sweeps may read this many times as much as its flush writes. A complete sweep reads two bytes for each one that it
-/// frees, so sweeps gain on any load.
+/// A step of sweeps may read this many times as much as its flush writes. A complete sweep reads two bytes
+/// for each one that it frees, so sweeps gain on any load.
 pub(crate) const SWEPT_PER_FLUSHED: usize = 4;
 
 /// Sizes and times of the message store. The simulator uses very small ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreSettings {
-    /// Free bytes on the volume below which publishes are refused. On a small volume it is a tenth of its size.
+    /// Free bytes on the volume below which publishes are refused. On a small volume it is a tenth of its
+    /// size.
     pub reserve_bytes: u64,
     /// Memory for the heads of topics, with their names. Further heads move to the file.
     pub topics_bytes_max: usize,
     /// Memory for pages of the file of messages, beside the kernel's cache.
     pub cache_bytes: usize,
-    /// The journal is flushed when its batches have this many bytes. Writes wait at twice as much, which is also the size of its file.
+    /// The journal is flushed when its batches have this many bytes. Writes wait at twice as much, which is
+    /// also the size of its file.
     pub journal_bytes: usize,
     /// Interval at which a smaller journal is flushed, and sweeps are considered.
     pub flush_interval: Duration,
-    /// The summaries of a replica are merged once the later ones are larger than the first, and than this many bytes.
+    /// The summaries of a replica are merged once the later ones are larger than the first, and than this
+    /// many bytes.
     pub summary_bytes_min: usize,
     /// Sequence numbers that checkpoints keep for a class, divided equally among its partitions.
     pub numbers_max: usize,
@@ -33,8 +36,8 @@ pub struct StoreSettings {
 }
 
 impl StoreSettings {
-    /// The most memory that the store takes, apart from the heads of its topics. Unflushed messages are held as blocks, a flush
-    /// copies them into pages, and a step of sweeps keeps up to half of what it may read.
+    /// The most memory that the store takes, apart from the heads of its topics. Unflushed messages are held
+    /// as blocks, a flush copies them into pages, and a step of sweeps keeps up to half of what it may read.
     #[must_use]
     pub const fn memory_bytes(&self) -> usize {
         self.cache_bytes + (2 + SWEPT_PER_FLUSHED / 2) * BACKLOG_JOURNALS_MAX * self.journal_bytes
@@ -56,7 +59,8 @@ impl Default for StoreSettings {
         Self {
             reserve_bytes: 1 << 30,
             topics_bytes_max: 1 << 30,
-            // A page that is missing here costs a read from the kernel's cache. A larger one mostly keeps copies of written blocks.
+            // A page that is missing here costs a read from the kernel's cache. A larger one mostly keeps
+            // copies of written blocks.
             cache_bytes: 4 << 20,
             journal_bytes: 16 << 20,
             flush_interval: Duration::from_secs(10),

@@ -1,4 +1,5 @@
-//! Access to the redb files. Every value has a checksum that covers its key, because redb checks nothing when it reads (D16).
+//! Access to the redb files. Every value has a checksum that covers its key, because redb checks nothing when
+//! it reads (D16).
 
 use crate::disk::{Backend, Disk};
 use crate::error::{StorageError, catch_damage};
@@ -13,7 +14,8 @@ pub(crate) type Key = (u64, u64);
 /// The blocks of all replicas, by their last offsets.
 pub(crate) const BLOCKS: TableDefinition<'_, Key, &[u8]> = TableDefinition::new("blocks");
 
-/// Two copies of each *document*: a value of any size that no other node could supply. The key ends with the number of a piece.
+/// Two copies of each *document*: a value of any size that no other node could supply. The key ends with the
+/// number of a piece.
 const DOCUMENTS: [TableDefinition<'_, (Key, u32), &[u8]>; 2] =
     [TableDefinition::new("documents"), TableDefinition::new("copies")];
 

@@ -1,4 +1,5 @@
-//! Detects the files of a newer version without writing to them. Opening a database in the usual way already changes its header.
+//! Detects the files of a newer version without writing to them. Opening a database in the usual way already
+//! changes its header.
 
 use crate::catalog::{FORMAT, FORMAT_KEY};
 use crate::disk::{Backend, Disk, SECTOR_BYTES};
@@ -17,7 +18,8 @@ const DATABASE_FORMAT_OFFSETS: [usize; 2] = [64, 192];
 /// Enough for the few pages that lead to the format.
 const CACHE_BYTES: usize = 1 << 20;
 
-/// The format of a database that a newer release of redb has written. redb itself would report such a file as damaged.
+/// The format of a database that a newer release of redb has written. redb itself would report such a file as
+/// damaged.
 #[must_use]
 pub fn newer_database_format(disk: &Arc<dyn Disk>) -> Option<u8> {
     let mut header = [0; SECTOR_BYTES];
@@ -28,7 +30,8 @@ pub fn newer_database_format(disk: &Arc<dyn Disk>) -> Option<u8> {
     formats.find(|format| is_intact && *format > DATABASE_FORMAT)
 }
 
-/// The format that a file of messages states for itself and its journal, if that is readable and newer than this build.
+/// The format that a file of messages states for itself and its journal, if that is readable and newer than
+/// this build.
 #[must_use]
 pub fn newer_store_format(messages: &Arc<dyn Disk>) -> Option<u8> {
     let format = catch_damage(|| {

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// It has 200 topics with three messages each, of which it retains two. The last messages are only in the journal.
+/// It has 200 topics with three messages each, of which it retains two. The last messages are only in the
+/// journal.
 fn node_with_archive(age: Option<Duration>) -> Node {
     let mut node = Node::new(Retention { messages: 2, age, ..KEEP_ALL });
     node.keep_two_heads();

@@ -1,4 +1,5 @@
-//! Tests of the message store against a model, with power losses at any call of the disk and with flipped bits.
+//! Tests of the message store against a model, with power losses at any call of the disk and with flipped
+//! bits.
 
 #![allow(clippy::unwrap_used, reason = "tests")]
 
@@ -301,7 +302,8 @@ fn journal_keeps_its_batches_until_their_flush_is_synced() {
         if node.store().maintain(node.now).is_ok() {
             break;
         }
-        // These writes have begun before the node learns of the failure. They fill the ring, and must not go on around it.
+        // These writes have begun before the node learns of the failure. They fill the ring, and must not go
+        // on around it.
         (0..50).for_each(|_| drop(node.write(vec![Change::Commit(Offset(30))])));
         node.files[MESSAGES].fail_when(|| false);
         node.files.iter().for_each(|file| file.lose_power(|| false));
@@ -341,7 +343,8 @@ fn repaired_messages_are_displaced_like_others() {
     }
 }
 
-/// The other replica has deleted the head of the topic, and so names the message of another topic as the one before.
+/// The other replica has deleted the head of the topic, and so names the message of another topic as the one
+/// before.
 #[test]
 fn repair_takes_no_totals_from_another_topic() {
     let mut node = Node::new(Retention { messages: 20, ..KEEP_ALL });

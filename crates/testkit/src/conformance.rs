@@ -1,7 +1,8 @@
 //! Conformance suite: checks that every kernel of the event loop must pass.
 //!
 //! A [`Rig`] is a kernel with simulated peers and one other thread. The checks rely only on the contract in
-//! `multibeam_node::shard::kernel`: reads and writes may be short, calls may be interrupted, edges may be spurious.
+//! `multibeam_node::shard::kernel`: reads and writes may be short, calls may be interrupted, edges may be
+//! spurious.
 
 use crate::mailboxes::{Mailboxes, ModelMailbox};
 use crate::sockets::{Caps, Sockets};

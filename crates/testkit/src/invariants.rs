@@ -1,5 +1,5 @@
-//! Detects lost wake-ups: a loop that sleeps with pending work must have a wake-up source for it. Also checks that
-//! it holds the sockets that it should.
+//! Detects lost wake-ups: a loop that sleeps with pending work must have a wake-up source for it. Also checks
+//! that it holds the sockets that it should.
 //!
 //! Checked each time a loop returns `Sleep`, by comparing its state with that of the model. Clients seldom
 //! notice a lost wake-up, because a later edge repairs most of them.

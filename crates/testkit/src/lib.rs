@@ -42,8 +42,8 @@ pub mod core {
     pub use multibeam_proto::{monitoring, mutations, store};
 }
 
-/// The classes that most tests run with, all in memory. They have each kind of class: one partition and many, with and without a key,
-/// and one that conflates.
+/// The classes that most tests run with, all in memory. They have each kind of class: one partition and many,
+/// with and without a key, and one that conflates.
 #[must_use]
 pub fn example_classes() -> Vec<core::Class> {
     use core::{Class, LIVE_PATTERN, OWN_PATTERN, Overflow, Pattern, Retention};

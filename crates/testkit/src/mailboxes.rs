@@ -151,7 +151,8 @@ impl Mailboxes {
         !inbox.published.is_empty() && !inbox.rung
     }
 
-    /// Whether thread `of` will be woken: by a command, by the answer to a request, or because it gets free capacity.
+    /// Whether thread `of` will be woken: by a command, by the answer to a request, or because it gets free
+    /// capacity.
     #[must_use]
     pub fn will_wake(&self, of: usize) -> bool {
         let own = &self.boxes[of];

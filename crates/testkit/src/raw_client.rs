@@ -1,7 +1,8 @@
 //! Raw client: the client's end of a connection, for tests that choose each frame themselves.
 //!
-//! It numbers and encodes the frames that a test sends, and decodes those of the node. It does no I/O and sends nothing by
-//! itself. It shares only `multibeam-wire` with the client library, so that both do not have the same errors.
+//! It numbers and encodes the frames that a test sends, and decodes those of the node. It does no I/O and
+//! sends nothing by itself. It shares only `multibeam-wire` with the client library, so that both do not have
+//! the same errors.
 
 use multibeam_wire::{
     Direction, Encoder, Features, Frame, Hello, Inbound, Payload, ProducerId, Publish, Seq, Start, Subscribe,

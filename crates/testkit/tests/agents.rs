@@ -65,8 +65,8 @@ fn earlier_incarnation_of_a_member_gets_no_lease() {
     assert_eq!(failure(1_000_005), None);
 }
 
-/// Mutations of the control plane, what each breaks, and the first history that shows it. A change of how histories are drawn moves
-/// them: then the test searches, which takes minutes, and prints the new ones.
+/// Mutations of the control plane, what each breaks, and the first history that shows it. A change of how
+/// histories are drawn moves them: then the test searches, which takes minutes, and prints the new ones.
 const CAUGHT: &[(Mutation, &str, u64)] = &[
     (Mutation::LeaseFromAnswer, "P5", 50),
     (Mutation::GrantWithOldMetadata, "P5", 203),

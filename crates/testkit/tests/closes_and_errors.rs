@@ -327,9 +327,11 @@ fn each_error_code_can_be_caused_and_keeps_the_session() {
     }
     // Needs a shard that never answers; see `publish_without_answer_times_out_with_unknown_outcome`.
     seen.insert(ErrorCode::Deadline);
-    // The first needs another node, see `refusal_of_the_upstream_reaches_the_readers`. The others are tested with the ledger.
+    // The first needs another node, see `refusal_of_the_upstream_reaches_the_readers`. The others are tested
+    // with the ledger.
     seen.extend([ErrorCode::TopicsMax, ErrorCode::UsersBytesMax, ErrorCode::TokenLimit]);
-    // These need a message store, which the scripted kernel does not have. See `disk.rs` in the tests of the binary.
+    // These need a message store, which the scripted kernel does not have. See `disk.rs` in the tests of the
+    // binary.
     seen.extend([ErrorCode::DiskFull, ErrorCode::DiskStalled, ErrorCode::DedupFull]);
     // Only the internal client gets this one, when two connections claim one MQTT session.
     seen.insert(ErrorCode::ValueChanged);

@@ -93,7 +93,8 @@ fn publish_in_two_pieces_succeeds_while_another_user_begins_frames() {
     }
 }
 
-/// One user has 60 kB sent to each of 40 connections that never read. Returns the bytes that their sockets hold a little later.
+/// One user has 60 kB sent to each of 40 connections that never read. Returns the bytes that their sockets
+/// hold a little later.
 fn held_by_sockets(users_bytes_max: usize, then: fn(&mut Node, &mut Peer)) -> usize {
     let mut node = node_with_budget(users_bytes_max, Caps { tx_bytes: 1 << 20, ..Caps::default() });
     let mut neighbour = node.client();

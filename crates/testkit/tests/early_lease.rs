@@ -1,5 +1,5 @@
-//! A node was removed and is a member again, and a partition that it led has begun a new generation elsewhere. Its shards
-//! have not heard of that when the lease comes.
+//! A node was removed and is a member again, and a partition that it led has begun a new generation
+//! elsewhere. Its shards have not heard of that when the lease comes.
 
 use multibeam_proto::Time;
 use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Op};

@@ -89,7 +89,8 @@ impl Stream {
         text.split_terminator("\n\n").filter_map(event).collect()
     }
 
-    /// The text of each new message, the reason of each gap, the name of the code at the end, and the type of other events.
+    /// The text of each new message, the reason of each gap, the name of the code at the end, and the type of
+    /// other events.
     fn summary(&mut self, node: &mut Node) -> Vec<String> {
         let word = |event: &Value| {
             ["text", "reason", "code", "type"]

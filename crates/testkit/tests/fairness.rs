@@ -155,7 +155,8 @@ fn memory_of_removed_logs_is_freed_in_steps() {
             subscriber.receive(&mut node);
             assert!(node.stat(Stat::Subscriptions) < 63, "the filters are still in use");
             let work = node.stat(Stat::TurnWorkMax);
-            // The client leaves its filters at once, which is 40 units in each of their 16 partitions. Freeing a log takes 500.
+            // The client leaves its filters at once, which is 40 units in each of their 16 partitions.
+            // Freeing a log takes 500.
             if work <= before + 63 * 16 * 40 + 500 {
                 Ok(())
             } else {

@@ -50,7 +50,8 @@ impl World {
         Self { publisher: node.client(), node, published: 0 }
     }
 
-    /// Publishes a message to each topic, with its number as its body. All are stored in one turn if they fit.
+    /// Publishes a message to each topic, with its number as its body. All are stored in one turn if they
+    /// fit.
     fn publish<T: AsRef<str>>(&mut self, topics: impl IntoIterator<Item = T>) {
         let mut bytes = Vec::new();
         for topic in topics {
@@ -290,7 +291,8 @@ fn messages_that_are_evicted_during_a_replay_are_a_gap() {
     }
 }
 
-/// The busy topic evicts only what the subscriber has got, and the other one has evicted its messages before the replay.
+/// The busy topic evicts only what the subscriber has got, and the other one has evicted its messages before
+/// the replay.
 #[test]
 fn evictions_that_a_replay_has_passed_are_no_gap() {
     let mut world = World::new(vec![class("price.*", 1, Overflow::Gap, 100)], 64);

@@ -141,7 +141,8 @@ fn isolated_node_redirects_each_client_once() {
     assert_eq!(late.receive(&mut node), Vec::<String>::new());
 }
 
-/// The retry-after times of 40 clients of a node that becomes isolated. With `are_waiting`, each has published in vain.
+/// The retry-after times of 40 clients of a node that becomes isolated. With `are_waiting`, each has
+/// published in vain.
 fn retry_after_times_ms(admissions_per_second: u32, are_waiting: bool) -> Vec<u32> {
     let config =
         ShardConfig { admissions_per_second, heartbeat_interval: Duration::from_secs(600), ..shard_config() };

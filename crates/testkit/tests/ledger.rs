@@ -1,4 +1,5 @@
-//! Users share the budgets of a shard: one of them may take nearly all, and gives way to the others (P7, P11).
+//! Users share the budgets of a shard: one of them may take nearly all, and gives way to the others (P7,
+//! P11).
 
 use crate::support::{Node, Peer, hello, publish, subscribe};
 use multibeam_node::config::LoopLimits;

@@ -1,4 +1,5 @@
-//! All integration tests of this crate, in one binary: linking each file by itself takes longer than running it.
+//! All integration tests of this crate, in one binary: linking each file by itself takes longer than running
+//! it.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 

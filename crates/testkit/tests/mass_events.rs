@@ -1,5 +1,5 @@
-//! Events that concern all clients of a shard: no turn does more for a large crowd than for a small one, and a neighbour is served
-//! meanwhile.
+//! Events that concern all clients of a shard: no turn does more for a large crowd than for a small one, and
+//! a neighbour is served meanwhile.
 
 use crate::support::{Node, Peer, publish, subscribe};
 use crate::tokens::{SECRET, START_S, access, claims, sign};
@@ -131,7 +131,8 @@ impl World {
         self.neighbour.push(&self.node, &bytes);
     }
 
-    /// Runs turns until the shard has nothing to do. Returns the most turns that the neighbour has waited for a message to itself.
+    /// Runs turns until the shard has nothing to do. Returns the most turns that the neighbour has waited for
+    /// a message to itself.
     fn settle(&mut self) -> usize {
         let mut longest = 0;
         while self.turn() == Next::Again {

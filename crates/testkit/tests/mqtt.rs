@@ -267,7 +267,8 @@ fn repeated_subscription_gets_the_retained_message_again() {
     );
 }
 
-/// A repeated subscription gets no new packets until its earlier ones are done. One of those is reserved for a message that is never sent.
+/// A repeated subscription gets no new packets until its earlier ones are done. One of those is reserved for
+/// a message that is never sent.
 #[test]
 fn gap_does_not_wait_for_the_packet_that_it_replaces() {
     let node = &mut node();
@@ -436,7 +437,8 @@ fn refused_publish_gets_a_reason_code_or_ends_the_connection() {
     assert!(old.peer.ended(node));
 }
 
-/// A device publishes a retained message for which there is no memory between two others. Returns its answers, and what a subscriber gets.
+/// A device publishes a retained message for which there is no memory between two others. Returns its
+/// answers, and what a subscriber gets.
 fn publish_around_a_refusal(connect: Connect<'_>, qos: Qos) -> (Vec<String>, Vec<String>) {
     let config = ShardConfig { values_bytes_max: 1 << 20, ..shard_config() };
     let node = &mut Node::new(config, LoopLimits::default(), Caps::default());
@@ -477,7 +479,8 @@ fn publish_that_is_refused_for_good_does_not_block_later_ones() {
     assert_eq!(received, ["plant/oven 1 q0 #0", "plant/oven 3 q0 #0", "plant/oven 4 q0 #0"]);
 }
 
-/// A partition never stores a sequence number after a higher one, so a publish of the first connection can't be stored late.
+/// A partition never stores a sequence number after a higher one, so a publish of the first connection can't
+/// be stored late.
 #[test]
 fn resumed_session_keeps_its_producer_and_has_higher_sequence_numbers() {
     let node = &mut node();

@@ -1,11 +1,11 @@
 //! Random histories of one partition: its replicas, the real metadata and an unreliable network.
 //!
-//! Checks after each event that no committed message is lost and that all replicas agree on the order (P1 to P3, P5),
-//! and that the partition recovers after the faults (P10). A failing history prints its events; `REPLICAS_SEED=n` runs
-//! only that one.
+//! Checks after each event that no committed message is lost and that all replicas agree on the order (P1 to
+//! P3, P5), and that the partition recovers after the faults (P10). A failing history prints its events;
+//! `REPLICAS_SEED=n` runs only that one.
 //!
-//! [`scripts`] has handwritten histories. [`on_disk`] and [`pace`] use the same [`network`], with records that they write
-//! themselves. [`restarts`] has random histories of a partition on disk.
+//! [`scripts`] has handwritten histories. [`on_disk`] and [`pace`] use the same [`network`], with records
+//! that they write themselves. [`restarts`] has random histories of a partition on disk.
 
 mod disk;
 mod network;
@@ -78,8 +78,8 @@ fn histories_that_depend_on_rarely_needed_rules_lose_no_message() {
     }
 }
 
-/// Mutations of replication that random histories detect, and the first history that detects each. A change of how histories are drawn moves them:
-/// then the test searches, and prints the new ones.
+/// Mutations of replication that random histories detect, and the first history that detects each. A change
+/// of how histories are drawn moves them: then the test searches, and prints the new ones.
 const CAUGHT: &[(Mutation, u64)] = &[
     (Mutation::AddedBelowCommit, 28132),
     (Mutation::OneAckEnough, 399),

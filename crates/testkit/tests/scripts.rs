@@ -17,7 +17,8 @@ fn failure(script: &[u8]) -> Option<String> {
     }
 }
 
-/// States that need TLS, a disk, or other classes and budgets than those of scripts. The simulator reaches them.
+/// States that need TLS, a disk, or other classes and budgets than those of scripts. The simulator reaches
+/// them.
 const SIMULATOR_ONLY_STATS: [Stat; 6] = [
     Stat::EvictedByAge,
     Stat::EvictedByBudget,
@@ -64,8 +65,8 @@ fn search_random_scripts_keep_guarantees_and_reach_rare_states() {
     assert!(sum.restarts > 0, "{sum:?}");
 }
 
-/// Mutations that scripts detect. The others concern time, classes, several nodes, many connections, or requests of the real
-/// client, which scripts do not cover.
+/// Mutations that scripts detect. The others concern time, classes, several nodes, many connections, or
+/// requests of the real client, which scripts do not cover.
 const DETECTED: &[Mutation] = &[
     Mutation::ShortWriteWhole,
     Mutation::LookBeforeArm,

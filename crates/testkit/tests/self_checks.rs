@@ -1,4 +1,5 @@
-//! The internal client of a shard whose neighbour does not run: it is not forgotten, and its self-checks tell the truth.
+//! The internal client of a shard whose neighbour does not run: it is not forgotten, and its self-checks tell
+//! the truth.
 
 use crate::support::{Node, Peer};
 use multibeam_node::config::LoopLimits;
@@ -14,7 +15,8 @@ use std::time::Duration;
 /// The shard that never runs.
 const NEIGHBOUR: usize = 1;
 
-/// A node with enough devices that the records of their sessions fill the ring to the neighbour, or the window of the internal client.
+/// A node with enough devices that the records of their sessions fill the ring to the neighbour, or the
+/// window of the internal client.
 fn node_with_devices(config: ShardConfig) -> (Node, Vec<Peer>) {
     let limits = LoopLimits { peak_items_min: 1, ..LoopLimits::default() };
     let mut node = Node::with_idle_shards(1, config, limits, Caps::default());
@@ -32,7 +34,8 @@ fn node_with_devices(config: ShardConfig) -> (Node, Vec<Peer>) {
     (node, devices)
 }
 
-/// Returns the report of the second of two probes, which tells what has become of the self-check of the first.
+/// Returns the report of the second of two probes, which tells what has become of the self-check of the
+/// first.
 fn check(node: &mut Node) -> SelfChecks {
     let mut probe = || {
         node.command(ShardCommand::Probe { id: 1 });
@@ -61,7 +64,8 @@ fn internal_client_goes_on_after_the_last_socket_has_closed() {
     for device in devices {
         node.sockets.borrow_mut().reset(device.socket);
     }
-    // The shard reads nothing from a device that waits for its session, and notices the reset only at a time-out.
+    // The shard reads nothing from a device that waits for its session, and notices the reset only at a
+    // time-out.
     node.advance(Duration::from_secs(30));
     assert_eq!(node.stat(Stat::Connections), 0);
     let Some(PendingCheck::Waits(description)) = check(&mut node).pending else { panic!("it does not wait") };

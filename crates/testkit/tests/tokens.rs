@@ -86,7 +86,8 @@ pub(crate) fn revoke(node: &mut Node, subject: &str) {
     revoke_for(node, subject, None);
 }
 
-/// Replaces all revocations by one for the tokens that were issued up to the start, either for one topic or for all.
+/// Replaces all revocations by one for the tokens that were issued up to the start, either for one topic or
+/// for all.
 pub(crate) fn revoke_for(node: &mut Node, subject: &str, topic: Option<&str>) {
     let (mut routes, mut revoked) =
         (Routes::alone(Replica::default(), Generation(3)), Revocations::default());
@@ -96,7 +97,8 @@ pub(crate) fn revoke_for(node: &mut Node, subject: &str, topic: Option<&str>) {
     node.command(ShardCommand::Routes(Arc::new(routes)));
 }
 
-/// The subscriptions that the node has ended since the last frames were received, with the codes. The connection must be open.
+/// The subscriptions that the node has ended since the last frames were received, with the codes. The
+/// connection must be open.
 #[track_caller]
 pub(crate) fn ended(peer: &mut Peer, node: &mut Node) -> Vec<(u32, ErrorCode)> {
     let received = peer.receive(node);

@@ -1,4 +1,5 @@
-//! P11: a user gets one share of the work of a shard, however many connections it has. Here users are addresses.
+//! P11: a user gets one share of the work of a shard, however many connections it has. Here users are
+//! addresses.
 
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;

@@ -6,8 +6,9 @@
 //! pattern write devices/%u/#    for all users; %u is the user name, and %c the client id
 //! ```
 //!
-//! The list is consulted for each request, so a new list applies to connected clients at once. As in mosquitto, the
-//! rules of a user come before the patterns, and within each of the two groups `deny` comes first.
+//! The list is consulted for each request, so a new list applies to connected clients at once. As in
+//! mosquitto, the rules of a user come before the patterns, and within each of the two groups `deny` comes
+//! first.
 
 use crate::passwords::{LineError, lines};
 use crate::rights::{Action, covers, overlap_by};
@@ -76,8 +77,8 @@ pub(crate) enum Verdict {
     Unlisted,
 }
 
-/// The values of `%u` and `%c` for one client, in the native spelling. A value is `None` if it would add levels or
-/// wildcards to a pattern.
+/// The values of `%u` and `%c` for one client, in the native spelling. A value is `None` if it would add
+/// levels or wildcards to a pattern.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct PatternValues {
     user: Option<SmolStr>,
@@ -118,8 +119,8 @@ impl AccessList {
         Ok(list)
     }
 
-    /// The line of a pattern that stands below a user and has neither `%u` nor `%c`. It gives a right to all users,
-    /// but was probably meant for one.
+    /// The line of a pattern that stands below a user and has neither `%u` nor `%c`. It gives a right to all
+    /// users, but was probably meant for one.
     #[must_use]
     pub const fn misplaced_pattern(&self) -> Option<usize> {
         self.misplaced_pattern
@@ -138,7 +139,8 @@ impl AccessList {
         self.patterns.check(action, wanted, |pattern, segment| values.matches(pattern, segment))
     }
 
-    /// The total length of the filters that apply to a user, on which the time of [`AccessList::check`] depends.
+    /// The total length of the filters that apply to a user, on which the time of [`AccessList::check`]
+    /// depends.
     pub(crate) fn bytes_for(&self, user: &str) -> usize {
         self.patterns.bytes + self.of_users.get(user).map_or(0, |own| own.bytes)
     }
@@ -198,8 +200,8 @@ impl Rule {
         self.access != Access::Deny && !self.filter.contains(USER_MARK) && !self.filter.contains(CLIENT_MARK)
     }
 
-    /// The native filters to compare with `wanted`. In MQTT, `a/#` also matches `a`, and a name that begins with `$`
-    /// is matched only by a filter that spells that sign.
+    /// The native filters to compare with `wanted`. In MQTT, `a/#` also matches `a`, and a name that begins
+    /// with `$` is matched only by a filter that spells that sign.
     fn filters_for(&self, wanted: &str) -> impl Iterator<Item = &str> {
         let applies = self.filter.starts_with('$') == wanted.starts_with('$');
         std::iter::once(self.filter.as_str()).chain(self.filter.strip_suffix(".>")).filter(move |_| applies)

@@ -1,6 +1,7 @@
 //! What a node keeps of client certificates, so that a new revocation list also applies to connected clients.
 //!
-//! TLS verifies the signatures during the handshake. Afterwards, authorities and certificates are only fingerprints.
+//! TLS verifies the signatures during the handshake. Afterwards, authorities and certificates are only
+//! fingerprints.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -31,7 +32,8 @@ pub struct CertificateTrust {
 }
 
 impl CertificateTrust {
-    /// A client can add any certificate to its chain, so all authorities that the chain names have to be trusted.
+    /// A client can add any certificate to its chain, so all authorities that the chain names have to be
+    /// trusted.
     pub(crate) fn accepts(&self, chain: &CertificateChain) -> bool {
         chain.authorities.iter().all(|authority| self.authorities.contains(authority))
             && !chain.serials.iter().any(|serial| self.revoked_serials.contains(serial))

@@ -8,7 +8,8 @@ use std::num::{NonZeroU32, NonZeroU64};
 /// Subject in bytes: it has to fit into topic names, and is part of log lines.
 pub const SUBJECT_BYTES_MAX: usize = 128;
 
-/// Size of the claim `info` as compact JSON, in bytes. Each topic with presence stores it for each of its users.
+/// Size of the claim `info` as compact JSON, in bytes. Each topic with presence stores it for each of its
+/// users.
 pub const INFO_BYTES_MAX: usize = 512;
 
 /// The claims that a node reads; it ignores all others. Times are seconds since 1970.
@@ -38,7 +39,8 @@ pub struct Claims {
     pub manage: Vec<Manage>,
     #[serde(default, deserialize_with = "or_empty", skip_serializing_if = "Limits::is_empty")]
     pub limits: Limits,
-    /// Makes this the token of one subscription, to this topic or filter. A client cannot connect with such a token.
+    /// Makes this the token of one subscription, to this topic or filter. A client cannot connect with such a
+    /// token.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subscription: Option<String>,
     /// What presence shows of the user, such as a name: any JSON value of up to [`INFO_BYTES_MAX`] bytes.
@@ -55,8 +57,8 @@ impl Claims {
     }
 }
 
-/// Limits of one user on each shard of a node. The rate replaces the node's setting. An unknown name makes the token
-/// invalid, so that a misspelled limit is noticed.
+/// Limits of one user on each shard of a node. The rate replaces the node's setting. An unknown name makes
+/// the token invalid, so that a misspelled limit is noticed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Limits {

@@ -16,7 +16,8 @@ const SECRET_BYTES_MIN: usize = 32;
 /// Shorter keys are weak, and longer ones take longer to verify than other algorithms.
 const RSA_MODULUS_BYTES: RangeInclusive<usize> = 256..=512;
 
-/// How often a key may have been encoded and is still recognized, as a line of OpenSSH in a Kubernetes secret is.
+/// How often a key may have been encoded and is still recognized, as a line of OpenSSH in a Kubernetes secret
+/// is.
 const ENCODINGS_MAX: u32 = 2;
 
 const ED25519: &[u64] = &[1, 3, 101, 112];
@@ -201,8 +202,8 @@ impl Key {
         self.algorithm == Algorithm::Hs256
     }
 
-    /// Makes a node ignore all but the registered claims of RFC 7519 in the tokens of this key. An identity provider may use the other
-    /// names for its own purposes, and may let users choose their values.
+    /// Makes a node ignore all but the registered claims of RFC 7519 in the tokens of this key. An identity
+    /// provider may use the other names for its own purposes, and may let users choose their values.
     #[must_use]
     pub fn for_identity_only(self) -> Self {
         // It counts as another key, so that tokens which it has verified with their rights do not stay valid.
@@ -251,8 +252,8 @@ pub(crate) fn is_pem(content: &[u8]) -> bool {
     content.windows(10).any(|start| start == b"-----BEGIN")
 }
 
-/// The secret in a file. A public key in another form, such as DER or that of OpenSSH, must not pass as a secret: anybody
-/// could sign with it.
+/// The secret in a file. A public key in another form, such as DER or that of OpenSSH, must not pass as a
+/// secret: anybody could sign with it.
 pub(crate) fn secret(content: &[u8]) -> Result<&[u8], KeyError> {
     if is_of_key_pair(content, ENCODINGS_MAX) {
         return Err(KeyError::NotSecret);
@@ -266,8 +267,8 @@ pub(crate) fn secret(content: &[u8]) -> Result<&[u8], KeyError> {
     }
 }
 
-/// Whether `bytes` are a key of a key pair or a certificate, after at most `encodings` rounds of base64 or hexadecimal digits. The
-/// 32 bare bytes of an Ed25519 key can't be told from a random secret.
+/// Whether `bytes` are a key of a key pair or a certificate, after at most `encodings` rounds of base64 or
+/// hexadecimal digits. The 32 bare bytes of an Ed25519 key can't be told from a random secret.
 fn is_of_key_pair(bytes: &[u8], encodings: u32) -> bool {
     let contains = |part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
     let is_der = matches!(bytes, [0x30, ..])

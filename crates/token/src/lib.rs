@@ -6,8 +6,8 @@
 //!                                          Revocations ─────┘ end it before its expiry
 //! ```
 //!
-//! Shards and the HTTP server use the same [`Policy`]. This crate reads no file and no clock. `docs/reference/tokens.md` specifies
-//! the claims.
+//! Shards and the HTTP server use the same [`Policy`]. This crate reads no file and no clock.
+//! `docs/reference/tokens.md` specifies the claims.
 
 #![forbid(unsafe_code)]
 
@@ -37,8 +37,8 @@ pub use rights::{Action, Filters, GROUP_PREFIX, Manage, Rights, RightsError};
 pub use signing::SigningKey;
 pub use users::Users;
 
-/// The first 128 bits of the SHA-256 of `parts`, each with its length. An attacker can't find other parts with the same result, so it
-/// can identify something that is derived from the input of users.
+/// The first 128 bits of the SHA-256 of `parts`, each with its length. An attacker can't find other parts
+/// with the same result, so it can identify something that is derived from the input of users.
 #[must_use]
 pub fn digest(parts: &[&[u8]]) -> u128 {
     let mut context = ring::digest::Context::new(&ring::digest::SHA256);

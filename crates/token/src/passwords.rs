@@ -7,8 +7,9 @@
 //!
 //! Salts and hashes are in Base64.
 //!
-//! Tools that generate the file give each password a new salt every time. A reload must not disconnect those users, so
-//! like mosquitto the node remembers each password that it has accepted, and verifies it against the new hash.
+//! Tools that generate the file give each password a new salt every time. A reload must not disconnect those
+//! users, so like mosquitto the node remembers each password that it has accepted, and verifies it against
+//! the new hash.
 
 use crate::claims::SUBJECT_BYTES_MAX;
 use base64::Engine;
@@ -90,8 +91,8 @@ impl Passwords {
         self.by_user.contains_key(name)
     }
 
-    /// Returns the version of a user's password, if `password` is right. It takes as long as the hash demands, also for
-    /// an unknown user.
+    /// Returns the version of a user's password, if `password` is right. It takes as long as the hash
+    /// demands, also for an unknown user.
     #[must_use]
     pub fn verify(&self, name: &str, password: &[u8]) -> Option<PasswordVersion> {
         let own = self.by_user.get(name);

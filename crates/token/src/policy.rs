@@ -34,7 +34,8 @@ pub struct Policy {
     pub keys: Vec<Key>,
     /// What every client may do, unless its rights come from an access list. `None`: clients need a token.
     pub anonymous: Option<Rights>,
-    /// What every client with a valid token may do, besides what its token says. The filters may have `${sub}`.
+    /// What every client with a valid token may do, besides what its token says. The filters may have
+    /// `${sub}`.
     pub authenticated: Rights,
     /// A client may present credentials that the application's back end checks, see [`Policy::grant`].
     pub asks_backend: bool,
@@ -230,8 +231,8 @@ impl Policy {
         self.keys.iter().filter(move |key| key.algorithm == *alg && is_named(key))
     }
 
-    /// Checks signature and claims at `wall_ms`, in milliseconds since 1970. The caller has to make sure that `revoked` is
-    /// current, and otherwise answers with [`TokenError::NotReady`].
+    /// Checks signature and claims at `wall_ms`, in milliseconds since 1970. The caller has to make sure that
+    /// `revoked` is current, and otherwise answers with [`TokenError::NotReady`].
     ///
     /// # Errors
     /// The token is invalid, expired or revoked, or is for a subscription.
@@ -251,8 +252,9 @@ impl Policy {
         Ok(authorization)
     }
 
-    /// The authorization for claims that need no signature, because they come from the back end. They count as a
-    /// token that was issued at `issued_s`, and that ends at `exp` or after the longest lifetime of a token.
+    /// The authorization for claims that need no signature, because they come from the back end. They count
+    /// as a token that was issued at `issued_s`, and that ends at `exp` or after the longest lifetime of a
+    /// token.
     ///
     /// # Errors
     /// The claims are invalid, expired or revoked.
@@ -282,8 +284,9 @@ impl Policy {
         Ok(authorization)
     }
 
-    /// Whether a client without credentials may connect. A node without keys always has anonymous rights, for its admin server. If
-    /// clients have another way to log in, those rights only count if they include topics.
+    /// Whether a client without credentials may connect. A node without keys always has anonymous rights, for
+    /// its admin server. If clients have another way to log in, those rights only count if they include
+    /// topics.
     #[must_use]
     pub fn admits_anonymous(&self) -> bool {
         let has_logins = self.takes_passwords() || self.accepts_certificates;
@@ -319,7 +322,8 @@ impl Policy {
         Ok(authorization)
     }
 
-    /// Checks the token of a subscription. A removal from all that it is for revokes it, with its rights to other topics.
+    /// Checks the token of a subscription. A removal from all that it is for revokes it, with its rights to
+    /// other topics.
     ///
     /// # Errors
     /// [`TokenError::Removed`].
@@ -439,8 +443,9 @@ impl Policy {
     /// Checks the right to publish or subscribe to a topic or filter, with a token or without one.
     ///
     /// # Errors
-    /// [`ErrorCode::Forbidden`] if the right is missing, and [`ErrorCode::TokenRevoked`] if the user was removed from a topic that
-    /// `text` matches after the token was issued. A removal does not take away what anonymous clients may do.
+    /// [`ErrorCode::Forbidden`] if the right is missing, and [`ErrorCode::TokenRevoked`] if the user was
+    /// removed from a topic that `text` matches after the token was issued. A removal does not take away what
+    /// anonymous clients may do.
     #[inline]
     pub fn check(
         &self,

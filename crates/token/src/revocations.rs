@@ -1,8 +1,9 @@
-//! Revocations: subjects whose tokens up to some time are no longer accepted. They are part of the cluster metadata.
-//! A *removal* is a revocation that applies only to some topics.
+//! Revocations: subjects whose tokens up to some time are no longer accepted. They are part of the cluster
+//! metadata. A *removal* is a revocation that applies only to some topics.
 //!
-//! A revocation is forgotten when its tokens have expired. A longer `lifetime_max` or a clock that is set back would make them valid
-//! again, so the time of the newest forgotten revocation stays, and applies to all subjects.
+//! A revocation is forgotten when its tokens have expired. A longer `lifetime_max` or a clock that is set
+//! back would make them valid again, so the time of the newest forgotten revocation stays, and applies to all
+//! subjects.
 
 mod table;
 
@@ -13,7 +14,8 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 use table::{Entry, Table};
 
-/// The range of the limit for removals, in bytes of the encoded metadata. Revocations of whole subjects have the same limit again.
+/// The range of the limit for removals, in bytes of the encoded metadata. Revocations of whole subjects have
+/// the same limit again.
 pub const REVOCATIONS_BYTES: RangeInclusive<usize> = 2 << 20..=16 << 20;
 
 /// [`Revocations::merge`] may double each of the two.
@@ -37,8 +39,8 @@ pub struct Revocation {
     entry: Entry,
     /// Tokens that were issued before this time have expired.
     forget_before_s: u64,
-    /// The limit for all removals if it is a removal, and otherwise for all revocations of subjects. The nodes of a cluster may have different limits, but all
-    /// have to come to the same result.
+    /// The limit for all removals if it is a removal, and otherwise for all revocations of subjects. The
+    /// nodes of a cluster may have different limits, but all have to come to the same result.
     bytes_max: usize,
 }
 
@@ -58,7 +60,8 @@ impl Revocation {
         Self { entry: Entry { topic, ..self.entry }, ..self }
     }
 
-    /// Lowers the limit that it has to fit into. A value outside of [`REVOCATIONS_BYTES`] counts as the nearest end of that range.
+    /// Lowers the limit that it has to fit into. A value outside of [`REVOCATIONS_BYTES`] counts as the
+    /// nearest end of that range.
     #[must_use]
     pub fn with_limit(self, bytes_max: usize) -> Self {
         Self { bytes_max, ..self }
@@ -70,7 +73,8 @@ impl Revocation {
     }
 }
 
-/// For each subject, the latest `iat` that is revoked. A clone shares most of its memory with the original, also after changes.
+/// For each subject, the latest `iat` that is revoked. A clone shares most of its memory with the original,
+/// also after changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Revocations {
     /// The time of the newest forgotten revocation.
@@ -133,8 +137,9 @@ impl Revocations {
         self.time_of(entry.subject_id).max(of_topic.map(|own| own.at_s)) >= Some(entry.at_s)
     }
 
-    /// The [ids](subject_id) of the subjects that have a later revocation or removal than in `earlier`. An id may appear more than once.
-    /// If this is a changed clone of `earlier`, the work depends only on the changes.
+    /// The [ids](subject_id) of the subjects that have a later revocation or removal than in `earlier`. An id
+    /// may appear more than once. If this is a changed clone of `earlier`, the work depends only on the
+    /// changes.
     pub fn changed_subjects<'a>(&'a self, earlier: &'a Self) -> impl Iterator<Item = u64> + 'a {
         let changed = self.subjects.not_in(&earlier.subjects).chain(self.removals.not_in(&earlier.removals));
         changed.map(|entry| entry.subject_id)
@@ -160,7 +165,8 @@ impl Revocations {
             && table.bytes() + entry.bytes() <= bytes_max + forgotten_bytes
     }
 
-    /// Adds a revocation that [fits](Self::has_capacity_for), and forgets some of those whose tokens have all expired.
+    /// Adds a revocation that [fits](Self::has_capacity_for), and forgets some of those whose tokens have all
+    /// expired.
     pub fn add(&mut self, revocation: &Revocation) {
         self.forget_some(revocation.forget_before_s);
         self.insert(revocation.entry.clone());
@@ -190,8 +196,8 @@ impl Revocations {
         entries.map(|entry| Revocation { entry, forget_before_s: 0, bytes_max: usize::MAX })
     }
 
-    /// Adds the revocations of another table, also beyond [`REVOCATIONS_BYTES`]. Beyond [`MERGED_BYTES_MAX`], which takes several
-    /// merges of full tables, the oldest ones are forgotten.
+    /// Adds the revocations of another table, also beyond [`REVOCATIONS_BYTES`]. Beyond [`MERGED_BYTES_MAX`],
+    /// which takes several merges of full tables, the oldest ones are forgotten.
     pub fn merge(&mut self, other: &Self) {
         self.merge_within(other, MERGED_BYTES_MAX);
     }

@@ -132,7 +132,8 @@ impl FromStr for Rights {
 }
 
 impl Rights {
-    /// Parses the form in the configuration, in which filters may have `${sub}`, which stands for the subject of a token.
+    /// Parses the form in the configuration, in which filters may have `${sub}`, which stands for the subject
+    /// of a token.
     ///
     /// # Errors
     /// A right is unknown, or a filter is invalid.
@@ -191,7 +192,8 @@ impl Filters {
                 return Err(RightsError::TooMany);
             }
             let filter = match subject.filter(|_| filter.contains(SUBJECT)) {
-                // Without escaping, a user who can choose a name such as ">" or "$presence" would choose the rights too.
+                // Without escaping, a user who can choose a name such as ">" or "$presence" would choose the
+                // rights too.
                 Some(subject) => filter.replace(SUBJECT, &topic_segment(subject)),
                 None => filter.to_owned(),
             };
@@ -213,8 +215,9 @@ impl Filters {
         self.text.len()
     }
 
-    /// Whether one of them matches all topics that `wanted`, a topic or filter, matches. Names that begin with `$` stand for other
-    /// powers than reading, such as joining a group, so a wildcard in the first segment does not match them.
+    /// Whether one of them matches all topics that `wanted`, a topic or filter, matches. Names that begin
+    /// with `$` stand for other powers than reading, such as joining a group, so a wildcard in the first
+    /// segment does not match them.
     #[must_use]
     #[inline]
     pub fn allow(&self, wanted: &str) -> bool {

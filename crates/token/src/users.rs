@@ -32,8 +32,8 @@ impl Users {
         Ok(Self { access_list: Some(AccessList::parse(text)?), version, ..self })
     }
 
-    /// Keeps the logins from before a reload valid, for each user whose password is still the same. This may hash
-    /// passwords for a few seconds.
+    /// Keeps the logins from before a reload valid, for each user whose password is still the same. This may
+    /// hash passwords for a few seconds.
     #[must_use]
     pub fn succeeding(mut self, before: &Self) -> Self {
         if let Some((new, old)) = self.passwords.as_mut().zip(before.passwords()) {

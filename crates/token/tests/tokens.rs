@@ -1,4 +1,5 @@
-//! Tokens from signing to their authorization. Keys are made by `openssl`; the tests of `clients/js` sign with Node.js.
+//! Tokens from signing to their authorization. Keys are made by `openssl`; the tests of `clients/js` sign
+//! with Node.js.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 

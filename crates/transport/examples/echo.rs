@@ -1,5 +1,5 @@
-//! WebSocket echo server for conformance suites such as Autobahn's. It has the handshake and the decoder of a node, and
-//! also accepts text and returns whole messages, as those suites expect. It prints its address.
+//! WebSocket echo server for conformance suites such as Autobahn's. It has the handshake and the decoder of a
+//! node, and also accepts text and returns whole messages, as those suites expect. It prints its address.
 
 use multibeam_transport::websocket::{Decoder, Opcode, Upgrade, Violation, encode, encode_close, status};
 use std::io::{self, Read, Write};

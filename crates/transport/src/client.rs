@@ -130,8 +130,8 @@ impl Client {
         self.tls.as_ref().is_some_and(|tls| tls.handshake_kind() == Some(HandshakeKind::Resumed))
     }
 
-    /// Sends bytes of the protocol. `shape` is the mask; one in four values also cuts the message into two fragments, with
-    /// a pong between them.
+    /// Sends bytes of the protocol. `shape` is the mask; one in four values also cuts the message into two
+    /// fragments, with a pong between them.
     pub fn send(&mut self, frames: &[u8], shape: u32) {
         if !self.has_websocket {
             self.send_plain(frames);
@@ -156,7 +156,8 @@ impl Client {
         while tls.wants_write() && tls.write_tls(&mut self.output).is_ok() {}
     }
 
-    /// Sends a close frame and close_notify. Before the handshake is done, the latter would discard what waits for it.
+    /// Sends a close frame and close_notify. Before the handshake is done, the latter would discard what
+    /// waits for it.
     pub fn close(&mut self) {
         if self.has_websocket {
             self.send_plain(&frame(0x88, &[0x03, 0xe8], 7));

@@ -1,4 +1,5 @@
-//! Recognises a request for server-sent events, and decides which web pages may send it. The shard parses the rest, and answers.
+//! Recognises a request for server-sent events, and decides which web pages may send it. The shard parses the
+//! rest, and answers.
 
 use crate::transport::{End, cookie};
 use crate::websocket::{HEADERS_MAX, Origins, REQUEST_BYTES_MAX};
@@ -11,10 +12,12 @@ const PATH: &str = "/v1/subscribe";
 /// A complete request for server-sent events, or the preflight request of CORS for one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EventRequest {
-    /// Its token may come from a cookie. A browser sends cookies for any page, so the origin of the page has to be listed.
+    /// Its token may come from a cookie. A browser sends cookies for any page, so the origin of the page has
+    /// to be listed.
     pub takes_cookie: bool,
-    /// It names no origin, and a host that this node should not have. The name of a web page may have been changed to resolve to a
-    /// loopback address (DNS rebinding), and a browser names no origin in requests to the page's own server.
+    /// It names no origin, and a host that this node should not have. The name of a web page may have been
+    /// changed to resolve to a loopback address (DNS rebinding), and a browser names no origin in requests to
+    /// the page's own server.
     pub needs_token: bool,
     pub refusal: Option<End>,
 }

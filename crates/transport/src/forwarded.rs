@@ -1,16 +1,16 @@
 //! Address of a client behind HTTP proxies, from the headers `X-Forwarded-For` and `Forwarded` (RFC 7239).
 //!
-//! Each proxy appends the address from which it got the request. A client can send these headers too, so they are read from the
-//! right, and only as far as trusted proxies have written them.
+//! Each proxy appends the address from which it got the request. A client can send these headers too, so they
+//! are read from the right, and only as far as trusted proxies have written them.
 
 use crate::Network;
 use std::net::{IpAddr, SocketAddr};
 
-/// The address of the client, from the names and values of the headers of a request. The result only counts if the request comes from
-/// one of the `trusted` networks.
+/// The address of the client, from the names and values of the headers of a request. The result only counts
+/// if the request comes from one of the `trusted` networks.
 ///
-/// It is `None` if the headers name no client, or name different ones: a proxy that sets one of them passes the other on as the client
-/// has sent it.
+/// It is `None` if the headers name no client, or name different ones: a proxy that sets one of them passes
+/// the other on as the client has sent it.
 pub fn forwarded_for<'a>(
     headers: impl Iterator<Item = (&'a str, &'a [u8])>,
     trusted: &[Network],
@@ -37,7 +37,8 @@ pub fn forwarded_for<'a>(
     }
 }
 
-/// The first hop that is not trusted. If there is none, or its address is unknown, it is the last trusted one.
+/// The first hop that is not trusted. If there is none, or its address is unknown, it is the last trusted
+/// one.
 fn client(hops: impl Iterator<Item = Option<IpAddr>>, trusted: &[Network]) -> Option<IpAddr> {
     let mut client = None;
     for hop in hops.map_while(|hop| hop) {
@@ -59,8 +60,8 @@ fn items(list: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
     list.rsplit(is_separator).map(<[u8]>::trim_ascii)
 }
 
-/// The address in an element such as `for=192.0.2.7;proto=https`. Other parameters may repeat text of the client, so an element is
-/// ignored if it could be read in two ways.
+/// The address in an element such as `for=192.0.2.7;proto=https`. Other parameters may repeat text of the
+/// client, so an element is ignored if it could be read in two ways.
 fn address_of_element(element: &[u8]) -> Option<IpAddr> {
     let mut values = items(element, b';').filter_map(|pair| {
         let (name, value) = pair.split_at_checked(4)?;

@@ -7,10 +7,12 @@
 //!                                     └─► WebSocket ──► frames
 //! ```
 //!
-//! After a request for server-sent events, the plain text passes unchanged in both directions, beginning with that request.
+//! After a request for server-sent events, the plain text passes unchanged in both directions, beginning with
+//! that request.
 //!
-//! The event loop calls [`sniff`] with the first bytes of a connection, and keeps a [`Transport`] unless they are plain
-//! native frames. A transport owns no buffer: it decodes in place, and the loop keeps input that is incomplete.
+//! The event loop calls [`sniff`] with the first bytes of a connection, and keeps a [`Transport`] unless they
+//! are plain native frames. A transport owns no buffer: it decodes in place, and the loop keeps input that is
+//! incomplete.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,5 @@
-//! TLS on the side of a server, by the unbuffered interface of rustls: settings, certificate, tickets and records.
+//! TLS on the side of a server, by the unbuffered interface of rustls: settings, certificate, tickets and
+//! records.
 
 mod certificate;
 mod client_certificates;
@@ -55,7 +56,8 @@ pub fn server_config(
     // A client has one connection, and gets a new ticket with each handshake.
     config.send_tls13_tickets = 1;
     match resumption {
-        // rustls does not verify the certificate of a resumed session again, so it could be revoked or expired by then.
+        // rustls does not verify the certificate of a resumed session again, so it could be revoked or
+        // expired by then.
         _ if verifier.is_some() => {
             config.session_storage = Arc::new(NoServerSessionStorage {});
             config.send_tls13_tickets = 0;

@@ -78,8 +78,8 @@ pub struct Output<'a> {
 pub struct Decoded {
     /// Bytes of the protocol at the start of the input.
     pub frames: usize,
-    /// Bytes after the frames that could not be decoded yet, at most [`HELD_BYTES_MAX`]. The next input has to begin with
-    /// them.
+    /// Bytes after the frames that could not be decoded yet, at most [`HELD_BYTES_MAX`]. The next input has
+    /// to begin with them.
     pub held: usize,
     /// TLS records and WebSocket frames that were handled.
     pub pieces: u32,
@@ -93,7 +93,8 @@ pub struct Decoded {
     pub cookie: Option<String>,
     /// The certificate with which the client has just completed its handshake.
     pub certificate: Option<ClientCertificate>,
-    /// The HTTP request comes from a page that is not trusted with the credentials that a browser sends by itself.
+    /// The HTTP request comes from a page that is not trusted with the credentials that a browser sends by
+    /// itself.
     pub is_from_foreign_page: bool,
     /// The client asks for server-sent events. What counts as frames begins with its request.
     pub event_request: Option<EventRequest>,
@@ -116,7 +117,8 @@ impl End {
 }
 
 impl Transport {
-    /// The transport of a connection that begins with anything but [`Kind::Frames`]. For plain MQTT it passes all bytes unchanged.
+    /// The transport of a connection that begins with anything but [`Kind::Frames`]. For plain MQTT it passes
+    /// all bytes unchanged.
     #[must_use]
     pub fn new(kind: Kind, settings: &Settings) -> Self {
         let config = settings.tls.as_ref().filter(|_| kind == Kind::Tls);
@@ -140,7 +142,8 @@ impl Transport {
         Self { requires_tls, ..self }
     }
 
-    /// Set once the input has ended. The session has to be closed with it after it has handled the frames before.
+    /// Set once the input has ended. The session has to be closed with it after it has handled the frames
+    /// before.
     #[must_use]
     pub const fn end(&self) -> Option<CloseCode> {
         self.end
@@ -289,7 +292,8 @@ impl Transport {
                 format!("the request must offer the subprotocol {SUBPROTOCOL} or mqtt"),
             ));
         };
-        // paho-mqtt names the server itself as its origin. A browser always names its user agent, and a page can't prevent that.
+        // paho-mqtt names the server itself as its origin. A browser always names its user agent, and a page
+        // can't prevent that.
         let is_library = subprotocol != SUBPROTOCOL
             && !upgrade.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("user-agent"));
         if let Some(origin) = upgrade.origin.filter(|origin| !is_library && !settings.origins.allow(origin)) {
@@ -330,8 +334,8 @@ impl Transport {
         self.pongs = 0;
     }
 
-    /// Encodes frames of the protocol, which `parts` hold one after the other. They are dropped if the handshake of the
-    /// transport is not done: a session sends only BYE then.
+    /// Encodes frames of the protocol, which `parts` hold one after the other. They are dropped if the
+    /// handshake of the transport is not done: a session sends only BYE then.
     pub fn encode(&mut self, parts: [&[u8]; 2], out: &mut Output<'_>) {
         out.scratch.clear();
         let plain = if self.tls.is_some() { &mut *out.scratch } else { &mut *out.bytes };
@@ -343,8 +347,8 @@ impl Transport {
         self.send_scratch(out);
     }
 
-    /// Encodes `first` so that `following` more bytes of frames can be sent after it without being encoded. Returns false,
-    /// and does nothing, if the transport has to see all bytes.
+    /// Encodes `first` so that `following` more bytes of frames can be sent after it without being encoded.
+    /// Returns false, and does nothing, if the transport has to see all bytes.
     pub fn encode_start(&self, first: &[u8], following: usize, out: &mut Vec<u8>) -> bool {
         let is_plain = self.tls.is_none() && matches!(self.framing, Framing::WebSocket(_));
         if is_plain {
@@ -358,7 +362,8 @@ impl Transport {
     pub fn close(&mut self, code: CloseCode, out: &mut Output<'_>) {
         out.scratch.clear();
         match std::mem::replace(&mut self.framing, Framing::Closed) {
-            // An incomplete request may be that of an `EventSource`, which retries after a lost connection, but not after a status.
+            // An incomplete request may be that of an `EventSource`, which retries after a lost connection,
+            // but not after a status.
             Framing::Upgrading
                 if code == CloseCode::HelloTimeout
                     || matches!(code.class(), CloseClass::Overloaded | CloseClass::Node) => {}
@@ -392,8 +397,8 @@ impl Transport {
     }
 }
 
-/// Length of the frames at the start of early data that do no harm if an attacker has repeated them: HELLO and
-/// SUBSCRIBE. All others wait for the end of the handshake.
+/// Length of the frames at the start of early data that do no harm if an attacker has repeated them: HELLO
+/// and SUBSCRIBE. All others wait for the end of the handshake.
 fn repeatable_frames(early: &[u8]) -> usize {
     let mut end = 0;
     while let Some([magic_0, magic_1, _, frame_type, .., high, low]) =

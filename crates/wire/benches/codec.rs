@@ -1,4 +1,5 @@
-//! Benchmarks of encoding and decoding frames, with fixed and with compact headers. Run them with `just bench-wire`.
+//! Benchmarks of encoding and decoding frames, with fixed and with compact headers. Run them with
+//! `just bench-wire`.
 
 #![allow(clippy::unwrap_used, reason = "a benchmark fails by a panic")]
 

@@ -72,7 +72,8 @@ macro_rules! close_codes {
 close_codes! {
     /// The connection was closed normally.
     Normal = 0 "NORMAL" Normal,
-    /// A frame does not begin with the bytes "MB". Connect with an SDK, and check that this is the client port.
+    /// A frame does not begin with the bytes "MB". Connect with an SDK, and check that this is the client
+    /// port.
     BadMagic = 100 "BAD_MAGIC" Malformed,
     /// The frame type is unknown.
     UnknownType = 101 "UNKNOWN_TYPE" Malformed,
@@ -82,13 +83,14 @@ close_codes! {
     FrameTooLong = 103 "FRAME_TOO_LONG" Malformed,
     /// A compact header sets a reserved bit, or contains a field that must be omitted.
     BadCompactHeader = 104 "BAD_COMPACT_HEADER" Malformed,
-    /// The connection comes from a load balancer but does not begin with a valid PROXY header. Enable the PROXY
-    /// protocol on the load balancer.
+    /// The connection comes from a load balancer but does not begin with a valid PROXY header. Enable the
+    /// PROXY protocol on the load balancer.
     BadProxyHeader = 105 "BAD_PROXY_HEADER" Malformed,
-    /// The TLS handshake failed, or a TLS record is invalid. Check that the client trusts the node's certificate.
+    /// The TLS handshake failed, or a TLS record is invalid. Check that the client trusts the node's
+    /// certificate.
     BadTls = 106 "BAD_TLS" Malformed,
-    /// The HTTP request is neither a WebSocket upgrade with the subprotocol mb.v1 nor a valid request for server-sent
-    /// events.
+    /// The HTTP request is neither a WebSocket upgrade with the subprotocol mb.v1 nor a valid request for
+    /// server-sent events.
     BadUpgrade = 107 "BAD_UPGRADE" Malformed,
     /// A WebSocket frame is invalid, or is a text frame. Send binary frames.
     BadWebSocket = 108 "BAD_WEBSOCKET" Malformed,
@@ -98,7 +100,8 @@ close_codes! {
     BadVersion = 200 "BAD_VERSION" Incompatible,
     /// The unit of the flow-control window must be between 16 B and 32 KiB.
     BadWindowUnit = 201 "BAD_WINDOW_UNIT" Incompatible,
-    /// The other node belongs to a different cluster. Check the addresses and the data directories of both nodes.
+    /// The other node belongs to a different cluster. Check the addresses and the data directories of both
+    /// nodes.
     WrongCluster = 202 "WRONG_CLUSTER" Incompatible,
     /// The other node lacks a feature that this cluster uses. Upgrade that node.
     FeatureMissing = 203 "FEATURE_MISSING" Incompatible,
@@ -106,7 +109,8 @@ close_codes! {
     TlsRequired = 204 "TLS_REQUIRED" Incompatible,
     /// The node has no TLS certificate. Connect without TLS, or configure a certificate on the node.
     TlsUnavailable = 205 "TLS_UNAVAILABLE" Incompatible,
-    /// Web pages of this origin may not connect. An operator can add the origin to the setting websocket.origins.
+    /// Web pages of this origin may not connect. An operator can add the origin to the setting
+    /// websocket.origins.
     OriginRefused = 206 "ORIGIN_REFUSED" Incompatible,
     /// The first frame must be HELLO.
     HelloExpected = 300 "HELLO_EXPECTED" Misbehaved,
@@ -122,15 +126,16 @@ close_codes! {
     WindowExceeded = 305 "WINDOW_EXCEEDED" Misbehaved,
     /// Nothing was received for three heartbeat intervals, so the connection is considered dead.
     HeartbeatTimeout = 306 "HEARTBEAT_TIMEOUT" Misbehaved,
-    /// The client did not acknowledge its messages within ack_timeout_ms. Process them faster, or raise that setting.
+    /// The client did not acknowledge its messages within ack_timeout_ms. Process them faster, or raise that
+    /// setting.
     AckTimeout = 307 "ACK_TIMEOUT" Misbehaved,
     /// A frame was sent in the wrong direction, such as a frame from a client that only nodes may send.
     WrongDirection = 308 "WRONG_DIRECTION" Misbehaved,
-    /// The cluster knows a newer process with the name of the other node. If two nodes have the same name, stop one of
-    /// them.
+    /// The cluster knows a newer process with the name of the other node. If two nodes have the same name,
+    /// stop one of them.
     StaleIncarnation = 309 "STALE_INCARNATION" Misbehaved,
-    /// The client fell too far behind on a topic whose class disconnects slow subscribers. Read faster, or change the
-    /// class.
+    /// The client fell too far behind on a topic whose class disconnects slow subscribers. Read faster, or
+    /// change the class.
     TooSlow = 310 "TOO_SLOW" Misbehaved,
     /// The node has reached its connection limit. Retry later or use another node; an operator can raise
     /// connections_per_shard_max.
@@ -139,26 +144,28 @@ close_codes! {
     HandshakesMax = 402 "HANDSHAKES_MAX" Overloaded,
     /// Clients are connecting faster than admissions_per_second allows. Retry later.
     Surge = 403 "SURGE" Overloaded,
-    /// The node's memory for clients (users_bytes_max) is nearly full, so the users that use most are refused. Use
-    /// fewer connections, subscriptions or groups.
+    /// The node's memory for clients (users_bytes_max) is nearly full, so the users that use most are
+    /// refused. Use fewer connections, subscriptions or groups.
     UsersBytesMax = 404 "USERS_BYTES_MAX" Overloaded,
-    /// The user has reached limits.connections or limits.bytes in its token. Close other connections, or issue a token
-    /// with higher limits.
+    /// The user has reached limits.connections or limits.bytes in its token. Close other connections, or
+    /// issue a token with higher limits.
     TokenLimit = 405 "TOKEN_LIMIT" Overloaded,
     /// The node is shutting down.
     Shutdown = 500 "SHUTDOWN" Node,
-    /// The topic classes changed, and subscribed topics moved to other partitions. Reconnect and subscribe again.
+    /// The topic classes changed, and subscribed topics moved to other partitions. Reconnect and subscribe
+    /// again.
     TopicsMoved = 501 "TOPICS_MOVED" Node,
     /// The client lost the right to one of its subscriptions. Reconnect and resume the others.
     RightsReduced = 502 "RIGHTS_REDUCED" Node,
     /// The node cannot reach all other nodes of its cluster. Connect to another node.
     Excluded = 503 "EXCLUDED" Node,
-    /// The node is starting or cut off from its cluster, so it cannot check whether tokens are revoked. Retry with the
-    /// same token.
+    /// The node is starting or cut off from its cluster, so it cannot check whether tokens are revoked. Retry
+    /// with the same token.
     NotReady = 504 "NOT_READY" Node,
     /// Another connection has taken over the MQTT session. Give each client its own client id.
     TakenOver = 505 "TAKEN_OVER" Node,
-    /// A request of an MQTT client failed, and MQTT has no other way to tell the client. The node's log has the details.
+    /// A request of an MQTT client failed, and MQTT has no other way to tell the client. The node's log has
+    /// the details.
     RequestFailed = 506 "REQUEST_FAILED" Node,
     /// The node accepts only clients with a token. Connect with a token.
     TokenMissing = 600 "TOKEN_MISSING" Token,

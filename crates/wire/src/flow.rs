@@ -24,8 +24,8 @@ pub fn in_order(last: Seq, header: &Header) -> Result<(), Misbehaved> {
     }
 }
 
-/// Number of frames that the cumulative acknowledgement in a header covers beyond the previous one, `acked`. `sent`
-/// is the last frame sent.
+/// Number of frames that the cumulative acknowledgement in a header covers beyond the previous one, `acked`.
+/// `sent` is the last frame sent.
 ///
 /// # Errors
 /// [`Misbehaved::AckInvalid`] if it goes backwards or beyond `sent`.
@@ -42,8 +42,8 @@ pub fn newly_acked(acked: Seq, header: &Header, sent: Seq) -> Result<u32, Misbeh
 }
 
 /// What a DATA frame counts against the window of its receiver: its length with the fixed header, whatever
-/// header it is sent with. So small messages are limited too, and no count of messages is needed. Other frames
-/// count nothing.
+/// header it is sent with. So small messages are limited too, and no count of messages is needed. Other
+/// frames count nothing.
 #[must_use]
 pub const fn credit(payload_bytes: u32) -> u32 {
     HEADER_BYTES as u32 + payload_bytes

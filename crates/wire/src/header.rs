@@ -38,8 +38,8 @@ macro_rules! frame_types {
                 match self { $(Self::$name => $sequenced,)* }
             }
 
-            /// Whether frames of this type may have a compact header. Frames of the handshake, BYE and the types from 16 on
-            /// always have a fixed one.
+            /// Whether frames of this type may have a compact header. Frames of the handshake, BYE and the
+            /// types from 16 on always have a fixed one.
             #[must_use]
             pub const fn has_compact_form(self) -> bool {
                 match self { $(Self::$name => $compact,)* }

@@ -1,9 +1,9 @@
 //! Codec of the Multibeam protocol: bytes ⇄ frames.
 //!
-//! Owns the header, the payload of each frame type, limits, close codes, error codes and the ids on the
-//! wire. Node, client, simulator and fuzzer all use it; [`link`] has the frames between nodes, and [`mqtt`] the packets of MQTT. It does no
-//! I/O and reads no clock. Decoding never allocates: a decoded frame borrows from the input. Encoding only
-//! allocates when the caller's vector has to grow.
+//! Owns the header, the payload of each frame type, limits, close codes, error codes and the ids on the wire.
+//! Node, client, simulator and fuzzer all use it; [`link`] has the frames between nodes, and [`mqtt`] the
+//! packets of MQTT. It does no I/O and reads no clock. Decoding never allocates: a decoded frame borrows from
+//! the input. Encoding only allocates when the caller's vector has to grow.
 //!
 //! ```text
 //!  0        2     3     4          8          12       14       16

@@ -3,14 +3,15 @@
 /// Payload of a frame in bytes: the range of the 16-bit length field.
 pub const PAYLOAD_BYTES_MAX: usize = 65_535;
 
-/// Body and headers together in one DATA frame, in bytes. Leaves space in the frame for the longest topic name and all fields before
-/// the body. A longer body is sent in BODY frames.
+/// Body and headers together in one DATA frame, in bytes. Leaves space in the frame for the longest topic
+/// name and all fields before the body. A longer body is sent in BODY frames.
 pub const BODY_BYTES_MAX: usize = 65_024;
 
 /// Body of a message in bytes. A node has a lower limit for publishes unless it is configured otherwise.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
-/// The length of the pieces into which the nodes and the SDKs cut a large body. Each shows the other side that a slow connection is alive.
+/// The length of the pieces into which the nodes and the SDKs cut a large body. Each shows the other side
+/// that a slow connection is alive.
 pub const PIECE_BYTES: usize = 16 << 10;
 
 /// Encoded headers of a message in bytes: names and values, each with one or two bytes for its length.
@@ -25,7 +26,8 @@ pub const HEADER_NAME_BYTES_MAX: usize = 64;
 /// Sender of a message in bytes, which is the subject of a token.
 pub const SENDER_BYTES_MAX: usize = 128;
 
-/// Time to live of a message in milliseconds. It is the longest expiry interval of MQTT, which is about 136 years.
+/// Time to live of a message in milliseconds. It is the longest expiry interval of MQTT, which is about 136
+/// years.
 pub const TTL_MS_MAX: u64 = u32::MAX as u64 * 1000;
 
 /// Messages of one partition that a subscription can begin with by [`crate::Replay::Recent`].
@@ -37,7 +39,8 @@ pub const TOPIC_BYTES_MAX: usize = 255;
 /// Segments of a topic name (`a.b.c` has three). Bounds the cost of matching a filter.
 pub const TOPIC_SEGMENTS_MAX: usize = 16;
 
-/// Keys of one publish. Each takes a producer sequence number, so four such publishes fill the deduplication window.
+/// Keys of one publish. Each takes a producer sequence number, so four such publishes fill the deduplication
+/// window.
 pub const KEYS_MAX: usize = 64;
 
 /// Key in bytes. The maximum number of longest keys leaves four fifths of a payload for the body.
@@ -46,7 +49,8 @@ pub const KEY_BYTES_MAX: usize = LISTED_TEXT_BYTES_MAX;
 /// Bytes of the name of a consumer group.
 pub const GROUP_BYTES_MAX: usize = 64;
 
-/// Partitions of a cluster, and so of one filter. Each has a part in the subscription, and a position in its cursor.
+/// Partitions of a cluster, and so of one filter. Each has a part in the subscription, and a position in its
+/// cursor.
 pub const PARTITIONS_MAX: usize = 16_384;
 
 /// Parts or cursors in one frame. A filter with more partitions takes several frames.
@@ -108,8 +112,8 @@ pub const LINK_PART_BYTES_MAX: usize = 65_024;
 /// Longest idempotency key of a publish.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
 
-/// Longest encoding of the fields before the body of a publish without keys of either kind: flags, number, topic with its
-/// length, generation, time to live, length of the headers.
+/// Longest encoding of the fields before the body of a publish without keys of either kind: flags, number,
+/// topic with its length, generation, time to live, length of the headers.
 const PUBLISH_OVERHEAD_MAX: usize = 1 + 10 + 2 + TOPIC_BYTES_MAX + 10 + 5 + 2;
 
 /// Longest encoding of keys: count, then each key with its length.
@@ -140,8 +144,8 @@ const _: () = assert!(5 + 1 + KEYS_MAX * KEY_RESULT_BYTES_MAX <= PAYLOAD_BYTES_M
 const PART_BYTES_MAX: usize = 5 + 5 + 1 + 20 + 20 + 10;
 const _: () = assert!(5 + 2 + PARTS_MAX * PART_BYTES_MAX <= PAYLOAD_BYTES_MAX);
 
-/// Longest SUBSCRIBE: subscription, topic with its length, start with its replay, count, cursors of partition, position
-/// and end of the replay.
+/// Longest SUBSCRIBE: subscription, topic with its length, start with its replay, count, cursors of
+/// partition, position and end of the replay.
 const SUBSCRIBE_MAX: usize = 5 + 2 + TOPIC_BYTES_MAX + 12 + 2 + PARTS_MAX * (5 + 20 + 10);
 const _: () = assert!(SUBSCRIBE_MAX <= PAYLOAD_BYTES_MAX);
 
@@ -149,7 +153,8 @@ const _: () = assert!(SUBSCRIBE_MAX <= PAYLOAD_BYTES_MAX);
 const HELLO_MAX: usize = 10 + 10 + 16 + 1 + AGENT_BYTES_MAX + 1 + 20 + 2 + TOKEN_BYTES_MAX;
 const _: () = assert!(HELLO_MAX <= HELLO_BYTES_MAX);
 
-/// Longest WELCOME: features, unit, interval, generation, session, requests, flags, addresses, user with its length.
+/// Longest WELCOME: features, unit, interval, generation, session, requests, flags, addresses, user with its
+/// length.
 const WELCOME_MAX: usize =
     10 + 1 + 5 + 10 + 10 + 5 + 1 + 1 + ADDRESSES_MAX * (2 + ADDRESS_BYTES_MAX) + 2 + SENDER_BYTES_MAX;
 const _: () = assert!(WELCOME_MAX <= PAYLOAD_BYTES_MAX);
@@ -169,8 +174,8 @@ pub const ZONE_BYTES_MAX: usize = 63;
 /// Longest name of a cluster.
 pub const CLUSTER_NAME_BYTES_MAX: usize = 63;
 
-/// Longest LINK_HELLO: feature level, cluster, disk id, node, incarnation, epoch, purpose, two addresses, weight, zone,
-/// store id, cluster name.
+/// Longest LINK_HELLO: feature level, cluster, disk id, node, incarnation, epoch, purpose, two addresses,
+/// weight, zone, store id, cluster name.
 const LINK_HELLO_MAX: usize = 3
     + 16
     + 8
@@ -188,5 +193,6 @@ const LINK_HELLO_MAX: usize = 3
 const _: () = assert!(LINK_HELLO_MAX <= LINK_HELLO_BYTES_MAX);
 const _: () = assert!(LINK_PART_BYTES_MAX + 5 * 10 <= PAYLOAD_BYTES_MAX);
 
-/// In the number of a partition, the bits from this one up to the class are 0. For a member of a group they have the lane.
+/// In the number of a partition, the bits from this one up to the class are 0. For a member of a group they
+/// have the lane.
 pub const LANE_SHIFT: u32 = 10;

@@ -104,8 +104,8 @@ pub enum LinkPayload<'a> {
     Request(Request<'a>),
     Response(Response<'a>),
     State(State<'a>),
-    /// How often the sender has written votes, log entries or fencing votes to its disk. The number never falls, unless the
-    /// disk goes back to an earlier state.
+    /// How often the sender has written votes, log entries or fencing votes to its disk. The number never
+    /// falls, unless the disk goes back to an earlier state.
     DiskWrites(u64),
 }
 

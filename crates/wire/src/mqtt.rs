@@ -1,7 +1,8 @@
 //! Codec of MQTT 3.1, 3.1.1 and 5.0, for both directions. A decoded packet borrows from its input.
 //!
-//! The sources are the OASIS standards *MQTT Version 3.1.1* and *MQTT Version 5.0*. A name such as MQTT-3.1.2-3 refers to a normative
-//! statement of the latter. The decoder checks all rules that concern a single packet.
+//! The sources are the OASIS standards *MQTT Version 3.1.1* and *MQTT Version 5.0*. A name such as
+//! MQTT-3.1.2-3 refers to a normative statement of the latter. The decoder checks all rules that concern a
+//! single packet.
 //!
 //! ```text
 //!  type and flags, 1 byte │ remaining length, 1 to 4 bytes │ variable header │ properties (5.0 only) │ payload
@@ -18,8 +19,9 @@ pub use properties::{Properties, Property, Value};
 
 use reader::Reader;
 
-/// Whether a stream with this first byte is treated as MQTT, unless it is TLS. Native frames and HTTP begin with a capital letter, and
-/// CONNECT does not. A client that begins with another packet is closed without an answer (MQTT-3.1.0-1).
+/// Whether a stream with this first byte is treated as MQTT, unless it is TLS. Native frames and HTTP begin
+/// with a capital letter, and CONNECT does not. A client that begins with another packet is closed without an
+/// answer (MQTT-3.1.0-1).
 #[must_use]
 pub const fn is_first_byte(byte: u8) -> bool {
     !byte.is_ascii_uppercase()
@@ -128,7 +130,8 @@ pub enum Packet<'a> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Connect<'a> {
     pub version: Version,
-    /// The client is another broker. This is an extension of MQTT 3 by mosquitto, which sets the highest bit of the protocol level.
+    /// The client is another broker. This is an extension of MQTT 3 by mosquitto, which sets the highest bit
+    /// of the protocol level.
     pub is_bridge: bool,
     /// Clean Start in MQTT 5.0, and Clean Session in MQTT 3.
     pub is_clean: bool,
@@ -209,7 +212,8 @@ impl Options {
         self.0 & 8 != 0
     }
 
-    /// Whether the subscription begins with the retained messages. `is_new` is false if it replaces one with the same filter.
+    /// Whether the subscription begins with the retained messages. `is_new` is false if it replaces one with
+    /// the same filter.
     #[must_use]
     pub const fn wants_retained(self, is_new: bool) -> bool {
         self.0 >> 4 == 0 || (self.0 >> 4 == 1 && is_new)
@@ -260,7 +264,8 @@ impl Violation {
         Self { reason: reason::MALFORMED_PACKET, detail }
     }
 
-    /// The same violation, in the payload of a CONNECT. A node closes such a connection without a CONNACK (MQTT-3.1.4-1).
+    /// The same violation, in the payload of a CONNECT. A node closes such a connection without a CONNACK
+    /// (MQTT-3.1.4-1).
     #[must_use]
     pub const fn unanswered(self) -> Self {
         Self { reason: reason::UNSPECIFIED_ERROR, ..self }

@@ -1,7 +1,8 @@
 //! [`Page`]: assembles a page of history from what a temporary subscription delivers. The HTTP API and the Rust SDK both use it.
 //!
-//! Each partition delivers its messages oldest first, and the partitions arrive in any order. The page keeps the oldest or the newest
-//! messages by time, and drops the others as they arrive, so it never holds more than its limits.
+//! Each partition delivers its messages oldest first, and the partitions arrive in any order. The page keeps
+//! the oldest or the newest messages by time, and drops the others as they arrive, so it never holds more
+//! than its limits.
 
 use crate::limits::RECENT_MAX;
 use crate::{GapReason, Generation, PartitionId, Position};
@@ -34,7 +35,8 @@ pub struct Source {
     pub partition: PartitionId,
     /// The position after which the subscription has started.
     pub from: Position,
-    /// The last position that belongs to the page. Without a bound, it is the head of the partition at the start.
+    /// The last position that belongs to the page. Without a bound, it is the head of the partition at the
+    /// start.
     pub end: Position,
     /// The generation of the partition at the start.
     pub generation: Generation,
@@ -47,12 +49,13 @@ impl Source {
         Self { partition, from, end: head.max(from), generation: head.generation }
     }
 
-    /// Lets the range end at the position of a cursor. A partition that the cursor does not have was added later, so it has no older
-    /// messages.
+    /// Lets the range end at the position of a cursor. A partition that the cursor does not have was added
+    /// later, so it has no older messages.
     #[must_use]
     pub fn up_to(self, bound: Option<Position>) -> Self {
         let bound = bound.unwrap_or(self.from);
-        // The head of a lagging node may be before the bound. The subscription gets the rest when that node has caught up.
+        // The head of a lagging node may be before the bound. The subscription gets the rest when that node
+        // has caught up.
         let end = if bound.generation == self.end.generation { bound } else { bound.min(self.end) };
         Self { end, ..self }
     }
@@ -96,7 +99,8 @@ pub enum Item<M, R> {
     Gap(Gap<R>),
 }
 
-/// A page that is being read. Its messages have the type `M` and times of type `T`, and its gaps have reasons of type `R`.
+/// A page that is being read. Its messages have the type `M` and times of type `T`, and its gaps have reasons
+/// of type `R`.
 #[derive(Debug)]
 pub struct Page<T, M, R> {
     direction: Direction,
@@ -104,7 +108,8 @@ pub struct Page<T, M, R> {
     partitions: BTreeMap<PartitionId, Partition<T, M, R>>,
     /// Partitions that have not reached their end.
     reading: BTreeSet<PartitionId>,
-    /// Time, partition and position of the messages in `partitions`, which is the order of the page, and their sizes.
+    /// Time, partition and position of the messages in `partitions`, which is the order of the page, and
+    /// their sizes.
     messages: BTreeMap<(T, PartitionId, Position), usize>,
     bytes: usize,
     has_dropped: bool,
@@ -180,7 +185,8 @@ impl<T: Copy + Ord, M, R: Reason> Page<T, M, R> {
     pub fn add_gap(&mut self, partition: PartitionId, gap: Gap<R>) {
         let is_forwards = self.direction == Direction::Forwards;
         let Some(Partition { end, items }) = self.reach(partition, gap.to) else { return };
-        // The partition has begun a new generation since the page began. The page goes on to its start, so that there is only one gap.
+        // The partition has begun a new generation since the page began. The page goes on to its start, so
+        // that there is only one gap.
         if gap.to.generation > end.generation && is_forwards {
             *end = gap.to;
         }
@@ -199,7 +205,8 @@ impl<T: Copy + Ord, M, R: Reason> Page<T, M, R> {
         }
     }
 
-    /// Adds a message if it belongs to the page. Only then is `make` called, which returns the message and its size in bytes.
+    /// Adds a message if it belongs to the page. Only then is `make` called, which returns the message and
+    /// its size in bytes.
     pub fn add_message(
         &mut self,
         partition: PartitionId,

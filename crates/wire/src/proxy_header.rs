@@ -8,8 +8,8 @@
 //!  └────────────────┴─────────┴────────┴────────┴──────────────────────┴────────
 //! ```
 //!
-//! It precedes the first frame of a connection; its length counts what follows the length. The specification is
-//! `doc/proxy-protocol.txt` of HAProxy.
+//! It precedes the first frame of a connection; its length counts what follows the length. The specification
+//! is `doc/proxy-protocol.txt` of HAProxy.
 
 use crate::decoder::Step;
 use crate::rejection::Malformed;
@@ -21,12 +21,13 @@ const SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 /// Length of the part that all headers have.
 const FIXED_BYTES: usize = 16;
 
-/// Longest header. Addresses take up to 216 bytes. The rest is for other fields, such as the certificate of the
-/// client, which some load balancers pass on.
+/// Longest header. Addresses take up to 216 bytes. The rest is for other fields, such as the certificate of
+/// the client, which some load balancers pass on.
 pub const PROXY_HEADER_BYTES_MAX: usize = 4096;
 
-/// Decodes the header at the start of `input`: the address of the client, and the length of the header. There is no
-/// address if the load balancer is itself the client, as in a health check, or does not know the address.
+/// Decodes the header at the start of `input`: the address of the client, and the length of the header. There
+/// is no address if the load balancer is itself the client, as in a health check, or does not know the
+/// address.
 ///
 /// # Errors
 /// [`Malformed::ProxyHeader`], as soon as no continuation of `input` is valid.

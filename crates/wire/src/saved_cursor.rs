@@ -12,7 +12,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
-/// The digits of the short form. Each has five bits of a number, lowest first, and one bit that says whether more follow.
+/// The digits of the short form. Each has five bits of a number, lowest first, and one bit that says whether
+/// more follow.
 const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
 
 /// Identifies a partition of the cluster: topic class in the upper 16 bits, partition number within the class
@@ -112,10 +113,12 @@ impl FromStr for SavedCursor {
     }
 }
 
-/// Writes the cursor of a filter in its short form, one partition after the other. Most partitions take 1 to 6 bytes.
+/// Writes the cursor of a filter in its short form, one partition after the other. Most partitions take 1 to
+/// 6 bytes.
 ///
-/// After `~`, each partition has a number: twice its offset, plus one if two more numbers follow. These say how far its partition is
-/// from the one after the previous entry, and its generation from that of the previous entry. Both are zigzag-encoded.
+/// After `~`, each partition has a number: twice its offset, plus one if two more numbers follow. These say
+/// how far its partition is from the one after the previous entry, and its generation from that of the
+/// previous entry. Both are zigzag-encoded.
 #[derive(Debug, Default)]
 pub struct ShortCursor {
     /// What the next entry has, unless it says otherwise.

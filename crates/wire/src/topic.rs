@@ -96,10 +96,12 @@ pub const PRESENCE_PREFIX: &str = "$presence.";
 /// With this last segment, the value has the number of those users and a few of them.
 pub const PRESENCE_SUMMARY_SUFFIX: &str = ".summary";
 
-/// Turns any text, such as an e-mail address, into one segment of a topic name. Different texts give different segments.
+/// Turns any text, such as an e-mail address, into one segment of a topic name. Different texts give
+/// different segments.
 ///
-/// Dots, wildcards, white space, control characters, `~` and a leading `$` are replaced by `~` and two uppercase hexadecimal digits
-/// for each of their bytes in UTF-8: `ann@example.org` becomes `ann@example~2Eorg`. This is what `${sub}` stands for in a token.
+/// Dots, wildcards, white space, control characters, `~` and a leading `$` are replaced by `~` and two
+/// uppercase hexadecimal digits for each of their bytes in UTF-8: `ann@example.org` becomes
+/// `ann@example~2Eorg`. This is what `${sub}` stands for in a token.
 #[must_use]
 pub fn topic_segment(text: &str) -> String {
     segment_chars(text).collect()
@@ -167,8 +169,9 @@ impl TopicFilter {
         text.contains(['*', '>'])
     }
 
-    /// Whether a subscription to `filter` gets the messages of `topic`. This is [`TopicFilter::matches`], except that a wildcard in the
-    /// first segment does not select the topics that begin with `$`, such as those for presence.
+    /// Whether a subscription to `filter` gets the messages of `topic`. This is [`TopicFilter::matches`],
+    /// except that a wildcard in the first segment does not select the topics that begin with `$`, such as
+    /// those for presence.
     #[must_use]
     pub fn selects(filter: &str, topic: &str) -> bool {
         Self::matches(filter, topic) && !(topic.starts_with('$') && filter.starts_with(['*', '>']))

@@ -1,4 +1,5 @@
-//! Compares the tables of `docs/reference/protocol.md` and `docs/internals/links.md` with the code, and decodes their examples.
+//! Compares the tables of `docs/reference/protocol.md` and `docs/internals/links.md` with the code, and
+//! decodes their examples.
 
 use crate::drawn;
 use crate::notation::{Reader, hex, parse_hex};

@@ -192,7 +192,8 @@ fn every_rejection_has_a_golden() {
     let goldens = goldens();
     let rejections = goldens.iter().filter_map(|golden| golden.expected.strip_prefix("! "));
     let found: BTreeSet<_> = rejections.map(|rejection| rejection.split(' ').next().unwrap()).collect();
-    // These depend on time or on the state of a session, not on bytes alone, or concern what precedes or carries the frames.
+    // These depend on time or on the state of a session, not on bytes alone, or concern what precedes or
+    // carries the frames.
     let of_no_frame = [
         CloseCode::BadProxyHeader,
         CloseCode::BadTls,

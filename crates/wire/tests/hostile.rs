@@ -638,7 +638,8 @@ fn lists_of_maximum_length_are_accepted() {
             ToNode,
             [&b"\x01\x01*\x06\x02\xe8\x07"[..], &ascending_partitions(256, b"", b"\x01\x05\x09")].concat(),
         ),
-        // The rules for headers are checked later, so that the node can refuse the publish and keep the session.
+        // The rules for headers are checked later, so that the node can refuse the publish and keep the
+        // session.
         (FrameType::Data, ToNode, [&b"\x08\x01\x01a\x80\x20"[..], &[0; 4096]].concat()),
         (
             FrameType::Subscribed,

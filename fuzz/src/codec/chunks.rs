@@ -96,7 +96,8 @@ pub(super) fn check_proxy_header(stream: &[u8]) {
             Ok(Step::Partial(needed)) => {
                 assert!(cut < needed, "{needed} bytes after {cut}");
                 assert!(needed <= PROXY_HEADER_BYTES_MAX, "{needed} bytes after {cut}");
-                // A valid header is complete with the bytes asked for. An invalid one may be rejected earlier.
+                // A valid header is complete with the bytes asked for. An invalid one may be rejected
+                // earlier.
                 cut = if whole.is_ok() { needed } else { cut + 1 };
             }
             decided => return assert_eq!(decided, whole, "of {cut} bytes"),

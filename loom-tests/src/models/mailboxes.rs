@@ -48,8 +48,8 @@ pub(crate) fn wake_of_consumer() {
     drop(sending.join().expect("sender"));
 }
 
-/// One item from each of two senders. One may publish in a slot after one that the other has claimed but not written, and
-/// ring without effect. Then the other rings.
+/// One item from each of two senders. One may publish in a slot after one that the other has claimed but not
+/// written, and ring without effect. Then the other rings.
 pub(crate) fn wake_by_two() {
     let [a, b, mut receiver] = participants(1);
     let send = |mut sender: Mailbox| {
@@ -88,8 +88,8 @@ pub(crate) fn grant_of_capacity() {
     assert_eq!(receiver.pop(), Some((0, 2)));
 }
 
-/// The same twice in a row: the release that gave free capacity for the second item may answer the request for the
-/// third. That must not be reported as a grant.
+/// The same twice in a row: the release that gave free capacity for the second item may answer the request
+/// for the third. That must not be reported as a grant.
 pub(crate) fn grant_answered_late() {
     let [mut sender, mut receiver] = participants(1);
     sender.push(1, Lane::Command, 1);

@@ -115,7 +115,8 @@ pub(crate) fn range_in_parts() {
     expect_rest(&mut consumer, seen, [&[1, 2, 3, 4][..2 + pushed], &[1, 2]]);
 }
 
-/// A batch with both lanes is claimed at once and published as two ranges. Each lane gets its own free capacity back.
+/// A batch with both lanes is claimed at once and published as two ranges. Each lane gets its own free
+/// capacity back.
 pub(crate) fn lanes_of_a_batch() {
     let quota = Quota { commands: 1, replies: 1 };
     let (mut a, mut b, mut consumer) = two_producers([quota, quota]);

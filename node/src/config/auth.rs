@@ -35,7 +35,8 @@ pub struct Auth {
     /// The back end that checks passwords and cookies.
     pub backend: Option<Backend>,
     pub user_files: UserFiles,
-    /// Programs that embed a node may set keys and users here. The files add to the keys, and replace the users.
+    /// Programs that embed a node may set keys and users here. The files add to the keys, and replace the
+    /// users.
     pub policy: Policy,
 }
 
@@ -116,8 +117,8 @@ impl Auth {
             .map_or(Ok(()), |api| Err(ConfigError::ApiOpen(api)))
     }
 
-    /// The policy with the present keys and users. It blocks on the file system, and on the network if the keys of the
-    /// identity provider are not cached yet.
+    /// The policy with the present keys and users. It blocks on the file system, and on the network if the
+    /// keys of the identity provider are not cached yet.
     ///
     /// # Errors
     /// Names the unusable file, the reason and the remedy.
@@ -266,8 +267,8 @@ impl AuthFile {
     }
 }
 
-/// Completes the rights of anonymous clients once all settings are known. Without keys there are no tokens, so the
-/// admin server is open to every caller and must be on a loopback address.
+/// Completes the rights of anonymous clients once all settings are known. Without keys there are no tokens,
+/// so the admin server is open to every caller and must be on a loopback address.
 pub(super) fn complete(config: &mut NodeConfig) -> Result<(), ConfigError> {
     if config.auth.has_keys() {
         config.auth.check_api_address(config.api)?;

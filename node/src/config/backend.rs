@@ -79,7 +79,8 @@ impl Backend {
         expires_s.is_some_and(|expires_s| expires_s > issued_s + (Self::CALL_MAX + self.cache).as_secs())
     }
 
-    /// Interprets the status and the body of the response to a request that was sent at `issued_s`, in seconds since 1970.
+    /// Interprets the status and the body of the response to a request that was sent at `issued_s`, in
+    /// seconds since 1970.
     pub(crate) fn result(answer: Result<BackendResponse, BackendError>, issued_s: u64) -> LoginResult {
         match answer {
             Ok(BackendResponse { status: 200, body }) => {

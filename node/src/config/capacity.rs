@@ -1,4 +1,5 @@
-//! How a node divides its memory: the figures of `docs/internals/memory.md`, for the default sizes and for `multibeam doctor`.
+//! How a node divides its memory: the figures of `docs/internals/memory.md`, for the default sizes and for
+//! `multibeam doctor`.
 
 use crate::config::{LimitsFile, NodeConfig};
 use multibeam_proto::collections::Budget;
@@ -25,13 +26,15 @@ const OWN_TOPIC_BYTES: usize = 176;
 /// What the ledger charges for the system subscription, and for one to a topic with another home shard.
 const SUBSCRIPTIONS_BYTES: usize = 704;
 
-/// Memory of node and kernel for an idle WebSocket connection without its topics, with TLS if the node accepts that.
+/// Memory of node and kernel for an idle WebSocket connection without its topics, with TLS if the node
+/// accepts that.
 pub(super) fn bare_connection_bytes(config: &NodeConfig) -> usize {
     let tls = if config.tls.is_some() { TLS_BYTES } else { 0 };
     BUDGET_BYTES - OWN_TOPIC_BYTES + KERNEL_BYTES + size_of::<Option<Transport>>() + tls
 }
 
-/// What the ledger charges for such a connection with a topic of its own, and with a token if the node accepts tokens.
+/// What the ledger charges for such a connection with a topic of its own, and with a token if the node
+/// accepts tokens.
 #[must_use]
 pub fn connection_bytes(config: &NodeConfig) -> usize {
     let token = if config.auth.has_keys() { TOKEN_BYTES } else { 0 };
@@ -49,15 +52,18 @@ pub const SIZED_KEYS: [&str; 7] = [
     "http_connections_max",
 ];
 
-/// Divisors of the memory: the system gets a sixteenth, and so on. The buffers of sockets are charged to users.
+/// Divisors of the memory: the system gets a sixteenth, and so on. The buffers of sockets are charged to
+/// users.
 const SYSTEM_PART: usize = 16;
 const MESSAGES_PART: usize = 8;
 const TOPICS_PART: usize = 16;
 const DEDUP_PART: usize = 64;
-/// Each node stores the sessions and the retained states of all devices, and not only of those that are connected to it.
+/// Each node stores the sessions and the retained states of all devices, and not only of those that are
+/// connected to it.
 const VALUES_PART: usize = 16;
 
-/// A node with less memory than this gives last values half of their part, because its fixed costs leave little for connections.
+/// A node with less memory than this gives last values half of their part, because its fixed costs leave
+/// little for connections.
 const SMALL_MEMORY_BYTES: usize = 1 << 30;
 
 /// The heads of topics on disk get this part of `topics_bytes_max`. Further ones are read from the disk.
@@ -86,7 +92,8 @@ pub(crate) const API_BYTES: RangeInclusive<usize> = 16 << 20..=128 << 20;
 /// A budget is never smaller, because it has to hold the largest request with its response.
 const API_BYTES_LEAST: usize = 4 << 20;
 
-/// A budget holds this many of the longest messages. A request may take three times its message, and one caller gets only a part.
+/// A budget holds this many of the longest messages. A request may take three times its message, and one
+/// caller gets only a part.
 const API_MESSAGES_MIN: usize = 8;
 
 /// The store gets this part of the memory for messages, and at least so many bytes.
@@ -99,7 +106,8 @@ const PROCESS_BYTES: usize = 32 << 20;
 /// Buffers, ring and stack samples of a shard.
 const SHARD_BYTES: usize = 8 << 20;
 
-/// The slots in the ring of a thread. All threads divide them, so that the memory does not grow with the square of their number.
+/// The slots in the ring of a thread. All threads divide them, so that the memory does not grow with the
+/// square of their number.
 const RING_SLOTS: usize = 8192;
 
 /// The commands of one sender in a ring, and again its replies. A smaller quota would not hold one batch.
@@ -108,13 +116,16 @@ const RING_QUOTA: RangeInclusive<usize> = multibeam_rings::mailbox::FLUSH_ITEMS_
 /// The removals from topics get this part of the memory in their encoded form, and take about twice as much.
 const REVOCATIONS_PART: usize = 256;
 
-/// Memory for each shard beyond the second, so that a small container on a large host does not spend it on shards.
+/// Memory for each shard beyond the second, so that a small container on a large host does not spend it on
+/// shards.
 const MEMORY_PER_SHARD_MIN: usize = 256 << 20;
 
-/// A shard accepts this many clients even if the other settings leave no memory for them; `doctor` warns of that.
+/// A shard accepts this many clients even if the other settings leave no memory for them; `doctor` warns of
+/// that.
 const CONNECTIONS_PER_SHARD_MIN: usize = 1024;
 
-/// The memory that is not available for connections when a node with `memory_bytes` reaches all its other limits.
+/// The memory that is not available for connections when a node with `memory_bytes` reaches all its other
+/// limits.
 #[must_use]
 pub fn reserved_bytes(config: &NodeConfig, memory_bytes: usize) -> usize {
     let other = other_bytes(config, memory_bytes);
@@ -155,7 +166,8 @@ pub fn ceilings(config: &NodeConfig) -> Ceilings {
     }
 }
 
-/// The memory for API requests and responses in progress. Callers with and without a token each have that much.
+/// The memory for API requests and responses in progress. Callers with and without a token each have that
+/// much.
 pub(crate) fn api_bytes(config: &NodeConfig) -> usize {
     let bytes = (config.messages_bytes_max / API_BYTES_PART).clamp(*API_BYTES.start(), *API_BYTES.end());
     let bytes =
@@ -168,7 +180,8 @@ pub(super) fn ring_quota(shards: usize) -> usize {
     (RING_SLOTS / 2 / ShardSetup::threads_for(shards)).clamp(*RING_QUOTA.start(), *RING_QUOTA.end())
 }
 
-/// The limit that this node sets for the revocations that it proposes. See [`multibeam_token::Revocation::with_limit`].
+/// The limit that this node sets for the revocations that it proposes. See
+/// [`multibeam_token::Revocation::with_limit`].
 pub(crate) fn revocations_bytes_max(config: &NodeConfig) -> usize {
     config.memory_bytes.map_or(usize::MAX, |memory| memory / REVOCATIONS_PART)
 }
@@ -199,8 +212,8 @@ fn other_bytes(config: &NodeConfig, memory_bytes: usize) -> usize {
     system + PROCESS_BYTES + http + stored + config.shards * shard
 }
 
-/// Sets the number of shards and the [`SIZED_KEYS`] for a node with `memory_bytes`, except those that are configured.
-/// Users get the memory that is left.
+/// Sets the number of shards and the [`SIZED_KEYS`] for a node with `memory_bytes`, except those that are
+/// configured. Users get the memory that is left.
 pub fn choose_sizes(config: &mut NodeConfig, memory_bytes: usize) {
     config.memory_bytes = Some(memory_bytes);
     if !config.sources.contains_key("shards") {

@@ -1,5 +1,5 @@
-//! Resource limits of this process: the memory of the machine, and the limits of its control groups in versions 1 and
-//! 2.
+//! Resource limits of this process: the memory of the machine, and the limits of its control groups in
+//! versions 1 and 2.
 
 use std::path::{Path, PathBuf};
 

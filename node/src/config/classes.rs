@@ -75,7 +75,8 @@ pub(super) fn default_classes() -> ClassSet {
     ClassSet::complete(built_in_with_disk()).expect("the built-in classes are valid")
 }
 
-/// Combines the classes of the file with the built-in ones. `storage` is the top-level key, which sets that of the catch-all.
+/// Combines the classes of the file with the built-in ones. `storage` is the top-level key, which sets that
+/// of the catch-all.
 pub(super) fn class_set(
     tables: &[ClassTable],
     storage: Option<Storage>,

@@ -133,7 +133,8 @@ impl ClusterSettings {
         self.initial_voters.iter().chain(&self.join).any(|named| named == address)
     }
 
-    /// `times` with the classes of a new cluster, and the time in which an excluded node redirects its clients.
+    /// `times` with the classes of a new cluster, and the time in which an excluded node redirects its
+    /// clients.
     #[must_use]
     pub fn cluster_config(&self, shard: &ShardConfig) -> ClusterConfig {
         let classes = shard.classes.iter().map(|(_, class)| class.clone()).collect();
@@ -271,75 +272,80 @@ macro_rules! cluster_settings {
 
 cluster_settings! {
     words {
-        /// Address on which this node accepts connections from other nodes. Without it, the node runs on its own.
+        /// Address on which this node accepts connections from other nodes. Without it, the node runs on its
+        /// own.
         listen: Address, "none", "IP:PORT";
-        /// Address that other nodes use to reach this node. Set it if they cannot connect to `listen`, for example
-        /// because that is `0.0.0.0`.
+        /// Address that other nodes use to reach this node. Set it if they cannot connect to `listen`, for
+        /// example because that is `0.0.0.0`.
         advertise: String, "`listen`", "HOST:PORT";
-        /// Whether clients are told the addresses of the other nodes, so that they can connect to them directly. Leave
-        /// it off behind a load balancer.
+        /// Whether clients are told the addresses of the other nodes, so that they can connect to them
+        /// directly. Leave it off behind a load balancer.
         announce_nodes: bool, "`false`", "`true`, `false`";
-        /// Address that clients use to reach this node directly. It is required if `announce_nodes` is on and the node
-        /// listens for clients on all interfaces.
+        /// Address that clients use to reach this node directly. It is required if `announce_nodes` is on and
+        /// the node listens for clients on all interfaces.
         advertise_clients: String, "the address for clients", "HOST:PORT";
-        /// Name of the node, from which its id is derived. To rename a node, start it with an empty data directory. A
-        /// node that had no name can be given one, and keeps its id.
+        /// Name of the node, from which its id is derived. To rename a node, start it with an empty data
+        /// directory. A node that had no name can be given one, and keeps its id.
         name: String, "`advertise`, when the data directory is new", "a string";
-        /// Name of the cluster. Nodes with different names refuse each other, so that a wrong address cannot mix a test
-        /// system with production. To change it, stop all nodes.
+        /// Name of the cluster. Nodes with different names refuse each other, so that a wrong address cannot
+        /// mix a test system with production. To change it, stop all nodes.
         cluster_name: String, "none", "a string of at most 63 bytes";
-        /// Whether the process exits once `multibeam cluster drain` has completed. Turn it off where a process that exits
-        /// is started again, as in Kubernetes. The drained node then stays up, and not ready, until it is stopped.
+        /// Whether the process exits once `multibeam cluster drain` has completed. Turn it off where a
+        /// process that exits is started again, as in Kubernetes. The drained node then stays up, and not
+        /// ready, until it is stopped.
         exit_when_drained: bool, "`true`", "`true`, `false`";
-        /// The group of nodes that may fail together with this one, such as an availability zone or a rack. Replicas
-        /// and voters are spread over the zones.
+        /// The group of nodes that may fail together with this one, such as an availability zone or a rack.
+        /// Replicas and voters are spread over the zones.
         zone: String, "none", "a string of at most 63 bytes";
-        /// Cluster addresses of the nodes that form the cluster and become its first voters. Use the same list on all
-        /// of them, with an odd number of addresses, at most 7. Together with `join`, at most 32 addresses are allowed.
+        /// Cluster addresses of the nodes that form the cluster and become its first voters. Use the same
+        /// list on all of them, with an odd number of addresses, at most 7. Together with `join`, at most 32
+        /// addresses are allowed.
         initial_voters: Vec<String>, "none", "a list of HOST:PORT";
         /// Cluster addresses of existing members. Set it on a node that joins a running cluster.
         join: Vec<String>, "none", "a list of HOST:PORT";
-        /// The CA, certificate and key that secure the connections between nodes. They are required unless all cluster
-        /// addresses are loopback addresses.
+        /// The CA, certificate and key that secure the connections between nodes. They are required unless
+        /// all cluster addresses are loopback addresses.
         tls: LinkTlsFiles, "no TLS", "`ca`, `certificate`, `key`";
     }
     numbers {
-        /// This node's share of the partitions, relative to the other nodes. A node with weight 2 gets about twice as
-        /// many as a node with weight 1.
+        /// This node's share of the partitions, relative to the other nodes. A node with weight 2 gets about
+        /// twice as many as a node with weight 1.
         weight: 1 to 8 => weight;
-        /// Number of nodes that vote on changes to the cluster, which must be odd. The cluster works while a majority
-        /// of them is running. If there are too few voters, other members are promoted automatically.
+        /// Number of nodes that vote on changes to the cluster, which must be odd. The cluster works while a
+        /// majority of them is running. If there are too few voters, other members are promoted
+        /// automatically.
         voters: 1 to 7 => times.voters;
-        /// Interval in milliseconds between the heartbeats that voters and members exchange. A voter that has lost the
-        /// controller starts an election after 3 to 6 intervals. A node that has had no lease for 20 intervals considers
-        /// itself cut off from the cluster, and redirects its clients to other nodes.
+        /// Interval in milliseconds between the heartbeats that voters and members exchange. A voter that has
+        /// lost the controller starts an election after 3 to 6 intervals. A node that has had no lease for 20
+        /// intervals considers itself cut off from the cluster, and redirects its clients to other nodes.
         heartbeat_ms: 10 to 10_000 => times.heartbeat;
-        /// Duration in milliseconds of the lease that a node needs in order to lead partitions. Each heartbeat renews
-        /// it, and it must be at least three times `heartbeat_ms`. A longer lease tolerates a slower network, but
-        /// failover takes longer. A node that has sent no heartbeat for about this time is considered failed, and other
-        /// nodes take over its partitions.
+        /// Duration in milliseconds of the lease that a node needs in order to lead partitions. Each
+        /// heartbeat renews it, and it must be at least three times `heartbeat_ms`. A longer lease tolerates
+        /// a slower network, but failover takes longer. A node that has sent no heartbeat for about this time
+        /// is considered failed, and other nodes take over its partitions.
         lease_ms: 30 to 60_000 => times.lease;
-        /// Time in milliseconds after which a voter that does not respond is replaced by another member, if there is
-        /// one.
+        /// Time in milliseconds after which a voter that does not respond is replaced by another member, if
+        /// there is one.
         voter_patience_ms: 1_000 to 604_800_000 => times.voter_patience;
-        /// Time in milliseconds that a partition stays offline when all nodes with its replicas are gone. It then
-        /// starts again without its messages, and subscribers get a gap. With 0, it waits until a replica returns or an
-        /// operator decides. Replicas on disk are never given up by this timer.
+        /// Time in milliseconds that a partition stays offline when all nodes with its replicas are gone. It
+        /// then starts again without its messages, and subscribers get a gap. With 0, it waits until a
+        /// replica returns or an operator decides. Replicas on disk are never given up by this timer.
         abandon_after_ms: 0 to 604_800_000 => times.abandon_after;
-        /// Time in milliseconds after which the replicas of an absent node are recreated on other nodes. They are
-        /// recreated at once if fewer than `min_in_sync` replicas are left.
+        /// Time in milliseconds after which the replicas of an absent node are recreated on other nodes. They
+        /// are recreated at once if fewer than `min_in_sync` replicas are left.
         replace_after_ms: 0 to 604_800_000 => times.replace_after;
-        /// Maximum time in milliseconds that a stopping node spends handing over its partitions and clients to other
-        /// nodes. With 0, it waits only until its vote has moved, if that is needed. It does not limit `multibeam cluster drain`.
+        /// Maximum time in milliseconds that a stopping node spends handing over its partitions and clients
+        /// to other nodes. With 0, it waits only until its vote has moved, if that is needed. It does not
+        /// limit `multibeam cluster drain`.
         drain_ms: 0 to 3_600_000 => drain_max;
-        /// Number of clients per second that a node asks to move to another node. It does so when it stops, or when it
-        /// has more than 1.2 times the average number of clients.
+        /// Number of clients per second that a node asks to move to another node. It does so when it stops,
+        /// or when it has more than 1.2 times the average number of clients.
         redirect_rate: 1 to 1_000_000 => redirect_rate;
-        /// Time in milliseconds that two nodes may be unable to exchange data before one of them is excluded from the
-        /// cluster. The excluded node returns by itself when the network is repaired.
+        /// Time in milliseconds that two nodes may be unable to exchange data before one of them is excluded
+        /// from the cluster. The excluded node returns by itself when the network is repaired.
         exclude_after_ms: 500 to 604_800_000 => times.exclude_after;
-        /// Time in milliseconds within which a majority of the voters must store a change to the cluster. If they do
-        /// not, a new controller is elected. Raise it if the voters have slow disks.
+        /// Time in milliseconds within which a majority of the voters must store a change to the cluster. If
+        /// they do not, a new controller is elected. Raise it if the voters have slow disks.
         consensus_timeout_ms: 500 to 600_000 => times.consensus_timeout;
     }
 }

@@ -1,7 +1,7 @@
 //! [`Jwks`]: the keys of an identity provider, which the node fetches from a URL as a JSON Web Key Set (RFC 7517).
 //!
-//! The last valid set is cached in the data directory, and is read from there like any file with keys. So an outage of the provider
-//! changes nothing, even across a restart of the node.
+//! The last valid set is cached in the data directory, and is read from there like any file with keys. So an
+//! outage of the provider changes nothing, even across a restart of the node.
 
 use super::keys::without_secrets;
 use super::read_pem;
@@ -134,7 +134,8 @@ fn parse(set: &[u8]) -> Result<Vec<Key>, FetchError> {
     Ok(keys)
 }
 
-/// An HTTP client for a URL. `ca` is a setting and its file, with the certificates to trust in place of the public authorities.
+/// An HTTP client for a URL. `ca` is a setting and its file, with the certificates to trust in place of the
+/// public authorities.
 pub(crate) fn http_agent(
     url: &str,
     ca: Option<(&'static str, &Path)>,

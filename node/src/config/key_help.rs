@@ -1,6 +1,7 @@
 //! Documentation of the top-level keys and of the sections `[auth]`, `[tls]` and `[websocket]`.
 //!
-//! The other sections are documented in the tables that define them. `docs/reference/settings.md` is generated from both.
+//! The other sections are documented in the tables that define them. `docs/reference/settings.md` is
+//! generated from both.
 
 use super::{
     ADMIN_DEFAULT, Auth, Backend, CertificateSource, KeyHelp, LISTEN_DEFAULT, SHARDS, TlsSettings, auth,

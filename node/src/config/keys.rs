@@ -1,5 +1,5 @@
-//! List of all keys of the configuration: how each is written outside the file, its value in force, and whether a change
-//! needs a restart.
+//! List of all keys of the configuration: how each is written outside the file, its value in force, and
+//! whether a change needs a restart.
 
 use super::{CertificateSource, LimitsFile, LinkTlsFiles, NodeConfig, TlsSettings, cluster};
 use multibeam_token::{Filters, Manage, Rights};
@@ -234,8 +234,8 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    /// The keys that the deserializer accepts in a section and its subsections. They are taken from its error for an
-    /// unknown key.
+    /// The keys that the deserializer accepts in a section and its subsections. They are taken from its error
+    /// for an unknown key.
     fn accepted(section: &str) -> BTreeSet<String> {
         let error = parse(&format!("{section}unknown = 1")).unwrap_err();
         let Some((_, names)) = error.split_once("unknown field `unknown`, expected") else {

@@ -1,8 +1,8 @@
 //! Layers of the configuration: the file, then environment variables, then options of the command line.
 //!
-//! Each variable and each option becomes a TOML document with one key. The documents are merged before they are
-//! deserialized, so a value gets the same checks wherever it comes from. Each document is indented beyond the end of the
-//! one before, so that the position of a value tells its layer.
+//! Each variable and each option becomes a TOML document with one key. The documents are merged before they
+//! are deserialized, so a value gets the same checks wherever it comes from. Each document is indented beyond
+//! the end of the one before, so that the position of a value tells its layer.
 
 use super::ConfigError;
 use super::keys::{Form, Key, keys, nearest};

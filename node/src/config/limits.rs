@@ -100,90 +100,97 @@ macro_rules! limits {
 }
 
 limits! {
-    /// Interval in milliseconds at which the node and a client send heartbeats on an idle connection. A connection is
-    /// closed after three intervals of silence.
+    /// Interval in milliseconds at which the node and a client send heartbeats on an idle connection. A
+    /// connection is closed after three intervals of silence.
     heartbeat_interval_ms: 1_000 to 600_000 => shard.heartbeat_interval;
-    /// Time in milliseconds that a new client has to complete its handshake by sending HELLO, or CONNECT in MQTT. A
-    /// client that sends nothing at all gets about one second more.
+    /// Time in milliseconds that a new client has to complete its handshake by sending HELLO, or CONNECT in
+    /// MQTT. A client that sends nothing at all gets about one second more.
     hello_timeout_ms: 100 to 60_000 => shard.hello_timeout;
-    /// Time in milliseconds that a client has to acknowledge a message before it is disconnected. The SDKs delay
-    /// acknowledgements by up to 500 ms to batch them.
+    /// Time in milliseconds that a client has to acknowledge a message before it is disconnected. The SDKs
+    /// delay acknowledgements by up to 500 ms to batch them.
     ack_timeout_ms: 1_000 to 3_600_000 => shard.ack_timeout;
-    /// Time in milliseconds that the node has to complete a publish. After that, the publish fails with the error
-    /// DEADLINE.
+    /// Time in milliseconds that the node has to complete a publish. After that, the publish fails with the
+    /// error DEADLINE.
     publish_deadline_ms: 1_000 to 60_000 => shard.publish_deadline;
-    /// Longest period in milliseconds over which clients are told to reconnect when their node is cut off from the cluster.
-    /// It keeps them from all reaching the other nodes at once. The period is shorter if admissions_per_second allows it.
+    /// Longest period in milliseconds over which clients are told to reconnect when their node is cut off
+    /// from the cluster. It keeps them from all reaching the other nodes at once. The period is shorter if
+    /// admissions_per_second allows it.
     goaway_spread_ms: 1 to 600_000 => shard.goaway_spread;
-    /// Maximum size in bytes of the body of a message that a client publishes through this node. It may be at most an
-    /// eighth of a shard's part of `messages_bytes_max`, and the default is lowered to that on a very small machine.
-    /// Messages of several MiB delay other clients for some milliseconds.
+    /// Maximum size in bytes of the body of a message that a client publishes through this node. It may be at
+    /// most an eighth of a shard's part of `messages_bytes_max`, and the default is lowered to that on a very
+    /// small machine. Messages of several MiB delay other clients for some milliseconds.
     message_bytes_max: 1_024 to 16_777_216 => shard.message_bytes_max;
-    /// Maximum size in bytes of the publishes that a client may have in flight without an answer. Each publish counts
-    /// 16 bytes more for its header.
+    /// Maximum size in bytes of the publishes that a client may have in flight without an answer. Each
+    /// publish counts 16 bytes more for its header.
     publish_window_bytes: 1_024 to 16_777_216 => shard.publish_window_bytes;
-    /// Memory in bytes for the connections, subscriptions, consumer groups and buffers of all users, divided equally
-    /// among the shards. A single user may use nearly all of it while it is free. At the limit, the user that uses most
-    /// is refused first, and loses connections if others need the memory.
+    /// Memory in bytes for the connections, subscriptions, consumer groups and buffers of all users, divided
+    /// equally among the shards. A single user may use nearly all of it while it is free. At the limit, the
+    /// user that uses most is refused first, and loses connections if others need the memory.
     users_bytes_max: 1_048_576 to 17_592_186_044_416 => users_bytes_max;
-    /// Memory in bytes for topics without subscribers, at about 320 bytes per topic, excluding messages. At the limit,
-    /// topics are evicted in the same order as messages. Topics that other nodes read from this node may use the same
-    /// amount again. Topics on disk use a further quarter as a cache, which does not limit their number.
+    /// Memory in bytes for topics without subscribers, at about 320 bytes per topic, excluding messages. At
+    /// the limit, topics are evicted in the same order as messages. Topics that other nodes read from this
+    /// node may use the same amount again. Topics on disk use a further quarter as a cache, which does not
+    /// limit their number.
     topics_bytes_max: 1_048_576 to 1_099_511_627_776 => topics_bytes_max;
-    /// Free space in bytes on the volume of the data directory below which the node stores no new messages. Without enough
-    /// other replicas, publishes to classes on disk then fail with DISK_FULL. On a small volume, the node uses a tenth of its size instead.
+    /// Free space in bytes on the volume of the data directory below which the node stores no new messages.
+    /// Without enough other replicas, publishes to classes on disk then fail with DISK_FULL. On a small
+    /// volume, the node uses a tenth of its size instead.
     disk_reserve_bytes: 1_048_576 to 17_592_186_044_416 => store.reserve_bytes;
-    /// Memory in bytes per shard for the sequence numbers that detect duplicate publishes. At the limit, producers give up
-    /// old numbers, and then idle producers are evicted. Idempotency keys have the same amount again, at 56 bytes per message.
+    /// Memory in bytes per shard for the sequence numbers that detect duplicate publishes. At the limit,
+    /// producers give up old numbers, and then idle producers are evicted. Idempotency keys have the same
+    /// amount again, at 56 bytes per message.
     dedup_bytes_per_shard_max: 65_536 to 68_719_476_736 => shard.dedup_bytes_max;
-    /// Time in milliseconds for which an idempotency key is remembered at least. Keys stay longer while there is memory.
-    /// If the keys of this time fill their memory, new ones are refused with the error DEDUP_FULL.
+    /// Time in milliseconds for which an idempotency key is remembered at least. Keys stay longer while there
+    /// is memory. If the keys of this time fill their memory, new ones are refused with the error DEDUP_FULL.
     idempotency_window_ms: 1_000 to 86_400_000 => shard.idempotency_window;
-    /// Memory in bytes for retained messages and their indexes, divided among the shards, which need at least 1
-    /// MiB each. At the limit, old messages are evicted first, then young ones, and last those that a stored session or
-    /// a consumer group has not read.
+    /// Memory in bytes for retained messages and their indexes, divided among the shards, which need at least
+    /// 1 MiB each. At the limit, old messages are evicted first, then young ones, and last those that a
+    /// stored session or a consumer group has not read.
     messages_bytes_max: 1_048_576 to 1_099_511_627_776 => messages_bytes_max;
-    /// Memory in bytes for the last values of topics, including replicas, divided equally among the shards. Last values
-    /// are never evicted. At the limit, a new or larger value is refused with the error VALUES_FULL. Stored MQTT sessions
-    /// have the same amount again.
+    /// Memory in bytes for the last values of topics, including replicas, divided equally among the shards.
+    /// Last values are never evicted. At the limit, a new or larger value is refused with the error
+    /// VALUES_FULL. Stored MQTT sessions have the same amount again.
     values_bytes_max: 1_048_576 to 1_099_511_627_776 => values_bytes_max;
-    /// Quota in bytes for the last values, stored MQTT sessions and consumer groups of one user, on each shard. Beyond
-    /// it, the user gets the error VALUES_FULL. By default, only the rules for fair shares limit a user.
+    /// Quota in bytes for the last values, stored MQTT sessions and consumer groups of one user, on each
+    /// shard. Beyond it, the user gets the error VALUES_FULL. By default, only the rules for fair shares
+    /// limit a user.
     values_bytes_per_user_max: 1_024 to 1_099_511_627_776 => shard.values_bytes_per_user_max;
-    /// Maximum number of client connections per shard. At the limit, the node closes a connection of a user that has
-    /// many in order to admit a new user.
+    /// Maximum number of client connections per shard. At the limit, the node closes a connection of a user
+    /// that has many in order to admit a new user.
     connections_per_shard_max: 1 to 16_777_216 => limits.connections_max;
-    /// Maximum number of new clients that the node admits per second. The same number may wait in a queue. Further
-    /// clients are told when to retry.
+    /// Maximum number of new clients that the node admits per second. The same number may wait in a queue.
+    /// Further clients are told when to retry.
     admissions_per_second: 1 to 10_000_000 => shard.admissions_per_second;
-    /// Maximum number of messages per second that one user may publish through one shard, unless its token sets another
-    /// limit. The highest value turns the limit off.
+    /// Maximum number of messages per second that one user may publish through one shard, unless its token
+    /// sets another limit. The highest value turns the limit off.
     publishes_per_second: 1 to 1_000_000_000 => shard.publishes_per_second;
     /// Time in milliseconds after which the saved progress of a consumer group without members is deleted.
     group_expiry_ms: 60_000 to 4_294_967_295 => shard.group_expiry;
     /// Longest time in milliseconds for which a persistent MQTT session is kept without a connection.
     mqtt_session_expiry_max_ms: 1_000 to 4_294_967_295 => shard.session_expiry_max;
-    /// Number of unacknowledged messages that the node sends to a client of MQTT 3.1.1. A mosquitto bridge drops
-    /// messages at QoS 2 if this exceeds its own `max_inflight_messages`. A change applies to new connections.
+    /// Number of unacknowledged messages that the node sends to a client of MQTT 3.1.1. A mosquitto bridge
+    /// drops messages at QoS 2 if this exceeds its own `max_inflight_messages`. A change applies to new
+    /// connections.
     mqtt3_in_flight_max: 1 to 256 => shard.mqtt3_in_flight_max;
-    /// Number of recent deliveries that each shard remembers for `multibeam why`. It also remembers a quarter as many
-    /// messages and other events, and each entry takes 96 bytes. 0 turns off this history and the latency histograms.
+    /// Number of recent deliveries that each shard remembers for `multibeam why`. It also remembers a quarter
+    /// as many messages and other events, and each entry takes 96 bytes. 0 turns off this history and the
+    /// latency histograms.
     delivery_history_entries_per_shard: 0 to 1_048_576 => shard.history_entries;
-    /// Maximum number of connections to the admin server and the HTTP API. The node lowers it to 1/32 of the process's
-    /// limit on open files if that is less.
+    /// Maximum number of connections to the admin server and the HTTP API. The node lowers it to 1/32 of the
+    /// process's limit on open files if that is less.
     http_connections_max: 32 to 65_536 => http_connections_max;
     /// Time in milliseconds that a stopping node waits for its connections to close.
     stop_deadline_ms: 1 to 600_000 => limits.stop_deadline;
-    /// Time in milliseconds after which a stuck client connection is reported in the log and the metrics. A connection
-    /// is stuck if it is half-closed, does not answer retransmissions, or has a TCP window of zero. 0 turns this
-    /// tracking off.
+    /// Time in milliseconds after which a stuck client connection is reported in the log and the metrics. A
+    /// connection is stuck if it is half-closed, does not answer retransmissions, or has a TCP window of
+    /// zero. 0 turns this tracking off.
     trouble_after_ms: 0 to 600_000 => monitor.trouble_after;
-    /// CPU time in milliseconds between two stack samples of a shard, from which flame graphs are drawn. 0 turns
-    /// sampling off.
+    /// CPU time in milliseconds between two stack samples of a shard, from which flame graphs are drawn. 0
+    /// turns sampling off.
     sample_interval_ms: 0 to 1_000 => monitor.sample_interval;
-    /// Threshold in milliseconds for adding off-CPU time to flame graphs. If the 99th percentile of the event loop's
-    /// iterations exceeds it during one second, the node also samples waits for the next minute. With 0, waits are
-    /// sampled only on request.
+    /// Threshold in milliseconds for adding off-CPU time to flame graphs. If the 99th percentile of the event
+    /// loop's iterations exceeds it during one second, the node also samples waits for the next minute. With
+    /// 0, waits are sampled only on request.
     off_cpu_above_ms: 0 to 60_000 => monitor.off_cpu_above;
 }
 

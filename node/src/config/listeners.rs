@@ -1,4 +1,5 @@
-//! The tables `[[listener]]` of the configuration file: further addresses for clients, and what each requires.
+//! The tables `[[listener]]` of the configuration file: further addresses for clients, and what each
+//! requires.
 
 use super::file::address;
 use super::layers::Source;
@@ -31,7 +32,8 @@ pub(crate) struct ListenerRules {
     pub(crate) required: Proofs,
 }
 
-/// Checks the listeners against the sections `[tls]` and `[auth]`, and sets them. `required` is their default.
+/// Checks the listeners against the sections `[tls]` and `[auth]`, and sets them. `required` is their
+/// default.
 pub(super) fn apply(
     listeners: Vec<Listener>,
     required: Proofs,

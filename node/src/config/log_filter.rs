@@ -6,8 +6,8 @@ use std::str::FromStr;
 use tracing::Level;
 use tracing::level_filters::LevelFilter;
 
-/// The beginning of the targets of this project's crates. Libraries are silent unless they are named, because the library for the
-/// consensus alone logs an error for each attempt to reach a stopped peer.
+/// The beginning of the targets of this project's crates. Libraries are silent unless they are named, because
+/// the library for the consensus alone logs an error for each attempt to reach a stopped peer.
 const OWN_TARGET: &str = "multibeam";
 
 /// The modules that an operator can name, each with the beginnings of its targets.
@@ -41,7 +41,8 @@ const MODULES: &[(&str, &[&str])] = &[
     ("raft", &["openraft"]),
 ];
 
-/// Levels for the lines of the log. Its text is a list such as `warn,replication=debug`, in which later entries replace earlier ones.
+/// Levels for the lines of the log. Its text is a list such as `warn,replication=debug`, in which later
+/// entries replace earlier ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogFilter {
     /// The level of all modules that have none of their own. The default is `info`.
@@ -63,7 +64,8 @@ pub trait LogControl: fmt::Debug + Send + Sync {
     /// The filter that is in force.
     fn filter(&self) -> LogFilter;
 
-    /// Applies `change` on top of the filter that the process has started with, in place of any earlier change.
+    /// Applies `change` on top of the filter that the process has started with, in place of any earlier
+    /// change.
     fn change(&self, change: &LogFilter);
 }
 
@@ -104,7 +106,8 @@ impl LogFilter {
         Self { level: change.level.or(self.level), modules }
     }
 
-    /// The beginnings of the targets that are logged, each with its level. Of those that match a line, the longest one applies.
+    /// The beginnings of the targets that are logged, each with its level. Of those that match a line, the
+    /// longest one applies.
     #[must_use]
     pub fn targets(&self) -> Vec<(&str, LevelFilter)> {
         let mut targets = vec![(OWN_TARGET, self.level.unwrap_or(LevelFilter::INFO))];

@@ -34,7 +34,8 @@ pub struct LoopLimits {
     pub required_proofs: ByListener<Proofs>,
     /// Bytes read and discarded after BYE.
     pub linger_bytes_max: usize,
-    /// A shard without sockets frees memory once this many of its connections or topics are gone, or all of them.
+    /// A shard without sockets frees memory once this many of its connections or topics are gone, or all of
+    /// them.
     pub peak_items_min: usize,
     /// Time for a peer to receive BYE before its connection is closed.
     pub linger: Duration,
@@ -44,8 +45,8 @@ pub struct LoopLimits {
     pub send_retry: Duration,
     /// Time for all connections to end when the node stops.
     pub stop_deadline: Duration,
-    /// Interval at which a sleeping shard checks for a new lease while publishes wait for it; a new lease does
-    /// not wake shards.
+    /// Interval at which a sleeping shard checks for a new lease while publishes wait for it; a new lease
+    /// does not wake shards.
     pub lease_retry: Duration,
 }
 
@@ -76,8 +77,8 @@ impl Default for LoopLimits {
     }
 }
 
-/// Rejected connections may use an eighth of a shard's sockets. That is enough to reject many per second, because a
-/// socket is free again as soon as its client has received BYE.
+/// Rejected connections may use an eighth of a shard's sockets. That is enough to reject many per second,
+/// because a socket is free again as soon as its client has received BYE.
 const REFUSALS_PART: usize = 8;
 
 impl LoopLimits {

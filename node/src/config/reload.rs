@@ -61,16 +61,19 @@ pub enum ReloadError {
     OpenAddress(ConfigError),
     #[error(transparent)]
     Auth(#[from] AuthError),
-    /// The new files of a certificate were rejected. This is the reason that the status of the node would show.
+    /// The new files of a certificate were rejected. This is the reason that the status of the node would
+    /// show.
     #[error("{0}")]
     Certificate(String),
 }
 
 impl NodeConfig {
-    /// Returns these settings, updated with those of `new` that need no restart, and a list of all differences.
+    /// Returns these settings, updated with those of `new` that need no restart, and a list of all
+    /// differences.
     ///
     /// # Errors
-    /// The new settings give anonymous clients rights that need a loopback address, but the node would keep its public address.
+    /// The new settings give anonymous clients rights that need a loopback address, but the node would keep
+    /// its public address.
     pub fn reloaded(&self, new: &Self) -> Result<(Self, Vec<Change>), ReloadError> {
         let is_closer = |present: std::net::SocketAddr, new: std::net::SocketAddr| {
             new.ip().is_loopback() && !present.ip().is_loopback()

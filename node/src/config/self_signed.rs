@@ -25,8 +25,9 @@ pub struct SelfSignedError {
     error: Box<dyn Error + Send + Sync>,
 }
 
-/// Returns the files `tls.pem` and `tls.key` of `folder`, and creates them for this machine and `address` if necessary.
-/// Valid files are kept, so that a client that trusts the certificate can still connect after a restart.
+/// Returns the files `tls.pem` and `tls.key` of `folder`, and creates them for this machine and `address` if
+/// necessary. Valid files are kept, so that a client that trusts the certificate can still connect after a
+/// restart.
 ///
 /// # Errors
 /// Names the folder that can't be written.

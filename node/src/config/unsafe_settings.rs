@@ -13,7 +13,8 @@ const OTHERS_READ: u32 = 0o004;
 const OTHERS_WRITE: u32 = 0o002;
 
 impl NodeConfig {
-    /// One sentence for each unsafe setting, with its remedy. This blocks on the file system, and skips unusable files.
+    /// One sentence for each unsafe setting, with its remedy. This blocks on the file system, and skips
+    /// unusable files.
     #[must_use]
     pub fn unsafe_settings(&self) -> Vec<String> {
         let mut warnings = Vec::new();

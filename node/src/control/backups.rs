@@ -20,7 +20,8 @@ use tokio::sync::{Mutex, oneshot};
 /// Time for another member to send a page. A command waits long enough for three replicas to be tried.
 const PAGE_MAX: Duration = Duration::from_millis(4500);
 
-/// A store learns of a commit with its next write. A tail that is still uncommitted after this time is taken as never acknowledged.
+/// A store learns of a commit with its next write. A tail that is still uncommitted after this time is taken
+/// as never acknowledged.
 const COMMITS_WAIT_MAX: Duration = Duration::from_secs(8);
 const COMMITS_INTERVAL: Duration = Duration::from_millis(250);
 

@@ -1,5 +1,5 @@
-//! Reports the load of this node to the controller. The answer says how many clients exceed this node's share, and
-//! which other nodes have capacity for the clients that it can't admit.
+//! Reports the load of this node to the controller. The answer says how many clients exceed this node's
+//! share, and which other nodes have capacity for the clients that it can't admit.
 
 use crate::control::base::Base;
 use crate::control::drain::Drain;
@@ -40,8 +40,8 @@ impl<P: Platform> Balancer<P> {
         let heartbeat = self.base.settings.times.heartbeat.min(REPORT_INTERVAL);
         let mut counted = Admissions::default();
         loop {
-            // A report is sent together with a heartbeat. Nodes report at different times, because each answer depends
-            // on the earlier ones.
+            // A report is sent together with a heartbeat. Nodes report at different times, because each
+            // answer depends on the earlier ones.
             wait_until((self.base.now() + (REPORT_INTERVAL - heartbeat / 2)).next_multiple(heartbeat))
                 .await?;
             let room = self.room(&mut counted);
@@ -64,8 +64,8 @@ impl<P: Platform> Balancer<P> {
         }
     }
 
-    /// How many more clients per second this node could admit. `counted` holds the numbers of admitted and delayed
-    /// clients at the last call.
+    /// How many more clients per second this node could admit. `counted` holds the numbers of admitted and
+    /// delayed clients at the last call.
     fn room(&self, counted: &mut Admissions) -> u32 {
         let sum = |stat| self.base.total(stat);
         let present = Admissions { admitted: sum(Stat::Admitted), delayed: sum(Stat::AdmissionsDelayed) };
@@ -92,8 +92,8 @@ impl<P: Platform> Balancer<P> {
         Some((Surplus { clients, to_nodes }, room))
     }
 
-    /// Runs on the controller. Decides how many clients of `node` should leave, and returns the other nodes that have
-    /// capacity.
+    /// Runs on the controller. Decides how many clients of `node` should leave, and returns the other nodes
+    /// that have capacity.
     pub(super) fn assign_clients(&self, node: NodeId, clients: u64, room: u32) -> (Surplus, SpareCapacity) {
         let rate = self.base.settings.redirect_rate;
         let metadata = self.base.metadata();

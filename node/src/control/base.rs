@@ -118,8 +118,9 @@ impl<P: Platform> Base<P> {
         answer.ok()?.ok()
     }
 
-    /// Closes the connection on which a request has timed out, if it carries no heartbeats and nothing has arrived on it since the request
-    /// was sent. Nothing else would notice that such a connection is broken, for example because a firewall has forgotten it.
+    /// Closes the connection on which a request has timed out, if it carries no heartbeats and nothing has
+    /// arrived on it since the request was sent. Nothing else would notice that such a connection is broken,
+    /// for example because a firewall has forgotten it.
     fn close_if_unheard(&self, to: DiskId, sent_at: Time) {
         if let Some(outbox) = self.links.table.borrow().dialled_outbox(to)
             && outbox.heard.get() <= sent_at

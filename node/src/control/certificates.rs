@@ -1,5 +1,5 @@
-//! Certificates of a node, for clients and for links: loads them, loads them again when their files change, and tells when they
-//! expire.
+//! Certificates of a node, for clients and for links: loads them, loads them again when their files change,
+//! and tells when they expire.
 
 use crate::config::{NodeConfig, Pem, TlsError};
 use crate::peer::link_tls::{LinkTls, LinkTlsError};
@@ -12,8 +12,8 @@ use std::sync::Arc;
 
 const SECONDS_PER_DAY: i64 = 86_400;
 
-/// Warnings begin this long before a certificate expires, or in the last quarter of its validity if that is shorter.
-/// Tools renew a certificate when a third is left, so a warning means that renewals fail.
+/// Warnings begin this long before a certificate expires, or in the last quarter of its validity if that is
+/// shorter. Tools renew a certificate when a third is left, so a warning means that renewals fail.
 const WARNING_SECONDS_MAX: i64 = 30 * SECONDS_PER_DAY;
 
 /// What a certificate is for.
@@ -104,8 +104,8 @@ struct Loaded<T> {
 }
 
 impl<T: Clone> Loaded<T> {
-    /// Parses `pem`, unless `before` was made of the same bytes. Keeps `before` if the files can't be used. Rejected files
-    /// are checked again each time, because a certificate may not have been valid yet.
+    /// Parses `pem`, unless `before` was made of the same bytes. Keeps `before` if the files can't be used.
+    /// Rejected files are checked again each time, because a certificate may not have been valid yet.
     fn new<E: ToString>(
         before: Option<&Self>,
         pem: Result<Pem, E>,
@@ -152,7 +152,8 @@ impl Certificates {
         Self { clients: None, links: None, clock }.read(config)
     }
 
-    /// Reads the files again. If those of a certificate can't be used, it stays and [`Certificates::errors`] tells why.
+    /// Reads the files again. If those of a certificate can't be used, it stays and [`Certificates::errors`]
+    /// tells why.
     #[must_use]
     pub fn reloaded(&self, config: &NodeConfig) -> Self {
         self.read(config).unwrap_or_else(|error| unreachable!("a reload has added a certificate: {error}"))

@@ -6,8 +6,8 @@ use multibeam_proto::cluster::CLOCK_DIFFERENCE_MAX_MS;
 use std::cell::Cell;
 use std::rc::Rc;
 
-/// Number of heartbeats for which the clock has to be wrong before that is logged. A process that was paused reads old
-/// answers first.
+/// Number of heartbeats for which the clock has to be wrong before that is logged. A process that was paused
+/// reads old answers first.
 const WRONG_HEARTBEATS: u32 = 10;
 
 /// Compares the wall clock of this node with those of the voters.
@@ -22,7 +22,8 @@ impl<P: Platform> WallClock<P> {
         Self { base: Rc::clone(base), wrong_heartbeats: Cell::default() }
     }
 
-    /// Tells the agent the wall clock, and logs when that begins or ceases to differ from those of the voters.
+    /// Tells the agent the wall clock, and logs when that begins or ceases to differ from those of the
+    /// voters.
     pub(super) fn read(&self) {
         self.base.agent.borrow_mut().set_wall_clock(self.base.platform.wall_ms(), self.base.now());
         let error_ms = self.error_ms();

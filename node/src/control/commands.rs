@@ -6,7 +6,8 @@
 //!        └────────── answers ──────────┘
 //! ```
 //!
-//! Reads are answered at once. Changes of the cluster run one at a time, with a timeout. Other requests run concurrently.
+//! Reads are answered at once. Changes of the cluster run one at a time, with a timeout. Other requests run
+//! concurrently.
 
 use crate::config::{Change, ReloadError};
 use crate::control::backups::{Backups, PageResult};
@@ -34,8 +35,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
-/// Capacity of the queue. It exceeds the requests that the HTTP API can have in progress, so that health checks find a
-/// free slot.
+/// Capacity of the queue. It exceeds the requests that the HTTP API can have in progress, so that health
+/// checks find a free slot.
 const REQUESTS_MAX: usize = 512;
 
 /// Time after which a change is reported as not done yet. It takes some disk writes and two
@@ -100,7 +101,8 @@ pub struct ClusterControl {
 }
 
 impl ClusterControl {
-    /// Sends a request and waits for its reply. It waits for a full queue too, so that no load makes a revocation fail.
+    /// Sends a request and waits for its reply. It waits for a full queue too, so that no load makes a
+    /// revocation fail.
     ///
     /// # Errors
     /// [`ControlError::Stopping`].
@@ -204,8 +206,8 @@ async fn serve<P: Platform>(server: Rc<RequestServer<P>>, mut requests: mpsc::Re
     }
 }
 
-/// Answers in a task of its own. The task ends when the requester gives up, so that there are no more tasks than
-/// requests.
+/// Answers in a task of its own. The task ends when the requester gives up, so that there are no more tasks
+/// than requests.
 fn answer_later<P: Platform, T: 'static>(
     platform: &P,
     work: impl Future<Output = T> + 'static,

@@ -6,8 +6,8 @@
 //!                                          └─► GOAWAY to clients, spread ────────────┘
 //! ```
 //!
-//! The leaders of the cluster do the work: no replicas are assigned to a draining member. So nothing is lost if the node
-//! dies meanwhile.
+//! The leaders of the cluster do the work: no replicas are assigned to a draining member. So nothing is lost
+//! if the node dies meanwhile.
 
 use crate::control::base::Base;
 use crate::control::proposals::Proposer;
@@ -26,7 +26,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Time for which a node waits until its vote is not needed, even if `drain_max` is shorter.
 const VOTE_MOVED_MAX: Duration = Duration::from_secs(15);
 
-/// Time for which a stopping node waits until the cluster has recorded that. Otherwise it would count as failed.
+/// Time for which a stopping node waits until the cluster has recorded that. Otherwise it would count as
+/// failed.
 const ANNOUNCED_MAX: Duration = Duration::from_secs(1);
 
 /// Time for which a stopping member waits for a lease, if it still reaches a node that could take over.
@@ -92,8 +93,8 @@ impl<P: Platform> Drain<P> {
         })
     }
 
-    /// Before a stop: gives this node's partitions and clients to other nodes, and its vote if the majority depends on it.
-    /// Returns once it has none left, no other node can take them, or `drain_max` has passed.
+    /// Before a stop: gives this node's partitions and clients to other nodes, and its vote if the majority
+    /// depends on it. Returns once it has none left, no other node can take them, or `drain_max` has passed.
     pub(super) async fn drain(&self) {
         let node = self.base.id();
         let began = self.base.now();
@@ -145,8 +146,8 @@ impl<P: Platform> Drain<P> {
         );
     }
 
-    /// As [`Drain::drain`], for a node whose disk may be deleted next. It never returns while the node has a replica or its vote
-    /// (R11). While no other node can take over, this one serves.
+    /// As [`Drain::drain`], for a node whose disk may be deleted next. It never returns while the node has a
+    /// replica or its vote (R11). While no other node can take over, this one serves.
     pub(super) async fn drain_for_good(&self) {
         while !self.hand_over_all().await {
             tracing::warn!(
@@ -186,7 +187,8 @@ impl<P: Platform> Drain<P> {
         false
     }
 
-    /// After the sign-off: waits until this node has learned that it is no longer a member, for as long as an election may take.
+    /// After the sign-off: waits until this node has learned that it is no longer a member, for as long as an
+    /// election may take.
     pub(super) async fn await_departure(&self) {
         let own = self.base.own().node;
         let deadline = self.base.now() + self.proposer.agreed_max();
@@ -195,13 +197,14 @@ impl<P: Platform> Drain<P> {
         }
     }
 
-    /// Whether another node can take over. A change of voters may interrupt the lease for a moment, so this checks for
-    /// isolation and not for the lease.
+    /// Whether another node can take over. A change of voters may interrupt the lease for a moment, so this
+    /// checks for isolation and not for the lease.
     fn can_drain(&self) -> bool {
         self.has_live_successor(self.base.own().node) && !self.base.is_isolated()
     }
 
-    /// As [`Drain::can_drain`], but it waits for the lease of a node that has just joined again. Such a node may lead partitions already.
+    /// As [`Drain::can_drain`], but it waits for the lease of a node that has just joined again. Such a node
+    /// may lead partitions already.
     async fn can_drain_soon(&self) -> bool {
         let until = self.base.now() + LEASE_AWAITED_MAX;
         let own = self.base.own().node;
@@ -265,8 +268,8 @@ impl<P: Platform> Drain<P> {
         self.base.control.set_redirect(redirect);
     }
 
-    /// Period over which the redirects of clients are spread. It ends early enough for the last client to connect
-    /// elsewhere.
+    /// Period over which the redirects of clients are spread. It ends early enough for the last client to
+    /// connect elsewhere.
     fn redirect_within(&self, until: Time) -> Duration {
         let rate = f64::from(self.base.settings.redirect_rate.max(1));
         Duration::from_secs_f64(self.base.clients() as f64 / rate).min(until.since(self.base.now()) / 2)

@@ -13,7 +13,8 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use tokio::sync::Mutex;
 
-/// The controller repeats its requests with every heartbeat. This state keeps them from piling up while a disk is slow.
+/// The controller repeats its requests with every heartbeat. This state keeps them from piling up while a
+/// disk is slow.
 pub(super) struct Fences<P: Platform> {
     base: Rc<Base<P>>,
     /// The fencing votes that are durable. Locked while newer ones are written.
@@ -30,8 +31,8 @@ impl<P: Platform> Fences<P> {
         Ok(Self { base: Rc::clone(base), stored: Mutex::new(stored), asked: RefCell::default() })
     }
 
-    /// Asks a voter, maybe this node, for fencing votes, and returns them. `None`: the voter did not answer, or has
-    /// yet to answer an earlier request.
+    /// Asks a voter, maybe this node, for fencing votes, and returns them. `None`: the voter did not answer,
+    /// or has yet to answer an earlier request.
     pub(super) async fn request_votes(
         &self,
         voter: DiskId,
@@ -55,8 +56,8 @@ impl<P: Platform> Fences<P> {
         votes
     }
 
-    /// Votes on the fence requests of a controller, and stores the votes before it returns them. Meanwhile the agent
-    /// grants nothing to the fenced nodes already. `None`: the store failed, and the node stops.
+    /// Votes on the fence requests of a controller, and stores the votes before it returns them. Meanwhile
+    /// the agent grants nothing to the fenced nodes already. `None`: the store failed, and the node stops.
     pub(super) async fn handle_requests(&self, requests: &[FenceRequest]) -> Option<FenceVotes> {
         let mut stored = self.stored.lock().await;
         let (results, fenced_before, pending, fences) = {

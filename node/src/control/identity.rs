@@ -23,7 +23,8 @@ const FIRST_METADATA: &str = "first-metadata";
 pub(super) const FENCES: &str = "fences";
 /// The numbers of durable writes that other nodes have reported.
 pub(super) const WITNESS: &str = "witness";
-/// The highest feature level that this node has used, if that is above 1. Only voters store the metadata, which also has it.
+/// The highest feature level that this node has used, if that is above 1. Only voters store the metadata,
+/// which also has it.
 pub(super) const USED_LEVEL: &str = "feature-level";
 /// The id of the cluster that was recovered without this node.
 const SUPERSEDED: &str = "superseded";
@@ -136,8 +137,8 @@ fn identify<P: Platform>(
     Ok(StoredIdentity { cluster, node, disk, incarnation, fences: store.property(FENCES)? })
 }
 
-/// Stores the cluster that this node belongs to and, on the node that bootstraps it, the first voters. Waits for the
-/// disk, once in the life of a node and before it is a member.
+/// Stores the cluster that this node belongs to and, on the node that bootstraps it, the first voters. Waits
+/// for the disk, once in the life of a node and before it is a member.
 pub(super) fn store_cluster(
     store: &Store,
     cluster: ClusterId,
@@ -250,9 +251,9 @@ fn damaged(property: &str) -> IdentityError {
     StoreError::Damaged(format!("{property} is not readable")).into()
 }
 
-/// The incarnation grows with each start, even if the clock was set back. It follows the wall clock, which usually
-/// saves a node with an empty disk one extra restart ([`skip_incarnations`]). If the clock has not advanced, the step
-/// is random, so that copies of a disk do not produce the same numbers.
+/// The incarnation grows with each start, even if the clock was set back. It follows the wall clock, which
+/// usually saves a node with an empty disk one extra restart ([`skip_incarnations`]). If the clock has not
+/// advanced, the step is random, so that copies of a disk do not produce the same numbers.
 fn next_incarnation(last: Option<u64>, wall_ms: u64, random: impl FnOnce() -> u64) -> Incarnation {
     Incarnation(match last {
         Some(last) if last >= wall_ms => last.saturating_add(1 + random() % INCARNATION_STEP_MAX),

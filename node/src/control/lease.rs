@@ -33,8 +33,8 @@ impl<P: Platform> Lease<P> {
         let now = self.base.now();
         let until = {
             let mut agent = self.base.agent.borrow_mut();
-            // A grant counts only once all shards have the metadata that it names. With older metadata, a shard
-            // could lead a partition that has moved.
+            // A grant counts only once all shards have the metadata that it names. With older metadata, a
+            // shard could lead a partition that has moved.
             agent.set_served(Epoch(self.base.control.served_epoch()));
             // An idle node without a vote saves wake-ups this way, for as long as its lease allows.
             self.base.platform.defer_input(agent.defer_input(now));
@@ -55,8 +55,8 @@ impl<P: Platform> Lease<P> {
         self.cell.set_metadata_current_until(lease_until + self.base.settings.times.isolated_after);
     }
 
-    /// Logs and counts the beginning or the end of a lease, and wakes the tasks that wait for one. `before` is
-    /// the previous value of the cell, which is 0 if there was no lease.
+    /// Logs and counts the beginning or the end of a lease, and wakes the tasks that wait for one. `before`
+    /// is the previous value of the cell, which is 0 if there was no lease.
     fn record_change(&self, before: Time, until: Option<Time>, now: Time) {
         match until {
             Some(_) if before <= now => {
@@ -94,7 +94,8 @@ impl<P: Platform> Lease<P> {
         self.cell.until()
     }
 
-    /// The end of the present lease, or else of the last one. Before the first lease, it is the start of the node.
+    /// The end of the present lease, or else of the last one. Before the first lease, it is the start of the
+    /// node.
     pub(super) fn last_end(&self) -> Time {
         self.cell.until().max(self.ended.get())
     }

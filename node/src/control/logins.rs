@@ -1,5 +1,5 @@
-//! Checks the credentials that clients present in place of a token, by the password file or by asking the application's back end. Positive
-//! answers of the back end are cached.
+//! Checks the credentials that clients present in place of a token, by the password file or by asking the
+//! application's back end. Positive answers of the back end are cached.
 
 use crate::config::{Backend, BackendError};
 use crate::control::base::Base;

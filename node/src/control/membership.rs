@@ -92,7 +92,8 @@ impl<P: Platform> Membership<P> {
         }
     }
 
-    /// Starts the tasks that connect the consensus to the agent and to the links. They run as long as the node.
+    /// Starts the tasks that connect the consensus to the agent and to the links. They run as long as the
+    /// node.
     pub(super) fn connect_consensus(self: &Rc<Self>, rpcs: mpsc::Receiver<Rpc>) {
         self.base.platform.spawn(Rc::clone(self).watch_consensus());
         self.base.platform.spawn(Rc::clone(self).send_rpcs(rpcs));
@@ -341,8 +342,8 @@ impl<P: Platform> Membership<P> {
         self.process_outputs();
     }
 
-    /// Tells the voters that this node is stopping and leads no partition any more, so that the present or the next controller
-    /// removes it without fencing. The shards have stopped before.
+    /// Tells the voters that this node is stopping and leads no partition any more, so that the present or
+    /// the next controller removes it without fencing. The shards have stopped before.
     pub(super) async fn sign_off(self: &Rc<Self>) {
         self.base.agent.borrow_mut().sign_off();
         self.process_outputs();

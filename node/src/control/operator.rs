@@ -31,7 +31,8 @@ use multibeam_store::MessageStore;
 use std::rc::Rc;
 use std::sync::Weak;
 
-/// Carries out the commands of operators. It has no state of its own, because their results are in the metadata and the store.
+/// Carries out the commands of operators. It has no state of its own, because their results are in the
+/// metadata and the store.
 pub struct Operator<P: Platform> {
     pub(super) base: Rc<Base<P>>,
     pub(super) reloader: Rc<Reloader<P>>,

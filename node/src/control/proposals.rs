@@ -14,8 +14,8 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Changes that reach the controller within this time become one epoch. After the loss of a node, all leaders propose one
-/// for each partition.
+/// Changes that reach the controller within this time become one epoch. After the loss of a node, all leaders
+/// propose one for each partition.
 const MERGED_WITHIN: Duration = Duration::from_millis(50);
 
 /// Operations in one request, and in one batch.
@@ -68,8 +68,8 @@ impl<P: Platform> Proposer<P> {
         self.base.ask_controller(requests::CHANGES, &bytes, |answer| (answer == [1]).then_some(())).await;
     }
 
-    /// Proposes the operations that `missing` returns, once per heartbeat, until it returns none. Returns false if that has not
-    /// happened by `deadline`.
+    /// Proposes the operations that `missing` returns, once per heartbeat, until it returns none. Returns
+    /// false if that has not happened by `deadline`.
     pub(super) async fn propose_until<E>(
         self: &Rc<Self>,
         deadline: Time,
@@ -90,8 +90,8 @@ impl<P: Platform> Proposer<P> {
         self.base.settings.times.consensus_timeout * 3 / 2
     }
 
-    /// Runs on the controller. Proposes the first change at once, and merges those that arrive soon after it into one
-    /// batch.
+    /// Runs on the controller. Proposes the first change at once, and merges those that arrive soon after it
+    /// into one batch.
     pub(super) fn merge_changes(self: &Rc<Self>, ops: Vec<Op>) {
         // A task that is running already takes these changes too.
         if !self.waiting_changes.borrow_mut().add(ops) {
@@ -102,7 +102,8 @@ impl<P: Platform> Proposer<P> {
             let next = || proposer.waiting_changes.borrow_mut().next_batch();
             while let Some(mut ops) = next() {
                 let is_full = ops.len() == OPS_MAX;
-                // With slow disks, leaders repeat a change before it is applied. Each repetition would be another slow entry.
+                // With slow disks, leaders repeat a change before it is applied. Each repetition would be
+                // another slow entry.
                 let metadata = proposer.base.metadata();
                 ops.retain(|op| !metadata.is_obsolete(op));
                 if ops.is_empty() || !proposer.base.accepts_changes() {
@@ -125,8 +126,8 @@ impl<P: Platform> Proposer<P> {
         self.base.consensus.propose(batch, self.base.settings.times.consensus_timeout).await
     }
 
-    /// Adds an operation that advances the epoch to the agreed time (R13). Right after its start, a node has to wait
-    /// until it knows that time.
+    /// Adds an operation that advances the epoch to the agreed time (R13). Right after its start, a node has
+    /// to wait until it knows that time.
     async fn add_time(&self, mut batch: Batch) -> Result<Batch, ProposeError> {
         let times = &self.base.settings.times;
         let deadline = self.base.now() + times.consensus_timeout;

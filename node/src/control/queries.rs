@@ -13,12 +13,12 @@ use tokio::sync::{Semaphore, mpsc};
 /// Time for a node to answer. Its search through a million sessions takes a tenth of a second.
 const ANSWER_MAX: Duration = Duration::from_secs(2);
 
-/// Requests to all members that a node runs at a time for one purpose; further ones wait. They share the request slots
-/// of a link with the consensus.
+/// Requests to all members that a node runs at a time for one purpose; further ones wait. They share the
+/// request slots of a link with the consensus.
 const REQUESTS_MAX: usize = 4;
 
-/// Limits the requests to all members. While a member hangs, each request takes [`ANSWER_MAX`]. Monitoring has its own
-/// limit, so that open consoles do not delay presence lists and revocations then.
+/// Limits the requests to all members. While a member hangs, each request takes [`ANSWER_MAX`]. Monitoring
+/// has its own limit, so that open consoles do not delay presence lists and revocations then.
 #[derive(Debug)]
 struct Permits {
     queries: Semaphore,

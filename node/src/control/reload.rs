@@ -1,7 +1,9 @@
-//! Reload: reads settings, keys and certificates again, and publishes them as the next version of [`Current`].
+//! Reload: reads settings, keys and certificates again, and publishes them as the next version of
+//! [`Current`].
 //!
-//! Tools such as cert-manager replace files one after the other and send no signal. So the files of keys and certificates are
-//! also read periodically. All files are read on a thread of their own, so that a slow file system delays nothing else.
+//! Tools such as cert-manager replace files one after the other and send no signal. So the files of keys and
+//! certificates are also read periodically. All files are read on a thread of their own, so that a slow file
+//! system delays nothing else.
 
 mod jwks;
 
@@ -22,7 +24,8 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 /// Shards are told when the wall clock has moved by more than this against the monotonic clock.
 const CLOCK_STEP_MS: u64 = 50;
-/// Pause before another attempt to publish, while a reader that was preempted keeps too many old versions alive.
+/// Pause before another attempt to publish, while a reader that was preempted keeps too many old versions
+/// alive.
 const PUBLISH_RETRY: Duration = Duration::from_millis(10);
 
 /// Owns the settings, keys and certificates that can change while the node runs.
@@ -101,14 +104,16 @@ impl<P: Platform> Reloader<P> {
             self.base.platform.sleep(RELOAD_INTERVAL).await;
             let config = &self.current().config;
             if !config.auth.has_keys() && config.tls.is_none() && config.cluster.tls.is_none() {
-                // There is no file to read, but the shards still have to follow the wall clock. A reload in progress does that itself.
+                // There is no file to read, but the shards still have to follow the wall clock. A reload in
+                // progress does that itself.
                 if let Ok(_reloading) = self.reloading.try_lock() {
                     let certificates = self.certificates.borrow().clone();
                     self.install(None, Policy::clone(self.current().policy()), certificates).await;
                 }
                 continue;
             }
-            // The users are read only on request. A file that is half written would disconnect the rest of them.
+            // The users are read only on request. A file that is half written would disconnect the rest of
+            // them.
             let read = self.read_files(|config, certificates| {
                 let users = Arc::clone(&config.shard.access.policy.users);
                 (config.auth.load_keys(users), certificates.reloaded(config))
@@ -133,8 +138,8 @@ impl<P: Platform> Reloader<P> {
         }
     }
 
-    /// Runs `read` on another thread. No other reload begins until the returned guard is dropped. The guard travels with
-    /// the thread, so a file system that hangs occupies only one, even if the callers give up.
+    /// Runs `read` on another thread. No other reload begins until the returned guard is dropped. The guard
+    /// travels with the thread, so a file system that hangs occupies only one, even if the callers give up.
     async fn read_files<T: Send + 'static>(
         &self,
         read: impl FnOnce(&NodeConfig, &Certificates) -> T + Send + 'static,
@@ -165,7 +170,8 @@ impl<P: Platform> Reloader<P> {
                 next.config.shard.access = access.clone();
                 if let Some((tls, certificate)) = next.transports.tls.as_mut().zip(new_certificate) {
                     Arc::make_mut(tls).cert_resolver = Arc::clone(certificate) as _;
-                    // rustls can't replace the authorities. Such a node resumes no sessions, so new settings lose nothing.
+                    // rustls can't replace the authorities. Such a node resumes no sessions, so new settings
+                    // lose nothing.
                     if next.config.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some()) {
                         let transports = certificates.transports(&next.config);
                         next.transports.tls = transports.tls;

@@ -15,12 +15,12 @@ pub(super) const FENCES: u16 = OWN_KINDS;
 /// A stopping node tells a voter that it leads no partition any more: [`SignOff`], with an empty answer.
 pub(super) const SIGN_OFF: u16 = OWN_KINDS + 1;
 
-/// A node proposes changes of the records of partitions that it leads, or of the topic classes: a list of `Op`,
-/// answered by one byte, 1 if the receiver is the controller.
+/// A node proposes changes of the records of partitions that it leads, or of the topic classes: a list of
+/// `Op`, answered by one byte, 1 if the receiver is the controller.
 pub(super) const CHANGES: u16 = OWN_KINDS + 2;
 
-/// A node tells the controller how many clients it has, and how many more it can admit per second. The answer is a
-/// [`LoadAnswer`], or empty if the receiver is not the controller.
+/// A node tells the controller how many clients it has, and how many more it can admit per second. The answer
+/// is a [`LoadAnswer`], or empty if the receiver is not the controller.
 pub(super) const LOAD: u16 = OWN_KINDS + 3;
 
 /// A node queries another one about its clients with a [`multibeam_proto::query::Query`]. The answer is a
@@ -34,22 +34,24 @@ pub(super) const OVERVIEW: u16 = OWN_KINDS + 5;
 /// [`multibeam_proto::monitoring::Recording`].
 pub(super) const RECORDING: u16 = OWN_KINDS + 6;
 
-/// A node tells a voter about its broken links: [`multibeam_proto::cluster::LinkReport`], with an empty answer.
+/// A node tells a voter about its broken links: [`multibeam_proto::cluster::LinkReport`], with an empty
+/// answer.
 pub(super) const LINK_REPORT: u16 = OWN_KINDS + 10;
 
-/// A node passes on `cluster abandon`, with no bytes. The answer is the number of partitions that are still offline, or `None`
-/// if the receiver is not the controller.
+/// A node passes on `cluster abandon`, with no bytes. The answer is the number of partitions that are still
+/// offline, or `None` if the receiver is not the controller.
 pub(super) const ABANDON: u16 = OWN_KINDS + 11;
 
-/// A node asks another one how far its logs on disk go, with no bytes. The answer is [`multibeam_proto::store::LogExtents`], or empty.
+/// A node asks another one how far its logs on disk go, with no bytes. The answer is
+/// [`multibeam_proto::store::LogExtents`], or empty.
 pub(super) const LOGS: u16 = OWN_KINDS + 12;
 
-/// A node asks another one for the page of a backup at a [`multibeam_store::backup::Cursor`]. The answer is the frame of the page and the
-/// byte 1, the text of an error and the byte 0, or empty.
+/// A node asks another one for the page of a backup at a [`multibeam_store::backup::Cursor`]. The answer is
+/// the frame of the page and the byte 1, the text of an error and the byte 0, or empty.
 pub(super) const BACKUP_PAGE: u16 = OWN_KINDS + 13;
 
-/// How many clients should leave, the client addresses of the nodes that they should use, and the addresses and free capacity of
-/// the other nodes.
+/// How many clients should leave, the client addresses of the nodes that they should use, and the addresses
+/// and free capacity of the other nodes.
 pub(super) type LoadAnswer = (u32, Arc<[SmolStr]>, SpareCapacity);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

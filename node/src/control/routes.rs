@@ -87,7 +87,8 @@ impl<P: Platform> RouteSender<P> {
         self.base.control.set_routes(Arc::new(routes.with_others(others)));
     }
 
-    /// Whether the store has messages that are not from the cluster with this origin. Using it would discard them (D13).
+    /// Whether the store has messages that are not from the cluster with this origin. Using it would discard
+    /// them (D13).
     fn has_foreign_messages(&self, origin: u64) -> bool {
         origin != 0
             && self.messages.upgrade().and_then(|store| store.origin()).is_some_and(|own| own != origin)
@@ -107,8 +108,8 @@ impl<P: Platform> RouteSender<P> {
     }
 }
 
-/// Client addresses of the members other than `own` that do not drain. Each node starts at a different index of the
-/// list, so that its clients spread over the members when they have to leave it.
+/// Client addresses of the members other than `own` that do not drain. Each node starts at a different index
+/// of the list, so that its clients spread over the members when they have to leave it.
 fn client_addresses(members: &BTreeMap<NodeId, Member>, own: NodeId) -> impl Iterator<Item = SmolStr> {
     let before = members.range(..own);
     let after = members.range(own..).filter(move |(node, _)| **node != own);

@@ -1,12 +1,12 @@
-//! Mailbox task of the runtime thread: probes the shards for `/healthz`, passes on the
-//! cluster metadata, wakes the shards after a reload, tells the shards to redirect clients, and tells them to stop.
+//! Mailbox task of the runtime thread: probes the shards for `/healthz`, passes on the cluster metadata,
+//! wakes the shards after a reload, tells the shards to redirect clients, and tells them to stop.
 //!
 //! One task owns the mailbox ([`serve_mailbox`]); the admin server, [`crate::run()`] and the cluster tasks
 //! call it through [`Control`]. A probe uses the same ring and doorbell as all commands, so an answer shows
 //! that both work. Each shard has at most one unanswered request, so one reply slot is enough.
 //!
-//! A shard answers these requests in the turn in which it takes them. Nothing that waits for another node or a disk may use
-//! that slot, because the routes that end such a wait need it.
+//! A shard answers these requests in the turn in which it takes them. Nothing that waits for another node or
+//! a disk may use that slot, because the routes that end such a wait need it.
 
 mod queries;
 
@@ -185,7 +185,8 @@ impl Control {
         self.balance.send_replace(surplus);
     }
 
-    /// Tells every shard which other nodes have capacity for clients. An idle shard is not woken without a change.
+    /// Tells every shard which other nodes have capacity for clients. An idle shard is not woken without a
+    /// change.
     pub fn set_room(&self, room: SpareCapacity) {
         self.room.send_if_modified(|value| std::mem::replace(value, Arc::clone(&room)) != room);
     }
@@ -408,19 +409,20 @@ impl<M: Mailbox> MailboxTask<M> {
         }
     }
 
-    /// Records that a shard considers a replica slow `until` that time. Of several shards, the latest time counts.
+    /// Records that a shard considers a replica slow `until` that time. Of several shards, the latest time
+    /// counts.
     fn note_slow_replica(&mut self, replica: Replica, until: Time) {
         self.slow.send_modify(|slow| {
-            // This task has no clock. But a verdict lasts at most `PROBATION_MAX`, so an entry that ends that long
-            // before the new one has ended by now.
+            // This task has no clock. But a verdict lasts at most `PROBATION_MAX`, so an entry that ends that
+            // long before the new one has ended by now.
             slow.retain(|_, other_until| *other_until + PROBATION_MAX > until);
             let latest = slow.entry(replica).or_insert(until);
             *latest = until.max(*latest);
         });
     }
 
-    /// Notes an answer, which shows that the shard is running, whatever it was asked and when. Returns whether the answer
-    /// belongs to the request that was in flight.
+    /// Notes an answer, which shows that the shard is running, whatever it was asked and when. Returns
+    /// whether the answer belongs to the request that was in flight.
     fn note_answer(&mut self, from: usize, answered: InFlight) -> bool {
         let shard = &mut self.shards[from];
         let asked = shard.in_flight.take();

@@ -1,7 +1,8 @@
-//! Acts on what peers know about this node ([`Standing`]), and stores the numbers of durable writes that they report.
+//! Acts on what peers know about this node ([`Standing`]), and stores the numbers of durable writes that they
+//! report.
 //!
-//! Disk id and incarnation are fixed for the life of a process. To change them, the node notes that in its store and
-//! starts again.
+//! Disk id and incarnation are fixed for the life of a process. To change them, the node notes that in its
+//! store and starts again.
 
 use crate::control::base::Base;
 use crate::control::identity::{self, IdentityError};
@@ -19,8 +20,8 @@ use std::time::Duration;
 /// Interval in which a voter stores what others have reported, so that it also knows it after a restart.
 const STORE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// After each such write, a voter pauses this many times as long as the write took, so that these writes do not delay
-/// Raft on a slow disk.
+/// After each such write, a voter pauses this many times as long as the write took, so that these writes do
+/// not delay Raft on a slow disk.
 const PAUSE_PER_WRITE: u32 = 4;
 const PAUSE_MAX: Duration = Duration::from_secs(3);
 
@@ -43,7 +44,8 @@ pub(super) struct OwnStanding<P: Platform> {
 }
 
 impl<P: Platform> OwnStanding<P> {
-    /// Signs the agent off if an earlier process has learned that the cluster was recovered without this node.
+    /// Signs the agent off if an earlier process has learned that the cluster was recovered without this
+    /// node.
     pub(super) fn load(base: &Rc<Base<P>>, lease: &Rc<Lease<P>>) -> Result<Self, IdentityError> {
         let stored = base.store.property(identity::WITNESS)?;
         let witness = stored.and_then(|bytes| requests::decode(&bytes)).unwrap_or_default();
@@ -89,8 +91,9 @@ impl<P: Platform> OwnStanding<P> {
         agent.raft_state().voters.contains(agent.node_identity().disk)
     }
 
-    /// Acts on the LINK_WELCOME of the node at `address`. Returns whether the connection may go on. If the node withdraws,
-    /// this calls `process_outputs`, so that it gives up its lease before it writes to its store.
+    /// Acts on the LINK_WELCOME of the node at `address`. Returns whether the connection may go on. If the
+    /// node withdraws, this calls `process_outputs`, so that it gives up its lease before it writes to its
+    /// store.
     pub(super) fn handle_welcome(
         &self,
         welcome: &LinkWelcome,

@@ -1,4 +1,5 @@
-//! Keys of TLS session tickets: the controller proposes each new one, and every node passes them on to its shards.
+//! Keys of TLS session tickets: the controller proposes each new one, and every node passes them on to its
+//! shards.
 
 use crate::config::Current;
 use crate::control::base::Base;

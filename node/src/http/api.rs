@@ -1,11 +1,12 @@
-//! HTTP API under `/v1`: publishes, reads and purges history, and revokes tokens. `api/openapi.json` specifies it.
+//! HTTP API under `/v1`: publishes, reads and purges history, and revokes tokens. `api/openapi.json`
+//! specifies it.
 //!
 //! ```text
 //!  request ─► origin ─► Caller ─► charge ─► check ─► call ─► ring ─► client without a socket on a shard
 //! ```
 //!
-//! That client has the token and the address of the caller. So rights, receipts, errors, deduplication and limits are those of the
-//! protocol.
+//! That client has the token and the address of the caller. So rights, receipts, errors, deduplication and
+//! limits are those of the protocol.
 
 mod calls;
 mod history;
@@ -62,8 +63,8 @@ pub(super) fn routes(admin: &Admin) -> Router<Admin> {
         .route("/v1/unsubscribe", post(revoke::unsubscribe.layer(audited(Manage::Revoke))))
 }
 
-/// Answers a request under `/v1`. Requests from the origins that may open a WebSocket are allowed (CORS), and those from other origins
-/// are refused.
+/// Answers a request under `/v1`. Requests from the origins that may open a WebSocket are allowed (CORS), and
+/// those from other origins are refused.
 pub(super) async fn respond(
     admin: &Admin,
     router: &Router,
@@ -83,7 +84,8 @@ pub(super) async fn respond(
     let mut response = if origin.is_some() && request.method() == Method::OPTIONS {
         StatusCode::NO_CONTENT.into_response()
     } else if publish::encoded_topic(request.uri()).is_some() {
-        // This is by far the most frequent request, and the router and its extractors would add a sixth to its cost.
+        // This is by far the most frequent request, and the router and its extractors would add a sixth to
+        // its cost.
         publish::one(admin, &peer, request).await.into_response()
     } else {
         router.respond(peer, request).await
@@ -94,7 +96,8 @@ pub(super) async fn respond(
     response
 }
 
-/// Adds the headers of CORS. Tracing libraries add headers of their own to requests, so a page may send whichever it asks for.
+/// Adds the headers of CORS. Tracing libraries add headers of their own to requests, so a page may send
+/// whichever it asks for.
 fn allow_origin(headers: &mut HeaderMap, origin: HeaderValue, asked_headers: Option<HeaderValue>) {
     let fixed = [
         (header::ACCESS_CONTROL_ALLOW_CREDENTIALS, "true"),

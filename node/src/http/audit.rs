@@ -1,7 +1,8 @@
-//! Audit log: one line for each request that may change the node or the cluster, with its caller and its result.
+//! Audit log: one line for each request that may change the node or the cluster, with its caller and its
+//! result.
 //!
-//! Refused requests are logged too. Their rate is limited for each caller, so that one caller can neither fill the disk
-//! nor hide the attempts of another.
+//! Refused requests are logged too. Their rate is limited for each caller, so that one caller can neither
+//! fill the disk nor hide the attempts of another.
 
 use super::caller::{Caller, Restricted};
 use super::change::CLASSES_BYTES_MAX;
@@ -116,7 +117,8 @@ async fn authorize(parts: &mut Parts, admin: &Admin, right: Manage) -> Result<Ca
     Err(problem)
 }
 
-/// Limits the lines about refused requests. Callers without a valid token can't use up the lines of those with one.
+/// Limits the lines about refused requests. Callers without a valid token can't use up the lines of those
+/// with one.
 #[derive(Debug, Default)]
 pub(crate) struct RefusedActions {
     subjects: Callers,

@@ -14,14 +14,16 @@ use tokio::time::{sleep, timeout};
 /// Groups save their progress within this time, and sessions begin their saves within it once those are due.
 const SAVE_MARGIN: Duration = Duration::from_millis(250);
 
-/// A busy cluster may never be without a save in progress. Those that were due before have long ended after this time.
+/// A busy cluster may never be without a save in progress. Those that were due before have long ended after
+/// this time.
 const SAVES_WAIT_MAX: Duration = Duration::from_secs(4);
 const SAVES_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// `POST /backup/prepare`: answers with an empty body.
 ///
-/// It first waits until groups and MQTT sessions have stored the progress that they had at the time of the request. Otherwise they would repeat
-/// messages after a restore that they had finished before the backup began.
+/// It first waits until groups and MQTT sessions have stored the progress that they had at the time of the
+/// request. Otherwise they would repeat messages after a restore that they had finished before the backup
+/// began.
 pub(super) async fn prepare(State(admin): State<Admin>) {
     let answer = admin.ask_cluster(Query::Saves).await;
     // A node that has not answered may have sessions too.
@@ -43,7 +45,8 @@ pub(super) async fn prepare(State(admin): State<Admin>) {
     }
 }
 
-/// `POST /backup`: begins a backup, and answers with the frame of its manifest, which lists the partitions to read.
+/// `POST /backup`: begins a backup, and answers with the frame of its manifest, which lists the partitions to
+/// read.
 pub(super) async fn manifest(State(admin): State<Admin>) -> Result<Vec<u8>, Problem> {
     // Without a lease, the node may not know which replicas are in sync.
     if let Some(why) = admin.no_lease_reason().await {
@@ -60,7 +63,8 @@ pub(super) async fn manifest(State(admin): State<Admin>) -> Result<Vec<u8>, Prob
     Ok(frame(&manifest))
 }
 
-/// `POST /backup/page`: answers with the frame of one page. The body of the request is the cursor of that page, as JSON.
+/// `POST /backup/page`: answers with the frame of one page. The body of the request is the cursor of that
+/// page, as JSON.
 pub(super) async fn page(State(admin): State<Admin>, body: Bytes) -> Result<Vec<u8>, Problem> {
     let cursor = serde_json::from_slice(&body).map_err(Problem::malformed)?;
     let page = admin.cluster.ask(|reply| Request::Page(cursor, reply)).await.map_err(Problem::unavailable)?;

@@ -20,7 +20,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The commands that an operator needs at a node without a cluster or without a quorum, or at one that has just been drained.
+/// The commands that an operator needs at a node without a cluster or without a quorum, or at one that has
+/// just been drained.
 const REPAIRS: [&str; 7] = [
     "/cluster/bootstrap",
     "/cluster/drain-progress",
@@ -105,7 +106,8 @@ async fn authenticate(
     Ok(Some(token))
 }
 
-/// A proxy without health checks sends requests as soon as the port is open, and does not repeat a POST that is refused.
+/// A proxy without health checks sends requests as soon as the port is open, and does not repeat a POST that
+/// is refused.
 async fn await_first_metadata(admin: &Admin) {
     let deadline = admin.monotonic_clock.now() + START_WAIT_MAX;
     while admin.lease.metadata_current_until() == Time::default() && admin.monotonic_clock.now() < deadline {
@@ -113,7 +115,8 @@ async fn await_first_metadata(admin: &Admin) {
     }
 }
 
-/// Whether an operator inspects, creates or recovers a cluster, which has to work at a node that can't get the current metadata.
+/// Whether an operator inspects, creates or recovers a cluster, which has to work at a node that can't get
+/// the current metadata.
 fn is_for_repair(parts: &Parts) -> bool {
     let path = parts.uri.path();
     (parts.method == Method::GET && !path.starts_with("/v1/")) || REPAIRS.contains(&path)

@@ -1,5 +1,6 @@
-//! Cluster commands of the admin server: bootstrap, drain and removal of a node, new generations of partitions that are
-//! offline, and change of the topic classes. It also answers how far a drain has got, and whether a node may be stopped.
+//! Cluster commands of the admin server: bootstrap, drain and removal of a node, new generations of
+//! partitions that are offline, and change of the topic classes. It also answers how far a drain has got, and
+//! whether a node may be stopped.
 
 use super::api::query;
 use super::problem::Problem;
@@ -47,7 +48,8 @@ pub(super) fn respond<T, E: ToString, B: Serialize>(
     }
 }
 
-/// `POST /cluster/bootstrap`: creates the cluster unless this node has done so before, and answers with its id.
+/// `POST /cluster/bootstrap`: creates the cluster unless this node has done so before, and answers with its
+/// id.
 pub(super) async fn bootstrap(State(admin): State<Admin>) -> Response {
     let body = |Bootstrapped { cluster, is_new }| BootstrappedCluster {
         cluster: format!("{:032x}", cluster.0),
@@ -67,7 +69,8 @@ pub(super) async fn bootstrap(State(admin): State<Admin>) -> Response {
     })
 }
 
-/// `POST /classes`: replaces the topic classes of the cluster, and answers with the number of last values that are still moving.
+/// `POST /classes`: replaces the topic classes of the cluster, and answers with the number of last values
+/// that are still moving.
 pub(super) async fn apply_classes(
     State(admin): State<Admin>,
     RawQuery(query): RawQuery,
@@ -93,8 +96,8 @@ pub(super) async fn apply_classes(
     respond(answer, |()| AppliedClasses { applied: true, values_moving: moving }, status)
 }
 
-/// Waits for a short time until all nodes have stored the last values that have moved. Returns the number of those that are left,
-/// or `None` if only a node that has not answered can have any.
+/// Waits for a short time until all nodes have stored the last values that have moved. Returns the number of
+/// those that are left, or `None` if only a node that has not answered can have any.
 async fn await_moved_values(admin: &Admin) -> Option<u64> {
     const INTERVAL: Duration = Duration::from_millis(200);
     const CHECKS_MAX: usize = 15;
@@ -112,7 +115,8 @@ async fn await_moved_values(admin: &Admin) -> Option<u64> {
     Some(moving)
 }
 
-/// `POST /cluster/remove`: removes a node that is gone. It answers 404 for an unknown node, and 409 for one that is alive.
+/// `POST /cluster/remove`: removes a node that is gone. It answers 404 for an unknown node, and 409 for one
+/// that is alive.
 pub(super) async fn remove(State(admin): State<Admin>, body: Body) -> Response {
     let Some(RemoveRequest { node }) = read_json(body, BODY_BYTES_MAX).await else {
         return failed(StatusCode::BAD_REQUEST, ONE_NODE_EXPECTED);
@@ -140,7 +144,8 @@ pub(super) async fn drain(State(admin): State<Admin>, body: Body) -> Response {
     respond(answer, |node| DrainingNode { draining: hex(node) }, status)
 }
 
-/// `GET /cluster/drain-progress`: answers with the state of a node's drain, and with what the node still holds.
+/// `GET /cluster/drain-progress`: answers with the state of a node's drain, and with what the node still
+/// holds.
 pub(super) async fn drain_progress(
     State(admin): State<Admin>,
     parameters: Result<Query<DrainProgressRequest>, QueryRejection>,
@@ -149,7 +154,8 @@ pub(super) async fn drain_progress(
     Ok(about_node(admin.cluster.ask(|reply| Request::DrainProgress(node, reply)).await))
 }
 
-/// `GET /cluster/may-stop`: answers whether the cluster keeps serving without a node. The status is 200 in both cases.
+/// `GET /cluster/may-stop`: answers whether the cluster keeps serving without a node. The status is 200 in
+/// both cases.
 pub(super) async fn may_stop(
     State(admin): State<Admin>,
     parameters: Result<Query<MayStopRequest>, QueryRejection>,
@@ -162,7 +168,8 @@ fn about_node(answer: Result<Result<impl Serialize, UnknownNode>, ControlError>)
     respond(Ok(answer), std::convert::identity, |_| StatusCode::NOT_FOUND)
 }
 
-/// `POST /cluster/abandon`: gives up the in-sync replicas of the offline partitions, and answers with the number of those partitions.
+/// `POST /cluster/abandon`: gives up the in-sync replicas of the offline partitions, and answers with the
+/// number of those partitions.
 pub(super) async fn abandon(State(admin): State<Admin>) -> Response {
     let status = |AbandonError::NotAgreed: &AbandonError| StatusCode::SERVICE_UNAVAILABLE;
     respond(

@@ -1,5 +1,5 @@
-//! Feed of the console: while a page is open, this node asks all members for their overviews once per second, and
-//! publishes a summary.
+//! Feed of the console: while a page is open, this node asks all members for their overviews once per second,
+//! and publishes a summary.
 //!
 //! The summary names clients and quotes the log, so its topic has a secret that only `GET /console` tells.
 
@@ -26,7 +26,8 @@ use tokio::task::JoinHandle;
 
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Number of summaries that are published after a request. The page repeats its request after a third of them.
+/// Number of summaries that are published after a request. The page repeats its request after a third of
+/// them.
 const SUMMARIES: u32 = 30;
 
 /// Rates and percentiles cover this many seconds.

@@ -30,7 +30,8 @@ pub struct Exposition {
 }
 
 impl Exposition {
-    /// The current values. Those of the cluster, the certificates and the latencies are left out if their threads did not answer.
+    /// The current values. Those of the cluster, the certificates and the latencies are left out if their
+    /// threads did not answer.
     pub(super) fn text(
         &self,
         cluster: Option<ClusterMetrics>,
@@ -219,7 +220,8 @@ struct Writer {
 }
 
 impl Writer {
-    /// Begins a family. In the older format of Prometheus, its comments have the name of the series, with the suffix.
+    /// Begins a family. In the older format of Prometheus, its comments have the name of the series, with the
+    /// suffix.
     fn family(&mut self, name: &str, kind: &str, help: &str) -> &mut Self {
         let (suffix, older_kind) = match kind {
             COUNTER => ("_total", kind),
@@ -313,7 +315,8 @@ fn write_tcp(out: &mut Writer, tracker: &Tracker) {
     let reported = Trouble::ALL.map(Trouble::label).into_iter().zip(tracked.reported);
     out.family("tcp_troubles", COUNTER, "Client connections that became stuck, by kind of trouble.")
         .by("trouble", reported);
-    // Only eBPF has these counts. Their families are declared in any case, so that every node lists the same ones.
+    // Only eBPF has these counts. Their families are declared in any case, so that every node lists the same
+    // ones.
     let counts = tracker.counts();
     out.family(
         "tcp_state_changes",

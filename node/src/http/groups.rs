@@ -1,4 +1,5 @@
-//! `/groups`: lists the consumer groups, and deletes the progress of one, which is a last value for each of its lanes.
+//! `/groups`: lists the consumer groups, and deletes the progress of one, which is a last value for each of
+//! its lanes.
 
 use super::api::query;
 use super::caller::Caller;
@@ -28,7 +29,8 @@ const METRICS_WAIT_MAX: Duration = Duration::from_secs(3);
 
 const _: () = assert!(BODY_TIMEOUT.as_secs() + DELETE_MAX.as_secs() < LIMITS.answer.as_secs());
 
-/// `DELETE /groups`: deletes the progress of a group. It answers 503 if only a part was deleted, and may then be repeated.
+/// `DELETE /groups`: deletes the progress of a group. It answers 503 if only a part was deleted, and may then
+/// be repeated.
 pub(super) async fn delete(
     State(admin): State<Admin>,
     caller: Caller,
@@ -92,7 +94,8 @@ pub(super) async fn list(
     }))
 }
 
-/// `None` unless all nodes have answered, because a part of the members would look like a failure of the others.
+/// `None` unless all nodes have answered, because a part of the members would look like a failure of the
+/// others.
 pub(super) async fn for_metrics(admin: &Admin) -> Option<GroupList> {
     let (list, silent) = tokio::time::timeout(METRICS_WAIT_MAX, ask(admin, None)).await.ok()?.ok()?;
     silent.is_empty().then_some(list)

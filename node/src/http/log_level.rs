@@ -18,7 +18,8 @@ pub(super) async fn show(Extension(peer): Extension<Peer>) -> Result<Response, P
     Ok(ok(&LogLevels { levels: control(&peer)?.filter().to_string() }))
 }
 
-/// `POST /log-level`: applies the levels in place of any earlier change, and answers with all that are then in force.
+/// `POST /log-level`: applies the levels in place of any earlier change, and answers with all that are then
+/// in force.
 pub(super) async fn change(Extension(peer): Extension<Peer>, body: Body) -> Result<Response, Problem> {
     let Some(LogLevels { levels }) = read_json(body, BODY_BYTES_MAX).await else {
         return Err(Problem::malformed(r#"expected a body such as {"levels": "replication=debug"}"#));

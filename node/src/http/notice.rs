@@ -1,5 +1,5 @@
-//! Notices to the clients of this node that asked for them: publishes to the class with `on_connect`. Only the admin
-//! server publishes to it.
+//! Notices to the clients of this node that asked for them: publishes to the class with `on_connect`. Only
+//! the admin server publishes to it.
 
 use super::caller::Caller;
 use super::types::NoticeRequest;

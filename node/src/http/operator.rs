@@ -19,7 +19,8 @@ pub(super) async fn publish(
     Ok(Receipt::new(topic, partition, position, replicas.into()))
 }
 
-/// Publishes messages with the rights of the node, for a caller that is allowed to run the command. Returns the result of each.
+/// Publishes messages with the rights of the node, for a caller that is allowed to run the command. Returns
+/// the result of each.
 pub(super) async fn publish_all(
     admin: &Admin,
     caller: &Caller,

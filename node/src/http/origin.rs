@@ -1,14 +1,15 @@
 //! Rejects requests of web pages other than the console.
 //!
-//! A request to a loopback address may need no token, and a browser on this machine can send it. What a page can send is
-//! limited in two ways:
+//! A request to a loopback address may need no token, and a browser on this machine can send it. What a page
+//! can send is limited in two ways:
 //!
-//! * The name of a page's server may be changed to resolve to 127.0.0.1 (DNS rebinding). The page then counts as part
-//!   of this server, and could read its responses. But browsers name the page's server in `Host`, so a `Host` has to be
-//!   a loopback address or `localhost` ([`refuse_host`]). Health checks of HTTP/1.0 have none, and browsers always do.
-//! * Requests of other pages carry `Origin`, and the content type `application/json` needs a CORS preflight, which this
-//!   server does not answer. So a command needs that content type. If it has an `Origin`, it has to come from
-//!   the console of this server, with a token or at a loopback address ([`check_command`]).
+//! * The name of a page's server may be changed to resolve to 127.0.0.1 (DNS rebinding). The page then counts
+//!   as part of this server, and could read its responses. But browsers name the page's server in `Host`, so
+//!   a `Host` has to be a loopback address or `localhost` ([`refuse_host`]). Health checks of HTTP/1.0 have
+//!   none, and browsers always do.
+//! * Requests of other pages carry `Origin`, and the content type `application/json` needs a CORS preflight,
+//!   which this server does not answer. So a command needs that content type. If it has an `Origin`, it has
+//!   to come from the console of this server, with a token or at a loopback address ([`check_command`]).
 
 use super::caller::bearer;
 use super::server::Peer;
@@ -21,7 +22,8 @@ use axum::middleware::Next;
 use axum::response::Response;
 use std::net::IpAddr;
 
-/// Applies to all requests. A request with a token may have come through a reverse proxy, so its `Host` is not checked.
+/// Applies to all requests. A request with a token may have come through a reverse proxy, so its `Host` is
+/// not checked.
 pub(super) fn refuse_host(peer: &Peer, headers: &HeaderMap) -> Option<Response> {
     let config = &peer.current.config;
     let address = config.api.filter(|_| peer.is_api_only).unwrap_or(config.admin);

@@ -1,7 +1,8 @@
 //! The console at `/`: shows the state of node and cluster, and publishes and follows topics.
 //!
-//! Its files are part of the binary. `npm run embed` in `clients/js` writes two of them, the SDK and the chart library uPlot, and the
-//! tests there check that the copies are current. The page only reads from the admin server; for messages it is a client like any other.
+//! Its files are part of the binary. `npm run embed` in `clients/js` writes two of them, the SDK and the
+//! chart library uPlot, and the tests there check that the copies are current. The page only reads from the
+//! admin server; for messages it is a client like any other.
 
 use super::server::Peer;
 use super::types::PageSettings;
@@ -48,8 +49,8 @@ const FILES: &[(&str, &str)] = embed![
     "views.js",
 ];
 
-/// A WebSocket may go to any host, because the client moves to nodes that join later. Trusted Types without a policy
-/// make the browser refuse any string as HTML.
+/// A WebSocket may go to any host, because the client moves to nodes that join later. Trusted Types without a
+/// policy make the browser refuse any string as HTML.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src \
     'self' blob:; connect-src 'self' ws: wss:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'; trusted-types 'none'";
@@ -83,7 +84,8 @@ async fn index(headers: HeaderMap) -> impl IntoResponse {
     ([(header::VARY, "accept")], response)
 }
 
-/// `GET /multibeam.min.js`: answers with the SDK, which pages of any origin may import. No other response allows that.
+/// `GET /multibeam.min.js`: answers with the SDK, which pages of any origin may import. No other response
+/// allows that.
 async fn sdk() -> impl IntoResponse {
     ([(header::ACCESS_CONTROL_ALLOW_ORIGIN, "*")], file(SCRIPT, include_str!("page/multibeam.min.js")))
 }

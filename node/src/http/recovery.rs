@@ -16,7 +16,8 @@ const OPTIONS_BYTES_MAX: usize = 32 << 10;
 /// All classes, all revocations, and all removals, whose JSON may be four times their size.
 pub(super) const BACKUP_BYTES_MAX: usize = CLASSES_BYTES_MAX + 5 * MERGED_BYTES_MAX;
 
-/// `POST /cluster/recover`: recovers the cluster from this node, or only plans that, and answers with what is kept and what is lost.
+/// `POST /cluster/recover`: recovers the cluster from this node, or only plans that, and answers with what is
+/// kept and what is lost.
 pub(super) async fn recover(State(admin): State<Admin>, body: Body) -> Response {
     let Some(options) = read_json(body, OPTIONS_BYTES_MAX).await else {
         let expected = r#"expected a body such as {"dry_run": true, "discard_messages": false}"#;
@@ -31,7 +32,8 @@ pub(super) async fn recover(State(admin): State<Admin>, body: Body) -> Response 
     })
 }
 
-/// `POST /cluster/backup`: answers with the topic classes and revocations, or with 409 if this node has no metadata yet.
+/// `POST /cluster/backup`: answers with the topic classes and revocations, or with 409 if this node has no
+/// metadata yet.
 pub(super) async fn backup(State(admin): State<Admin>) -> Response {
     match admin.cluster.ask(Request::Backup).await {
         Err(why) => unanswered(why),
@@ -43,7 +45,8 @@ pub(super) async fn backup(State(admin): State<Admin>) -> Response {
     }
 }
 
-/// `POST /cluster/restore`: loads such a backup, and answers with the id of the cluster that it has created or updated.
+/// `POST /cluster/restore`: loads such a backup, and answers with the id of the cluster that it has created
+/// or updated.
 pub(super) async fn restore(State(admin): State<Admin>, body: Body) -> Response {
     let Some(backup) = read_json(body, BACKUP_BYTES_MAX).await else {
         return failed(

@@ -12,7 +12,8 @@ use axum::response::{IntoResponse, Response};
 use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// `POST /reload`: reads the settings again, and answers with their differences. It answers 409 and changes nothing if they are unusable.
+/// `POST /reload`: reads the settings again, and answers with their differences. It answers 409 and changes
+/// nothing if they are unusable.
 pub(super) async fn reload(State(admin): State<Admin>) -> Result<Response, Problem> {
     let changes =
         admin.cluster.ask(Request::Reload).await.map_err(Problem::unavailable)?.map_err(|error| {

@@ -1,4 +1,5 @@
-//! HTTP/1 server of the admin port: accepts connections, serves their requests and closes those that take too long.
+//! HTTP/1 server of the admin port: accepts connections, serves their requests and closes those that take too
+//! long.
 //!
 //! ```text
 //!  accept ─► waiting for a request ◄──────────► answering it
@@ -8,11 +9,13 @@
 //!        or to make room
 //! ```
 //!
-//! A new connection never waits for others: beyond `Limits::connections`, the user with the most connections loses one (see
-//! `shares`). So a health check is answered while other connections are stuck. With a certificate, the first byte tells HTTPS from HTTP.
+//! A new connection never waits for others: beyond `Limits::connections`, the user with the most connections
+//! loses one (see `shares`). So a health check is answered while other connections are stuck. With a
+//! certificate, the first byte tells HTTPS from HTTP.
 //!
-//! The admin thread accepts all connections. It passes those that begin with a TLS handshake or with a request under `/v1/` to the API
-//! threads round-robin, so that they delay no health check over plain HTTP. Each thread can answer every request.
+//! The admin thread accepts all connections. It passes those that begin with a TLS handshake or with a
+//! request under `/v1/` to the API threads round-robin, so that they delay no health check over plain HTTP.
+//! Each thread can answer every request.
 
 use super::shares::{HttpShares, Slot};
 use crate::config::capacity::API_BYTES;
@@ -68,17 +71,19 @@ pub(super) const LIMITS: Limits = Limits {
     answer: Duration::from_secs(25),
 };
 
-/// Request line and headers: room for a token, and for the cursor of the widest filter. The memory plan of `config::capacity`
-/// has that much for each connection.
+/// Request line and headers: room for a token, and for the cursor of the widest filter. The memory plan of
+/// `config::capacity` has that much for each connection.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
 
 /// First byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
 
-/// The first bytes of a connection that decide its thread. They hold the longest method and the beginning of the path.
+/// The first bytes of a connection that decide its thread. They hold the longest method and the beginning of
+/// the path.
 const PEEKED_BYTES: usize = 16;
 
-/// Connections on their way to one API thread. Further ones wait on the admin thread, where they can still be closed.
+/// Connections on their way to one API thread. Further ones wait on the admin thread, where they can still be
+/// closed.
 const MOVING_MAX: usize = 64;
 
 /// The limit of connections is logged again only after it was not reached for this long.
@@ -258,7 +263,8 @@ impl<L: HttpListener> ApiThreads<L> {
         if accepted.tls.is_none() && !is_for_api {
             return handler.serve(io, accepted).await;
         }
-        // A client that has sent its request is not the first to give way, even if its thread has yet to read it.
+        // A client that has sent its request is not the first to give way, even if its thread has yet to read
+        // it.
         accepted.slot.set_served(is_for_api);
         let thread = self.next.replace((self.next.get() + 1) % self.queues.len());
         // This fails only if the thread has panicked, which ends the process.
@@ -328,7 +334,8 @@ impl<E: Endpoints> Handler<E> {
                 if connection.as_mut().poll(cx).is_ready() {
                     return Poll::Ready(());
                 }
-                // Each request moves the deadline twice. The timer follows only when it would be late, or has expired too early.
+                // Each request moves the deadline twice. The timer follows only when it would be late, or has
+                // expired too early.
                 let deadline = activity.get().deadline(limits);
                 if deadline < timer.deadline() {
                     timer.as_mut().reset(deadline);
@@ -386,7 +393,8 @@ mod tests {
     const LONG: Duration = Duration::from_secs(3600);
     const RELAXED: Limits = Limits { connections: 2, wait: LONG, answer: LONG, ..LIMITS };
 
-    /// A running server with two API threads. `/slow` and `/v1/slow` answer once `finish` is notified, and notify `asked` before.
+    /// A running server with two API threads. `/slow` and `/v1/slow` answer once `finish` is notified, and
+    /// notify `asked` before.
     struct Server {
         address: SocketAddr,
         asked: Arc<Notify>,

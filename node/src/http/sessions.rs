@@ -1,4 +1,5 @@
-//! `/sessions`: lists the persistent sessions of MQTT with the messages that they have not read, and deletes one.
+//! `/sessions`: lists the persistent sessions of MQTT with the messages that they have not read, and deletes
+//! one.
 
 use super::api::query;
 use super::caller::Caller;
@@ -36,7 +37,8 @@ pub(super) async fn list(
     Ok(ok(&Sessions { sessions, count: list.count, silent_nodes: silent.into_iter().map(hex).collect() }))
 }
 
-/// `DELETE /sessions`: deletes one session. It answers 404 if none has that name or id, and 409 if several have that name.
+/// `DELETE /sessions`: deletes one session. It answers 404 if none has that name or id, and 409 if several
+/// have that name.
 pub(super) async fn delete(
     State(admin): State<Admin>,
     caller: Caller,

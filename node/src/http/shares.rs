@@ -1,9 +1,10 @@
 //! [`HttpShares`]: divides the connections of the admin server, and the memory for API requests and responses, among users.
 //!
-//! A connection belongs to its address until a request on it has a valid token, and then to the subject. A new connection is always
-//! accepted; at the limit, the user with the most connections loses one.
+//! A connection belongs to its address until a request on it has a valid token, and then to the subject. A
+//! new connection is always accepted; at the limit, the user with the most connections loses one.
 //!
-//! Callers with and without a token each have a revocable [`Budget`] of bytes, so anonymous callers can't take anything from the others:
+//! Callers with and without a token each have a revocable [`Budget`] of bytes, so anonymous callers can't
+//! take anything from the others:
 //!
 //! ```text
 //!  0                                    3/4          7/8            1
@@ -31,7 +32,8 @@ const COSTLY_MAX: usize = 4;
 /// The longest such wait.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(4);
 
-/// One part in this many of a budget is kept for smaller users. It is large, because one request may take much of a budget.
+/// One part in this many of a budget is kept for smaller users. It is large, because one request may take
+/// much of a budget.
 const RESERVE_PART: usize = 4;
 
 #[derive(Clone, Debug)]
@@ -165,8 +167,9 @@ impl State {
         }
     }
 
-    /// The connection that gives way to a new one: of the user with the most, the one that has waited longest for its client. Users
-    /// without a token come first while they have more than a quarter. That quarter protects new connections until their first request.
+    /// The connection that gives way to a new one: of the user with the most, the one that has waited longest
+    /// for its client. Users without a token come first while they have more than a quarter. That quarter
+    /// protects new connections until their first request.
     fn least_needed(&self) -> Option<u64> {
         let are_many_anonymous = self.totals[1].connections > self.connections_max / 4;
         let (_, account) = self.accounts.iter().max_by_key(|(user, account)| {
@@ -178,7 +181,8 @@ impl State {
         least.map(|(id, _)| id)
     }
 
-    /// Whether a user may take further bytes. If it takes them from the end of the budget, the largest user has to give them up.
+    /// Whether a user may take further bytes. If it takes them from the end of the budget, the largest user
+    /// has to give them up.
     fn make_room(&mut self, user: &User, bytes: usize) -> bool {
         let budget = Budget::revocable(self.bytes_max, RESERVE_PART);
         let own = self.accounts.get(user).map_or(0, |account| account.bytes);
@@ -219,7 +223,8 @@ impl Slot {
         self.id
     }
 
-    /// Sets the task that is aborted when the connection has to give way. That may have happened while it moved to another thread.
+    /// Sets the task that is aborted when the connection has to give way. That may have happened while it
+    /// moved to another thread.
     pub(super) fn set_task(&self, task: AbortHandle) {
         match lock(&self.shares.state).connections.get_mut(&self.id) {
             Some(connection) => connection.task = Some(task),
@@ -285,14 +290,16 @@ impl Charge {
         Ok(())
     }
 
-    /// As [`Charge::resize`], for a response. A stored message may be longer than this node's own limit allows, and must still be
-    /// readable. Such a response is charged over half of the budget, so that there is only one at a time.
+    /// As [`Charge::resize`], for a response. A stored message may be longer than this node's own limit
+    /// allows, and must still be readable. Such a response is charged over half of the budget, so that there
+    /// is only one at a time.
     pub(super) fn resize_for_response(&mut self, bytes: usize) -> Result<(), Problem> {
         let charged_max = lock(&self.slot.shares.state).bytes_max / 8 * 5;
         self.resize(bytes.min(charged_max))
     }
 
-    /// Waits until the user has fewer costly requests in progress. This one counts until the permit is dropped.
+    /// Waits until the user has fewer costly requests in progress. This one counts until the permit is
+    /// dropped.
     ///
     /// # Errors
     /// That took too long.

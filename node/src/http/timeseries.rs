@@ -1,4 +1,5 @@
-//! `GET /timeseries`: connections, message rates, latency, memory and CPU of the cluster during the last minutes.
+//! `GET /timeseries`: connections, message rates, latency, memory and CPU of the cluster during the last
+//! minutes.
 
 use super::api::query;
 use super::problem::Problem;

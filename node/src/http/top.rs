@@ -13,8 +13,8 @@ use std::cmp::Reverse;
 
 const LISTED_DEFAULT: usize = 10;
 
-/// Each shard reports this many users for each resource, however few are listed, so that the sums over the shards are rarely
-/// incomplete.
+/// Each shard reports this many users for each resource, however few are listed, so that the sums over the
+/// shards are rarely incomplete.
 const LISTED_MAX: usize = 100;
 
 /// Answers with the [`TopUsers`] of this node.

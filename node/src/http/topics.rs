@@ -13,7 +13,8 @@ use multibeam_proto::query::{Query, QueryResult, TopicRow};
 use multibeam_wire::TopicFilter;
 use multibeam_wire::limits::TOPIC_BYTES_MAX;
 
-/// Answers with a [`TopicList`]. A first query finds the names of the largest topics, and a second one sums them over all nodes.
+/// Answers with a [`TopicList`]. A first query finds the names of the largest topics, and a second one sums
+/// them over all nodes.
 pub(super) async fn list(
     State(admin): State<Admin>,
     options: Result<UrlQuery<TopicsRequest>, QueryRejection>,

@@ -1,5 +1,5 @@
-//! `GET /why/message` traces one message over all nodes. `GET /why/slowest` lists the slowest messages, which can then
-//! be traced.
+//! `GET /why/message` traces one message over all nodes. `GET /why/slowest` lists the slowest messages, which
+//! can then be traced.
 
 use super::api::query;
 use super::problem::Problem;
@@ -70,8 +70,8 @@ pub(super) async fn message(
     }))
 }
 
-/// The longest time between two trace events of one node. The wait for the leader is left out if the leader's own
-/// events show it.
+/// The longest time between two trace events of one node. The wait for the leader is left out if the leader's
+/// own events show it.
 fn longest_wait(report: &MessageReport, timeline: &[TimelineEntry]) -> Option<LongestWait> {
     let has_leader = timeline.iter().any(|entry| entry.event == TraceEvent::Committed);
     let waits = timeline.iter().enumerate().filter_map(|(at, entry)| {

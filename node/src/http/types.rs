@@ -1,11 +1,11 @@
 //! Requests and responses of the admin server, which the node and the command line share.
 //!
-//! Each request implements [`Endpoint`], which names its method, its path and its response. The fields of a `GET` or `DELETE` request are
-//! the parameters of its URL, and those of a `POST` request are its JSON body. A field that is `None` is written as `null`, unless its
-//! documentation says that it is absent.
+//! Each request implements [`Endpoint`], which names its method, its path and its response. The fields of a
+//! `GET` or `DELETE` request are the parameters of its URL, and those of a `POST` request are its JSON body.
+//! A field that is `None` is written as `null`, unless its documentation says that it is absent.
 //!
-//! A node is named by its id of 16 hexadecimal digits. The field `silent_nodes` lists the members that did not answer a query in time,
-//! so whatever they hold is missing from the response.
+//! A node is named by its id of 16 hexadecimal digits. The field `silent_nodes` lists the members that did
+//! not answer a query in time, so whatever they hold is missing from the response.
 
 mod clients;
 mod commands;
@@ -123,8 +123,8 @@ impl Endpoint for ApplyClassesRequest {
     }
 }
 
-/// Converts a body to JSON in which the keys of each object are in alphabetical order. The output then does not depend on the order in
-/// which a type declares its fields.
+/// Converts a body to JSON in which the keys of each object are in alphabetical order. The output then does
+/// not depend on the order in which a type declares its fields.
 ///
 /// # Panics
 /// If `body` has a map whose keys are not strings. No type of this module has one.

@@ -1,14 +1,16 @@
 //! [`VerifiedTokens`]: the tokens whose signatures one thread has verified lately.
 //!
-//! A back end sends the same token with each request, and a signature costs more than all the rest of a publish. Only what can change is
-//! checked again: the expiry and the revocations. A new policy, which may lack a key, empties the table.
+//! A back end sends the same token with each request, and a signature costs more than all the rest of a
+//! publish. Only what can change is checked again: the expiry and the revocations. A new policy, which may
+//! lack a key, empties the table.
 
 use multibeam_token::{Authorization, Policy, Revocations, Token, TokenError, digest};
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The table is emptied when its tokens would take more than this. That costs each caller one more verification.
+/// The table is emptied when its tokens would take more than this. That costs each caller one more
+/// verification.
 const BYTES_MAX: usize = 256 << 10;
 
 /// The memory of an entry beside the text and the rights of its token.
@@ -24,7 +26,8 @@ pub(super) struct VerifiedToken {
 pub(crate) struct VerifiedTokens {
     /// The policy that has accepted all of them.
     policy: Option<Arc<Policy>>,
-    /// The key is a digest of the token, so that the time of a lookup says nothing about the tokens of other callers.
+    /// The key is a digest of the token, so that the time of a lookup says nothing about the tokens of other
+    /// callers.
     tokens: BTreeMap<u128, Arc<VerifiedToken>>,
     bytes: usize,
     /// The token of the last request. It is found without a digest.
@@ -68,7 +71,8 @@ impl VerifiedTokens {
     }
 }
 
-/// The time does not depend on where two texts of the same length differ, so a caller can't guess another one's token byte by byte.
+/// The time does not depend on where two texts of the same length differ, so a caller can't guess another
+/// one's token byte by byte.
 fn are_equal_in_constant_time(left: &str, right: &str) -> bool {
     let difference = left.bytes().zip(right.bytes()).fold(0, |bits, (left, right)| bits | (left ^ right));
     // Without the hint, the compiler would be free to stop at the first difference.

@@ -1,7 +1,7 @@
 //! Runs the node's [`Watchdog`], and reports its verdict to `/healthz`, the log and the service manager.
 //!
-//! It runs on the admin thread and probes the shards through the runtime thread, so the service manager hears from the node only
-//! while all three kinds of thread work.
+//! It runs on the admin thread and probes the shards through the runtime thread, so the service manager hears
+//! from the node only while all three kinds of thread work.
 
 use super::{Admin, lock};
 use crate::control::runtime::{Health, PROBE_TIMEOUT};
@@ -47,11 +47,13 @@ impl WatchdogTask {
     pub async fn run(mut self, admin: Admin) {
         self.supervisor.report(Liveness::Started);
         loop {
-            // The probe is part of the round, so that a shard that does not answer does not lengthen the limit.
+            // The probe is part of the round, so that a shard that does not answer does not lengthen the
+            // limit.
             let probe = tokio::time::timeout(2 * PROBE_TIMEOUT, admin.control.health());
             let (health, ()) = tokio::join!(probe, tokio::time::sleep(self.interval));
             let health = health.ok().flatten();
-            // Shards end when the node stops. If the stop hangs, the service manager notices the missing reports.
+            // Shards end when the node stops. If the stop hangs, the service manager notices the missing
+            // reports.
             if health.as_ref().is_some_and(|health| health.stopping) {
                 return;
             }

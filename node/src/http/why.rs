@@ -52,7 +52,8 @@ pub(super) async fn why(
     }))
 }
 
-/// Tells how a subject is written in topic names, if it has characters that are escaped and `topic` lacks that form.
+/// Tells how a subject is written in topic names, if it has characters that are escaped and `topic` lacks
+/// that form.
 fn escaping_hint(subject: &str, topic: &str) -> Option<String> {
     let segment = topic_segment(subject);
     (segment != subject && !topic.contains(&segment)).then(|| {

@@ -3,12 +3,14 @@
 use multibeam_proto::Time;
 use rustix::time::{ClockId, clock_gettime};
 
-/// The clock starts at the seconds of the wall clock. A minute is a multiple of the intervals of periodic work.
+/// The clock starts at the seconds of the wall clock. A minute is a multiple of the intervals of periodic
+/// work.
 const MINUTE_US: i64 = 60_000_000;
 
-/// Counts from the minute in which the node started, so that times are small numbers. Nodes whose wall clocks agree reach
-/// each [`Time::next_multiple`] together, and a receiver handles their heartbeats in few wake-ups. Nothing else depends
-/// on that. It uses CLOCK_BOOTTIME, which continues while the machine is suspended, so that leases expire then.
+/// Counts from the minute in which the node started, so that times are small numbers. Nodes whose wall clocks
+/// agree reach each [`Time::next_multiple`] together, and a receiver handles their heartbeats in few
+/// wake-ups. Nothing else depends on that. It uses CLOCK_BOOTTIME, which continues while the machine is
+/// suspended, so that leases expire then.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     /// Negative if the machine started in the same minute.

@@ -1,4 +1,5 @@
-//! The heap of the process: returns free memory to the operating system, and moves a large heap to huge pages.
+//! The heap of the process: returns free memory to the operating system, and moves a large heap to huge
+//! pages.
 
 use std::fs::read_to_string;
 use std::ops::Range;
@@ -7,12 +8,14 @@ use std::time::Duration;
 
 const HUGE_PAGE_BYTES: usize = 2 << 20;
 
-/// Below this resident size, huge pages gain about 2 %. With a million topics, a publish takes a fifth less time.
+/// Below this resident size, huge pages gain about 2 %. With a million topics, a publish takes a fifth less
+/// time.
 const LARGE_KIB: usize = 256 << 10;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A shard that touches a page while it is copied has to wait. This pause lets it catch up before the next one.
+/// A shard that touches a page while it is copied has to wait. This pause lets it catch up before the next
+/// one.
 const COPY_PAUSE: Duration = Duration::from_millis(5);
 
 /// From `linux/mman.h`, since Linux 6.1. Older kernels refuse it.
@@ -32,11 +35,11 @@ pub(crate) fn trim() {
     }
 }
 
-/// Starts a thread that moves the heap to huge pages while the process is large, unless the system's setting for them is `never` or
-/// `always`.
+/// Starts a thread that moves the heap to huge pages while the process is large, unless the system's setting
+/// for them is `never` or `always`.
 ///
-/// The thread collapses memory that is in use already. With `MADV_HUGEPAGE`, a shard would wait for the compaction of memory in its page
-/// faults, and the kernel would fill the holes that [`trim`] has made.
+/// The thread collapses memory that is in use already. With `MADV_HUGEPAGE`, a shard would wait for the
+/// compaction of memory in its page faults, and the kernel would fill the holes that [`trim`] has made.
 pub(crate) fn use_huge_pages() {
     let setting = read_to_string("/sys/kernel/mm/transparent_hugepage/enabled").unwrap_or_default();
     if !setting.contains("[madvise]") {
@@ -71,7 +74,8 @@ fn kib(lines: &str, name: &str) -> usize {
     value.and_then(|value| value.parse().ok()).unwrap_or(0)
 }
 
-/// The mappings that are nearly all resident anonymous memory, and of which at least two more huge pages can be made.
+/// The mappings that are nearly all resident anonymous memory, and of which at least two more huge pages can
+/// be made.
 fn dense_mappings(smaps: &str) -> Vec<Range<usize>> {
     // The flags are the last line of each mapping.
     let mappings = smaps.split("VmFlags:").filter_map(|lines| {
@@ -83,12 +87,14 @@ fn dense_mappings(smaps: &str) -> Vec<Range<usize>> {
     mappings.collect()
 }
 
-/// A failure means that the mapping has changed, or that the kernel has no huge page; the next check tries again.
+/// A failure means that the mapping has changed, or that the kernel has no huge page; the next check tries
+/// again.
 fn collapse(mapping: Range<usize>) {
     for page in mapping.start.div_ceil(HUGE_PAGE_BYTES)..mapping.end / HUGE_PAGE_BYTES {
         let address = std::ptr::without_provenance_mut(page * HUGE_PAGE_BYTES);
         #[allow(unsafe_code, reason = "the kernel checks the addresses")]
-        // SAFETY: MADV_COLLAPSE changes neither the contents nor the protection of memory, and fails for addresses that are not mapped.
+        // SAFETY: MADV_COLLAPSE changes neither the contents nor the protection of memory, and fails for
+        // addresses that are not mapped.
         if unsafe { libc::madvise(address, HUGE_PAGE_BYTES, MADV_COLLAPSE) } != 0 {
             return;
         }

@@ -83,12 +83,12 @@ impl StopHandle {
     }
 }
 
-/// Calls `run` on this thread with the platform of a node, and returns when that has ended. SIGTERM and SIGINT ask the node
-/// to stop. Raises the limit of open files, and reserves some for everything but clients. If the node needs another disk id or
-/// incarnation, the process is executed again.
+/// Calls `run` on this thread with the platform of a node, and returns when that has ended. SIGTERM and
+/// SIGINT ask the node to stop. Raises the limit of open files, and reserves some for everything but clients.
+/// If the node needs another disk id or incarnation, the process is executed again.
 ///
-/// The crate `multibeam-server` passes [`crate::run()`] here. This crate does not, so that the simulator does not have to wait for
-/// a Linux build of the node that it would discard.
+/// The crate `multibeam-server` passes [`crate::run()`] here. This crate does not, so that the simulator does
+/// not have to wait for a Linux build of the node that it would discard.
 ///
 /// # Errors
 /// The node could not start, or has stopped without being asked to.

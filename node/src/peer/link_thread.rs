@@ -1,4 +1,5 @@
-//! Link thread: carries messages between the home shards of different nodes, so that no data load delays a heartbeat.
+//! Link thread: carries messages between the home shards of different nodes, so that no data load delays a
+//! heartbeat.
 //!
 //! ```text
 //!  runtime thread ─── DataLinks ───► serve: a task for each connection
@@ -6,9 +7,9 @@
 //!  home shards ◄─── mailbox ───► Router ◄─ Port ─► Connection ◄───► peer
 //! ```
 //!
-//! The runtime thread dials and accepts data connections, checks the peer and then hands them over. This thread reads
-//! only the prefixes of messages and not their contents. Between two nodes there is one connection for both directions.
-//! A newer one replaces it, and has a higher number.
+//! The runtime thread dials and accepts data connections, checks the peer and then hands them over. This
+//! thread reads only the prefixes of messages and not their contents. Between two nodes there is one
+//! connection for both directions. A newer one replaces it, and has a higher number.
 
 mod connection;
 mod counters;
@@ -36,7 +37,8 @@ use tokio::task::{JoinSet, yield_now};
 /// Established connections on their way to the link thread: one from each member, if all nodes start at once.
 const HANDED_OVER_MAX: usize = multibeam_proto::cluster::MEMBERS_MAX;
 
-/// Bytes that are read from a connection at once. More would not save system calls, and would delay the others.
+/// Bytes that are read from a connection at once. More would not save system calls, and would delay the
+/// others.
 const READ_BYTES_MAX: usize = 256 << 10;
 
 /// Settings of the link thread.
@@ -111,8 +113,8 @@ pub fn data_links<S>() -> (DataLinks<S>, NewLinks<S>) {
 }
 
 impl<S> DataLinks<S> {
-    /// Hands over a connection whose handshake is complete, with the bytes that were received after it. Returns when
-    /// the connection has ended.
+    /// Hands over a connection whose handshake is complete, with the bytes that were received after it.
+    /// Returns when the connection has ended.
     pub async fn run(&self, peer: Replica, stream: MaybeTls<S>, input: Vec<u8>) -> LinkEnd {
         let (ended, end) = oneshot::channel();
         let _ = self.links.send(DataLink { peer, stream, input, ended }).await;

@@ -43,12 +43,12 @@ pub const LINK_ALPN: &[u8] = b"mb-link/1";
 /// tickets of about 1 KiB.
 const PEERS_RESUMED_MAX: usize = 2 * MEMBERS_MAX;
 
-/// Session tickets sent per handshake. A peer dials up to two connections, control and data, and a ticket works
-/// once: with fewer, the second connection needs a full handshake; more would stay unused.
+/// Session tickets sent per handshake. A peer dials up to two connections, control and data, and a ticket
+/// works once: with fewer, the second connection needs a full handshake; more would stay unused.
 const TICKETS: usize = 2;
 
-/// TLS for links in both directions, made of one version of the files. Clones share the sessions that are kept for
-/// resumption. A new version has none, so that no session outlasts the CA that has admitted it.
+/// TLS for links in both directions, made of one version of the files. Clones share the sessions that are
+/// kept for resumption. A new version has none, so that no session outlasts the CA that has admitted it.
 #[derive(Clone)]
 pub struct LinkTls {
     connector: TlsConnector,

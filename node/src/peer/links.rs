@@ -1,6 +1,8 @@
-//! Links of this node: dials and accepts connections to other nodes, and keeps the table of those that are established.
+//! Links of this node: dials and accepts connections to other nodes, and keeps the table of those that are
+//! established.
 //!
-//! Each connection has a task on the runtime thread. The tasks reach the rest of the node through [`ControlPlane`].
+//! Each connection has a task on the runtime thread. The tasks reach the rest of the node through
+//! [`ControlPlane`].
 
 pub(crate) mod accept;
 mod connection;
@@ -34,8 +36,8 @@ use tokio::sync::{Notify, oneshot};
 /// replaced.
 const ACCEPTED_MAX: usize = 4 * multibeam_proto::cluster::MEMBERS_MAX;
 
-/// Pending inbound handshakes. A member completes its handshake within a few round trips, but any host can open a
-/// connection, so beyond this number the oldest handshake is dropped. Each may take 64 KiB.
+/// Pending inbound handshakes. A member completes its handshake within a few round trips, but any host can
+/// open a connection, so beyond this number the oldest handshake is dropped. Each may take 64 KiB.
 const HANDSHAKES_MAX: usize = 64;
 
 /// How long the status shows the last rejected peer.
@@ -56,7 +58,8 @@ pub(crate) trait ControlPlane: Clone + 'static {
 
     fn links(&self) -> &Links<Self::Platform>;
 
-    /// The state machine that gets heartbeats, leases and metadata. Call [`ControlPlane::process_outputs`] after each input.
+    /// The state machine that gets heartbeats, leases and metadata. Call [`ControlPlane::process_outputs`]
+    /// after each input.
     fn agent(&self) -> &RefCell<Agent>;
 
     fn process_outputs(&self);
@@ -173,20 +176,22 @@ struct RejectedPeer {
     at: Time,
 }
 
-/// A connection's peer, and whether this node dialled. Each of two nodes dials a control connection to the other,
-/// and sends its heartbeats and requests on that one.
+/// A connection's peer, and whether this node dialled. Each of two nodes dials a control connection to the
+/// other, and sends its heartbeats and requests on that one.
 type Key = (DiskId, bool);
 
 #[derive(Default)]
 pub(crate) struct LinkTable {
     /// Control connections.
     established: BTreeMap<Key, EstablishedLink>,
-    /// Data connections, which run on the link thread. One that replaces another is listed beside it for a moment.
+    /// Data connections, which run on the link thread. One that replaces another is listed beside it for a
+    /// moment.
     data: Vec<Key>,
     targets: BTreeMap<String, Rc<DialTarget>>,
     pub(crate) names: Names,
     accepted: usize,
-    /// Addresses at which peers of pending inbound handshakes have to prove their identity, each with the disk that is claimed.
+    /// Addresses at which peers of pending inbound handshakes have to prove their identity, each with the
+    /// disk that is claimed.
     proofs: Vec<(SmolStr, DiskId)>,
     /// Pending inbound handshakes, oldest first. Notifying one ends it.
     handshakes: VecDeque<Rc<Notify>>,
@@ -257,8 +262,8 @@ impl LinkTable {
         }
     }
 
-    /// Registers an established control connection. Closes an earlier one of the same kind, and one to an earlier
-    /// incarnation.
+    /// Registers an established control connection. Closes an earlier one of the same kind, and one to an
+    /// earlier incarnation.
     fn register(&mut self, established: &Established, outbox: &Rc<Outbox>) {
         let Established { peer, dialled, .. } = established;
         // While nodes find each other, a peer may be rejected first and accepted a moment later.
@@ -299,7 +304,8 @@ impl LinkTable {
         was_registered
     }
 
-    /// Other addresses at which a node has answered. They are not dialled while a connection by `address` is open.
+    /// Other addresses at which a node has answered. They are not dialled while a connection by `address` is
+    /// open.
     fn other_targets(&self, disk: DiskId, address: &str) -> impl Iterator<Item = &Rc<DialTarget>> {
         let others =
             self.targets.iter().filter(move |(other, _)| *other != address).map(|(_, target)| target);
@@ -338,8 +344,8 @@ impl LinkTable {
         self.targets.get(address).is_some_and(|target| target.is_own.get())
     }
 
-    /// Registers an inbound handshake, which must end when the returned value is notified. Also returns whether
-    /// the limit was reached just now.
+    /// Registers an inbound handshake, which must end when the returned value is notified. Also returns
+    /// whether the limit was reached just now.
     fn start_handshake(&mut self) -> (Rc<Notify>, bool) {
         let displaced = Rc::new(Notify::new());
         if self.handshakes.len() >= HANDSHAKES_MAX

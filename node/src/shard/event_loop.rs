@@ -7,8 +7,8 @@
 //!
 //! A turn never blocks and never reads a clock; the driver does both between turns. All work has a budget,
 //! and a connection whose budget is used up stays queued for the next turn. `enqueue` decides whether a
-//! connection has work, `has_work` whether the loop has, and `Shard::wake` whether its shard has. A sleeping loop with pending work always has a
-//! registered wake-up source: an edge, the doorbell or a timer.
+//! connection has work, `has_work` whether the loop has, and `Shard::wake` whether its shard has. A sleeping
+//! loop with pending work always has a registered wake-up source: an edge, the doorbell or a timer.
 //!
 //! An *edge* is an event that says that a socket has become readable or writable. It is reported only once,
 //! so the loop remembers it in the flags of the connection. The *doorbell* wakes the loop when another thread
@@ -64,10 +64,12 @@ use transporting::TransportBuffers;
 /// A command in a ring, with the word that publishes it.
 const SLOT_BYTES: usize = size_of::<Command>() + size_of::<u64>();
 
-/// Cache lines that threads share for each batch: the tail of the ring, the credit of the producer, and the doorbell.
+/// Cache lines that threads share for each batch: the tail of the ring, the credit of the producer, and the
+/// doorbell.
 const BATCH_CACHE_LINES: usize = 3;
 
-/// Commands that are taken from the mailbox together, so that the memory which they need is loaded in parallel.
+/// Commands that are taken from the mailbox together, so that the memory which they need is loaded in
+/// parallel.
 const COMMANDS_AHEAD: usize = 32;
 
 /// Pending handshakes that a turn reads before the connected clients.
@@ -133,12 +135,13 @@ pub struct Loop<K: Kernel> {
     events: Vec<Event>,
     /// Slots whose timers have expired.
     due: VecDeque<u32>,
-    /// Set while these timers are those that have expired during a suspension, which do not show that a client is silent.
+    /// Set while these timers are those that have expired during a suspension, which do not show that a
+    /// client is silent.
     resumed_at: Option<Time>,
     last_turn_at: Time,
     partial: PartialFrames,
-    /// The buffer for reads. It holds a partial frame, the bytes that its transport has not decoded, and one further
-    /// read.
+    /// The buffer for reads. It holds a partial frame, the bytes that its transport has not decoded, and one
+    /// further read.
     scratch: Vec<u8>,
     transports: multibeam_transport::Settings,
     buffers: TransportBuffers,
@@ -162,8 +165,8 @@ pub struct Loop<K: Kernel> {
 }
 
 impl<K: Kernel> Loop<K> {
-    /// Creates a loop without connections. It publishes its counters to `metrics`, and commits publishes while
-    /// `lease` holds.
+    /// Creates a loop without connections. It publishes its counters to `metrics`, and commits publishes
+    /// while `lease` holds.
     ///
     /// # Panics
     /// If a budget is 0, or the kernel has less than two sockets.
@@ -228,7 +231,8 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
-    /// Makes the loop follow the settings in a cell. Without one it has no TLS, and allows WebSocket for local pages only.
+    /// Makes the loop follow the settings in a cell. Without one it has no TLS, and allows WebSocket for
+    /// local pages only.
     #[must_use]
     pub fn with_settings(mut self, reader: CurrentReader) -> Self {
         self.settings = Some(reader);
@@ -264,8 +268,8 @@ impl<K: Kernel> Loop<K> {
         self.apply_settings();
         self.accept(now);
         self.refresh_touched(now);
-        // One handshake goes first, so that new clients get in even while connected ones fill each turn. The others
-        // only get what is left of the turn, because they are expensive and need no credentials.
+        // One handshake goes first, so that new clients get in even while connected ones fill each turn. The
+        // others only get what is left of the turn, because they are expensive and need no credentials.
         self.read_handshakes(HANDSHAKES_FIRST, now);
         self.read(now);
         self.read_handshakes(self.handshakes.len(), now);
@@ -275,8 +279,9 @@ impl<K: Kernel> Loop<K> {
         self.peaks.record(self.connections.open().max(self.shard.topics()), self.peak_bytes());
     }
 
-    /// Second half of a turn: commits publishes and sends output. The driver reads the clock again for it, because a
-    /// commit needs a lease that still holds after all the acknowledgements that it counts were received.
+    /// Second half of a turn: commits publishes and sends output. The driver reads the clock again for it,
+    /// because a commit needs a lease that still holds after all the acknowledgements that it counts were
+    /// received.
     pub fn release(&mut self, now: Time) -> Next {
         self.shard.commit_publishes(self.lease.holds(now), now);
         self.refresh_touched(now);
@@ -538,8 +543,8 @@ impl<K: Kernel> Loop<K> {
             || (self.acceptable && self.stop_at.is_none() && self.accept_at.is_none_or(|at| at <= now))
     }
 
-    /// Whether commands have arrived, or a ring for which work is waiting has a free slot. If not, both events will
-    /// ring the doorbell.
+    /// Whether commands have arrived, or a ring for which work is waiting has a free slot. If not, both
+    /// events will ring the doorbell.
     fn has_commands_or_capacity(&mut self) -> bool {
         for to in self.others() {
             // If the ring is still full, `want_capacity` requests the wake-up.

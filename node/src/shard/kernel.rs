@@ -112,8 +112,8 @@ pub trait Io {
     /// pending, but no edge will follow. `Interrupted`, `Aborted`: try again at once.
     fn accept(&mut self) -> Result<(Self::Sock, Option<IpAddr>), Errno>;
 
-    /// Sockets that the loop may have open at the same time, at least 2. More would take descriptors that other
-    /// parts of the node need.
+    /// Sockets that the loop may have open at the same time, at least 2. More would take descriptors that
+    /// other parts of the node need.
     fn sockets_max(&self) -> usize;
 
     /// The number under which the system's tables have the socket, if there are any.
@@ -126,8 +126,8 @@ pub trait Io {
         None
     }
 
-    /// Starts reporting events of `sock` as `token`. If the socket is readable now, that is reported as well. That it is
-    /// writable may be reported only after a send has returned `Again`.
+    /// Starts reporting events of `sock` as `token`. If the socket is readable now, that is reported as well.
+    /// That it is writable may be reported only after a send has returned `Again`.
     ///
     /// # Errors
     /// Any except `Again`: the socket can't be watched and must be closed.
@@ -146,7 +146,8 @@ pub trait Io {
     /// pause, no edge will follow. Others: the connection is broken.
     fn send(&mut self, batch: &mut [Send<'_, Self::Sock>]);
 
-    /// Memory that the buffers of a socket take: for output that the peer has not acknowledged, and for unread input.
+    /// Memory that the buffers of a socket take: for output that the peer has not acknowledged, and for
+    /// unread input.
     fn buffered_bytes(&self, sock: &Self::Sock) -> usize;
 
     /// Closes the sending half; data sent before still arrives.
@@ -167,12 +168,12 @@ pub trait Mailbox {
     /// Free slots for commands in the ring of thread `to`. Replies have reserved slots.
     fn free_capacity(&mut self, to: usize) -> usize;
 
-    /// Flushes what was pushed to thread `to`, and requests a wake-up when its ring has a free slot again. Returns
-    /// true, and requests nothing, if it has one already.
+    /// Flushes what was pushed to thread `to`, and requests a wake-up when its ring has a free slot again.
+    /// Returns true, and requests nothing, if it has one already.
     fn want_capacity(&mut self, to: usize) -> bool;
 
-    /// Adds a command to the batch for `to`. This can't fail: commands are covered by [`Mailbox::free_capacity`],
-    /// replies by the slot that the requesting thread reserved.
+    /// Adds a command to the batch for `to`. This can't fail: commands are covered by
+    /// [`Mailbox::free_capacity`], replies by the slot that the requesting thread reserved.
     fn push(&mut self, to: usize, command: Command);
 
     /// Publishes the batches and wakes threads that sleep.
@@ -200,7 +201,8 @@ pub trait Mailbox {
     /// Pops the next command as one for this kind of thread, with the number of its sender.
     ///
     /// # Panics
-    /// If the command is for another kind of thread, which means that the mailboxes were given to the wrong threads.
+    /// If the command is for another kind of thread, which means that the mailboxes were given to the wrong
+    /// threads.
     #[inline]
     fn receive<C: TryFrom<Command, Error = Command>>(&mut self) -> Option<(usize, C)>
     where

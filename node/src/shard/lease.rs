@@ -1,7 +1,7 @@
 //! Lease cell: until when this node may act as leader. The cluster task writes it, every shard reads it.
 //!
-//! A shard reads it once per turn, before it commits ([`crate::shard::event_loop::Loop::release`]); a change wakes no
-//! shard. [`multibeam_proto::cluster::Agent`] decides about leases.
+//! A shard reads it once per turn, before it commits ([`crate::shard::event_loop::Loop::release`]); a change
+//! wakes no shard. [`multibeam_proto::cluster::Agent`] decides about leases.
 
 use multibeam_proto::Time;
 use multibeam_rings::Counter;
@@ -9,10 +9,10 @@ use std::sync::Arc;
 
 /// End of the lease: microseconds of this node's monotonic clock.
 ///
-/// One clone writes, and the others read. A reader may see an old value for a moment, and the value is not ordered with
-/// other memory. After an extension, an old value only delays commits. If the lease is revoked early, as at a sign-off
-/// or when newer voters are known, other nodes must still wait until its original end, because a shard may not have
-/// seen the change.
+/// One clone writes, and the others read. A reader may see an old value for a moment, and the value is not
+/// ordered with other memory. After an extension, an old value only delays commits. If the lease is revoked
+/// early, as at a sign-off or when newer voters are known, other nodes must still wait until its original
+/// end, because a shard may not have seen the change.
 #[derive(Clone, Debug)]
 pub struct LeaseCell {
     ends: Arc<Ends>,
@@ -59,8 +59,9 @@ impl LeaseCell {
         self.ends.metadata.set(until.0);
     }
 
-    /// Until when the node accepts tokens (P13). A lease proves that the shards have the metadata of a majority of the voters, and so
-    /// their revocations. The proof lasts until the node counts as isolated, so that clients do not notice a short interruption.
+    /// Until when the node accepts tokens (P13). A lease proves that the shards have the metadata of a
+    /// majority of the voters, and so their revocations. The proof lasts until the node counts as isolated,
+    /// so that clients do not notice a short interruption.
     #[must_use]
     pub fn metadata_current_until(&self) -> Time {
         Time(self.ends.metadata.load())

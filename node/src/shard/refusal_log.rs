@@ -3,7 +3,8 @@
 use multibeam_proto::Time;
 use std::time::Duration;
 
-/// Refused clients that a thread logs in [`LOG_INTERVAL`]: enough to diagnose a setting, too few to fill a disk.
+/// Refused clients that a thread logs in [`LOG_INTERVAL`]: enough to diagnose a setting, too few to fill a
+/// disk.
 const LOGGED_MAX: u64 = 10;
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 

@@ -1,4 +1,5 @@
-//! The files of the message store in the data directory: what a start requires of them, and what an operator is told to do.
+//! The files of the message store in the data directory: what a start requires of them, and what an operator
+//! is told to do.
 
 use crate::config::NodeConfig;
 use crate::platform::Platform;
@@ -12,8 +13,8 @@ pub const CONSENSUS_FILE: &str = "consensus";
 pub const JOURNAL_FILE: &str = "journal";
 pub const MESSAGES_FILE: &str = "messages";
 
-/// A node that finds its store damaged leaves this note, which refuses later starts. Otherwise a service manager would restart the node
-/// into the same damage again and again.
+/// A node that finds its store damaged leaves this note, which refuses later starts. Otherwise a service
+/// manager would restart the node into the same damage again and again.
 pub const DAMAGE_FILE: &str = "damaged";
 
 /// Why a node must not start with the files in its data directory. The `advice` depends on the settings.

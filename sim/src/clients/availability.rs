@@ -1,9 +1,10 @@
-//! P12, availability while a fault lasts: some node is ready, and every ready node serves each partition that has
-//! `min_in_sync` in-sync replicas on connected nodes.
+//! P12, availability while a fault lasts: some node is ready, and every ready node serves each partition that
+//! has `min_in_sync` in-sync replicas on connected nodes.
 //!
-//! The oracle acts as a load balancer and its users would. It asks `/readyz`, and then subscribes and publishes at each node
-//! that is ready. The *connected* nodes are the ready ones, and those that no fault has touched, which must be ready. A node
-//! that keeps standing still is ready only now and then. It does not count as connected if the cluster removes it during the check.
+//! The oracle acts as a load balancer and its users would. It asks `/readyz`, and then subscribes and
+//! publishes at each node that is ready. The *connected* nodes are the ready ones, and those that no fault
+//! has touched, which must be ready. A node that keeps standing still is ready only now and then. It does not
+//! count as connected if the cluster removes it during the check.
 
 use crate::clients::Shared;
 use crate::clients::workload::get;
@@ -27,7 +28,8 @@ pub(crate) const HOST: &str = "availability";
 /// Time to connect, subscribe, publish and receive, with retries as an application would make them.
 const DELIVERY_MAX: Duration = Duration::from_secs(3);
 
-/// The same with slow links or disks. The hand-over of a partition may then use most of the default deadline of a publish.
+/// The same with slow links or disks. The hand-over of a partition may then use most of the default deadline
+/// of a publish.
 const SLOW_DELIVERY_MAX: Duration = Duration::from_secs(6);
 
 const RETRY: Duration = Duration::from_millis(100);
@@ -81,7 +83,8 @@ async fn check(shared: &Rc<Shared>, untouched: &BTreeSet<usize>, patience: Durat
         let Some(cluster) = shared.world.nodes[node].cluster.borrow().clone() else { continue };
         let before = cluster.metadata();
         let topics = servable_topics(shared, &before, &ready, node);
-        // The seed decides the producer id. With that of an earlier check, the node would take the messages for duplicates.
+        // The seed decides the producer id. With that of an earlier check, the node would take the messages
+        // for duplicates.
         let seed = shared.world.nodes[node].seed ^ shared.time_us();
         let client = Client::connect(
             Config { system_messages: false, simulation_seed: Some(seed), ..Config::new("node") },
@@ -190,8 +193,8 @@ fn servable_topics(
         .collect()
 }
 
-/// Publishes a message and receives it. A gap is no service: with the smallest limits a message may be evicted before it is sent, and
-/// then the next one has to arrive in the same time.
+/// Publishes a message and receives it. A gap is no service: with the smallest limits a message may be
+/// evicted before it is sent, and then the next one has to arrive in the same time.
 async fn deliver(client: &Client, topic: &str, patience: Duration) -> Result<(), String> {
     let mut last = "the subscription has not begun".to_owned();
     let attempts = async {

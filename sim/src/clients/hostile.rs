@@ -1,8 +1,8 @@
 //! Hostile clients: they break the protocol, or use it to its limits. The result of each connection goes into
 //! the history for P9.
 //!
-//! They are one user. In plans with tokens they share a subject and have many addresses; in other plans they share an address. Only the
-//! floods in `disk` use several subjects.
+//! They are one user. In plans with tokens they share a subject and have many addresses; in other plans they
+//! share an address. Only the floods in `disk` use several subjects.
 
 mod churn;
 mod crowd;

@@ -1,7 +1,8 @@
 //! The operator: uses the admin servers in ordinary plans, while the faults happen.
 //!
-//! Each [`Duty`] is a task with its own oracle. While there are faults, a request may fail with a status that asks for a retry, but
-//! what it confirms has to be true. After the faults, each duty has to succeed at every node, and the plan's recovery waits for that.
+//! Each [`Duty`] is a task with its own oracle. While there are faults, a request may fail with a status that
+//! asks for a retry, but what it confirms has to be true. After the faults, each duty has to succeed at every
+//! node, and the plan's recovery waits for that.
 
 mod backups;
 mod console;
@@ -94,7 +95,8 @@ impl Answer {
         serde_json::from_slice(&self.body).unwrap_or_default()
     }
 
-    /// Whether a fault explains it: the node is busy, lacks its cluster or some capacity, or has lost track of a publish in a failover.
+    /// Whether a fault explains it: the node is busy, lacks its cluster or some capacity, or has lost track
+    /// of a publish in a failover.
     fn is_temporary(&self) -> bool {
         let code = &self.json()["code"];
         matches!(self.status, 429 | 503)
@@ -131,12 +133,14 @@ impl Operator {
         self.shared().set_awaited(&format!("the operator's duty {:?}", self.duty), awaited);
     }
 
-    /// Whether a full budget may have evicted a message of the partition since that time, as soon as it was stored.
+    /// Whether a full budget may have evicted a message of the partition since that time, as soon as it was
+    /// stored.
     fn may_be_evicted(&self, partition: u32, since_us: u64) -> bool {
         Excuse::BudgetFull { partition, period: Period::since(since_us) }.applies(self.shared().facts())
     }
 
-    /// Whether two positions hold the same message, which keeps its offset when its partition continues with a copy (D19).
+    /// Whether two positions hold the same message, which keeps its offset when its partition continues with
+    /// a copy (D19).
     fn is_same_message(&self, partition: u32, one: Position, other: Position) -> bool {
         let first = one.generation.min(other.generation);
         let again = one.generation.max(other.generation);
@@ -145,7 +149,8 @@ impl Operator {
                 && Excuse::ContinuedWithCopy { partition, first, again }.applies(self.shared().facts()))
     }
 
-    /// Repeats `attempt` until it succeeds. If that takes too long after the faults, the run fails with the last error.
+    /// Repeats `attempt` until it succeeds. If that takes too long after the faults, the run fails with the
+    /// last error.
     async fn insist<T>(&self, mut attempt: impl AsyncFnMut() -> Result<T, String>) -> T {
         loop {
             match attempt().await {
@@ -173,8 +178,8 @@ impl Operator {
         }
     }
 
-    /// Sends a request with all rights. `target` is the method and the path, as in `GET /cluster`. Any status but 200 is an error, and
-    /// fails the run unless a fault explains it.
+    /// Sends a request with all rights. `target` is the method and the path, as in `GET /cluster`. Any status
+    /// but 200 is an error, and fails the run unless a fault explains it.
     async fn call(&self, node: usize, target: &str, body: Value) -> Result<Answer, String> {
         self.expect(node, target, body, &[200]).await
     }

@@ -91,7 +91,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for TransportStream<S> {
         let Self { stream, client, frames, .. } = self.get_mut();
         let Some(client) = client else { return Pin::new(stream).poll_read(context, buf) };
         while frames.is_empty() {
-            // Handshakes go on while the client only reads. After a failed write, a BYE may still be there to read.
+            // Handshakes go on while the client only reads. After a failed write, a BYE may still be there to
+            // read.
             let _ = poll_send(stream, client, context);
             let mut bytes = [0; 512];
             let mut input = ReadBuf::new(&mut bytes);

@@ -1,7 +1,7 @@
 //! Command `cases`: runs handwritten plans, the plans of former bugs, and the known failures.
 //!
-//! They take minutes without optimisation, so `cargo test` does not run them. Like a test, a handwritten case is a function that fails by
-//! a panic.
+//! They take minutes without optimisation, so `cargo test` does not run them. Like a test, a handwritten case
+//! is a function that fails by a panic.
 
 mod proxies;
 mod rehearsals;
@@ -66,7 +66,8 @@ impl Job {
             (false, None) => Ok("ok".to_owned()),
             (false, Some(_)) => Err(outcome.line()),
             (true, Some(failure)) => Ok(format!("still fails, {}: {}", failure.oracle, failure.detail)),
-            // Any change of the code may let a plan take another course, so this does not show that the bug is fixed.
+            // Any change of the code may let a plan take another course, so this does not show that the bug
+            // is fixed.
             (true, None) => Ok("does not fail at present".to_owned()),
         }
     }
@@ -89,7 +90,8 @@ fn plans_in(folder: &str) -> Result<Vec<PathBuf>, String> {
 
 /// Runs the cases whose names contain `filter`, and returns whether all passed.
 pub(super) fn run_cases(filter: &str, jobs: usize) -> Result<bool, String> {
-    // A handwritten case has several runs, so these start first and the short plans fill the cores at the end.
+    // A handwritten case has several runs, so these start first and the short plans fill the cores at the
+    // end.
     let handwritten =
         [proxies::CASES, rehearsals::CASES, routine::CASES, scenarios::CASES, slow_nodes::CASES].concat();
     let all = handwritten

@@ -1,8 +1,8 @@
 //! Command `mutations`: injects known bugs and checks that the oracles detect them.
 //!
-//! The tables list each mutation that random plans can show, by the kind of plan that it needs. The command searches for seeds
-//! that detect it, and keeps those beside its executable, so that the next search tries them first.
-//! `docs/internals/mutations.md` names the tests that detect the other mutations.
+//! The tables list each mutation that random plans can show, by the kind of plan that it needs. The command
+//! searches for seeds that detect it, and keeps those beside its executable, so that the next search tries
+//! them first. `docs/internals/mutations.md` names the tests that detect the other mutations.
 
 use super::sweep::{for_minutes, in_parallel};
 use crate::draw::{self, Feature};

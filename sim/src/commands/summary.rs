@@ -70,7 +70,8 @@ impl Summary {
         sum(&mut self.counts, &outcome.counts);
     }
 
-    /// The percentage of the deliveries that came from a node without a replica, in the clusters that have such nodes.
+    /// The percentage of the deliveries that came from a node without a replica, in the clusters that have
+    /// such nodes.
     #[must_use]
     pub fn proxied_percent(&self) -> u64 {
         100 * self.proxied / self.deliveries_with_proxies.max(1)

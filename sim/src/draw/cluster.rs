@@ -10,7 +10,8 @@ const SLOWER: &[(u64, u64)] = &[(200, 0), (0, 500), (200, 500)];
 /// The certificate of the simulated links names only so many nodes.
 const TLS_NODES_MAX: usize = 7;
 
-/// Draws what does not depend on the settings of the nodes: clocks, zones, speeds, and what else runs beside them.
+/// Draws what does not depend on the settings of the nodes: clocks, zones, speeds, and what else runs beside
+/// them.
 pub(super) fn machines(cluster: ClusterPlan, random: &mut Random) -> ClusterPlan {
     let nodes = cluster.nodes;
     // Any two rates differ by less than 10 %.
@@ -84,8 +85,9 @@ fn with_long_timeouts(cluster: ClusterPlan) -> ClusterPlan {
     }
 }
 
-/// How much longer a failover takes in a slow cluster: an election, the fencing votes, the removal and the change of the in-sync sets
-/// need about ten round trips and syncs. Operators and users choose their time-outs by it. No oracle does.
+/// How much longer a failover takes in a slow cluster: an election, the fencing votes, the removal and the
+/// change of the in-sync sets need about ten round trips and syncs. Operators and users choose their
+/// time-outs by it. No oracle does.
 pub(super) const fn failover_ms(cluster: &ClusterPlan) -> u64 {
     10 * (cluster.round_trip_ms + cluster.sync_ms)
 }

@@ -57,7 +57,8 @@ fn add_clock_jump(plan: &mut Plan, node: usize, errors_s: &[i64], random: &mut R
 fn add_rollback(plan: &mut Plan, node: usize, random: &mut Random) {
     let at_ms = QUIET_MS + random.range(5_000..=8_000);
     let for_ms = random.pick(&[0, 30, 800]);
-    // Only another node can know that a disk went back. No cluster can tell while all that know are out of reach.
+    // Only another node can know that a disk went back. No cluster can tell while all that know are out of
+    // reach.
     clear_between(plan, at_ms, at_ms + for_ms);
     add(plan, QUIET_MS, Disaster::Backup);
     add(plan, QUIET_MS + 100, Disaster::Revoke { node });
@@ -95,7 +96,8 @@ fn add_lost_quorum(plan: &mut Plan, node: usize, random: &mut Random) {
     // The survivor is known in advance only if all nodes are voters.
     let survivor = (plan.cluster.nodes == 3 && random.chance(50)).then_some(node);
     if survivor.is_some() {
-        // The survivor misses the last messages. The plan revokes nothing, because the survivor would miss that too.
+        // The survivor misses the last messages. The plan revokes nothing, because the survivor would miss
+        // that too.
         let cut_ms = random.pick(&[300, 1_500]);
         clear_between(plan, at_ms - cut_ms, at_ms + recovered_ms);
         add(plan, at_ms - cut_ms, NodeFault::CutOff { node, for_ms: cut_ms });
@@ -106,7 +108,8 @@ fn add_lost_quorum(plan: &mut Plan, node: usize, random: &mut Random) {
     add(plan, at_ms, Disaster::LoseQuorum { survivor, keep_disks, for_ms });
 }
 
-/// Removes the faults that keep nodes apart or stall them at any time between these two, and those that lose a disk.
+/// Removes the faults that keep nodes apart or stall them at any time between these two, and those that lose
+/// a disk.
 fn clear_between(plan: &mut Plan, from_ms: u64, until_ms: u64) {
     let nodes = plan.cluster.nodes;
     let settled_ms = SETTLED_MS + failover_ms(&plan.cluster);

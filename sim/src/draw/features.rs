@@ -1,4 +1,5 @@
-//! The features of a plan. Each is drawn independently, so that every feature meets every other one under the usual faults.
+//! The features of a plan. Each is drawn independently, so that every feature meets every other one under the
+//! usual faults.
 
 use super::{hostile, interfaces};
 use crate::plan::{
@@ -111,7 +112,8 @@ impl Feature {
     }
 }
 
-/// Adds the features that change only the clients of a plan, and the settings that connect those to the nodes.
+/// Adds the features that change only the clients of a plan, and the settings that connect those to the
+/// nodes.
 pub(super) fn add_clients(plan: &mut Plan) {
     let seed = plan.seed;
     plan.has_journal = Feature::Journal.draw(seed, 20).is_some();

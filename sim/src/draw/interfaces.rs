@@ -7,19 +7,20 @@ use crate::plan::{
 };
 use crate::random::Random;
 
-/// Memory for sequence numbers with which no producer of a run is evicted. A node cannot tell that a request with an
-/// `Idempotency-Key` is a retry, so it stores the messages again once it has evicted the key.
+/// Memory for sequence numbers with which no producer of a run is evicted. A node cannot tell that a request
+/// with an `Idempotency-Key` is a retry, so it stores the messages again once it has evicted the key.
 const DEDUP_BYTES_MIN: usize = 1 << 20;
 /// The longest deadline of any publisher.
 const DEADLINE_MS: u64 = 4_000;
-/// Longer than some deadlines of publishes, but too short for the node to count as isolated and close its connections.
+/// Longer than some deadlines of publishes, but too short for the node to count as isolated and close its
+/// connections.
 const OUTAGE_MS: u64 = 2_100;
 
 /// A little longer than a disk needs to count as stalled, and a publish then waits for it.
 const STALL_MS: u64 = 6_500;
 
-/// Lets some clients use HTTP, so that the faults of clients hit them too. The first publisher and the first two subscribers keep
-/// the client library, since the oracles rely on what they know.
+/// Lets some clients use HTTP, so that the faults of clients hit them too. The first publisher and the first
+/// two subscribers keep the client library, since the oracles rely on what they know.
 pub(super) fn add_http(plan: &mut Plan, random: &mut Random) {
     let keeps_keys = plan.node.dedup_bytes_max >= DEDUP_BYTES_MIN;
     for (index, publisher) in plan.workload.publishers.iter_mut().enumerate().skip(1) {
@@ -50,8 +51,9 @@ fn subscribe_with_http(plan: &mut Plan, index: usize, interface: Interface, rand
     subscriber.subscriptions = subscriptions;
 }
 
-/// Subscriptions of a subscriber that can share a stream. An event does not name its subscription, so no two of them match the same
-/// topic. They have one start, which is `New` with a filter: a stream does not say where the replay of a filter ends.
+/// Subscriptions of a subscriber that can share a stream. An event does not name its subscription, so no two
+/// of them match the same topic. They have one start, which is `New` with a filter: a stream does not say
+/// where the replay of a filter ends.
 fn distinct_subscriptions(plan: &Plan, subscriber: usize, random: &mut Random) -> Vec<SubscriptionPlan> {
     let all = &plan.workload.subscribers[subscriber].subscriptions;
     let is_filter = |own: &&SubscriptionPlan| matches!(own.target, Target::Filter(_));
@@ -63,8 +65,8 @@ fn distinct_subscriptions(plan: &Plan, subscriber: usize, random: &mut Random) -
     filter.into_iter().chain(all.iter().filter(is_distinct)).map(plain).collect()
 }
 
-/// Lets some clients use MQTT, so that the faults of clients hit them too. The first publisher and the first two subscribers keep
-/// the client library, since the oracles rely on what they know.
+/// Lets some clients use MQTT, so that the faults of clients hit them too. The first publisher and the first
+/// two subscribers keep the client library, since the oracles rely on what they know.
 pub(super) fn add_mqtt(plan: &mut Plan, random: &mut Random) {
     for index in 1..plan.workload.publishers.len() {
         if index == 2 || (!plan.posts(index) && random.chance(40)) {
@@ -137,7 +139,8 @@ fn subscribe_with_mqtt(plan: &mut Plan, index: usize, random: &mut Random) {
     plan.workload.subscribers[index].client.interface = Interface::Mqtt(knobs);
 }
 
-/// An event stream does not say where the replay of a topic on disk ends, as for a filter. So it has no replay in plans with a store.
+/// An event stream does not say where the replay of a topic on disk ends, as for a filter. So it has no
+/// replay in plans with a store.
 pub(super) fn start_streams_with_new_messages(plan: &mut Plan) {
     for subscriber in
         plan.workload.subscribers.iter_mut().filter(|it| it.client.interface == Interface::EventStream)

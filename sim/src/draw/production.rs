@@ -1,4 +1,5 @@
-//! Draws a production plan: the settings that users run, three replicas, and the faults that the guarantees promise to survive.
+//! Draws a production plan: the settings that users run, three replicas, and the faults that the guarantees
+//! promise to survive.
 
 use super::cluster::{self, failover_ms};
 use super::features::{self, Feature};
@@ -102,7 +103,8 @@ fn add_workload(plan: &mut Plan, random: &mut Random) {
         *client = ClientKnobs::with_defaults(random.length(0..=nodes - 1));
     }
     plan.workload.publishers.iter_mut().for_each(|publisher| publisher.pause_ms *= 4);
-    // By default, only the operator's notices reach the system subscription, and the operator checks those itself.
+    // By default, only the operator's notices reach the system subscription, and the operator checks those
+    // itself.
     for subscriber in &mut plan.workload.subscribers {
         subscriber.subscriptions.retain(|subscription| subscription.target != Target::System);
     }
@@ -112,7 +114,8 @@ fn add_workload(plan: &mut Plan, random: &mut Random) {
     plan.faults = faults::faults(random, &plan.workload, &plan.cluster, times);
     features::add_clients(plan);
     interfaces::start_streams_with_new_messages(plan);
-    // Those clients wait a random time up to this limit after each failure, whereas the SDK begins with short pauses.
+    // Those clients wait a random time up to this limit after each failure, whereas the SDK begins with short
+    // pauses.
     plan.workload
         .clients_mut()
         .filter(|client| client.interface != Interface::Sdk)
@@ -126,8 +129,9 @@ fn add_workload(plan: &mut Plan, random: &mut Random) {
 
 /// Slows the heaviest publishers down until the workload fits beside the meters of an aged plan.
 ///
-/// The oracles allow no loss for the workload, because old messages of the largest user are evicted first. With more traffic, one of its
-/// publishers would become that user, and a slow subscriber would rightly miss its old messages.
+/// The oracles allow no loss for the workload, because old messages of the largest user are evicted first.
+/// With more traffic, one of its publishers would become that user, and a slow subscriber would rightly miss
+/// its old messages.
 fn keep_users_small(workload: &mut Workload) {
     let rate = |publisher: &PublisherPlan| {
         let messages_per_burst = publisher.burst.div_ceil(2);

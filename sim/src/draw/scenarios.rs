@@ -1,4 +1,5 @@
-//! Draws the plans of the scenarios: healthy clusters with one mild fault, so that a story can demand more of them.
+//! Draws the plans of the scenarios: healthy clusters with one mild fault, so that a story can demand more of
+//! them.
 
 use super::{features, kind_of, stress};
 use crate::clients::scenarios::neighbour::FLOODS_AT_MS;
@@ -120,7 +121,8 @@ fn add_floods(plan: &mut Plan, is_rough: bool, random: &mut Random) {
     node.messages_bytes_max = 400_000;
     // With a single spare socket, the floods would fill the kernel's queue faster than any node can empty it.
     node.refusals_max = 32;
-    // Displaced connections free their memory only when they are closed, so what the neighbour asks for at once has to fit into the reserve.
+    // Displaced connections free their memory only when they are closed, so what the neighbour asks for at
+    // once has to fit into the reserve.
     node.users_bytes_max = 2 * USERS_BYTES_SCARCE;
     node.turn_work_max = 2_000;
     node.connection_work_max = 500;
@@ -163,7 +165,8 @@ fn slow_down_sends(plan: &mut Plan) {
     node.users_bytes_max = 1 << 30;
 }
 
-/// Lets each turn take a millisecond. With a few bytes or commands for each turn, everybody would be slow without a flood too.
+/// Lets each turn take a millisecond. With a few bytes or commands for each turn, everybody would be slow
+/// without a flood too.
 fn remove_bottlenecks(plan: &mut Plan) {
     plan.host.nap_permille = 1000;
     plan.network.tick_ms = 1;

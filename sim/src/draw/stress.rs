@@ -72,7 +72,8 @@ fn adapt_to_cluster(plan: &mut Plan, random: &mut Random) {
     plan.host.disk_fails_percent = 0;
     plan.host.descriptors = plan.host.descriptors.max(1024);
     if plan.cluster.round_trip_ms > 0 {
-        // The simulated network limits the segments on their way, so small ones would leave a long link almost no bandwidth.
+        // The simulated network limits the segments on their way, so small ones would leave a long link
+        // almost no bandwidth.
         plan.host.link_bytes = 70_000;
     }
     let node = &mut plan.node;
@@ -98,7 +99,8 @@ fn adapt_to_cluster(plan: &mut Plan, random: &mut Random) {
     }
     plan.workload.extra_patience_ms = failover_ms(&plan.cluster);
     if plan.cluster.is_slow() {
-        // All MQTT sessions of a shard share this limit. With one slow request at a time, their work would grow faster than it is done.
+        // All MQTT sessions of a shard share this limit. With one slow request at a time, their work would
+        // grow faster than it is done.
         plan.node.requests_in_flight_max = plan.node.requests_in_flight_max.max(16);
     }
     if keeps && random.chance(40) {
@@ -175,7 +177,8 @@ fn add_store(plan: &mut Plan, random: &mut Random) {
     });
 }
 
-/// Raises the limits that the features of a plan could not work with at all, or only at a great cost in processor time.
+/// Raises the limits that the features of a plan could not work with at all, or only at a great cost in
+/// processor time.
 pub(super) fn make_room(plan: &mut Plan) {
     let has = |feature: Feature| feature.is_in(plan);
     let has_long_handshakes =
@@ -210,7 +213,8 @@ pub(super) fn make_room(plan: &mut Plan) {
     if workload.subscribers.iter().any(reads_filter) || plan.cluster.round_trip_ms > 0 {
         node.scan_step = 4_096;
     }
-    // A shard keeps one of its 256 reply slots for writes, so that a read which hangs can't hide a stalled disk.
+    // A shard keeps one of its 256 reply slots for writes, so that a read which hangs can't hide a stalled
+    // disk.
     if plan.lasting.iter().any(|step| step.kind == LastingKind::StalledDisk) {
         node.ring_replies += 1;
     }
@@ -309,8 +313,8 @@ fn node(random: &mut Random, clients: usize, slow: bool) -> NodeKnobs {
     knobs
 }
 
-/// Relaxes limits where a class disconnects slow subscribers; with a few messages of history every client would
-/// be too slow.
+/// Relaxes limits where a class disconnects slow subscribers; with a few messages of history every client
+/// would be too slow.
 fn spare_slow_clients(knobs: &mut NodeKnobs) {
     let mut disconnects = false;
     for class in knobs.classes.iter_mut().filter(|class| class.overflow == OverflowPlan::Disconnect) {

@@ -1,4 +1,5 @@
-//! The shares of the plans are what the documents on testing say. These tests draw plans without running them.
+//! The shares of the plans are what the documents on testing say. These tests draw plans without running
+//! them.
 
 use super::{Feature, plan};
 use crate::plan::{FaultEvent, NodeFault, Plan, PlanKind, class_of};
@@ -62,7 +63,8 @@ fn each_pair_of_features_occurs_in_both_kinds_of_plan() {
         let plans = of_kind(kind);
         for first in Feature::ALL {
             for second in Feature::ALL {
-                // Stress plans have small budgets of their own, and a large message does not fit into those of an aged plan.
+                // Stress plans have small budgets of their own, and a large message does not fit into those
+                // of an aged plan.
                 let has = |feature| [*first, *second].contains(&feature);
                 if has(Feature::Age) && (kind == PlanKind::Stress || has(Feature::LargeMessages)) {
                     continue;

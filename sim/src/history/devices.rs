@@ -3,12 +3,14 @@
 use multibeam_wire::mqtt::Qos;
 use multibeam_wire::{GapReason, Position};
 
-/// `receiver` is the index of a device, or the next index for all workers of the shared subscription together.
+/// `receiver` is the index of a device, or the next index for all workers of the shared subscription
+/// together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DeviceEvent {
     /// A client is about to send a message, or a CONNECT with a will.
     Sent(DeviceMessage),
-    /// A message is acknowledged, or the connection with a will has ended. All subscribed receivers have to get it.
+    /// A message is acknowledged, or the connection with a will has ended. All subscribed receivers have to
+    /// get it.
     Due { payload: String },
     /// The CONNECT with this will got no answer. A node may still handle it after a later one.
     Abandoned { payload: String },
@@ -22,7 +24,8 @@ pub enum DeviceEvent {
     Received { receiver: usize, payload: String, qos: Qos },
     /// A receiver has discarded a message at QoS 2, because it has held the packet id since that time.
     Discarded { receiver: usize, payload: String, held_since_us: u64 },
-    /// No receiver has waited for a message any more, so the run may end. Later messages may still be on their way then.
+    /// No receiver has waited for a message any more, so the run may end. Later messages may still be on
+    /// their way then.
     Finished,
     /// A receiver got a message on `$gap`.
     Gap { receiver: usize, partition: u32, from: Position, to: Position, reason: GapReason },

@@ -1,7 +1,7 @@
 //! Facts: what has really happened to the machines of a run, each with its scope and its time.
 //!
-//! A plan only says which faults are tried. Whether a fault destroys a partition or fills a budget depends on the course
-//! of the run, so the oracles judge by these facts and never by the faults of the plan.
+//! A plan only says which faults are tried. Whether a fault destroys a partition or fills a budget depends on
+//! the course of the run, so the oracles judge by these facts and never by the faults of the plan.
 
 use multibeam_testkit::core::Replica;
 use multibeam_wire::link::{DiskId, Incarnation};
@@ -46,11 +46,13 @@ impl Period {
     }
 }
 
-/// Something that has happened. `node` is the index of a node in the plan, and `partition` the number of a partition.
+/// Something that has happened. `node` is the index of a node in the plan, and `partition` the number of a
+/// partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fact {
-    /// All in-sync replicas of a partition were destroyed or given up, and it has begun the generation `next`. With
-    /// `has_copy` that generation continues with the log of another replica, and otherwise it is empty.
+    /// All in-sync replicas of a partition were destroyed or given up, and it has begun the generation
+    /// `next`. With `has_copy` that generation continues with the log of another replica, and otherwise it is
+    /// empty.
     GenerationEnded { partition: u32, next: Generation, has_copy: bool },
     /// The generation `next` of a partition has begun with a copy that was committed up to `kept`.
     LogKept { partition: u32, next: Generation, kept: Position },
@@ -60,7 +62,8 @@ pub enum Fact {
     TopicMoved { topic: usize, from: u32, to: u32 },
     /// A partition had no leader, or fewer in-sync replicas than an acknowledgement needs.
     PartitionUnavailable { partition: u32 },
-    /// A shard with a replica of the partition has evicted messages while its budget for messages was used up.
+    /// A shard with a replica of the partition has evicted messages while its budget for messages was used
+    /// up.
     MessageBudgetFull { partition: u32 },
     /// A shard with a replica of the partition has evicted topics while its budget for topics was used up.
     TopicBudgetFull { partition: u32 },
@@ -100,7 +103,8 @@ pub enum Fact {
     RevocationRequested { number: usize },
     /// A fault has delayed a link between two nodes.
     LinkDelayed,
-    /// A fault of nodes, other than an orderly stop, began or lasted. A node that is down does not count as a lasting fault.
+    /// A fault of nodes, other than an orderly stop, began or lasted. A node that is down does not count as a
+    /// lasting fault.
     FaultOfNodesActive,
     /// A fault of nodes, other than an orderly stop, began or ended.
     FaultOfNodesChanged,
@@ -132,7 +136,8 @@ impl Facts {
         }
     }
 
-    /// Records that a fact does not hold after `until_us`, although it was recorded with a later end or with none.
+    /// Records that a fact does not hold after `until_us`, although it was recorded with a later end or with
+    /// none.
     pub fn end(&self, fact: Fact, until_us: u64) {
         for period in self.periods.borrow_mut().get_mut(&fact).into_iter().flatten() {
             period.until_us = period.until_us.min(until_us.max(period.from_us));

@@ -1,5 +1,5 @@
-//! Monitor of the clients' connections: reads each frame at the client's end of the network and checks credit (P7)
-//! and time-outs (P8).
+//! Monitor of the clients' connections: reads each frame at the client's end of the network and checks credit
+//! (P7) and time-outs (P8).
 //!
 //! The stream that moves the bytes reports them to its [`MonitoredConnection`].
 

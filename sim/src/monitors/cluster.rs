@@ -1,5 +1,6 @@
-//! Checks of all nodes of a cluster at each step: complete in-sync replicas (P1), one leader (P5), one metadata per epoch
-//! (P6), silent nodes removed and isolated nodes aware of it (P8), recovery after the last fault (P10).
+//! Checks of all nodes of a cluster at each step: complete in-sync replicas (P1), one leader (P5), one
+//! metadata per epoch (P6), silent nodes removed and isolated nodes aware of it (P8), recovery after the last
+//! fault (P10).
 //!
 //! They read the state of each node, so they see what a node would do before it does it.
 
@@ -17,14 +18,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// A node without contact is isolated at the first heartbeat 2 s after the end of its lease (R8): after 2.5 s on a clock that
-/// is 10 % slow.
+/// A node without contact is isolated at the first heartbeat 2 s after the end of its lease (R8): after 2.5 s
+/// on a clock that is 10 % slow.
 pub(crate) const ISOLATED_WITHIN_MS: u64 = 2_800;
 
 /// How long a cluster must stay healthy to count as recovered.
 const STEADY_MS: u64 = 1_000;
 
-/// Interval of looks at leader and voters of the consensus, for the log. Each takes a full status of the nodes.
+/// Interval of looks at leader and voters of the consensus, for the log. Each takes a full status of the
+/// nodes.
 const CONSENSUS_EACH_MS: u64 = 200;
 
 /// Last observed state of one node.
@@ -58,8 +60,8 @@ pub struct ClusterMonitor {
     metadata: BTreeMap<(bool, u64), (u64, usize)>,
     /// Members that a voter has fenced, by node and epoch of joining, and whether a fault explains it.
     pub(super) fenced: BTreeMap<(NodeId, u64), bool>,
-    /// Leaderships that ended with a hand-over. Such a leader commits nothing more, although its metadata may still name
-    /// it.
+    /// Leaderships that ended with a hand-over. Such a leader commits nothing more, although its metadata may
+    /// still name it.
     handed_over: BTreeSet<(PartitionId, u64)>,
     steady_since_ms: Option<u64>,
     /// Leader and voters of the consensus.
@@ -179,7 +181,8 @@ impl ClusterMonitor {
         }
     }
 
-    /// A node has not got over a fault until it has a lease again. How long that takes depends on the network and the disks.
+    /// A node has not got over a fault until it has a lease again. How long that takes depends on the network
+    /// and the disks.
     fn note_lease(&self, node: usize, now_ms: u64) {
         if self.states[node].leased {
             return;
@@ -230,7 +233,8 @@ impl ClusterMonitor {
         self.states[node].metadata = Some(metadata);
     }
 
-    /// P13: the next metadata, which `node` is the first to have, keeps all revocations. No run lasts as long as a token may.
+    /// P13: the next metadata, which `node` is the first to have, keeps all revocations. No run lasts as long
+    /// as a token may.
     fn check_revocations(&mut self, node: usize, metadata: &ClusterMetadata, now_ms: u64) {
         let Some(before) = &self.newest else { return };
         let keeps_all = |earlier: &ClusterMetadata, later: &ClusterMetadata| {
@@ -491,8 +495,8 @@ impl ClusterMonitor {
         }
     }
 
-    /// What is missing until all nodes are members with a lease, and no other disk has a vote. Returns a number that shrinks as the
-    /// cluster gets closer to that, and a description.
+    /// What is missing until all nodes are members with a lease, and no other disk has a vote. Returns a
+    /// number that shrinks as the cluster gets closer to that, and a description.
     pub(crate) fn steps_to_regroup(&self) -> Option<(u64, String)> {
         self.not_regrouped()
             .map(|missing| self.with_steps(3, missing))
@@ -500,9 +504,11 @@ impl ClusterMonitor {
             .or_else(|| self.unknown_voter().map(|missing| self.with_steps(1, missing)))
     }
 
-    /// The same until the cluster has been healthy for [`STEADY_MS`], with all its replicas and voters in their places.
+    /// The same until the cluster has been healthy for [`STEADY_MS`], with all its replicas and voters in
+    /// their places.
     pub(crate) fn steps_to_recover(&mut self, now_ms: u64) -> Option<(u64, String)> {
-        // A healthy cluster changes its metadata too, for example for new ticket keys, and the nodes do not learn that at the same time.
+        // A healthy cluster changes its metadata too, for example for new ticket keys, and the nodes do not
+        // learn that at the same time.
         let is_steady = self.steady_since_ms.is_some_and(|since_ms| now_ms - since_ms >= STEADY_MS);
         let missing = self
             .not_regrouped()
@@ -523,7 +529,8 @@ impl ClusterMonitor {
         (!is_steady).then(|| self.with_steps(1, "it does not stay healthy".to_owned()))
     }
 
-    /// Adds a measure of what is left: first the stages, then the nodes without a lease, and then the partitions that still move.
+    /// Adds a measure of what is left: first the stages, then the nodes without a lease, and then the
+    /// partitions that still move.
     fn with_steps(&self, stages: u64, missing: String) -> (u64, String) {
         let without_lease =
             self.states[..self.world.plan.cluster.nodes].iter().filter(|state| !state.leased).count();
@@ -632,7 +639,8 @@ impl ClusterMonitor {
         ))
     }
 
-    /// What an operator would still wait for: the end of an upgrade, and replicas and voters in as many zones as possible.
+    /// What an operator would still wait for: the end of an upgrade, and replicas and voters in as many zones
+    /// as possible.
     fn not_settled(&self) -> Option<String> {
         let metadata = self.states[0].metadata.as_ref()?;
         let plan = &self.world.plan.cluster;

@@ -1,4 +1,5 @@
-//! P1 by the configuration: only an operator lowers the number of votes, and the copies that an acknowledgement needs.
+//! P1 by the configuration: only an operator lowers the number of votes, and the copies that an
+//! acknowledgement needs.
 
 use crate::history::{Fact, Period};
 use crate::oracles::Excuse;

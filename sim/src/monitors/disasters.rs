@@ -1,5 +1,5 @@
-//! What users expect of the metadata whatever happens to clocks and disks: revocations cover the right tokens, no epoch lies
-//! in the future, and a disk that went back does not return.
+//! What users expect of the metadata whatever happens to clocks and disks: revocations cover the right
+//! tokens, no epoch lies in the future, and a disk that went back does not return.
 
 use crate::history::Fact;
 use crate::plan::START_S;
@@ -8,7 +8,8 @@ use crate::platform::World;
 use multibeam_testkit::core::metadata::ClusterMetadata;
 use multibeam_token::Policy;
 
-/// How far the agreed time may be off: clocks that count as equal, and those of nodes that are down, which drift.
+/// How far the agreed time may be off: clocks that count as equal, and those of nodes that are down, which
+/// drift.
 const TIME_ERROR_MS: u64 = 6_000;
 
 /// Checks the next metadata of the cluster.

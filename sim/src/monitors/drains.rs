@@ -20,7 +20,8 @@ impl ClusterMonitor {
                 continue;
             }
             let left = before.records().values().filter(|record| uses(record, node)).count();
-            // Once a fault has made a voter fence the node, no cluster can let it keep its partitions until they have moved.
+            // Once a fault has made a voter fence the node, no cluster can let it keep its partitions until
+            // they have moved.
             let is_fenced = self.fenced.get(&(node, before.members()[&node].joined)) == Some(&true);
             let process = Replica { node, incarnation };
             let facts = &self.world.history.facts;

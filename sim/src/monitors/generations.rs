@@ -1,7 +1,8 @@
 //! P1 as a user sees it: a partition loses its messages only if all of its in-sync replicas were destroyed.
 //!
-//! The oracle for gaps (P3) accepts the loss of a whole generation once it is reported. This monitor asks why the generation has ended. It
-//! judges by the processes and disks of the simulation, and not by what the controller believes of them.
+//! The oracle for gaps (P3) accepts the loss of a whole generation once it is reported. This monitor asks why
+//! the generation has ended. It judges by the processes and disks of the simulation, and not by what the
+//! controller believes of them.
 
 use crate::history::{Fact, Period};
 use crate::oracles::Excuse;
@@ -72,8 +73,8 @@ impl Processes {
         let facts = &world.history.facts;
         let now_us = world.time_us();
         let is_on_disk = metadata.is_on_disk(id);
-        // A restore or a recovery gives up the replicas on disk, and those in memory of the lost nodes. `operations::recover`
-        // checks that the messages of the survivor are kept.
+        // A restore or a recovery gives up the replicas on disk, and those in memory of the lost nodes.
+        // `operations::recover` checks that the messages of the survivor are kept.
         let began_us = generation_began_us(world, id, old);
         let is_given_up = is_on_disk || metadata.predates_recovery(old.generation);
         if is_given_up && (Excuse::ClusterRebuilt { period: Period::new(began_us, now_us) }).applies(facts) {
@@ -103,7 +104,8 @@ impl Processes {
         })
     }
 
-    /// A process that ends without a cause fails the run, and so does the removal of a node without a fault (P8).
+    /// A process that ends without a cause fails the run, and so does the removal of a node without a fault
+    /// (P8).
     fn is_lost_in_memory(&self, world: &World, process: Replica, metadata: &ClusterMetadata) -> bool {
         let facts = &world.history.facts;
         // It has ended within the step in which it began.

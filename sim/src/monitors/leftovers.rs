@@ -1,12 +1,13 @@
 //! P11, what has ended costs nothing: finds what a shard still holds after all clients have left.
 //!
-//! Retained history, published last values and caches may stay. So may a session or a group that has not expired, which takes longer than
-//! a run, but only if the node is going to delete it then.
+//! Retained history, published last values and caches may stay. So may a session or a group that has not
+//! expired, which takes longer than a run, but only if the node is going to delete it then.
 
 use crate::plan::{Flood, HostileKind, Plan};
 use multibeam_testkit::core::{Shard, Stat};
 
-/// The names of the groups that only shared subscriptions use begin like this. Such a group ends with its last session.
+/// The names of the groups that only shared subscriptions use begin like this. Such a group ends with its
+/// last session.
 const SHARED_GROUPS: [&str; 4] = ["$.group-shift-", "$.group-hostile-", "$.group-silent-", "$.group-flood-"];
 
 /// Describes each leftover of a shard with these statistics.

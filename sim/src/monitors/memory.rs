@@ -1,8 +1,10 @@
-//! P7, bounded memory: a node keeps what it charges within its budgets, and it holds little that it has not charged.
+//! P7, bounded memory: a node keeps what it charges within its budgets, and it holds little that it has not
+//! charged.
 //!
-//! The first is read from the gauges of each shard. For the second, the allocator counts the blocks that the shards of a node allocate
-//! in their turns (see [`crate::heap`]). They are compared with the charges, not with the budgets, so that memory which nobody has
-//! charged is noticed even if a run comes nowhere near a budget.
+//! The first is read from the gauges of each shard. For the second, the allocator counts the blocks that the
+//! shards of a node allocate in their turns (see [`crate::heap`]). They are compared with the charges, not
+//! with the budgets, so that memory which nobody has charged is noticed even if a run comes nowhere near a
+//! budget.
 
 use crate::history::Fact;
 use crate::oracles::p7_credit::ORACLE;
@@ -15,24 +17,27 @@ use std::collections::BTreeMap;
 /// Memory that an empty shard keeps for its tables.
 const RESERVED_BYTES: u64 = 16 << 10;
 
-/// What a shard may hold without a charge: the first chunks of its tables, which take about 600 KiB, its partitions, the buffers of its
-/// event loop, commands on their way, and the send buffers of the kernel model.
+/// What a shard may hold without a charge: the first chunks of its tables, which take about 600 KiB, its
+/// partitions, the buffers of its event loop, commands on their way, and the send buffers of the kernel
+/// model.
 const OVERHEAD_BYTES: u64 = 1 << 20;
 
 /// With MQTT clients also the first chunks of the tables for their connections and client ids.
 const MQTT_OVERHEAD_BYTES: u64 = 256 << 10;
 
-/// In a cluster also the buffers in which it encodes messages and snapshots for other nodes, and the first chunks of the tables that only
-/// some workloads use, such as those of consumer groups.
+/// In a cluster also the buffers in which it encodes messages and snapshots for other nodes, and the first
+/// chunks of the tables that only some workloads use, such as those of consumer groups.
 const CLUSTER_OVERHEAD_BYTES: u64 = 2_560 << 10;
 
 /// The cache that the event streams of a shard share. Only the traffic of an aged plan fills it.
 const EVENT_CACHE_BYTES: u64 = 2 << 20;
 
-/// What a backlog takes of the buffer in which a shard stages its output: the readings of an aged plan, or the messages that a failover has held up.
+/// What a backlog takes of the buffer in which a shard stages its output: the readings of an aged plan, or
+/// the messages that a failover has held up.
 const BACKLOG_STAGING_BYTES: u64 = 1 << 20;
 
-/// The state of a replica and of its followers. A leader takes about 2.6 KB more than a follower, and keeps that when it hands over.
+/// The state of a replica and of its followers. A leader takes about 2.6 KB more than a follower, and keeps
+/// that when it hands over.
 const REPLICA_BYTES: u64 = 3 << 10;
 
 /// A message on its way also has entries in queues, and maybe a copy for another shard or node.
@@ -99,7 +104,8 @@ impl Memory {
         let held = incarnation.account.bytes();
         let charged = self.charged_max;
         let of_replicas = REPLICA_BYTES * shard.replicas().count() as u64;
-        // Only large messages fill the buffer in which a shard stages its output. It keeps its size, which a setting limits.
+        // Only large messages fill the buffer in which a shard stages its output. It keeps its size, which a
+        // setting limits.
         let has_large = world.plan.workload.publishers.iter().any(|publisher| publisher.large_percent > 0);
         let of_staging = if has_large { knobs.stage_bytes as u64 } else { 0 };
         let of_aging = if world.plan.is_aged { EVENT_CACHE_BYTES } else { 0 };
@@ -115,8 +121,8 @@ impl Memory {
 
     /// Records it if a shard has evicted something from a budget that was really full.
     ///
-    /// A shard owns half of its part of a budget, and may be refused a loan of more. If it evicts with less than that, nothing is recorded,
-    /// and so the oracle for gaps fails.
+    /// A shard owns half of its part of a budget, and may be refused a loan of more. If it evicts with less
+    /// than that, nothing is recorded, and so the oracle for gaps fails.
     fn note_full_budgets(&mut self, world: &World, stats: &[u64], index: usize, shard: &Shard) {
         let now = Usage {
             stored: shard.stored_bytes(),

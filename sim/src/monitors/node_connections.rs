@@ -1,6 +1,8 @@
-//! Monitor of a node's client connections: reads each frame at the node's end of the network and checks time-outs (P8).
+//! Monitor of a node's client connections: reads each frame at the node's end of the network and checks
+//! time-outs (P8).
 //!
-//! It measures them with the clock of the node, which may run fast or slow, and expects nothing of a suspended process.
+//! It measures them with the clock of the node, which may run fast or slow, and expects nothing of a
+//! suspended process.
 
 use crate::frames::{FrameReader, kind};
 use crate::history::publish_of;
@@ -90,8 +92,8 @@ impl NodeConnections {
         }
     }
 
-    /// The node's host sends bytes. Returns the messages in them, each with the earliest time at which it can have
-    /// been written.
+    /// The node's host sends bytes. Returns the messages in them, each with the earliest time at which it can
+    /// have been written.
     pub(super) fn node_sent(
         &mut self,
         number: u64,
@@ -148,8 +150,8 @@ impl NodeConnections {
                 connection.liveness.accepted(clock_us);
                 continue;
             }
-            // The node reads no further requests while a client takes no answers. The kernel ends such a connection after
-            // 30 s (TCP_USER_TIMEOUT).
+            // The node reads no further requests while a client takes no answers. The kernel ends such a
+            // connection after 30 s (TCP_USER_TIMEOUT).
             if connection.liveness.awaits_answers() && connection.sockets.borrow().waiting(connection.id) > 0
             {
                 continue;

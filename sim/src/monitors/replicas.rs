@@ -1,6 +1,8 @@
-//! Invariants of replicated partitions (P1), checked inside of the nodes: what clients see can hide a fault for long.
+//! Invariants of replicated partitions (P1), checked inside of the nodes: what clients see can hide a fault
+//! for long.
 //!
-//! 1. Each living replica of the recorded in-sync set has every committed message, in its committed state or its tail.
+//! 1. Each living replica of the recorded in-sync set has every committed message, in its committed state or
+//!    its tail.
 //! 2. The committed messages of all replicas are parts of one history per generation.
 //! 3. A leader that is ready has everything that was committed before.
 //! 4. No leader commits after a later one has committed.
@@ -50,7 +52,8 @@ impl State {
         Offset(self.applied.0 + self.tail.len() as u64)
     }
 
-    /// Whether it has all messages that leaders have committed. What it has committed itself was compared before.
+    /// Whether it has all messages that leaders have committed. What it has committed itself was compared
+    /// before.
     fn has_all(&self, history: &History) -> bool {
         let is_same = |(offset, message): (u64, &Message)| {
             offset > history.last.0
@@ -65,9 +68,11 @@ impl State {
 pub(super) struct Replicas {
     states: BTreeMap<(PartitionId, Replica), State>,
     histories: BTreeMap<(PartitionId, Generation), History>,
-    /// The partitions of which some replica has had a message. The default classes have hundreds of others, which are not read.
+    /// The partitions of which some replica has had a message. The default classes have hundreds of others,
+    /// which are not read.
     used: BTreeSet<PartitionId>,
-    /// The generations up to here ended when all disks were restored. Their logs only serve to begin new ones.
+    /// The generations up to here ended when all disks were restored. Their logs only serve to begin new
+    /// ones.
     ended_to: Option<Generation>,
 }
 
@@ -154,13 +159,13 @@ impl Replicas {
         Ok(())
     }
 
-    /// Whether the living replicas of the recorded in-sync sets have everything that was committed. Returns the first that
-    /// does not.
+    /// Whether the living replicas of the recorded in-sync sets have everything that was committed. Returns
+    /// the first that does not.
     pub(super) fn check_in_sync(&self, metadata: &ClusterMetadata, living: &[Replica]) -> Result<(), String> {
         for id in &self.used {
             let Some(record) = metadata.records().get(id) else { continue };
-            // The lost voters may have dropped the survivor from the in-sync set without its knowledge. This is harmless
-            // while the generation has no leader.
+            // The lost voters may have dropped the survivor from the in-sync set without its knowledge. This
+            // is harmless while the generation has no leader.
             if record.leader.is_none() && metadata.predates_recovery(record.generation) {
                 continue;
             }
@@ -168,7 +173,8 @@ impl Replicas {
             let is_checked = |replica: &&Replica| history.last > Offset(0) && living.contains(replica);
             for replica in record.in_sync.iter().filter(is_checked) {
                 let state = self.states.get(&(*id, *replica));
-                // It has not read its disk yet, or that may have gone back. The other replicas have to notice.
+                // It has not read its disk yet, or that may have gone back. The other replicas have to
+                // notice.
                 if metadata.is_on_disk(*id)
                     && state.is_none_or(|state| state.generation == Generation(0) || !state.is_proven)
                 {

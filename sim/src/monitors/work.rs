@@ -1,8 +1,9 @@
 //! P11, one user cannot harm another: input that causes much work waits for later turns.
 //!
-//! Simulated time does not show CPU time. So a node counts units of work for each turn of its event loops, and
-//! their highest sum must stay within the limit of the plan. What another user notices of a flood is checked by
-//! `scenarios/neighbour.rs`, and of a large fan-out by `scenarios/broadcast.rs`, since faults would explain any delay in other plans.
+//! Simulated time does not show CPU time. So a node counts units of work for each turn of its event loops,
+//! and their highest sum must stay within the limit of the plan. What another user notices of a flood is
+//! checked by `scenarios/neighbour.rs`, and of a large fan-out by `scenarios/broadcast.rs`, since faults
+//! would explain any delay in other plans.
 
 use crate::plan::{Flood, HostileKind, HostilePlan};
 use crate::platform::Incarnation;
@@ -15,24 +16,27 @@ pub(crate) const ORACLE: &str = "P11";
 /// each with several subscribers and filters, or the close of a client with several filters.
 const FRAME_WORK_MAX: u64 = 2_400;
 
-/// Most work of closing a hostile client that has opened as many filters or lanes as it could. Its subscriptions end in one step, which
-/// `subscriptions_max` limits.
+/// Most work of closing a hostile client that has opened as many filters or lanes as it could. Its
+/// subscriptions end in one step, which `subscriptions_max` limits.
 const CLOSE_WORK_MAX: u64 = 32_000;
 
-/// Most work of a part of a partition's state, which a replica applies at once: 64 KiB of messages, and their filters.
+/// Most work of a part of a partition's state, which a replica applies at once: 64 KiB of messages, and their
+/// filters.
 const STATE_WORK_MAX: u64 = 10_000;
 
-/// Most work of one read of a connection with TLS or WebSocket: a handshake, or a socket buffer of the shortest frames.
+/// Most work of one read of a connection with TLS or WebSocket: a handshake, or a socket buffer of the
+/// shortest frames.
 const TRANSPORT_WORK_MAX: u64 = 11_000;
 
 /// Most work of a page for a filter, for each topic that its step may examine.
 const PAGE_WORK_PER_STEP: u64 = 2;
 
-/// Most work of two tokens: that of a connection, and that of a call of the HTTP API, which gets one step in each turn however busy the
-/// connections are.
+/// Most work of two tokens: that of a connection, and that of a call of the HTTP API, which gets one step in
+/// each turn however busy the connections are.
 const TOKEN_WORK_MAX: u64 = 2 * 4_100;
 
-/// Most work of listing the consumer groups for an operator or for `/metrics`, which is one step with a limited number of entries.
+/// Most work of listing the consumer groups for an operator or for `/metrics`, which is one step with a
+/// limited number of entries.
 const GROUP_LIST_WORK_MAX: u64 = 4 * 16 * 1024;
 
 /// Checks the work of all shards.

@@ -122,7 +122,8 @@ impl<'a> Ledger<'a> {
                 self.receive(*receiver, payload, *qos, now_us)?
             }
             DeviceEvent::Discarded { receiver, payload, held_since_us } => {
-                // A session that has gone back has forgotten which packet ids the client holds, and uses them for other messages.
+                // A session that has gone back has forgotten which packet ids the client holds, and uses them
+                // for other messages.
                 let facts = self.facts;
                 let message = self.message(payload)?;
                 if let Some(&Subscription { session: partition, .. }) = message.owed_to.get(receiver)

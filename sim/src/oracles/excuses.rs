@@ -1,19 +1,21 @@
 //! Excuses: the only cases in which an oracle accepts what looks like a violation.
 //!
-//! An [`Excuse`] describes an anomaly with its scope and its time. It applies only if the simulator has recorded a
-//! [`Fact`] that explains this very anomaly. Each kind cites the sentence of the guarantees that permits it, and a test
-//! generates the table in `docs/internals/simulation.md` from this file.
+//! An [`Excuse`] describes an anomaly with its scope and its time. It applies only if the simulator has
+//! recorded a [`Fact`] that explains this very anomaly. Each kind cites the sentence of the guarantees that
+//! permits it, and a test generates the table in `docs/internals/simulation.md` from this file.
 //!
-//! Do not add an excuse, or a sentence to the guarantees, to let a seed pass. Fix the server, or add the plan to
-//! `sim/known-failures`.
+//! Do not add an excuse, or a sentence to the guarantees, to let a seed pass. Fix the server, or add the plan
+//! to `sim/known-failures`.
 
 use crate::history::{Fact, Facts, Period};
 use multibeam_testkit::core::Replica;
 use multibeam_wire::Generation;
 
-/// The time within which the guarantees promise service after a fault (P12), and a move of a busy client (P8).
+/// The time within which the guarantees promise service after a fault (P12), and a move of a busy client
+/// (P8).
 pub const SERVED_WITHIN_MS: u64 = 10_000;
-/// How long after a node has recovered from a fault the cluster may still remove it, because reports and votes were on their way.
+/// How long after a node has recovered from a fault the cluster may still remove it, because reports and
+/// votes were on their way.
 pub const REMOVAL_DELAY_MAX_US: u64 = 5_000_000;
 
 /// What the documents say about one kind of excuse.
@@ -79,12 +81,14 @@ excuses! {
     oracles: "P1", in_production: false,
     permitted_by: "A replica in memory also counts as lost when its node has been out of the cluster for `abandon_after_ms`.";
 
-    /// A replica on disk is lost, because that disk was emptied or its node was removed after the replica was last confirmed.
+    /// A replica on disk is lost, because that disk was emptied or its node was removed after the replica was
+    /// last confirmed.
     DiskLost { node: usize, period: Period },
     oracles: "P1", in_production: false,
     permitted_by: "A replica then survives as long as its files do, so a power loss of all nodes loses nothing.";
 
-    /// A generation ends or a revocation is lost, because an operator has since restored all disks or recovered a lost quorum.
+    /// A generation ends or a revocation is lost, because an operator has since restored all disks or
+    /// recovered a lost quorum.
     ClusterRebuilt { period: Period },
     oracles: "P1, P13", in_production: false,
     permitted_by: "The guarantees assume that a majority of the voting nodes keep their disks.";
@@ -109,91 +113,106 @@ excuses! {
     oracles: "P2", in_production: false,
     permitted_by: "A change of the topic classes can move a topic to another partition, which has positions of its own.";
 
-    /// A message is evicted early, because a replica of its partition had a full budget after the message was published.
+    /// A message is evicted early, because a replica of its partition had a full budget after the message was
+    /// published.
     BudgetFull { partition: u32, period: Period },
     oracles: "P3", in_production: false,
     permitted_by: "When memory is short, a topic class or a user that holds more than an equal share of the memory can lose the excess.";
 
-    /// A message has the same offset in two generations, because its partition has continued with a copy between them.
+    /// A message has the same offset in two generations, because its partition has continued with a copy
+    /// between them.
     ContinuedWithCopy { partition: u32, first: Generation, again: Generation },
     oracles: "P2, P4", in_production: false,
     permitted_by: "Messages near the end of that copy can be delivered again.";
 
-    /// An MQTT subscriber gets a message again or out of order, because its partition has continued with a copy since the publish.
+    /// An MQTT subscriber gets a message again or out of order, because its partition has continued with a
+    /// copy since the publish.
     RepeatedByCopy { partition: u32, period: Period },
     oracles: "P2, P4", in_production: false,
     permitted_by: "Messages near the end of that copy can be delivered again.";
 
-    /// A retry over HTTP or at QoS 2 is stored again, or a late attempt is stored out of order, because the partition has begun a
-    /// generation since the first attempt.
+    /// A retry over HTTP or at QoS 2 is stored again, or a late attempt is stored out of order, because the
+    /// partition has begun a generation since the first attempt.
     RetryForgotten { partition: u32, period: Period },
     oracles: "P2, P4", in_production: false,
     permitted_by: "The partition forgets these numbers when it starts a new generation.";
 
-    /// A device gets a gap or a repeat, because the partition of the message has begun a generation since it was published.
+    /// A device gets a gap or a repeat, because the partition of the message has begun a generation since it
+    /// was published.
     GenerationEnded { partition: u32, period: Period },
     oracles: "P3, P4", in_production: false,
     permitted_by: "If all of the replicas are lost, the partition starts again empty, in a new generation, and every subscriber gets a gap.";
 
-    /// An MQTT session or its will is lost, because its partition has begun a generation since the session began.
+    /// An MQTT session or its will is lost, because its partition has begun a generation since the session
+    /// began.
     SessionLost { partition: u32, period: Period },
     oracles: "P1", in_production: false,
     permitted_by: "If all of the replicas are lost, the partition starts again empty, in a new generation, and every subscriber gets a gap.";
 
-    /// An MQTT session repeats or drops a message, because its partition has meanwhile gone back to an earlier copy.
+    /// An MQTT session repeats or drops a message, because its partition has meanwhile gone back to an
+    /// earlier copy.
     SessionWentBack { partition: u32, period: Period },
     oracles: "P3, P4", in_production: false,
     permitted_by: "Messages near the end of that copy can be delivered again.";
 
-    /// A message outlives its time to live, because a fault has held it between two nodes for at least as long.
+    /// A message outlives its time to live, because a fault has held it between two nodes for at least as
+    /// long.
     HeldBetweenNodes { period: Period, late_us: u64 },
     oracles: "P3", in_production: true,
     permitted_by: "The time that a message spends on its way between two nodes does not count towards its age.";
 
-    /// A publish fails in a production plan, because its partition had too few replicas while it waited for its result.
+    /// A publish fails in a production plan, because its partition had too few replicas while it waited for
+    /// its result.
     TooFewReplicas { partition: u32, period: Period },
     oracles: "P12", in_production: true,
     permitted_by: "A publish to a partition with fewer replicas is refused with an error.";
 
-    /// A publish fails in a production plan, because a fault of nodes began or ended, or no majority of the voters was
-    /// running, less than 10 s before it.
+    /// A publish fails in a production plan, because a fault of nodes began or ended, or no majority of the
+    /// voters was running, less than 10 s before it.
     Failover { period: Period },
     oracles: "P12", in_production: true,
     permitted_by: "As long as a majority of the voting nodes can reach each other, at least one node is ready to serve clients within 10 s of a fault.";
 
-    /// A node is removed from the cluster, because a fault has acted on it or on one of its links within the last 5 s.
+    /// A node is removed from the cluster, because a fault has acted on it or on one of its links within the
+    /// last 5 s.
     NodeDisturbed { node: usize, at_us: u64 },
     oracles: "P8", in_production: true,
     permitted_by: "If two nodes cannot reach each other, either may be excluded from the cluster until the network is repaired.";
 
-    /// A node stops before its partitions have moved, because another stop or a fault of nodes has happened since it was asked to stop.
+    /// A node stops before its partitions have moved, because another stop or a fault of nodes has happened
+    /// since it was asked to stop.
     StopDisturbed { process: Replica, at_us: u64 },
     oracles: "P10", in_production: true,
     permitted_by: "A drain waits if too few replicas would be left while another node is away, until that node is back or removed.";
 
-    /// The number of voters has dropped, because for each drop an operator has removed a node, or a disk was emptied or set back.
+    /// The number of voters has dropped, because for each drop an operator has removed a node, or a disk was
+    /// emptied or set back.
     VoterLost { drops: usize, period: Period },
     oracles: "P14", in_production: true,
     permitted_by: "The guarantees assume that a majority of the voting nodes keep their disks.";
 
-    /// A node restarts itself, because its clock was wrong, its disk has gone back, or the cluster was rebuilt.
+    /// A node restarts itself, because its clock was wrong, its disk has gone back, or the cluster was
+    /// rebuilt.
     IdentityOutdated { node: usize, period: Period },
     oracles: "P1", in_production: true,
     permitted_by: "A disk that went back to an earlier state is noticed only by another node that is reachable and has the later state.";
 
-    /// A hostile connection ends before its first frame, because the kernel of its node has refused a socket meanwhile.
+    /// A hostile connection ends before its first frame, because the kernel of its node has refused a socket
+    /// meanwhile.
     SocketRefused { node: usize, period: Period },
     oracles: "P9", in_production: true,
     permitted_by: "A connection may end without a close code if its TLS or WebSocket layer fails, if the node has no free connections or file descriptors, or if the client keeps sending after the close.";
 
-    /// A hostile connection ends late or without a close code, because a fault has meanwhile acted on any node or on the network.
+    /// A hostile connection ends late or without a close code, because a fault has meanwhile acted on any
+    /// node or on the network.
     ConnectionDisturbed { node: usize, period: Period },
     oracles: "P8, P9", in_production: true,
     permitted_by: "A node reads nothing while it is suspended, and may stop reading while a request of that connection is unanswered.";
 }
 
 impl Excuse {
-    /// Whether a fact explains the anomaly. Each success is counted, so ask only after you have found an anomaly.
+    /// Whether a fact explains the anomaly. Each success is counted, so ask only after you have found an
+    /// anomaly.
     #[must_use]
     pub fn applies(self, facts: &Facts) -> bool {
         let applies = self.has_fact(facts);

@@ -1,7 +1,8 @@
 //! What is particular to MQTT in P2 and P4. `p3_gaps/mqtt.rs` has the same for P3.
 //!
-//! A publisher repeats what is not acknowledged, and at QoS 1 each repetition may be stored. The first copies of its messages are still
-//! in order, and so are the last ones. A subscriber gets no positions, so its messages are compared with those that other clients have seen.
+//! A publisher repeats what is not acknowledged, and at QoS 1 each repetition may be stored. The first copies
+//! of its messages are still in order, and so are the last ones. A subscriber gets no positions, so its
+//! messages are compared with those that other clients have seen.
 
 use super::{Excuse, p3_gaps};
 use crate::history::{End, Entry, Facts, Failure, MqttEvent, Period, PublishId, What};
@@ -216,8 +217,8 @@ fn check_subscribers(
         received.received_us.entry(publish).or_insert(entry.time_us);
         let is_new = first_us.is_none();
         let place = positions.get(&(publish, topic)).copied();
-        // A partition that continues with a copy has the message at two positions (D19), and an MQTT subscriber cannot tell which of
-        // them it has got.
+        // A partition that continues with a copy has the message at two positions (D19), and an MQTT
+        // subscriber cannot tell which of them it has got.
         let may_be_copy = || {
             place.is_some_and(|(partition, _)| {
                 Excuse::RepeatedByCopy { partition, period: Period::since(publishes.get(publish).invoked_us) }

@@ -1,5 +1,5 @@
-//! P10, recovery: every publish has a result before its deadline. `run/recovery.rs` waits for everything else that has to
-//! happen after the last fault.
+//! P10, recovery: every publish has a result before its deadline. `run/recovery.rs` waits for everything else
+//! that has to happen after the last fault.
 
 use crate::history::{Entry, Failure, PublishId, What};
 

@@ -1,7 +1,8 @@
-//! P14: in a production plan, no subscriber loses a message, and a publish fails only while the cluster recovers from a fault.
+//! P14: in a production plan, no subscriber loses a message, and a publish fails only while the cluster
+//! recovers from a fault.
 //!
-//! The other oracles accept a gap if it is true, and a loss if a fact explains it. A production plan has only faults that the
-//! guarantees promise to survive, so this oracle accepts neither.
+//! The other oracles accept a gap if it is true, and a loss if a fact explains it. A production plan has only
+//! faults that the guarantees promise to survive, so this oracle accepts neither.
 
 use super::Excuse;
 use super::p3_gaps::{Known, MessageId};
@@ -24,7 +25,8 @@ pub fn check(plan: &Plan, history: &[Entry], facts: &Facts) -> Vec<Failure> {
     detail.map(|detail| Failure::new(ORACLE, detail)).into_iter().collect()
 }
 
-/// A publisher asks for expiry, and an operator for conflation or a purge. P3 checks that the reasons of gaps are true.
+/// A publisher asks for expiry, and an operator for conflation or a purge. P3 checks that the reasons of gaps
+/// are true.
 fn find_loss(plan: &Plan, history: &[Entry], facts: &Facts) -> Option<String> {
     let known = Known::of(plan, history, facts);
     let loss = history.iter().find(|entry| is_loss(&known, entry))?;
@@ -32,7 +34,8 @@ fn find_loss(plan: &Plan, history: &[Entry], facts: &Facts) -> Option<String> {
 }
 
 fn is_loss(known: &Known<'_>, entry: &Entry) -> bool {
-    // A node that has evicted whole topics can't tell which filters they matched. The oracle for devices still wants each message.
+    // A node that has evicted whole topics can't tell which filters they matched. The oracle for devices
+    // still wants each message.
     if known.plan.is_aged
         && matches!(entry.what, What::Device(DeviceEvent::Gap { reason: GapReason::Uncertain, .. }))
     {
@@ -55,7 +58,8 @@ fn is_loss(known: &Known<'_>, entry: &Entry) -> bool {
     }
 }
 
-/// A plan on disk may stop all its nodes at once. If it is aged, it still has one class in memory for the meters, which then begins anew.
+/// A plan on disk may stop all its nodes at once. If it is aged, it still has one class in memory for the
+/// meters, which then begins anew.
 fn is_memory_of_aged_plan_on_disk(plan: &Plan, partition: u32) -> bool {
     let classes = plan.node.class_set();
     plan.is_aged
@@ -63,7 +67,8 @@ fn is_memory_of_aged_plan_on_disk(plan: &Plan, partition: u32) -> bool {
         && partition == classes.partition_of("meters.event.1").number()
 }
 
-/// Whether a subscription has asked for a message of the workload, which was still meant to be delivered at this time.
+/// Whether a subscription has asked for a message of the workload, which was still meant to be delivered at
+/// this time.
 fn was_due(known: &Known<'_>, subscription: usize, (publish, topic): MessageId, at_us: u64) -> bool {
     let is_wanted =
         known.subscription(subscription).is_none_or(|(_, target)| known.plan.wants(target, topic));
@@ -78,7 +83,8 @@ fn may_have_expired(ttl_ms: Option<u64>, invoked_us: u64, at_us: u64) -> bool {
     ttl_ms.is_some_and(|ttl_ms| at_us - invoked_us + 1_000 >= ttl_ms * 950)
 }
 
-/// Only the SDK repeats each publish until it has a result. The other clients of the workload give some up on purpose.
+/// Only the SDK repeats each publish until it has a result. The other clients of the workload give some up on
+/// purpose.
 fn find_failed_publish(plan: &Plan, history: &[Entry], facts: &Facts) -> Option<String> {
     let classes = plan.node.class_set();
     let mut invoked = BTreeMap::new();

@@ -2,8 +2,8 @@
 //! for ever; messages of one producer and topic are stored in the order of their numbers, and where their
 //! receipts say.
 //!
-//! A publish with an unknown outcome may be stored late, in a generation after the later numbers (decision 24). Each HTTP
-//! request is a producer of its own, so there it may be stored late in any generation.
+//! A publish with an unknown outcome may be stored late, in a generation after the later numbers (decision
+//! 24). Each HTTP request is a producer of its own, so there it may be stored late in any generation.
 //!
 //! Nothing is delivered that was never published, was definitely not stored, or does not match the
 //! subscription.
@@ -100,7 +100,8 @@ impl<'a> Checker<'a> {
                         self.wanted(*subscription, *topic)?;
                         self.check_position(*partition, *position, *publish, *topic)?;
                     }
-                    // Only hostile clients, the stories and the operator publish there. The last two have oracles of their own.
+                    // Only hostile clients, the stories and the operator publish there. The last two have
+                    // oracles of their own.
                     (_, None)
                         if matches!(
                             self.target_of.get(subscription),
@@ -191,7 +192,8 @@ impl<'a> Checker<'a> {
     }
 
     fn orders(&self, mqtt: &Publishes) -> Result<(), String> {
-        // A topic that moves begins a later generation, but after a restore not in a partition with a higher number.
+        // A topic that moves begins a later generation, but after a restore not in a partition with a higher
+        // number.
         let mut stored: Vec<_> = self.by_position.iter().collect();
         stored.sort_by_key(|((_, position), _)| position.generation);
         let mut last: BTreeMap<_, (u64, u32, Position)> = BTreeMap::new();
@@ -202,7 +204,8 @@ impl<'a> Checker<'a> {
                     "{publish:?} is stored at {position}, but its publisher was told that it is not"
                 ));
             }
-            // P4 decides whether a message may be stored again, and `mqtt.rs` checks the order of the copies at QoS 1.
+            // P4 decides whether a message may be stored again, and `mqtt.rs` checks the order of the copies
+            // at QoS 1.
             let is_unordered = self.plan.posts(publish.publisher) && self.unknown.contains(&publish);
             if !seen.insert((publish, topic)) || is_unordered || mqtt.has_copies(publish) {
                 continue;
@@ -221,8 +224,8 @@ impl<'a> Checker<'a> {
         Ok(())
     }
 
-    /// Whether a message at `position` may follow a later one of its producer, which is at `place`. No client may have seen where
-    /// the message was stored before the generation of `place` ended.
+    /// Whether a message at `position` may follow a later one of its producer, which is at `place`. No client
+    /// may have seen where the message was stored before the generation of `place` ended.
     fn may_be_late(
         &self,
         mqtt: &Publishes,

@@ -1,7 +1,7 @@
 //! P3, no silent gap: a subscription receives each message or a gap at its place, with a true reason.
 //!
-//! R14, a filter is the union of its topics: the same rules hold for each topic that it matches. `retention` has the model of what a
-//! topic retains, and knows nothing of filters.
+//! R14, a filter is the union of its topics: the same rules hold for each topic that it matches. `retention`
+//! has the model of what a topic retains, and knows nothing of filters.
 //!
 //! Known messages are those that any subscription received and those with a receipt. What the node says about
 //! predecessors is not used.
@@ -99,7 +99,8 @@ enum Step {
 struct Replays {
     /// For each partition, the last of those messages and the start of the subscription.
     of_partition: BTreeMap<u32, (Position, StartPlan)>,
-    /// Topics of which the present process has received a message, with its partition. A topic that has moved begins in each separately.
+    /// Topics of which the present process has received a message, with its partition. A topic that has moved
+    /// begins in each separately.
     begun: BTreeSet<(u32, usize)>,
     /// Partitions in which the subscription has had a gap.
     with_gap: BTreeSet<u32>,
@@ -107,8 +108,8 @@ struct Replays {
 }
 
 impl Replays {
-    /// As [`Replays::may_omit`]. A subscription that starts with the first message has to get a gap first, so that it can tell that its
-    /// beginning is gone.
+    /// As [`Replays::may_omit`]. A subscription that starts with the first message has to get a gap first, so
+    /// that it can tell that its beginning is gone.
     fn may_pass(&self, known: &Known<'_>, partition: u32, position: Position, message: MessageId) -> bool {
         let is_from_first =
             self.of_partition.get(&partition).is_some_and(|(_, start)| *start == StartPlan::First);
@@ -214,7 +215,8 @@ impl SubscriptionLog {
     /// Checks that no known message was skipped without a gap. Returns the last positions.
     fn walk(&self, known: &Known<'_>) -> Result<Places, String> {
         let mut last = Places::new();
-        // Positions after which a gap has reported all that is missing, as their topic went to another partition.
+        // Positions after which a gap has reported all that is missing, as their topic went to another
+        // partition.
         let mut moved_from = BTreeSet::new();
         let mut replays = Replays::default();
         for Received { time_us, step, .. } in &self.steps {
@@ -239,7 +241,8 @@ impl SubscriptionLog {
                             continue;
                         }
                         self.begins(known, *partition, *from, *start, *time_us)?;
-                        // A subscription to a topic that is told at once where its first message is has no replay.
+                        // A subscription to a topic that is told at once where its first message is has no
+                        // replay.
                         if !matches!(self.target, Target::Topic(_)) || from.offset.0 == 0 {
                             replays.of_partition.insert(*partition, (head[partition], *start));
                         }
@@ -260,7 +263,8 @@ impl SubscriptionLog {
                     if matches!(self.target, Target::Topic(_)) && from.generation < to.generation {
                         moved_from.insert(*from);
                     }
-                    // After a restore from a backup, a later class may get the number of that partition again.
+                    // After a restore from a backup, a later class may get the number of that partition
+                    // again.
                     if before < *from && !moved_from.contains(&before) {
                         self.nothing_between(known, &replays, *partition, before, *from)?;
                     }
@@ -333,7 +337,8 @@ impl SubscriptionLog {
         messages.filter(|(_, (_, topic))| known.plan.wants(&self.target, *topic))
     }
 
-    /// Whether a gap covers the position: one in its partition, or one between two generations in whichever partition.
+    /// Whether a gap covers the position: one in its partition, or one between two generations in whichever
+    /// partition.
     fn gap_covers(&self, partition: u32, position: Position) -> bool {
         self.steps.iter().any(|received| match &received.step {
             Step::Gap { partition: of, from, to, .. } => {
@@ -344,7 +349,8 @@ impl SubscriptionLog {
         })
     }
 
-    /// Whether a subscription that was not told where it begins, as over HTTP, has received a later message first.
+    /// Whether a subscription that was not told where it begins, as over HTTP, has received a later message
+    /// first.
     fn began_after(&self, partition: u32, position: Position) -> bool {
         let first = self.steps.iter().find_map(|received| match &received.step {
             Step::Begin { from, .. } => (!from.is_empty()).then_some(None),
@@ -364,8 +370,8 @@ impl SubscriptionLog {
                 continue;
             }
             let received = match known.position_of.get(message) {
-                // `walk` has checked everything up to there. A topic that moves begins a later generation elsewhere,
-                // and a client that resumes then names only the new partition.
+                // `walk` has checked everything up to there. A topic that moves begins a later generation
+                // elsewhere, and a client that resumes then names only the new partition.
                 Some((partition, position)) => {
                     (last.get(partition).is_some_and(|last| last >= position)
                         && !self.began_after(*partition, *position))

@@ -1,11 +1,13 @@
 //! P4, no duplicates: a subscription receives each message once, over all connections and processes, unless a
 //! new process resumes before it. A message is stored at one position, however often it was sent.
 //!
-//! The window of deduplication ends with the generation. A node refuses a later retry of the client library, but cannot tell that an
-//! HTTP request is a retry. So the message of such a request may be stored once in each generation. The same holds for a
-//! publish that an MQTT client repeats at QoS 2. At QoS 1, each repetition may be stored.
+//! The window of deduplication ends with the generation. A node refuses a later retry of the client library,
+//! but cannot tell that an HTTP request is a retry. So the message of such a request may be stored once in
+//! each generation. The same holds for a publish that an MQTT client repeats at QoS 2. At QoS 1, each
+//! repetition may be stored.
 //!
-//! A partition on disk that continues with a copy (D19) has its messages again in the new generation, at the same offsets.
+//! A partition on disk that continues with a copy (D19) has its messages again in the new generation, at the
+//! same offsets.
 
 use super::Excuse;
 use super::mqtt::Publishes;

@@ -48,7 +48,8 @@ pub struct Liveness {
     answered: u32,
     /// When the node last acknowledged requests. It may read them late, if the client causes much work.
     answered_us: u64,
-    /// The last request before the last new acknowledgement. The node may not read that before it has answered the request.
+    /// The last request before the last new acknowledgement. The node may not read that before it has
+    /// answered the request.
     requested_before_ack: u32,
     /// Since when a sent frame has been unacknowledged.
     unacked_since_us: Option<u64>,
@@ -120,7 +121,8 @@ impl Liveness {
     pub const fn sent(&mut self, frame: &Frame, now_us: u64) {
         self.sent = frame.seq;
         if self.answered != frame.ack {
-            // While a request waits, the node does not read the acknowledgements after it, and so begins its wait anew.
+            // While a request waits, the node does not read the acknowledgements after it, and so begins its
+            // wait anew.
             let has_waited = now_us > self.received_us;
             if has_waited || self.requested_before_ack.wrapping_sub(self.answered).cast_signed() > 0 {
                 self.unacked_since_us = None;
@@ -146,13 +148,14 @@ impl Liveness {
     pub fn check_node_keeps(&self, knobs: &NodeKnobs, now_us: u64) -> Result<(), String> {
         let ms = 1000;
         let patience = (INTERVALS * knobs.heartbeat_ms).max(knobs.hello_timeout_ms) * ms;
-        // The node need not read on while a request is unanswered, and answers a half-closed client first, for which the
-        // deadline starts when it reads the end.
+        // The node need not read on while a request is unanswered, and answers a half-closed client first,
+        // for which the deadline starts when it reads the end.
         let waits = self.ended_us.is_some() || self.awaits_answers();
         let stalled = if waits { knobs.publish_deadline_ms * ms } else { 0 };
         let heard_us = self.received_us.max(self.answered_us).max(self.ended_us.unwrap_or_default());
         let silent_us = now_us.saturating_sub(heard_us.max(self.suspended_us));
-        // Subscriptions to an offline partition have no deadline. If they fill the window, the node can't read the heartbeats.
+        // Subscriptions to an offline partition have no deadline. If they fill the window, the node can't
+        // read the heartbeats.
         let is_unread = self.requested.wrapping_sub(self.answered) as usize >= knobs.requests_in_flight_max;
         if silent_us > patience + stalled + LINGER_US + SLACK_US && !is_unread {
             return Err(format!("keeps a connection open after {silent_us} us of silence"));

@@ -32,8 +32,8 @@ pub fn check(plan: &Plan, history: &[Entry], facts: &Facts) -> Vec<Failure> {
 struct Allowed {
     /// A node with few descriptors may close a connection before any complete frame.
     turned_away: bool,
-    /// A node may close a connection whose client continues to send after BYE. A full node does so at once for a connection that
-    /// is not admitted, since waiting for its client would keep the socket from others.
+    /// A node may close a connection whose client continues to send after BYE. A full node does so at once
+    /// for a connection that is not admitted, since waiting for its client would keep the socket from others.
     cut_off: bool,
 }
 

@@ -1,5 +1,6 @@
-//! R13, generations never repeat: a message that is published after all disks were restored from a backup is stored in a
-//! later generation than any that a client saw before. Otherwise a subscriber that returns with its cursor would skip it.
+//! R13, generations never repeat: a message that is published after all disks were restored from a backup is
+//! stored in a later generation than any that a client saw before. Otherwise a subscriber that returns with
+//! its cursor would skip it.
 
 use crate::history::{Entry, Fact, Facts, Failure, PublishId, What};
 use multibeam_wire::{Generation, Position};

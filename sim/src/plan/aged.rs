@@ -1,4 +1,5 @@
-//! The settings of an *aged* plan: the defaults with budgets and times that are scaled down, so that a run sees a node in its second year.
+//! The settings of an *aged* plan: the defaults with budgets and times that are scaled down, so that a run
+//! sees a node in its second year.
 
 use super::Settings;
 
@@ -11,10 +12,12 @@ pub(crate) const KEY_WINDOW_MS: u64 = 25_000;
 /// Stands for the five minutes for which a message is young.
 const BURST_S: u32 = 5;
 
-/// Faults are not scaled, so a subscriber can be away for longer than a burst lasts. With this limit for each topic, only the budgets evict.
+/// Faults are not scaled, so a subscriber can be away for longer than a burst lasts. With this limit for each
+/// topic, only the budgets evict.
 const RETAIN_MESSAGES: u32 = 50_000;
 
-/// What all publishers of the workload may store together. In a run of a minute, that is a fifth of the budget for messages.
+/// What all publishers of the workload may store together. In a run of a minute, that is a fifth of the
+/// budget for messages.
 pub(crate) const WORKLOAD_BYTES_PER_SECOND_MAX: u64 = 7_000;
 
 /// The most shards for which the settings allow these budgets.
@@ -28,7 +31,8 @@ const LIMITS: [(&str, u64); 5] = [
     ("idempotency_window_ms", KEY_WINDOW_MS),
 ];
 
-/// The week passes only in two classes of the meters, because the other clients of a plan expect their messages for the whole run.
+/// The week passes only in two classes of the meters, because the other clients of a plan expect their
+/// messages for the whole run.
 pub(crate) fn settings() -> Settings {
     let classes = format!(
         "[[class]]\npattern = 'meters.event.*'\nstorage = 'memory'\nretain_seconds = {WEEK_S}\nburst_seconds = {BURST_S}\n\

@@ -35,7 +35,8 @@ pub struct ClusterPlan {
     pub snapshot_entries: u64,
     /// Time over which an isolated node spreads the redirects of its clients.
     pub goaway_spread_ms: u64,
-    /// Time for a node that stops to give its partitions and clients to others. Hostile clients stay until then.
+    /// Time for a node that stops to give its partitions and clients to others. Hostile clients stay until
+    /// then.
     pub drain_max_ms: u64,
     /// Round trip between any two nodes; 0: they have the latency of the network of the plan.
     pub round_trip_ms: u64,
@@ -44,8 +45,8 @@ pub struct ClusterPlan {
     pub consensus_timeout_ms: u64,
     /// The zone of a node is its index modulo this number.
     pub zones: usize,
-    /// An upgrade is under way: nodes support an artificial next feature level, but the node `bootstrap` only once it has
-    /// been restarted.
+    /// An upgrade is under way: nodes support an artificial next feature level, but the node `bootstrap` only
+    /// once it has been restarted.
     pub upgrades: bool,
     /// The links between nodes use TLS.
     #[serde(default)]
@@ -83,7 +84,8 @@ impl ClusterPlan {
         }
     }
 
-    /// Nodes with exact clocks that start together. The first three are voters, and each partition has three replicas.
+    /// Nodes with exact clocks that start together. The first three are voters, and each partition has three
+    /// replicas.
     #[must_use]
     pub fn with_nodes(nodes: usize) -> Self {
         Self {

@@ -1,4 +1,5 @@
-//! A plan in which nothing is tuned: healthy machines, nodes with a configuration file, and clients with the defaults of the SDK.
+//! A plan in which nothing is tuned: healthy machines, nodes with a configuration file, and clients with the
+//! defaults of the SDK.
 
 use super::{
     ClientKnobs, ClusterPlan, HostKnobs, Interface, Network, NodeKnobs, Plan, Settings, TransportKind,

@@ -57,8 +57,8 @@ impl FaultEvent {
     }
 }
 
-/// A fault of clients, of their hosts, or of the network between them and the nodes. `host` is the index of a client
-/// host, and `client` counts publishers first, then subscribers.
+/// A fault of clients, of their hosts, or of the network between them and the nodes. `host` is the index of a
+/// client host, and `client` counts publishers first, then subscribers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClientFault {
     /// Partitions a client host from all nodes.
@@ -83,7 +83,8 @@ pub enum ClientFault {
     Flood { publisher: usize, for_ms: u64 },
     /// Resets the connection of a well-behaved client.
     Cut { client: usize },
-    /// Closes all client connections of all nodes at once, and lets no new one through meanwhile, as a proxy that restarts does.
+    /// Closes all client connections of all nodes at once, and lets no new one through meanwhile, as a proxy
+    /// that restarts does.
     CloseAll { for_ms: u64 },
     /// A subscriber's application stops taking messages.
     SlowReader { subscriber: usize, for_ms: u64 },
@@ -108,10 +109,11 @@ pub enum NodeFault {
     Pause { node: usize, for_ms: u64 },
     /// Suspends a node's process for `pause_ms` of every second.
     Stutter { node: usize, pause_ms: u64, for_ms: u64 },
-    /// Lets the name look-ups of a node take `delay_ms`, or fail if that is `None`. It outlasts restarts of the node.
+    /// Lets the name look-ups of a node take `delay_ms`, or fail if that is `None`. It outlasts restarts of
+    /// the node.
     NameLookups { node: usize, delay_ms: Option<u64>, for_ms: u64 },
-    /// Lets the name server of `node` answer the name of `of` with the address of `leads_to`, which may be `node` itself: as
-    /// if `of` had moved and its former address was used again.
+    /// Lets the name server of `node` answer the name of `of` with the address of `leads_to`, which may be
+    /// `node` itself: as if `of` had moved and its former address was used again.
     StaleName { node: usize, of: usize, leads_to: usize, for_ms: u64 },
     /// Lets calls to a node's disk fail.
     DiskFails { node: usize, for_ms: u64 },
@@ -135,7 +137,8 @@ pub enum NodeFault {
     Split { first: usize, for_ms: u64 },
     /// Partitions a node from all clients.
     Unreachable { node: usize, for_ms: u64 },
-    /// A node moves a topic to another partition, by a class more or fewer or by another number of partitions.
+    /// A node moves a topic to another partition, by a class more or fewer or by another number of
+    /// partitions.
     Classes { node: usize, split: bool },
     /// A fault that damages what nodes keep on their disks, or the time that they believe.
     Disaster(Disaster),
@@ -154,9 +157,9 @@ pub enum Disaster {
     RollBack { node: usize, for_ms: u64 },
     /// Cuts the power of all nodes, and replaces their disks by those of the backup.
     RestoreAll { for_ms: u64 },
-    /// Cuts the power of all voters but one, where an operator recovers the cluster. The others start again with empty
-    /// disks. With `keep_disks` they first try it with their old ones. Unless `survivor` names a voter, the time of the
-    /// fault chooses one.
+    /// Cuts the power of all voters but one, where an operator recovers the cluster. The others start again
+    /// with empty disks. With `keep_disks` they first try it with their old ones. Unless `survivor` names a
+    /// voter, the time of the fault chooses one.
     LoseQuorum { survivor: Option<usize>, keep_disks: bool, for_ms: u64 },
 }
 

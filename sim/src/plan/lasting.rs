@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 pub(crate) const PROBE_PATTERN: &str = "probe.{id}.x";
 pub(crate) const PROBE_PARTITIONS: u16 = 6;
 
-/// One step of the availability phase. Its nodes are chosen when it begins, since they depend on the voters of that time.
+/// One step of the availability phase. Its nodes are chosen when it begins, since they depend on the voters
+/// of that time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastingFault {
     pub kind: LastingKind,

@@ -28,7 +28,8 @@ impl MqttKnobs {
         Qos::from_number(self.qos).unwrap_or_default()
     }
 
-    /// Whether a subscriber with these settings gets each message or a gap, whatever happens to its connections.
+    /// Whether a subscriber with these settings gets each message or a gap, whatever happens to its
+    /// connections.
     pub(crate) const fn is_durable(self) -> bool {
         self.is_persistent && self.qos > 0
     }

@@ -11,7 +11,8 @@ pub const REBOOT_MS: u64 = 5_000;
 pub struct RehearsalPlan {
     pub setup: Setup,
     pub event: Event,
-    /// Whether the event hits nodes that the majority depends on, if there are any, even if they lead no topic.
+    /// Whether the event hits nodes that the majority depends on, if there are any, even if they lead no
+    /// topic.
     pub aims_at_majority: bool,
 }
 
@@ -49,7 +50,8 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// Three nodes in one data centre, with SSDs. The outage outlasts the 10 s in which busy clients leave a failed node.
+    /// Three nodes in one data centre, with SSDs. The outage outlasts the 10 s in which busy clients leave a
+    /// failed node.
     pub const DEFAULT: Self = Self {
         nodes: 3,
         zones: 1,

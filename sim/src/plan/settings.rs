@@ -1,14 +1,15 @@
 //! The settings of an operator, without those that tie a node to its machine.
 //!
-//! The node's own loader checks them and fills in the defaults. It gets them as overrides, so that a file can be rehearsed on a machine
-//! that lacks the addresses, keys and certificates that the file names.
+//! The node's own loader checks them and fills in the defaults. It gets them as overrides, so that a file can
+//! be rehearsed on a machine that lacks the addresses, keys and certificates that the file names.
 
 use multibeam_node::config::{NodeConfig, Overrides, capacity, keys};
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
-/// The simulated machine, for the settings whose defaults follow the machine. A result does not depend on where it is computed.
+/// The simulated machine, for the settings whose defaults follow the machine. A result does not depend on
+/// where it is computed.
 const MEMORY_BYTES: usize = 8 << 30;
 const SHARDS: &str = "2";
 

@@ -60,7 +60,8 @@ impl StoreKnobs {
 }
 
 impl Plan {
-    /// Whether each message of a backlog needs its own read from the disk. Users cannot make the step so small.
+    /// Whether each message of a backlog needs its own read from the disk. Users cannot make the step so
+    /// small.
     pub(crate) const fn has_tiny_pages(&self) -> bool {
         self.node.store.is_some() && self.node.scan_step <= 16
     }
@@ -69,7 +70,8 @@ impl Plan {
         self.faults.iter().any(|(_, fault)| matches!(fault, FaultEvent::Node(fault) if matches(fault)))
     }
 
-    /// Whether the operator changes the retention while nodes are down. Two changes of the classes at a time could undo each other.
+    /// Whether the operator changes the retention while nodes are down. Two changes of the classes at a time
+    /// could undo each other.
     pub(crate) fn varies_retention(&self) -> bool {
         self.may_vary_retention
             && self.cluster.nodes > 1

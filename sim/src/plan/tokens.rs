@@ -32,7 +32,8 @@ pub(crate) fn wall_ms() -> u64 {
     turmoil::since_epoch().map_or(0, |time| time.as_millis() as u64)
 }
 
-/// A token that is issued now, and its expiry as [`wall_ms`]. Its subject may publish to its own private topic.
+/// A token that is issued now, and its expiry as [`wall_ms`]. Its subject may publish to its own private
+/// topic.
 pub(crate) fn token(subject: &str, lifetime_s: u64) -> (String, u64) {
     token_issued_at(subject, wall_ms() / 1000, lifetime_s)
 }

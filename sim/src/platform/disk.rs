@@ -75,7 +75,8 @@ impl SimDisk {
                 if stalled.wait_for(|stalled| !stalled).await.is_ok() {
                     let before = disk.file.syncs();
                     job();
-                    // A job cannot wait in simulated time, so the time of its syncs passes before the next one begins.
+                    // A job cannot wait in simulated time, so the time of its syncs passes before the next
+                    // one begins.
                     let syncs = (disk.file.syncs() - before) as u32;
                     let busy_for = disk.faults().sync_time * syncs;
                     if !busy_for.is_zero() {
@@ -140,14 +141,16 @@ impl SimDisk {
         *self.faults().stalled.borrow()
     }
 
-    /// Whether the disk is stalled and a job is waiting for it. Until then, its node cannot know of the stall.
+    /// Whether the disk is stalled and a job is waiting for it. Until then, its node cannot know of the
+    /// stall.
     #[must_use]
     pub fn has_waiting_job(&self) -> bool {
         self.faults().has_waiting_job
     }
 }
 
-/// For each block, all offsets at which the file has its bytes. It reads the file only once, because there may be thousands of blocks.
+/// For each block, all offsets at which the file has its bytes. It reads the file only once, because there
+/// may be thousands of blocks.
 fn find_all(file: &[u8], blocks: &[Vec<u8>]) -> Vec<Vec<usize>> {
     let mut by_prefix: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
     for (index, block) in blocks.iter().enumerate() {

@@ -35,7 +35,8 @@ impl Driver {
         let mut busy_turns = 0;
         let mut bytes = 0;
         let account = self.platform.incarnation.account;
-        // These checks cost more than the turns themselves, and say nothing about the settings of a rehearsal.
+        // These checks cost more than the turns themselves, and say nothing about the settings of a
+        // rehearsal.
         let checks_turns = self.platform.world.plan.rehearsal.is_none();
         loop {
             // A process may also be suspended between turn and release.

@@ -60,7 +60,8 @@ impl Pause {
         stop.until.filter(|until| *until > Instant::now())
     }
 
-    /// Whether the process has been suspended at that simulated time or later. It can be asked from outside the host.
+    /// Whether the process has been suspended at that simulated time or later. It can be asked from outside
+    /// the host.
     #[must_use]
     pub fn is_suspended_since(&self, time_us: u64) -> bool {
         let stop = self.0.lock().unwrap_or_else(PoisonError::into_inner);

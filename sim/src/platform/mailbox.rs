@@ -1,4 +1,5 @@
-//! Mailbox of the node's runtime, link thread or admin thread: the model's mailbox with a doorbell that a task can await.
+//! Mailbox of the node's runtime, link thread or admin thread: the model's mailbox with a doorbell that a
+//! task can await.
 
 use multibeam_node::platform::RuntimeMailbox;
 use multibeam_node::shard::kernel::Mailbox;

@@ -14,7 +14,8 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Closes all connections, and refuses new ones until [`Proxy::start`]. Returns whether there was a connection.
+    /// Closes all connections, and refuses new ones until [`Proxy::start`]. Returns whether there was a
+    /// connection.
     pub(crate) fn stop(&self) -> bool {
         self.outages.update(|count| count + 1);
         self.connections.take().into_iter().filter_map(|close| close.send(()).ok()).count() > 0
@@ -24,7 +25,8 @@ impl Proxy {
         self.outages.update(|count| count - 1);
     }
 
-    /// For a new connection: a receiver that completes when the proxy closes it, or `None` if the proxy is stopped.
+    /// For a new connection: a receiver that completes when the proxy closes it, or `None` if the proxy is
+    /// stopped.
     pub(super) fn connect(&self) -> Option<oneshot::Receiver<()>> {
         if self.outages.get() > 0 {
             return None;
@@ -38,7 +40,8 @@ impl Proxy {
 /// Addresses of the hostile user in plans with tokens.
 const ADDRESSES: u16 = 8;
 
-/// The address of a peer as a node sees it. A simulated host has only one, so those of the hostile user are made up here.
+/// The address of a peer as a node sees it. A simulated host has only one, so those of the hostile user are
+/// made up here.
 pub(super) fn apparent_address(has_tokens: bool, peer: SocketAddr) -> SocketAddr {
     if !has_tokens || peer.ip() != turmoil::lookup(CLIENT_HOSTS[HOSTILE_HOST]) {
         return peer;

@@ -21,7 +21,8 @@ use turmoil::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 /// retransmissions.
 const ORPHAN_MAX: Duration = Duration::from_secs(5);
 
-/// Time after which any socket is reset if its peer takes nothing, as with the `TCP_USER_TIMEOUT` that a node sets.
+/// Time after which any socket is reset if its peer takes nothing, as with the `TCP_USER_TIMEOUT` that a node
+/// sets.
 const USER_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) struct Acceptor {

@@ -1,4 +1,5 @@
-//! The service manager of a simulated node. It restarts nothing, because no fault may make a node report that it is stuck.
+//! The service manager of a simulated node. It restarts nothing, because no fault may make a node report that
+//! it is stuck.
 
 use multibeam_node::platform::{Liveness, Supervisor};
 use std::sync::OnceLock;

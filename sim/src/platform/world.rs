@@ -18,7 +18,8 @@ pub enum Phase {
     Faults,
     /// Faults that stay; the nodes that they spare must serve meanwhile.
     Availability,
-    /// No more faults; the nodes must be one healthy cluster, and every subscriber must receive a new message.
+    /// No more faults; the nodes must be one healthy cluster, and every subscriber must receive a new
+    /// message.
     Healing,
     /// Publishers have stopped; every publish must have a result.
     Draining,
@@ -77,7 +78,8 @@ impl World {
         !self.history.failures.borrow().is_empty()
     }
 
-    /// A command of the operator has failed. The settings of a rehearsal may be the cause, and its run then does not recover.
+    /// A command of the operator has failed. The settings of a rehearsal may be the cause, and its run then
+    /// does not recover.
     pub(crate) fn fail_command(&self, oracle: &str, detail: String) {
         match self.plan.rehearsal {
             Some(_) => self.log(self.time_us() / 1000, &detail),
@@ -146,7 +148,8 @@ impl World {
         })
     }
 
-    /// Whether the nodes for which `counts` holds have a majority of the newest voters that any node has known.
+    /// Whether the nodes for which `counts` holds have a majority of the newest voters that any node has
+    /// known.
     pub(crate) fn has_majority(&self, counts: impl Fn(usize) -> bool) -> bool {
         let seen = || self.nodes[..self.plan.cluster.nodes].iter().map(|node| node.seen.get());
         let voters = seen().map(|(_, voters)| voters).max_by_key(|voters| voters.index).unwrap_or_default();

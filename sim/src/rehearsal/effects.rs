@@ -13,8 +13,8 @@ use std::ops::Range;
 /// A topic needs the operator if it has acknowledged nothing for this long when the operator acts.
 const UNAVAILABLE_US: u64 = 5_000_000;
 
-/// The longest time from a publish to its acknowledgement, or to its delivery. For a message that failed or was skipped, the next one
-/// of its topic counts.
+/// The longest time from a publish to its acknowledgement, or to its delivery. For a message that failed or
+/// was skipped, the next one of its topic counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Pause {
     /// Of all clients.
@@ -165,8 +165,8 @@ impl TopicHistory {
         self.messages.iter().filter(|message| message.acknowledged_us.is_some())
     }
 
-    /// After a failed publish, the wait lasts until both its topic and its publisher have had another acknowledgement.
-    /// `acknowledged_us` has those of all topics.
+    /// After a failed publish, the wait lasts until both its topic and its publisher have had another
+    /// acknowledgement. `acknowledged_us` has those of all topics.
     fn add_publisher_waits(
         &self,
         pause: &mut Pause,
@@ -191,7 +191,8 @@ impl TopicHistory {
 
     fn add_subscriber_waits(&self, pause: &mut Pause, record: &EventRecord, period: &Range<u64>) {
         for (client, received_us) in &self.received_us {
-            // A later message also ends the wait, so that a stuck publisher does not count against the subscribers.
+            // A later message also ends the wait, so that a stuck publisher does not count against the
+            // subscribers.
             let mut done_us = period.end;
             for message in self.messages.iter().rev() {
                 done_us = done_us.min(received_us.get(&message.id).copied().unwrap_or(u64::MAX));
@@ -212,7 +213,8 @@ impl TopicHistory {
             .any(|message| (served_us..at_us.saturating_sub(UNAVAILABLE_US)).contains(&message.published_us))
     }
 
-    /// Retention evicts the oldest messages, so only those after the last readable one of the earlier generations count.
+    /// Retention evicts the oldest messages, so only those after the last readable one of the earlier
+    /// generations count.
     fn lost(&self) -> usize {
         let present = self.messages.iter().filter_map(|message| Some(message.position?.generation)).max();
         let stored = self.messages.iter().filter_map(|message| Some((message.position?, message.id)));

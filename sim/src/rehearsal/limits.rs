@@ -18,7 +18,8 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// One sentence for each limit that a run does not meet. A cluster that does not work fails without any limit.
+    /// One sentence for each limit that a run does not meet. A cluster that does not work fails without any
+    /// limit.
     pub(super) fn check(&self, run: &EventRun) -> Vec<String> {
         let event = run.event.name();
         if let Some(failure) = run.violations.first() {

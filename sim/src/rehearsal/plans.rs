@@ -1,6 +1,7 @@
 //! The plan of one event: healthy machines, and clients with the defaults of the SDK.
 //!
-//! Each class has publishers and subscribers of its own, so that the trouble of one class does not show in the figures of another.
+//! Each class has publishers and subscribers of its own, so that the trouble of one class does not show in
+//! the figures of another.
 
 use super::{Event, Rehearsal, Setup};
 use crate::plan::{
@@ -9,8 +10,8 @@ use crate::plan::{
 };
 use std::collections::BTreeMap;
 
-/// Publishers of a class at each node, and as many subscribers. Clients leave a failed node after random times, so the longest
-/// pause needs several samples.
+/// Publishers of a class at each node, and as many subscribers. Clients leave a failed node after random
+/// times, so the longest pause needs several samples.
 const CLIENTS_PER_NODE: usize = 5;
 
 /// Topics of a class for each node, if it has that many partitions.
@@ -75,7 +76,8 @@ impl Rehearsal {
     }
 }
 
-/// A topic that matches a pattern. For higher numbers, a final `>` stands for more segments, which avoids classes such as `*`.
+/// A topic that matches a pattern. For higher numbers, a final `>` stands for more segments, which avoids
+/// classes such as `*`.
 fn example_topic(pattern: &str, number: usize) -> String {
     let segments = pattern.split('.').map(|segment| match segment {
         ">" => format!("t{number}{}", ".x".repeat(number / 25)),

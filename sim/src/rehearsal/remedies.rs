@@ -193,7 +193,8 @@ impl Diagnosis<'_> {
         )
     }
 
-    /// A lease of [`LEASE_HEARTBEATS`] of these allows round trips that are a third longer. It is never below the default.
+    /// A lease of [`LEASE_HEARTBEATS`] of these allows round trips that are a third longer. It is never below
+    /// the default.
     fn suitable_heartbeat_ms(&self) -> u64 {
         (self.rehearsal.setup.round_trip_ms * 2 / 3).next_multiple_of(100).max(100)
     }

@@ -1,9 +1,10 @@
-//! Availability phase: begins faults that stay and commands of an operator, and then has the service checked (P12).
+//! Availability phase: begins faults that stay and commands of an operator, and then has the service checked
+//! (P12).
 //!
-//! Like the liveness mode of TigerBeetle's simulator, it keeps a *core* of healthy nodes that reach each other and have a
-//! majority of the voters. Each fault takes a node out of the core. A fault that would leave the core without a majority is
-//! left out, since P12 promises nothing then. Commands only have to leave enough nodes to which the cluster can move its
-//! votes (R11).
+//! Like the liveness mode of TigerBeetle's simulator, it keeps a *core* of healthy nodes that reach each
+//! other and have a majority of the voters. Each fault takes a node out of the core. A fault that would leave
+//! the core without a majority is left out, since P12 promises nothing then. Commands only have to leave
+//! enough nodes to which the cluster can move its votes (R11).
 
 use super::Schedule;
 use super::backlogs::STALL_MAX_MS;
@@ -22,7 +23,8 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use turmoil::Sim;
 
-/// From the end of a command until the service is first checked. The cluster at most has to elect another controller.
+/// From the end of a command until the service is first checked. The cluster at most has to elect another
+/// controller.
 const CHECKED_AFTER_COMMAND_MS: u64 = 2_500;
 
 /// Time for a command in a production plan, including the exit of a node that stops.
@@ -42,7 +44,8 @@ pub(super) struct Availability {
     core: BTreeSet<usize>,
     /// Nodes of the core that have a broken link to a node outside it. Either end may be excluded.
     touched: BTreeSet<usize>,
-    /// Nodes that were still copying their partitions or waiting for their vote after a restart when the phase began. They have not been ready since that fault.
+    /// Nodes that were still copying their partitions or waiting for their vote after a restart when the
+    /// phase began. They have not been ready since that fault.
     joining: BTreeSet<usize>,
     /// Nodes whose disks hang.
     stalled: Vec<usize>,
@@ -142,7 +145,8 @@ impl Availability {
         if self.world.plan.kind() == PlanKind::Production { published_ms } else { STALL_MAX_MS }
     }
 
-    /// Has the service checked. After a fault it waits for most of the promised time, so that the fault has had all its effects.
+    /// Has the service checked. After a fault it waits for most of the promised time, so that the fault has
+    /// had all its effects.
     fn check_when_due(&mut self, now_ms: u64) {
         let due_ms = self
             .fault_ms
@@ -158,8 +162,9 @@ impl Availability {
         self.stage = Stage::Checking;
     }
 
-    /// A drain may wait for a node whose disk hangs if too few healthy nodes are left to take the copies. It may also wait for a dead node if
-    /// only one other would be left to hold the messages (R11). It has to end once the operator has repaired that disk, or removed that node.
+    /// A drain may wait for a node whose disk hangs if too few healthy nodes are left to take the copies. It
+    /// may also wait for a dead node if only one other would be left to hold the messages (R11). It has to
+    /// end once the operator has repaired that disk, or removed that node.
     fn handle_late_command(&mut self, now_ms: u64) {
         let is_drain = self.world.plan.lasting[self.next - 1].kind == LastingKind::Drain;
         match self
@@ -177,7 +182,8 @@ impl Availability {
         }
     }
 
-    /// Returns `None` unless a single node stays, and another one is away that the cluster still expects back.
+    /// Returns `None` unless a single node stays, and another one is away that the cluster still expects
+    /// back.
     fn remove_awaited_node(&self, now_ms: u64) -> Option<()> {
         let staying = *self.core.first().filter(|_| self.core.len() == 1)?;
         let metadata = self.world.nodes[staying].cluster.borrow().as_ref()?.metadata();

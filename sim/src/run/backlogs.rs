@@ -1,16 +1,17 @@
 //! The check for progress: after the faults, each backlog has to keep shrinking.
 //!
-//! With buffers of two bytes or syncs of half a second, no deadline for a whole recovery could be both true and tight. A backlog
-//! that has stopped shrinking is a bug with any settings.
+//! With buffers of two bytes or syncs of half a second, no deadline for a whole recovery could be both true
+//! and tight. A backlog that has stopped shrinking is a bug with any settings.
 
 use crate::clients::Awaited;
 use std::collections::BTreeMap;
 
-/// How long a backlog may stay at its smallest size. It covers the longest pause that the settings of any plan explain: a dead
-/// connection, the back-off of its client and an election, each twice.
+/// How long a backlog may stay at its smallest size. It covers the longest pause that the settings of any
+/// plan explain: a dead connection, the back-off of its client and an election, each twice.
 pub(super) const STALL_MAX_MS: u64 = 60_000;
 
-/// The smallest size that each backlog has had, and since when. A backlog that grows and shrinks again has made no progress.
+/// The smallest size that each backlog has had, and since when. A backlog that grows and shrinks again has
+/// made no progress.
 #[derive(Default)]
 pub(super) struct Backlogs {
     smallest: BTreeMap<String, (u64, u64)>,

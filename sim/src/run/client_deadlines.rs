@@ -1,5 +1,6 @@
-//! The times that the guarantees publish, which production plans have to keep: a node that is cut off redirects its clients, and they
-//! connect to a node that serves (P8); each publish is answered, and each partition is available again after the faults (P12).
+//! The times that the guarantees publish, which production plans have to keep: a node that is cut off
+//! redirects its clients, and they connect to a node that serves (P8); each publish is answered, and each
+//! partition is available again after the faults (P12).
 
 use crate::clients::Shared;
 use crate::clients::workload::connector::host_of;
@@ -16,7 +17,8 @@ use std::rc::Rc;
 /// From the isolation of a node to a client that knows of it: a slow thread, a slow network and short writes.
 const REDIRECTED_WITHIN_MS: u64 = 1_000;
 
-/// The time within which a client leaves a node that has vanished, unless it is publishing or receiving a steady stream.
+/// The time within which a client leaves a node that has vanished, unless it is publishing or receiving a
+/// steady stream.
 const IDLE_MOVED_WITHIN_MS: u64 = 25_000;
 /// A publisher with longer pauses between its messages counts as idle.
 const BUSY_PAUSE_MAX_MS: u64 = 1_000;
@@ -128,7 +130,8 @@ impl ClientDeadlines {
         let name = self.world.name(node);
         for (index, observed) in self.clients.iter().enumerate() {
             let is_served = observed.server == name && observed.state == State::Connected;
-            // A connection from before a partition of the clients may be dead, which an idle client notices only later.
+            // A connection from before a partition of the clients may be dead, which an idle client notices
+            // only later.
             let is_alive = schedule.repaired_ms() <= observed.since_ms
                 || now_ms - schedule.repaired_ms() > IDLE_MOVED_WITHIN_MS;
             if is_served
@@ -144,7 +147,8 @@ impl ClientDeadlines {
         }
     }
 
-    /// Whether a connection leads to an earlier process of a node. After a power loss, an idle client needs time to notice that.
+    /// Whether a connection leads to an earlier process of a node. After a power loss, an idle client needs
+    /// time to notice that.
     fn has_just_restarted(&self, node: usize, connected_ms: u64, now_ms: u64) -> bool {
         let id = self.world.nodes[node].process().map(|process| process.node);
         let from_ms = connected_ms.max(now_ms.saturating_sub(IDLE_MOVED_WITHIN_MS));

@@ -5,7 +5,8 @@ use crate::clients::{Awaited, Shared};
 use crate::monitors::{Monitors, work};
 use turmoil::Sim;
 
-/// Stops the hosts of the clients, and steps the simulation until nothing is left of them or the run has failed.
+/// Stops the hosts of the clients, and steps the simulation until nothing is left of them or the run has
+/// failed.
 pub(super) fn run(sim: &mut Sim<'_>, hosts: &[&str], shared: &Shared, monitors: &Monitors) {
     let world = &shared.world;
     if !world.plan.has_departure || world.has_failed() {

@@ -3,8 +3,8 @@
 use crate::clients::Shared;
 use multibeam_testkit::core::Stat;
 
-/// The gauge of each budget, and the percentage from which it is full. A budget that evicts nothing refuses its largest user at seven
-/// eighths, and old keys are evicted from three quarters on.
+/// The gauge of each budget, and the percentage from which it is full. A budget that evicts nothing refuses
+/// its largest user at seven eighths, and old keys are evicted from three quarters on.
 const BUDGETS: [(Stat, u64); 5] = [
     (Stat::MessagesPercent, 95),
     (Stat::TopicsPercent, 95),
@@ -26,7 +26,8 @@ impl Filling {
         Self { began_ms: now_ms, unfilled: BUDGETS.into() }
     }
 
-    /// Returns true once each budget has been full. If that does not happen, the run fails, because it would not test what it claims to.
+    /// Returns true once each budget has been full. If that does not happen, the run fails, because it would
+    /// not test what it claims to.
     pub(super) fn advance(&mut self, shared: &Shared, now_ms: u64) -> bool {
         let world = &shared.world;
         for incarnation in world.nodes.iter().filter_map(|node| node.incarnation()) {

@@ -1,4 +1,5 @@
-//! Commands that an operator runs at a node during the faults: changes of the classes, and the recovery from a lost quorum.
+//! Commands that an operator runs at a node during the faults: changes of the classes, and the recovery from
+//! a lost quorum.
 
 use crate::history::{Fact, Period};
 use crate::monitors::Monitors;
@@ -43,7 +44,8 @@ pub(super) async fn change_classes(world: Rc<World>, node: usize, cluster: Clust
     }
 }
 
-/// Raises and lowers the limits of the classes on disk in turn, whenever another node is down and this is the first that is up.
+/// Raises and lowers the limits of the classes on disk in turn, whenever another node is down and this is the
+/// first that is up.
 ///
 /// They never go below those of the plan, so the oracles for gaps need not know of the changes.
 pub(super) async fn vary_retention(world: Rc<World>, node: usize, cluster: Cluster<SimPlatform>) {

@@ -1,4 +1,5 @@
-//! The phases of a run that a seed has drawn: faults that come and go, then faults that stay or routine operation, and the recovery.
+//! The phases of a run that a seed has drawn: faults that come and go, then faults that stay or routine
+//! operation, and the recovery.
 
 use super::availability::Availability;
 use super::client_deadlines::ClientDeadlines;
@@ -50,7 +51,8 @@ pub(super) fn run(
     loop {
         let now_ms = sim.elapsed().as_millis() as u64;
         world.history.step_us.set(now_ms * 1000);
-        // A fault may kill the only node that has applied the newest metadata, and has acted on it. So the monitor looks first.
+        // A fault may kill the only node that has applied the newest metadata, and has acted on it. So the
+        // monitor looks first.
         cluster.observe(now_ms);
         let changed_ms = schedule.changed_ms;
         schedule.due(sim, now_ms);

@@ -1,4 +1,5 @@
-//! Starts the processes of the nodes, each with its configuration and with the operator who works at its host.
+//! Starts the processes of the nodes, each with its configuration and with the operator who works at its
+//! host.
 
 use super::operations;
 use crate::clients::{operator, scenarios};
@@ -16,8 +17,9 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// One certificate for the stranger and the seven nodes that a seed can have. Its key is Ed25519, whose signatures always have the
-/// same length. It expires 20 days after the start of a run, so that the nodes warn of that.
+/// One certificate for the stranger and the seven nodes that a seed can have. Its key is Ed25519, whose
+/// signatures always have the same length. It expires 20 days after the start of a run, so that the nodes
+/// warn of that.
 const LINK_TLS: LinkTlsText = LinkTlsText {
     ca: include_str!("processes/ca.pem"),
     certificate: include_str!("processes/node.pem"),
@@ -86,7 +88,8 @@ pub(super) async fn run(world: Rc<World>, monitors: Rc<Monitors>, node: usize) -
     Ok(())
 }
 
-/// Runs the duplicate of a node, if there is one now. No oracle looks at it, because only the originals have to work.
+/// Runs the duplicate of a node, if there is one now. No oracle looks at it, because only the originals have
+/// to work.
 async fn run_copy(world: &Rc<World>, node: usize) -> turmoil::Result {
     if world.nodes[node].copy_of.get().is_none() {
         return Ok(());

@@ -1,7 +1,8 @@
-//! P10, recovery: after the last fault the nodes become one healthy cluster, every subscriber receives a new message, every publish
-//! has a result, and every subscriber receives the last message.
+//! P10, recovery: after the last fault the nodes become one healthy cluster, every subscriber receives a new
+//! message, every publish has a result, and every subscriber receives the last message.
 //!
-//! This module demands progress. The times that the guarantees publish are checked in `client_deadlines` and `availability`.
+//! This module demands progress. The times that the guarantees publish are checked in `client_deadlines` and
+//! `availability`.
 
 use super::DELIVERIES_MIN;
 use super::backlogs::Backlogs;
@@ -113,7 +114,8 @@ pub(super) fn not_settled(shared: &Shared) -> Vec<(String, Awaited)> {
     )
 }
 
-/// A subscription that is not done has only older messages before it, so each message that it receives shortens its backlog.
+/// A subscription that is not done has only older messages before it, so each message that it receives
+/// shortens its backlog.
 fn lagging_subscriptions(
     shared: &Shared,
     is_done: impl Fn(usize) -> bool,

@@ -1,8 +1,8 @@
 //! The run of one event of a [rehearsal](crate::rehearsal).
 //!
-//! The cluster forms, the clients start, and the event hits the nodes where it does most harm. Afterwards an operator does what the
-//! cluster cannot do by itself, and new subscribers read what is left. Each stage waits for a condition, because the settings
-//! decide how long it takes.
+//! The cluster forms, the clients start, and the event hits the nodes where it does most harm. Afterwards an
+//! operator does what the cluster cannot do by itself, and new subscribers read what is left. Each stage
+//! waits for a condition, because the settings decide how long it takes.
 
 mod record;
 mod steps;
@@ -26,7 +26,8 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use turmoil::Sim;
 
-/// Time for each stage, plus what slow networks, slow disks and long leases add. It exceeds the 30 s that the SDK gives a publish.
+/// Time for each stage, plus what slow networks, slow disks and long leases add. It exceeds the 30 s that the
+/// SDK gives a publish.
 const STAGE_MAX_MS: u64 = 40_000;
 
 /// Time with a load before the event, in which clients get used to a steady stream and topics get a history.
@@ -193,7 +194,8 @@ impl<'a, 'sim> RehearsedEvent<'a, 'sim> {
         self.oracles.observe(now_ms);
         self.schedule.due(self.sim, now_ms);
         self.schedule.restart_exited(now_ms);
-        // A machine without the process refuses connections, but a host without software would let them time out.
+        // A machine without the process refuses connections, but a host without software would let them time
+        // out.
         for node in self.world.nodes.iter().filter(|node| !node.is_up()) {
             if !self.sim.is_host_running(node.name) {
                 self.sim.bounce(node.name);
@@ -228,7 +230,8 @@ fn is_healthy(world: &World) -> bool {
     clusters(world).filter(is_ready).count() == started && clusters(world).all(has_settled)
 }
 
-/// Chooses the nodes whose failure does most harm: by taking the majority, by leading most classes, or by including the controller.
+/// Chooses the nodes whose failure does most harm: by taking the majority, by leading most classes, or by
+/// including the controller.
 fn worst_target(shared: &Shared, plan: &RehearsalPlan) -> EventRecord {
     let world = &shared.world;
     let is_controller = |node: &usize| {

@@ -1,7 +1,8 @@
-//! Routine operation: an operator carries out the [procedures](Procedure) of the plan while the clients go on.
+//! Routine operation: an operator carries out the [procedures](Procedure) of the plan while the clients go
+//! on.
 //!
-//! Each procedure is a list of [steps](Step). A step that waits fails the run if it takes too long. The events of a
-//! rehearsal consist of the same steps.
+//! Each procedure is a list of [steps](Step). A step that waits fails the run if it takes too long. The
+//! events of a rehearsal consist of the same steps.
 
 use super::Schedule;
 
@@ -26,7 +27,8 @@ pub(crate) const FOR_GOOD_MS: u64 = 1_000_000;
 /// Time for a node to stop, to become ready, or to get its replicas back.
 const STEP_MAX_MS: u64 = 20_000;
 
-/// Time for a node to stop if a client ignores GOAWAY: the defaults of `drain_ms` and `stop_deadline_ms`, and a second to sign off.
+/// Time for a node to stop if a client ignores GOAWAY: the defaults of `drain_ms` and `stop_deadline_ms`, and
+/// a second to sign off.
 const HELD_STOP_MAX_MS: u64 = 24_000;
 
 /// Time within which the workload publishes to a topic on disk.
@@ -61,7 +63,8 @@ pub(crate) enum Step {
     Drain(usize),
     /// Begins to ask another node for the progress of this node's drain, as `multibeam cluster drain` does.
     FollowDrain(usize),
-    /// Fails the run unless the node answers that the partitions need its replicas, so that it must not be stopped.
+    /// Fails the run unless the node answers that the partitions need its replicas, so that it must not be
+    /// stopped.
     ExpectNeeded(usize),
     StartCopy {
         of: usize,
@@ -97,7 +100,8 @@ impl Step {
     /// The longest time that the step may take.
     fn limit_ms(self, plan: &Plan) -> u64 {
         if let Self::AwaitTakeover { within_ms, .. } = self {
-            // The disk may be that of the controller. An election and each change then take several syncs and round trips.
+            // The disk may be that of the controller. An election and each change then take several syncs and
+            // round trips.
             let is_slow = plan.cluster.sync_ms + plan.cluster.round_trip_ms > plan.cluster.heartbeat_ms;
             if is_slow { within_ms.max(SERVED_WITHIN_MS) } else { within_ms }
         } else if matches!(self, Self::AwaitExit(_)) && !plan.hostile.is_empty() {
@@ -148,7 +152,8 @@ fn steps_of(procedure: Procedure) -> Vec<Step> {
         Procedure::Drain { node } => {
             let slow = (node + 1) % 3;
             steps.extend([
-                // Otherwise the disk may be out of use already, and the drain would begin before its stall is known.
+                // Otherwise the disk may be out of use already, and the drain would begin before its stall is
+                // known.
                 Step::AwaitReplicas,
                 Step::AwaitMayStop(node),
                 Step::Fault(NodeFault::DiskStalls { node: slow, for_ms: FOR_GOOD_MS }),
@@ -343,8 +348,8 @@ impl Routine {
 
     /// Fails the run unless the reports end with a drained node that has no replica and no vote.
     ///
-    /// A node runs one command at a time, so the first query follows the command of [`Routine::drain`]. No fault makes the
-    /// node rejoin in this procedure, so it is never reported as up.
+    /// A node runs one command at a time, so the first query follows the command of [`Routine::drain`]. No
+    /// fault makes the node rejoin in this procedure, so it is never reported as up.
     fn follow_drain(&self, node: usize) {
         let world = Rc::clone(&self.world);
         let has_report = Rc::clone(&self.has_drain_report);

@@ -171,7 +171,8 @@ impl Schedule {
         }
     }
 
-    /// Begins a fault that was drawn at random, unless the guarantees promise nothing for it and the plan is a production plan.
+    /// Begins a fault that was drawn at random, unless the guarantees promise nothing for it and the plan is
+    /// a production plan.
     pub(super) fn begin_random(&mut self, sim: &mut Sim<'_>, fault: FaultEvent, now_ms: u64) {
         if let FaultEvent::Node(of_nodes) = fault
             && self.world.plan.kind() == PlanKind::Production
@@ -298,8 +299,8 @@ impl Schedule {
         }
     }
 
-    /// A process that has never resolved a name can't dial any node. It is the one to be removed, unless the others have no majority
-    /// without it.
+    /// A process that has never resolved a name can't dial any node. It is the one to be removed, unless the
+    /// others have no majority without it.
     fn excuse_start_without_names(&mut self, node: usize) {
         let is_repair = |undo: &Undo| matches!(undo, Undo::RepairResolver(of) if *of == node);
         let Some((&(until_ms, _), _)) = self.undo.iter().rfind(|(_, undo)| is_repair(undo)) else { return };
@@ -357,7 +358,8 @@ impl Schedule {
         }
     }
 
-    /// The only node that is cut off or down, if no other fault is active. Never one that the majority depends on.
+    /// The only node that is cut off or down, if no other fault is active. Never one that the majority
+    /// depends on.
     pub(crate) fn cut_off_node(&self) -> Option<usize> {
         let mut cut_off_node = None;
         for undo in self.undo.values() {

@@ -17,7 +17,8 @@ use tokio::sync::oneshot;
 /// A token as a string or a function.
 type Token<'py> = Option<Bound<'py, PyAny>>;
 
-/// Each client has a thread of its own. A shared one would be missing in a process that is forked after its first use.
+/// Each client has a thread of its own. A shared one would be missing in a process that is forked after its
+/// first use.
 #[pyclass(frozen, module = "multibeam_native")]
 pub(crate) struct Client {
     client: sdk::Client,
@@ -265,7 +266,8 @@ fn duration(seconds: f64) -> PyResult<Duration> {
     Duration::try_from_secs_f64(seconds).map_err(invalid)
 }
 
-/// Rounds to microseconds, the precision of a `datetime`. Otherwise the time of a message could become the millisecond before it.
+/// Rounds to microseconds, the precision of a `datetime`. Otherwise the time of a message could become the
+/// millisecond before it.
 fn time(seconds: f64) -> PyResult<SystemTime> {
     let since_1970 = Duration::from_micros((seconds * 1e6).round() as u64);
     UNIX_EPOCH.checked_add(since_1970).ok_or_else(|| invalid("the time is out of range"))

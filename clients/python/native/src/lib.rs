@@ -6,8 +6,9 @@
 //!  event loop ◀────────────────── readable socket ───────────── Mailbox ◀───┘
 //! ```
 //!
-//! The thread of a client never calls Python, so it cannot disturb an interpreter that exits. An event leaves a subscription only
-//! in a call of `poll`, which does not wait, so a cancelled coroutine loses none. `../multibeam/_native.pyi` has the signatures.
+//! The thread of a client never calls Python, so it cannot disturb an interpreter that exits. An event leaves
+//! a subscription only in a call of `poll`, which does not wait, so a cancelled coroutine loses none.
+//! `../multibeam/_native.pyi` has the signatures.
 
 mod client;
 mod errors;

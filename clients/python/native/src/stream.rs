@@ -54,7 +54,8 @@ impl Stream {
         }
     }
 
-    /// Unsubscribes and posts `key`. `is_processed` tells whether the application has processed the last event.
+    /// Unsubscribes and posts `key`. `is_processed` tells whether the application has processed the last
+    /// event.
     fn close(&self, key: usize, is_processed: bool) {
         let mut source = lock(&self.source);
         let closed = Source::Closed { cursors: source.cursors() };

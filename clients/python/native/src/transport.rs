@@ -22,7 +22,8 @@ pub(crate) struct Transport {
 }
 
 impl Transport {
-    /// TLS is used for `wss://`, or if `tls` or `ca_pem` asks for it. Without `ca_pem` it trusts the roots of the system.
+    /// TLS is used for `wss://`, or if `tls` or `ca_pem` asks for it. Without `ca_pem` it trusts the roots of
+    /// the system.
     pub(crate) fn new(servers: &[String], tls: bool, ca_pem: Option<&[u8]>) -> io::Result<Self> {
         let first = servers.first().ok_or_else(|| io::Error::other("at least one server is needed"))?;
         let scheme = scheme_of(first);

@@ -1,4 +1,5 @@
-//! Values of the Rust SDK in the form that Python gets: dictionaries with the fields of the classes in `multibeam/_values.py`.
+//! Values of the Rust SDK in the form that Python gets: dictionaries with the fields of the classes in
+//! `multibeam/_values.py`.
 
 use crate::errors::{self, Details};
 use crate::stream::Ack;

@@ -63,7 +63,8 @@ impl CaseReport {
         let spread = |time: fn(&Observed) -> Duration| Spread::of(runs.iter().map(time));
         let sum = |count: fn(&Observed) -> usize| runs.iter().map(count).sum();
         let surviving = if *victim == Victim::Controller { 2000.0 } else { 1000.0 };
-        // After a kill a client notices the end of its connection, else only the silence: three heartbeat intervals.
+        // After a kill a client notices the end of its connection, else only the silence: three heartbeat
+        // intervals.
         let failed = if *fault == Fault::Kill { 4000.0 } else { 5000.0 };
         let mut case = Self {
             victim: victim.label(),

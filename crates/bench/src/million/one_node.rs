@@ -1,5 +1,6 @@
-//! `million --one-node`: a crowd of clients at one node with one shard, and a *probe*, which is a client that publishes to itself all the
-//! time. The round trips of the probe show how long the node lets a client wait while it is busy with the crowd.
+//! `million --one-node`: a crowd of clients at one node with one shard, and a *probe*, which is a client that
+//! publishes to itself all the time. The round trips of the probe show how long the node lets a client wait
+//! while it is busy with the crowd.
 
 mod crowd;
 mod device;
@@ -37,7 +38,8 @@ const LARGE_MESSAGES: usize = 5;
 const LARGE_BYTES: usize = 1 << 20;
 const LARGE_SUBSCRIBERS: usize = 1_000;
 
-/// With MQTT: the budget for the record of each session, and that for its topic on disk. All devices count as one user.
+/// With MQTT: the budget for the record of each session, and that for its topic on disk. All devices count as
+/// one user.
 const SESSION_BUDGET_BYTES: u64 = 1024;
 
 /// The benchmark fails if no will is published for this long.

@@ -1,7 +1,7 @@
 //! The clients' side of the broker in `crates/bench/peer`, which speaks WebSocket.
 //!
-//! The path of the request is the topic to subscribe to. A publish is a binary message of the topic's length, the topic and
-//! the body. The subscribers of nchan use this dialect too.
+//! The path of the request is the topic to subscribe to. A publish is a binary message of the topic's length,
+//! the topic and the body. The subscribers of nchan use this dialect too.
 
 use multibeam::load::{Dialect, Message};
 use std::io::Write;

@@ -68,7 +68,8 @@ impl Jetstream {
         self.servers.iter().map(Child::id)
     }
 
-    /// Sends a signal to the server that leads the stream. Returns the time until a publish at another server is acknowledged.
+    /// Sends a signal to the server that leads the stream. Returns the time until a publish at another server
+    /// is acknowledged.
     pub(crate) fn fail_leader(&self, signal: Signal) -> Result<Duration> {
         let failed = |error| anyhow!("a request to NATS has failed: {error}");
         let info =

@@ -24,8 +24,8 @@ pub(super) trait Protocol {
     /// Appends a publish. They are numbered from 1.
     fn publish(&mut self, number: u64, out: &mut Vec<u8>);
 
-    /// Handles received bytes, and appends answers that the server needs. Returns up to which number all publishes are
-    /// acknowledged, or `None` while the session is not open.
+    /// Handles received bytes, and appends answers that the server needs. Returns up to which number all
+    /// publishes are acknowledged, or `None` while the session is not open.
     fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<Option<u64>>;
 }
 

@@ -27,7 +27,8 @@ pub(super) fn backup(args: &BackupArgs) -> Result<()> {
         let written = io::stdout().write_all(reply.json().as_bytes());
         return written.context("can't print the backup");
     }
-    // The strict type `Backup` would refuse the format of a node with another version, whose backup has to be saved all the same.
+    // The strict type `Backup` would refuse the format of a node with another version, whose backup has to be
+    // saved all the same.
     let backup: Value = serde_json::from_str(reply.json()).unwrap_or_default();
     let saved = check_replaceable(&args.file, &backup, args.force)
         .and_then(|()| save(&args.file, |output| Ok(output.write_all(reply.json().as_bytes())?)));
@@ -42,7 +43,8 @@ pub(super) fn backup(args: &BackupArgs) -> Result<()> {
     Ok(())
 }
 
-/// Refuses to replace a file that has something that `backup` lacks. Also accepts the backups of other builds.
+/// Refuses to replace a file that has something that `backup` lacks. Also accepts the backups of other
+/// builds.
 fn check_replaceable(path: &Path, backup: &Value, force: bool) -> Result<()> {
     if !path.metadata().is_ok_and(|present| present.is_file() && present.len() > 0) {
         return Ok(());

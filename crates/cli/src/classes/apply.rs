@@ -1,4 +1,5 @@
-//! `multibeam classes apply`: shows how the classes of a file differ from those of the cluster, and applies them.
+//! `multibeam classes apply`: shows how the classes of a file differ from those of the cluster, and applies
+//! them.
 
 use super::super::admin_client::{AdminArgs, ask};
 use super::{ClassLine, load};
@@ -33,7 +34,8 @@ pub(super) struct ApplyArgs {
     /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
-    /// Allow a change that discards messages on disk, or messages that the members of a consumer group have not read in time.
+    /// Allow a change that discards messages on disk, or messages that the members of a consumer group have
+    /// not read in time.
     #[arg(long)]
     discard: bool,
     /// How long to wait until the consumer groups on the moved topics have no lag, such as 30s or 5m.

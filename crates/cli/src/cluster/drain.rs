@@ -1,4 +1,5 @@
-//! `multibeam cluster drain`: moves the partitions, clients and vote of a node to other nodes, and stops it for good.
+//! `multibeam cluster drain`: moves the partitions, clients and vote of a node to other nodes, and stops it
+//! for good.
 
 use super::super::admin_client::AdminArgs;
 use super::super::stop::Stopper;
@@ -25,8 +26,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Polls in a row that may fail.
 const POLLS_FAILED_MAX: u32 = 10;
 
-/// Polls in a row at which the node may be up instead of draining. A node that rejoins in the same process is up for a
-/// moment, and then drains again.
+/// Polls in a row at which the node may be up instead of draining. A node that rejoins in the same process is
+/// up for a moment, and then drains again.
 const POLLS_UP_MAX: u32 = 10;
 
 #[derive(Debug, Args)]
@@ -36,8 +37,8 @@ pub(super) struct DrainArgs {
     node: String,
     #[command(flatten)]
     admin: AdminArgs,
-    /// Fail if the node has not left the cluster after this time, such as 30s or 5m. The node continues to drain. By default
-    /// there is no limit.
+    /// Fail if the node has not left the cluster after this time, such as 30s or 5m. The node continues to
+    /// drain. By default there is no limit.
     #[arg(long, value_name = "TIME", value_parser = values::span)]
     within: Option<Duration>,
     /// Print JSON.

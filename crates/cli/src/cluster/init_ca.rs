@@ -1,7 +1,7 @@
 //! `multibeam cluster init-ca`: creates a CA and node certificates for tests.
 //!
-//! Each certificate is loaded as a node would load it before the first file is written. Existing files are never
-//! overwritten.
+//! Each certificate is loaded as a node would load it before the first file is written. Existing files are
+//! never overwritten.
 
 use crate::usage_error;
 use anyhow::{Context as _, Result, anyhow, bail};
@@ -47,7 +47,8 @@ pub(super) struct InitCaArgs {
     /// Directory to write the files to. If it already contains ca.pem and ca.key, that CA is used.
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
-    /// Create a certificate for the node with these host names and IP addresses. Repeat the option for each node.
+    /// Create a certificate for the node with these host names and IP addresses. Repeat the option for each
+    /// node.
     ///
     /// The files are named after the first host, such as node-1.pem and node-1.key.
     #[arg(long = "node", value_name = "HOST[,HOST…]", required = true, value_parser = hosts)]

@@ -24,7 +24,8 @@ pub(super) struct RecoverArgs {
     /// Discard the messages of the classes in memory. Messages on disk are kept.
     #[arg(long)]
     discard_messages: bool,
-    /// Recover even if this node's clock is ahead of the clocks of the lost voters. Check that the clock is correct first.
+    /// Recover even if this node's clock is ahead of the clocks of the lost voters. Check that the clock is
+    /// correct first.
     #[arg(long)]
     trust_clock: bool,
     #[command(flatten)]

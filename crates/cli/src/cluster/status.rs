@@ -140,8 +140,8 @@ fn problems(status: &ClusterStatus) -> Vec<String> {
     problems
 }
 
-/// A node is known by the address of its links, which is also what `cluster drain` and `cluster remove` take. A node that has not joined
-/// yet has only its id.
+/// A node is known by the address of its links, which is also what `cluster drain` and `cluster remove` take.
+/// A node that has not joined yet has only its id.
 fn name_of<'a>(status: &'a ClusterStatus, id: &'a str) -> &'a str {
     let member = status.members.iter().find(|member| member.node == id && !member.address.is_empty());
     member.map_or(id, |member| &member.address)

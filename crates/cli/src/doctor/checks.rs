@@ -12,7 +12,8 @@ use std::time::Duration;
 /// Clock sources that take a system call to read, or advance only with the timer tick.
 const CLOCKS_SLOW: [&str; 6] = ["acpi_pm", "hpet", "jiffies", "pit", "refined-jiffies", "xen"];
 
-/// CPU time for receiving and answering a heartbeat, with the kernel's part; see `docs/operations/benchmarks.md`.
+/// CPU time for receiving and answering a heartbeat, with the kernel's part; see
+/// `docs/operations/benchmarks.md`.
 const HEARTBEAT_CPU: Duration = Duration::from_micros(20);
 
 /// The longest interval that the settings allow.
@@ -284,7 +285,8 @@ fn cpu(machine: &Machine, config: &NodeConfig) -> Verdict {
     )
 }
 
-/// What the heartbeats of as many clients as fit cost the `cores` that run shards. It is no warning, because most nodes have fewer clients.
+/// What the heartbeats of as many clients as fit cost the `cores` that run shards. It is no warning, because
+/// most nodes have fewer clients.
 fn heartbeats(connections: usize, interval: Duration, cores: usize) -> Verdict {
     // Clients send them up to a quarter of the interval early.
     let mean_interval = interval * 7 / 8;

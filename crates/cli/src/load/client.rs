@@ -1,8 +1,8 @@
 //! One client: its socket, its frames, and the rules of the SDK with its default settings.
 //!
-//! Window, compact headers, acknowledgements at a quarter of the window or after 500 ms, heartbeats. A delivery is
-//! processed as soon as it is read. Whatever breaks the protocol is an error, which ends the run; deliveries that are
-//! missing, repeated or damaged are counted.
+//! Window, compact headers, acknowledgements at a quarter of the window or after 500 ms, heartbeats. A
+//! delivery is processed as soon as it is read. Whatever breaks the protocol is an error, which ends the run;
+//! deliveries that are missing, repeated or damaged are counted.
 
 mod http;
 mod mqtt;
@@ -346,7 +346,8 @@ impl Client {
         Ok(())
     }
 
-    /// Reads the available input. If `ended` is set, the server has closed the connection, so this reads to the end.
+    /// Reads the available input. If `ended` is set, the server has closed the connection, so this reads to
+    /// the end.
     pub(super) fn readable(&mut self, ended: bool, scratch: &mut [u8], context: &mut Context) -> Result<()> {
         loop {
             match rustix::net::recv(&self.socket, &mut *scratch, RecvFlags::empty()) {
@@ -468,7 +469,8 @@ impl Client {
                 Ok(())
             }
             Payload::Heartbeat | Payload::Ack | Payload::WindowUpdate => Ok(()),
-            // Ignore a redirect for balance: the load is meant for this server, and it does not close the connection.
+            // Ignore a redirect for balance: the load is meant for this server, and it does not close the
+            // connection.
             Payload::GoAway(goaway) if goaway.reason == GoAwayReason::Balance as u16 => Ok(()),
             Payload::GoAway(_) => Err(anyhow!("the server redirects its clients to other nodes")),
             Payload::Bye(bye) => {

@@ -1,7 +1,7 @@
 //! Timers: when acknowledgements and heartbeats are due.
 //!
-//! A timer is never removed. When it fires, the client checks whether it is still due, since a frame may have done its
-//! work before.
+//! A timer is never removed. When it fires, the client checks whether it is still due, since a frame may have
+//! done its work before.
 
 use multibeam_random::Random;
 use std::cmp::Reverse;
@@ -14,8 +14,9 @@ pub(super) struct Timers {
     /// Heartbeat timers, one per client.
     heartbeats: BinaryHeap<Reverse<(u64, u32)>>,
     random: Random,
-    /// Set if heartbeats are most of the load. The first heartbeat is then due at any time within the interval; otherwise
-    /// two servers that accept clients at different speeds would get different bursts of heartbeats.
+    /// Set if heartbeats are most of the load. The first heartbeat is then due at any time within the
+    /// interval; otherwise two servers that accept clients at different speeds would get different bursts of
+    /// heartbeats.
     idle: bool,
 }
 

@@ -5,8 +5,8 @@
 //!   with a rate:     publish each message when it is due, whatever is still on its way
 //! ```
 //!
-//! Messages of a topic are numbered from 1. Each carries the time at which it was due, so that a publisher that falls
-//! behind shows as latency.
+//! Messages of a topic are numbered from 1. Each carries the time at which it was due, so that a publisher
+//! that falls behind shows as latency.
 
 use super::Plan;
 use super::verifier::Body;
@@ -15,7 +15,8 @@ use multibeam_wire::limits::REQUESTS_IN_FLIGHT_MAX;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// Upper bound for the payload bytes of a publish other than topic and body, plus the digits of a topic's index.
+/// Upper bound for the payload bytes of a publish other than topic and body, plus the digits of a topic's
+/// index.
 const PUBLISH_HEAD_BYTES_MAX: usize = 32;
 
 /// Which client subscribes to which topic, and how many messages a round has.
@@ -93,12 +94,14 @@ pub struct Amount {
     pub duration: Option<Duration>,
     /// Messages per second. Without a rate, a round starts as soon as the previous one is delivered.
     pub rate: Option<f64>,
-    /// Another run follows after a [pause](super::LoadGenerator::pause), so acknowledgements wait until they are due.
+    /// Another run follows after a [pause](super::LoadGenerator::pause), so acknowledgements wait until they
+    /// are due.
     pub is_continued: bool,
     /// Bodies are longer than planned by 0 to this many bytes, cycling through the values.
     pub spread_bytes: u16,
-    /// After an ACK frame, the client's TCP acknowledges when the client reads, like that of a client that never sends. Otherwise
-    /// it acknowledges when segments arrive, which on loopback takes the CPU time of the server.
+    /// After an ACK frame, the client's TCP acknowledges when the client reads, like that of a client that
+    /// never sends. Otherwise it acknowledges when segments arrive, which on loopback takes the CPU time of
+    /// the server.
     pub has_quick_acks: bool,
 }
 
@@ -177,8 +180,8 @@ impl Traffic {
         self.awaited = 0;
     }
 
-    /// Allows more messages to be published if they are due. Returns true if the run is over. `is_answered` says whether
-    /// the servers have acknowledged all publishes.
+    /// Allows more messages to be published if they are due. Returns true if the run is over. `is_answered`
+    /// says whether the servers have acknowledged all publishes.
     pub(super) fn release(&mut self, now_ns: u64, is_answered: bool) -> bool {
         let Amount { messages, duration, rate, .. } = self.amount;
         let elapsed = Duration::from_nanos(now_ns - self.begun_ns);
@@ -212,8 +215,8 @@ impl Traffic {
         self.begun_ns + (message as f64 / rate * 1e9).ceil() as u64
     }
 
-    /// The client that publishes the next message, if one is due. Each publisher has users of its own, since nothing
-    /// orders the messages of two.
+    /// The client that publishes the next message, if one is due. Each publisher has users of its own, since
+    /// nothing orders the messages of two.
     pub(super) fn next_publisher(&self) -> Option<usize> {
         let publishers = self.pattern.publishers() as u64;
         (self.published < self.released).then(|| (self.published % publishers) as usize)
@@ -241,7 +244,8 @@ impl Traffic {
         Message { topic, number, body }
     }
 
-    /// Records deliveries that arrived or are known to be lost. With wrong deliveries, the count may exceed those awaited.
+    /// Records deliveries that arrived or are known to be lost. With wrong deliveries, the count may exceed
+    /// those awaited.
     pub(super) const fn settled(&mut self, deliveries: u64, now_ns: u64) {
         self.awaited = self.awaited.saturating_sub(deliveries);
         self.ended_ns = now_ns;

@@ -1,7 +1,9 @@
-//! Checks deliveries: each must be the next message of its topic, unchanged, at a position that follows the last one.
+//! Checks deliveries: each must be the next message of its topic, unchanged, at a position that follows the
+//! last one.
 //!
-//! A [`Body`] says which message of which topic it is and when it was due; a [`Chain`] is what one subscriber has got so
-//! far. The two numberings are independent: the generator's inside the body, and the server's in the frame.
+//! A [`Body`] says which message of which topic it is and when it was due; a [`Chain`] is what one subscriber
+//! has got so far. The two numberings are independent: the generator's inside the body, and the server's in
+//! the frame.
 //!
 //! ```text
 //!   body   │ number u64 │ time u64  │ topic u64 │ filler: made of these three │
@@ -40,8 +42,8 @@ impl Body {
         }
     }
 
-    /// Reads a message, or returns `None` if it was changed. `written` returns the length that the message with a given
-    /// number was published with.
+    /// Reads a message, or returns `None` if it was changed. `written` returns the length that the message
+    /// with a given number was published with.
     pub(super) fn read(bytes: &[u8], written: impl Fn(u64) -> usize) -> Option<Self> {
         let (named, filler) = bytes.split_at_checked(NAMED_WORDS * WORD_BYTES)?;
         let (words, _) = named.as_chunks::<WORD_BYTES>();
@@ -83,8 +85,8 @@ pub(super) struct Chain {
     topic: u64,
     number_next: u64,
     last: Position,
-    /// `last` is the position of a delivery, which the next one must name as the one before it. Otherwise the message
-    /// before may be anywhere up to there.
+    /// `last` is the position of a delivery, which the next one must name as the one before it. Otherwise the
+    /// message before may be anywhere up to there.
     is_linked: bool,
     /// A GAP came after the last delivery.
     is_gap: bool,
@@ -112,8 +114,8 @@ impl Chain {
         (number_next.saturating_sub(self.number_next), self.is_gap)
     }
 
-    /// Checks a delivery whose content is `body`; `None`: the content is damaged. The next delivery is expected after
-    /// it, whether it was right or not.
+    /// Checks a delivery whose content is `body`; `None`: the content is damaged. The next delivery is
+    /// expected after it, whether it was right or not.
     ///
     /// # Errors
     /// The first thing that is wrong.

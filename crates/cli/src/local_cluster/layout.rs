@@ -7,7 +7,8 @@
 //!  DIR/node-2…       each port 10 higher; after eight nodes they continue after the admin ports
 //! ```
 //!
-//! With a [`Network`], each node has a host of its own and all have the same ports. Then a node can be cut off.
+//! With a [`Network`], each node has a host of its own and all have the same ports. Then a node can be cut
+//! off.
 
 use super::super::admin_client::{Answer, Question, block_on, request};
 use super::super::cluster::issue_certificates;
@@ -46,7 +47,8 @@ const fn offset(index: u16) -> u16 {
 /// Number of shards where it does not matter: more than one, but few threads in total.
 pub const FEW_SHARDS: usize = 2;
 
-/// The end of a configuration that moves the messages of users and the progress of groups to memory, and changes nothing else.
+/// The end of a configuration that moves the messages of users and the progress of groups to memory, and
+/// changes nothing else.
 pub const IN_MEMORY: &str = "\n[[class]]\npattern = 'user.{id}.msg'\nstorage = 'memory'\n\n\
                              [[class]]\npattern = '$.{key}.>'\nstorage = 'memory'\n";
 
@@ -116,7 +118,8 @@ impl Layout {
     pub fn prepare(nodes: u16, shards: usize, base_port: u16, folder: Option<&Path>) -> Result<Self> {
         let path = match folder {
             Some(folder) => folder.to_owned(),
-            // Only `tidy` deletes it, because it has to outlive this process if a node still runs or an error names its logs.
+            // Only `tidy` deletes it, because it has to outlive this process if a node still runs or an error
+            // names its logs.
             None => {
                 let created = tempfile::Builder::new().prefix("multibeam-dev-").tempdir();
                 created.map_err(|error| unusable_folder(&std::env::temp_dir(), &error))?.keep()
@@ -144,8 +147,8 @@ impl Layout {
         Ok(layout)
     }
 
-    /// Bootstraps the cluster with only the first nodes, and the default number of voters. The others join when they are
-    /// started.
+    /// Bootstraps the cluster with only the first nodes, and the default number of voters. The others join
+    /// when they are started.
     ///
     /// # Errors
     /// The files can't be written.
@@ -161,8 +164,8 @@ impl Layout {
         &self.places[..self.initial.unwrap_or(self.places.len())]
     }
 
-    /// Gives each node a host of its own. `more`: further lines of the configurations, for the section `[cluster]` and
-    /// later ones.
+    /// Gives each node a host of its own. `more`: further lines of the configurations, for the section
+    /// `[cluster]` and later ones.
     ///
     /// # Errors
     /// The system does not allow it, or the files can't be written.
@@ -197,7 +200,8 @@ impl Layout {
         Ok(self)
     }
 
-    /// Adds the text of a configuration file that sets no addresses, no directory and nothing in the section `[cluster]`.
+    /// Adds the text of a configuration file that sets no addresses, no directory and nothing in the section
+    /// `[cluster]`.
     ///
     /// # Errors
     /// The files can't be written.

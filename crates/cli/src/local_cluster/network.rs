@@ -1,6 +1,6 @@
-//! Hosts and networks on one machine. Each host is a network namespace, each cable is a `veth` pair, and one more
-//! namespace has the bridges that cables are plugged into. Other processes are not affected, and everything is removed
-//! when the [`Network`] is dropped.
+//! Hosts and networks on one machine. Each host is a network namespace, each cable is a `veth` pair, and one
+//! more namespace has the bridges that cables are plugged into. Other processes are not affected, and
+//! everything is removed when the [`Network`] is dropped.
 
 use anyhow::{Context as _, Result, anyhow};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};

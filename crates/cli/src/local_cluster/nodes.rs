@@ -114,8 +114,8 @@ impl<'a> Nodes<'a> {
         }
     }
 
-    /// Asks all nodes to stop and waits until they have. Further signals are forwarded; a second signal ends a node at
-    /// once.
+    /// Asks all nodes to stop and waits until they have. Further signals are forwarded; a second signal ends
+    /// a node at once.
     pub async fn stop(&mut self, stopper: &mut Stopper) {
         self.signal(Signal::TERM);
         for _ in 0..polls_in(STOP_MAX) {
@@ -133,8 +133,8 @@ impl<'a> Nodes<'a> {
 
     fn signal(&self, signal: Signal) {
         for child in self.all.iter().filter_map(|node| node.child.as_ref()) {
-            // The id of a process that has exited is not reused until we wait for it, so the signal can't hit another
-            // process.
+            // The id of a process that has exited is not reused until we wait for it, so the signal can't hit
+            // another process.
             let _ = kill_process(Pid::from_child(child), signal);
         }
     }
@@ -219,14 +219,15 @@ fn start(layout: &Layout, place: &Place, program: &Path) -> Result<Child> {
             command
         }
     };
-    // Addresses, directories and cluster settings must come from the file, so remove variables that would override them.
+    // Addresses, directories and cluster settings must come from the file, so remove variables that would
+    // override them.
     for key in multibeam_node::config::keys().iter().filter(|key| key.restart.is_some()) {
         command.env_remove(key.variable());
     }
     command.args(["serve", "--with-parent", "--config"]).arg(&place.config);
     command.stdin(Stdio::null()).stdout(log.try_clone().map_err(failed)?).stderr(log);
-    // Ctrl-C in a terminal goes to the whole process group. In their own group, the nodes get the signal only once, from
-    // here.
+    // Ctrl-C in a terminal goes to the whole process group. In their own group, the nodes get the signal only
+    // once, from here.
     command.process_group(0);
     command.spawn().map_err(failed)
 }

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-/// Size of the bucket: after a delay, the messages of this much time are sent at once. It is longer than a sleep
-/// overshoots on a busy machine, so that the rate is kept, and short enough to avoid a flood.
+/// Size of the bucket: after a delay, the messages of this much time are sent at once. It is longer than a
+/// sleep overshoots on a busy machine, so that the rate is kept, and short enough to avoid a flood.
 const BUCKET: Duration = Duration::from_millis(200);
 
 /// Schedules the n-th message n / rate after the start, so that rounding errors do not add up.

@@ -70,7 +70,8 @@ fn commit(backend: Backend, closes: bool, change: impl FnOnce(&WriteTransaction)
 
 #[test]
 fn newer_message_store_is_refused_untouched() {
-    // A frame of a backup has the same key and checksum as the format of the store, after four bytes of length.
+    // A frame of a backup has the same key and checksum as the format of the store, after four bytes of
+    // length.
     let format = frame(&NEWER).split_off(4);
     let change = |transaction: &WriteTransaction| {
         for table in ["documents", "copies"].map(TableDefinition::<((u64, u64), u32), &[u8]>::new) {

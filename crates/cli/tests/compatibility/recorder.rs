@@ -49,8 +49,8 @@ fn record_fixtures() {
     record_nodes(&version.join("nodes"));
 }
 
-/// A node whose wall clock is 100 years ahead. No setting keeps a group or an MQTT session for more than 50 days, so data with
-/// the true date would expire, and the tests would begin to fail.
+/// A node whose wall clock is 100 years ahead. No setting keeps a group or an MQTT session for more than 50
+/// days, so data with the true date would expire, and the tests would begin to fail.
 fn node_in_the_future() -> Command {
     // The program faketime would not pass signals on, so the node only loads its library.
     let library = Command::new("faketime").args(["-m", "-f", "+0", "printenv", "LD_PRELOAD"]).output();
@@ -122,7 +122,8 @@ fn save_cursors(node: &NodeProcess, cursors: &Path) {
     }
 }
 
-/// The clients talk to a node that has started from the recorded data directory, so a replay gets the same positions.
+/// The clients talk to a node that has started from the recorded data directory, so a replay gets the same
+/// positions.
 fn record_clients(version: &Path) {
     let node = start(version, unpack(version, "recorder-clients"));
     let proxy = Proxy::recording(node.clients());

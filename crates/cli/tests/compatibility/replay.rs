@@ -29,7 +29,8 @@ fn clients_of_each_version_get_the_same_answers() {
     }
 }
 
-/// Sends each chunk of the client once the node has given the answers that came before it. `answers` decodes the node's bytes.
+/// Sends each chunk of the client once the node has given the answers that came before it. `answers` decodes
+/// the node's bytes.
 fn replay<T: Debug + Ord>(
     node: &NodeProcess,
     conversation: &Conversation,
@@ -57,8 +58,8 @@ fn replay<T: Debug + Ord>(
     }
 }
 
-/// Describes the frames of a node. It leaves out what differs between runs: the order of frames from different partitions, the
-/// numbers of channels, and the position of the system topics, which are in memory.
+/// Describes the frames of a node. It leaves out what differs between runs: the order of frames from
+/// different partitions, the numbers of channels, and the position of the system topics, which are in memory.
 fn native_answers(bytes: &[u8]) -> BTreeSet<String> {
     let mut client = RawClient::new(0);
     client.push(bytes);

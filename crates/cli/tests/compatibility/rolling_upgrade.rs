@@ -1,4 +1,5 @@
-//! A rolling upgrade to a build with the next feature level, and a rollback, while clients publish and subscribe.
+//! A rolling upgrade to a build with the next feature level, and a rollback, while clients publish and
+//! subscribe.
 
 use super::newer_data::assert_refused;
 use crate::command_line::{PROGRAM, scratch, wait_until};
@@ -114,7 +115,8 @@ impl Site {
     }
 }
 
-/// A publisher and a subscriber of one topic. Each publish must succeed, and arrive once, in order and without a gap.
+/// A publisher and a subscriber of one topic. Each publish must succeed, and arrive once, in order and
+/// without a gap.
 struct Load {
     state: Arc<LoadState>,
     thread: JoinHandle<()>,

@@ -1,4 +1,5 @@
-//! Generates the tables of `docs/reference/errors.md`. The column "Retry" is what the Rust SDK says of each code.
+//! Generates the tables of `docs/reference/errors.md`. The column "Retry" is what the Rust SDK says of each
+//! code.
 
 use super::markdown::{escape, table, yes_or_no};
 use multibeam_client::{ConnectionError, RefusalError};

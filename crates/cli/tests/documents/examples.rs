@@ -1,4 +1,5 @@
-//! Checks the examples in documents: commands parse, configurations load, and output is what the program prints.
+//! Checks the examples in documents: commands parse, configurations load, and output is what the program
+//! prints.
 
 use super::markdown::{CodeBlock, Document, assert_none, read, root};
 use crate::command_line::{multibeam, scratch};

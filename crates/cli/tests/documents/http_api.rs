@@ -1,4 +1,5 @@
-//! Generates the parts of `docs/reference/http-api.md` from the OpenAPI document and the index of the admin server.
+//! Generates the parts of `docs/reference/http-api.md` from the OpenAPI document and the index of the admin
+//! server.
 
 use super::markdown::{Document, escape, read, table};
 use crate::command_line::node;

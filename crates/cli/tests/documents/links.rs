@@ -1,6 +1,7 @@
 //! Checks the links and images of all documents, with the anchors that GitHub gives to headings.
 //!
-//! Links to other sites are not followed. The absolute URLs of this repository, which package pages need, are checked.
+//! Links to other sites are not followed. The absolute URLs of this repository, which package pages need, are
+//! checked.
 
 use super::markdown::{Document, assert_none, root};
 use pulldown_cmark::{Event, Tag, TagEnd};

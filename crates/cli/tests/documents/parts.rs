@@ -1,4 +1,5 @@
-//! Compares the parts of documents that have a source with that source. `UPDATE_DOCUMENTS=1` rewrites them instead.
+//! Compares the parts of documents that have a source with that source. `UPDATE_DOCUMENTS=1` rewrites them
+//! instead.
 //!
 //! | Marker | Content |
 //! | --- | --- |

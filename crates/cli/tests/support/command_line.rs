@@ -30,7 +30,8 @@ pub(crate) fn client(command: &str, server: SocketAddr, args: &[&str]) -> Comman
     multibeam(&[&[command, "--server", &server, "--timeout", "30"], args].concat())
 }
 
-/// Creates an empty folder for one test. It is not deleted when the path is dropped, because nodes take folders over from each other.
+/// Creates an empty folder for one test. It is not deleted when the path is dropped, because nodes take
+/// folders over from each other.
 pub(crate) fn scratch(name: &str) -> PathBuf {
     tempfile::Builder::new().prefix(&format!("multibeam-cli-{name}-")).tempdir().unwrap().keep()
 }

@@ -1,6 +1,7 @@
 //! Node processes with values that only another build could have.
 //!
-//! The test binary contains the whole node. It starts itself with the "test" [`serve`], so the server needs no switch for tests.
+//! The test binary contains the whole node. It starts itself with the "test" [`serve`], so the server needs
+//! no switch for tests.
 
 use multibeam_node::Ready;
 use multibeam_node::config::{NodeConfig, Overrides};

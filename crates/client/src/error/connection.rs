@@ -47,8 +47,8 @@ pub enum ConnectionError {
         /// Text of the I/O error.
         detail: String,
     },
-    /// The node did not answer a PING. The client has moved to another node, or has waited for three heartbeat
-    /// intervals.
+    /// The node did not answer a PING. The client has moved to another node, or has waited for three
+    /// heartbeat intervals.
     #[error("{server} sent nothing for {silent_ms} ms, so the client closed the connection")]
     Silent {
         /// The server.
@@ -66,7 +66,8 @@ pub enum ConnectionError {
         /// Description by the node.
         detail: String,
     },
-    /// The node does not admit the client now. The client connects again after the retry-after time, or at once to nodes that this one named.
+    /// The node does not admit the client now. The client connects again after the retry-after time, or at
+    /// once to nodes that this one named.
     #[error(
         "{server} is not accepting this client at the moment: {detail} ({}); the next attempt is in \
          {retry_after_ms} ms",
@@ -90,7 +91,8 @@ pub enum ConnectionError {
         /// Number of the reason in the protocol.
         number: u16,
     },
-    /// The node answered no request for [`crate::Config::answer_timeout`], and another node accepted the client.
+    /// The node answered no request for [`crate::Config::answer_timeout`], and another node accepted the
+    /// client.
     #[error(
         "{server} did not answer any request for {timeout_ms} ms, so the client switched to another node"
     )]
@@ -106,8 +108,8 @@ pub enum ConnectionError {
         /// The server.
         server: String,
     },
-    /// After a redirect, the other node was asked for new system messages only, and the first ones came from the present
-    /// node meanwhile. The client asks again.
+    /// After a redirect, the other node was asked for new system messages only, and the first ones came from
+    /// the present node meanwhile. The client asks again.
     #[error("switching to {server} would have skipped system messages, so the client connects to it again")]
     MissesSystem {
         /// The server.
@@ -173,16 +175,16 @@ impl ConnectionError {
         }
     }
 
-    /// Whether the node closed the connection because the token is missing, invalid, expired or revoked. Includes
-    /// codes of that class that this client does not know.
+    /// Whether the node closed the connection because the token is missing, invalid, expired or revoked.
+    /// Includes codes of that class that this client does not know.
     #[must_use]
     pub const fn is_token_refusal(&self) -> bool {
         matches!(self, Self::Bye { number: 600..=699, .. })
     }
 
-    /// Whether another attempt may succeed. False if the configuration, the token, or the version of client or
-    /// node has to change first. The client continues to connect in either case, unless it needs another token
-    /// and has no function for that.
+    /// Whether another attempt may succeed. False if the configuration, the token, or the version of client
+    /// or node has to change first. The client continues to connect in either case, unless it needs another
+    /// token and has no function for that.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {

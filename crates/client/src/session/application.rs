@@ -64,7 +64,8 @@ impl Session {
         Ok(id)
     }
 
-    /// Adds a subscription that begins with the newest `count` messages of each partition, up to `bound` or else to the head.
+    /// Adds a subscription that begins with the newest `count` messages of each partition, up to `bound` or
+    /// else to the head.
     pub(crate) fn subscribe_recent(
         &mut self,
         topic: &str,

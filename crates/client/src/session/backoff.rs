@@ -32,8 +32,9 @@ impl Backoff {
         Self::new(self.min_ms, self.max_ms).next_ms(random)
     }
 
-    /// Limits the next pause to about 2 s with the default minimum. This is for a client that has reached a node: an earlier outage
-    /// must not delay its next attempt, but a node that keeps closing new connections should not get them back at once.
+    /// Limits the next pause to about 2 s with the default minimum. This is for a client that has reached a
+    /// node: an earlier outage must not delay its next attempt, but a node that keeps closing new connections
+    /// should not get them back at once.
     pub(super) fn shorten(&mut self) {
         self.previous_ms = self.previous_ms.min(self.min_ms.saturating_mul(SHORTENED_FACTOR));
     }

@@ -28,7 +28,8 @@ pub(super) struct Connection {
 
 impl Connection {
     /// Creates a connection that will send HELLO. `held_bytes` are the received bytes that the application
-    /// has not yet acknowledged; they reduce the receive window. `is_returning`: the attempt follows a REJECT.
+    /// has not yet acknowledged; they reduce the receive window. `is_returning`: the attempt follows a
+    /// REJECT.
     pub(super) fn new(
         server: String,
         number: u64,
@@ -84,7 +85,8 @@ impl Connection {
         self.ending.is_some()
     }
 
-    /// Whether the client has got system messages from another node since HELLO, which asked for new ones only.
+    /// Whether the client has got system messages from another node since HELLO, which asked for new ones
+    /// only.
     pub(super) fn misses_system(&self, subscriptions: &Subscriptions) -> bool {
         self.exchange.begins_system() && subscriptions.system_after().is_some()
     }

@@ -141,7 +141,8 @@ impl Credentials {
         matches!(self.fetch, Fetch::Idle { .. }).then(|| self.failure.as_ref().map_or(Ok(()), Err))
     }
 
-    /// Whether there is no usable token yet, and a call for one is due or running that does not follow a failure.
+    /// Whether there is no usable token yet, and a call for one is due or running that does not follow a
+    /// failure.
     pub(super) fn expects_token(&self) -> bool {
         !self.is_usable && self.failure.is_none() && self.result().is_none()
     }

@@ -8,9 +8,10 @@
 //! An acknowledgement is sent when a quarter of the window is acked, or 500 ms after the first acked frame,
 //! whichever is first. Any other frame carries it too. Frames of consumer groups are acknowledged sooner.
 //!
-//! A frame that the application has not handled after a while is *overdue*. It is acknowledged nevertheless, and its credit is taken from
-//! the window until it is handled. So a slow handler does not close the connection, and holds up no other subscription as long as
-//! the window lasts. The frames of groups are never overdue, because their acknowledgement is the progress of the group.
+//! A frame that the application has not handled after a while is *overdue*. It is acknowledged nevertheless,
+//! and its credit is taken from the window until it is handled. So a slow handler does not close the
+//! connection, and holds up no other subscription as long as the window lasts. The frames of groups are never
+//! overdue, because their acknowledgement is the progress of the group.
 
 use multibeam_wire::{CloseCode, Misbehaved, Seq, WindowUnit, flow};
 use std::collections::{BTreeMap, VecDeque};
@@ -21,7 +22,8 @@ const ACK_DELAY_MS_MAX: u64 = 500;
 /// Time after which a frame is overdue. It is less than the shortest `ack_timeout_ms` of a node.
 const OVERDUE_MS: u64 = 750;
 
-/// The time of [`ACK_DELAY_MS_MAX`] for a frame of a consumer group, which repeats what is unacknowledged when a member fails.
+/// The time of [`ACK_DELAY_MS_MAX`] for a frame of a consumer group, which repeats what is unacknowledged
+/// when a member fails.
 const GROUP_ACK_DELAY_MS_MAX: u64 = 20;
 
 /// Number of acked frames of consumer groups at which the acknowledgement is sent at once.
@@ -185,7 +187,8 @@ impl Deliveries {
         self.invariants();
     }
 
-    /// The node may have a large message that waits for the acknowledgement of the frames so far, so that one is not delayed.
+    /// The node may have a large message that waits for the acknowledgement of the frames so far, so that one
+    /// is not delayed.
     pub(super) fn handle_heartbeat(&mut self, now_ms: u64) {
         self.awaited = Some(self.last);
         self.hasten_awaited_ack(now_ms);
@@ -204,7 +207,8 @@ impl Deliveries {
         oldest.map(|oldest| oldest.received_ms + OVERDUE_MS)
     }
 
-    /// Acknowledges the frames that are overdue, and the following ones, so that each of them needs no acknowledgement of its own.
+    /// Acknowledges the frames that are overdue, and the following ones, so that each of them needs no
+    /// acknowledgement of its own.
     pub(super) fn ack_overdue(&mut self, now_ms: u64) {
         if self.overdue_at_ms().is_none_or(|at_ms| now_ms < at_ms) {
             return;
@@ -219,8 +223,8 @@ impl Deliveries {
         self.ack_due_ms = Some(now_ms);
     }
 
-    /// Sets what is left of the bytes from earlier connections. What they have delivered since this one was opened
-    /// does not count: a window that was granted can't shrink.
+    /// Sets what is left of the bytes from earlier connections. What they have delivered since this one was
+    /// opened does not count: a window that was granted can't shrink.
     pub(super) fn set_carried_bytes(&mut self, carried_bytes: u64) {
         self.carried_bytes = self.carried_bytes.min(carried_bytes);
     }
@@ -255,7 +259,8 @@ impl Deliveries {
         self.invariants();
     }
 
-    /// The current receive window. It shrinks only by the credit that an acknowledgement frees at the same time.
+    /// The current receive window. It shrinks only by the credit that an acknowledgement frees at the same
+    /// time.
     fn window(&self) -> u16 {
         let carried = u32::try_from(self.carried_bytes + self.overdue_bytes).unwrap_or(u32::MAX);
         self.unit.window(self.window_bytes_max.saturating_sub(carried))

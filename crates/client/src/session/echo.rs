@@ -1,10 +1,10 @@
 //! Lets subscriptions leave out the messages that their own client has published.
 //!
-//! A delivery may arrive before the receipt of its publish, so the position can't tell whose message it is. While there is such a
-//! subscription, the client therefore marks its messages with a header.
+//! A delivery may arrive before the receipt of its publish, so the position can't tell whose message it is.
+//! While there is such a subscription, the client therefore marks its messages with a header.
 //!
-//! Each message has a different mark, so that other subscribers can't tell which messages come from one client. That would defeat
-//! the setting `hide_sender`. A mark is a nonce, followed by a keyed hash of it.
+//! Each message has a different mark, so that other subscribers can't tell which messages come from one
+//! client. That would defeat the setting `hide_sender`. A mark is a nonce, followed by a keyed hash of it.
 
 use super::user::User;
 use crate::event::Message;
@@ -35,8 +35,9 @@ impl Echo {
         self.skipping.remove(&id);
     }
 
-    /// A publish with an idempotency key gets no mark, because a repetition by another client has to have the same headers. A mark that
-    /// the application has copied from a received message is removed, because the publisher of that message would miss this one.
+    /// A publish with an idempotency key gets no mark, because a repetition by another client has to have the
+    /// same headers. A mark that the application has copied from a received message is removed, because the
+    /// publisher of that message would miss this one.
     pub(super) fn mark(&mut self, publish: Publish) -> Publish {
         let publish = publish.without_header(HEADER);
         let has_key = publish.idempotency_key_option().is_some();

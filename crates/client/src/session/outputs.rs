@@ -68,10 +68,11 @@ pub enum Notice {
     /// For the driver: a call of the token function is to be started or cancelled; see
     /// [`Session::poll_token_fetch`](super::Session::poll_token_fetch).
     TokenFetch,
-    /// A call of the token function has returned; see [`Session::token_result`](super::Session::token_result).
+    /// A call of the token function has returned; see
+    /// [`Session::token_result`](super::Session::token_result).
     TokenFetched,
-    /// [`Session::take_token_subscription`](super::Session::take_token_subscription) has a subscription, or the
-    /// client is closed.
+    /// [`Session::take_token_subscription`](super::Session::take_token_subscription) has a subscription, or
+    /// the client is closed.
     TokenTopics,
 }
 

@@ -6,8 +6,8 @@
 //!                                            on each new connection)
 //! ```
 //!
-//! A publish gets its producer sequence numbers, one for each key, when it is first sent. So numbers have no holes and
-//! grow in the order of ids. The queue is limited by messages and bytes, `sent` by numbers.
+//! A publish gets its producer sequence numbers, one for each key, when it is first sent. So numbers have no
+//! holes and grow in the order of ids. The queue is limited by messages and bytes, `sent` by numbers.
 
 use super::credentials::Refresh;
 use super::outputs::Notice;
@@ -23,7 +23,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 #[derive(Debug)]
 struct Message {
     publish: Publish,
-    /// The newest request for a token when the publish was made. The publish belongs to the user of that token.
+    /// The newest request for a token when the publish was made. The publish belongs to the user of that
+    /// token.
     made_in: Refresh,
     /// `None` for no deadline.
     deadline_ms: Option<u64>,
@@ -111,7 +112,8 @@ pub(super) struct Publishes {
     bytes: usize,
     /// Numbers used by `sent` and `abandoned`.
     numbers: u64,
-    /// Newest generation of the receipts on the current connection. The node may learn of it after its WELCOME.
+    /// Newest generation of the receipts on the current connection. The node may learn of it after its
+    /// WELCOME.
     generation: Generation,
 }
 
@@ -186,8 +188,8 @@ impl Publishes {
         self.invariants();
     }
 
-    /// The next publish to send on the current connection, if limits allow it. A publish is held back until the token that it needs has
-    /// arrived. `token` is the refresh that produced the present one.
+    /// The next publish to send on the current connection, if limits allow it. A publish is held back until
+    /// the token that it needs has arrived. `token` is the refresh that produced the present one.
     pub(super) fn front(&self, token: Refresh) -> Option<Front<'_>> {
         if let Some(&id) = self.to_resend.first() {
             let Sent { message, number, first_sent_in, .. } = self.sent.get(&id)?;
@@ -206,7 +208,8 @@ impl Publishes {
         Some(Front { message, number: self.next_number, retry_of: None })
     }
 
-    /// The front was sent to a node whose WELCOME had this generation. Returns its id, and whether it was sent before.
+    /// The front was sent to a node whose WELCOME had this generation. Returns its id, and whether it was
+    /// sent before.
     pub(super) fn front_sent(&mut self, generation: Generation) -> Option<(PublishId, bool)> {
         if let Some(id) = self.to_resend.pop_first() {
             return Some((id, true));
@@ -233,8 +236,8 @@ impl Publishes {
         }
     }
 
-    /// The node has answered a publish with keys; `results` are in their order. Returns whether the message is
-    /// stored for all of them. Has no effect if the publish had already ended.
+    /// The node has answered a publish with keys; `results` are in their order. Returns whether the message
+    /// is stored for all of them. Has no effect if the publish had already ended.
     pub(super) fn handle_results(
         &mut self,
         id: PublishId,
@@ -325,7 +328,8 @@ impl Publishes {
         self.admit(notices);
     }
 
-    /// Ends the publishes of a former user. None of them may be waiting for an answer on a connection that stays.
+    /// Ends the publishes of a former user. None of them may be waiting for an answer on a connection that
+    /// stays.
     pub(super) fn end_of_former_user(
         &mut self,
         is_former: impl Fn(Refresh) -> bool,

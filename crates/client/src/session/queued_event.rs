@@ -51,8 +51,8 @@ impl CursorUpdate {
         }
     }
 
-    /// Removes partitions that the subscription no longer covers from a cursor and from its next updates. They stay until
-    /// the cursor has another partition.
+    /// Removes partitions that the subscription no longer covers from a cursor and from its next updates.
+    /// They stay until the cursor has another partition.
     pub(super) fn retain<'a>(
         cursor: Option<&mut Cursor>,
         updates: impl Iterator<Item = &'a mut Self>,

@@ -1,4 +1,5 @@
-//! State of a redirect: the node sent GOAWAY, answers no request or is silent, and the client looks for another node.
+//! State of a redirect: the node sent GOAWAY, answers no request or is silent, and the client looks for
+//! another node.
 //!
 //! ```text
 //!   GOAWAY ──wait──► Dialing ──open──► Handshake ──WELCOME with a lease──► switch
@@ -66,9 +67,9 @@ impl Redirect {
         !matches!(self.cause, ConnectionError::Unanswered { .. } | ConnectionError::Silent { .. })
     }
 
-    /// The current node is silent. If the client reached it by a configured `name`, that is tried last: it may lead to
-    /// another node (DNS, load balancer), or only this connection may be broken. The retry-after time of a GOAWAY no longer counts,
-    /// because it assumed that the node serves the client until then.
+    /// The current node is silent. If the client reached it by a configured `name`, that is tried last: it
+    /// may lead to another node (DNS, load balancer), or only this connection may be broken. The retry-after
+    /// time of a GOAWAY no longer counts, because it assumed that the node serves the client until then.
     pub(super) fn handle_silence(&mut self, cause: ConnectionError, name: Option<&String>, earliest_ms: u64) {
         if std::mem::replace(&mut self.has_seen_silence, true) {
             return;

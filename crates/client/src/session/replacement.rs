@@ -9,8 +9,8 @@ use crate::error::ConnectionError;
 use crate::status::State;
 use multibeam_wire::CloseCode;
 
-/// Time for which a client of a draining node looks for another node behind the same address. Then it leaves in any case, so that
-/// a client that reaches only this node does not delay its stop.
+/// Time for which a client of a draining node looks for another node behind the same address. Then it leaves
+/// in any case, so that a client that reaches only this node does not delay its stop.
 const SAME_SERVER_MS_MAX: u64 = 2_000;
 
 impl Session {
@@ -151,8 +151,8 @@ impl Session {
             let timeout_ms = millis(self.config.answer_timeout);
             let cause = ConnectionError::Unanswered { server: connection.server().to_owned(), timeout_ms };
             let addresses = self.state.others.clone();
-            // Spread the attempts, since many clients may be waiting for the same node. For a silent node, the PINGs were
-            // spread already.
+            // Spread the attempts, since many clients may be waiting for the same node. For a silent node,
+            // the PINGs were spread already.
             let delay_ms = if is_late { self.state.random.between(0, timeout_ms / 3) } else { 0 };
             self.start_redirect(RedirectRequest { cause, delay_ms, deadline_ms: None, addresses }, now_ms);
         }
@@ -181,8 +181,9 @@ impl Session {
             self.redirect_backoff.shorten();
             self.redirect_backoff.next_ms(&mut self.state.random)
         };
-        // The current server name may lead to another node (DNS, load balancer). It is tried last if the node is isolated, and
-        // otherwise only if the client is asked to leave and knows no other server. A slow node would just welcome it again.
+        // The current server name may lead to another node (DNS, load balancer). It is tried last if the node
+        // is isolated, and otherwise only if the client is asked to leave and knows no other server. A slow
+        // node would just welcome it again.
         let current = connection.server();
         let mut servers = request.addresses.clone();
         let mut last = None;

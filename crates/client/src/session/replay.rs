@@ -1,7 +1,7 @@
 //! Replay of a subscription: the stored messages that it begins with, and where they end in each partition.
 //!
-//! A replay omits messages, so a plain resume in the middle of it would deliver the wrong ones. A new connection asks for
-//! the rest of the replay instead, up to the same end.
+//! A replay omits messages, so a plain resume in the middle of it would deliver the wrong ones. A new
+//! connection asks for the rest of the replay instead, up to the same end.
 
 use crate::cursor::{Cursor, Start};
 use crate::event::Part;

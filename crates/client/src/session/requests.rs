@@ -125,8 +125,8 @@ impl Requests {
         Ok(done.into_iter().map(|sent| sent.request).collect())
     }
 
-    /// The request with number `seq`, if it is in flight. It stays in flight until an acknowledgement covers it.
-    /// `frame`: type of the answer that names it, for the error.
+    /// The request with number `seq`, if it is in flight. It stays in flight until an acknowledgement covers
+    /// it. `frame`: type of the answer that names it, for the error.
     ///
     /// # Errors
     /// [`Misbehaved::AckInvalid`] if no such frame was sent.

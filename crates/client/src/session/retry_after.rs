@@ -1,5 +1,5 @@
-//! Retry-after state: when and where the client connects next, as nodes have asked in REJECT or GOAWAY. A REJECT binds both
-//! reconnects and the replacement connections of redirects.
+//! Retry-after state: when and where the client connects next, as nodes have asked in REJECT or GOAWAY. A
+//! REJECT binds both reconnects and the replacement connections of redirects.
 
 use super::connection::ReconnectHint;
 use std::collections::VecDeque;

@@ -8,7 +8,8 @@
 //!            └── expired or revoked ─┴──────────────────────────────────────────┘
 //! ```
 //!
-//! Any other subscription that is refused for its rights waits for one new token of the connection, and is requested once more.
+//! Any other subscription that is refused for its rights waits for one new token of the connection, and is
+//! requested once more.
 
 use super::backoff::Backoff;
 use super::credentials::{Credentials, TokenNumber};
@@ -43,7 +44,8 @@ pub(super) enum Refused {
 #[derive(Debug, Default)]
 pub(super) struct Rights {
     tokens: BTreeMap<SubscriptionId, OwnToken>,
-    /// Subscriptions that wait for a new token of the connection, each with the error that ends it if there is none.
+    /// Subscriptions that wait for a new token of the connection, each with the error that ends it if there
+    /// is none.
     awaiting_renewal: Vec<(SubscriptionId, RefusalError)>,
 }
 
@@ -171,7 +173,8 @@ impl SessionState {
                 token.credentials.refresh_by(now_ms + token.backoff.next_ms(&mut self.random), true);
             }
             None if is_first_refusal && self.credentials.is_renewable() => {
-                // Subscriptions share a call, unless it has begun already: the user may have got the right since.
+                // Subscriptions share a call, unless it has begun already: the user may have got the right
+                // since.
                 if self.rights.awaiting_renewal.is_empty() || self.credentials.is_fetching() {
                     self.credentials.refresh(&mut self.notices);
                 }
@@ -181,7 +184,8 @@ impl SessionState {
         }
     }
 
-    /// Continues or ends the subscriptions that wait for a new token of the connection, once its call has ended.
+    /// Continues or ends the subscriptions that wait for a new token of the connection, once its call has
+    /// ended.
     pub(super) fn end_renewal(&mut self) {
         let Some(result) = self.credentials.result() else { return };
         for (id, error) in self.rights.awaiting_renewal.drain(..) {

@@ -7,8 +7,8 @@
 //! Events between `acked` and `returned` are with the application, those between `returned` and `received` in
 //! the queue. Frames are checked against `received`, and a new connection resumes after it.
 //!
-//! A member of a consumer group has only `received`, which each SUBSCRIBED resets. The node keeps its progress. That cursor has
-//! a position for each lane, while its events name only the partition.
+//! A member of a consumer group has only `received`, which each SUBSCRIBED resets. The node keeps its
+//! progress. That cursor has a position for each lane, while its events name only the partition.
 
 use super::queued_event::{CursorUpdate, QueuedEvent, ReceivedFrame};
 use super::replay::Replay;
@@ -37,8 +37,8 @@ pub(super) struct Subscription {
     /// The application has left the group. Events stay unacknowledged until UNSUBSCRIBE is sent.
     pub(super) is_leaving: bool,
     received: Option<Cursor>,
-    /// Last positions in partitions that do not belong to the subscription any more. A node with older metadata may send
-    /// their messages again.
+    /// Last positions in partitions that do not belong to the subscription any more. A node with older
+    /// metadata may send their messages again.
     former: BTreeMap<PartitionId, Position>,
     /// Drop events instead of queueing them: nothing is subscribed to the system messages.
     pub(super) is_muted: bool,
@@ -55,11 +55,12 @@ pub(super) struct Subscription {
     subscribed_queued: bool,
     /// Partitions that the node cannot reach, as the application knows.
     unreachable: BTreeSet<PartitionId>,
-    /// Partitions that have been out of reach since the subscription began. One that is added later is not among them: it
-    /// continues topics that were subscribed in another partition, so none of its messages and gaps is too old.
+    /// Partitions that have been out of reach since the subscription began. One that is added later is not
+    /// among them: it continues topics that were subscribed in another partition, so none of its messages and
+    /// gaps is too old.
     not_begun: BTreeSet<PartitionId>,
-    /// The node sends the messages up to here because SUBSCRIBE had no position in their partition: the subscription
-    /// began late there, or it is among `former`. They don't count as duplicates.
+    /// The node sends the messages up to here because SUBSCRIBE had no position in their partition: the
+    /// subscription began late there, or it is among `former`. They don't count as duplicates.
     too_old: BTreeMap<PartitionId, Position>,
     pub(super) ended: bool,
     queue: VecDeque<QueuedEvent>,
@@ -138,8 +139,8 @@ impl Subscription {
         self.received.as_ref()
     }
 
-    /// Processes SUBSCRIBED. Returns whether an event was queued or the cursor lost a partition. With `is_complete`, other
-    /// partitions do not belong to the subscription any more.
+    /// Processes SUBSCRIBED. Returns whether an event was queued or the cursor lost a partition. With
+    /// `is_complete`, other partitions do not belong to the subscription any more.
     pub(super) fn handle_subscribed(&mut self, parts: &[wire::Part], is_complete: bool) -> bool {
         if self.group.is_some() {
             self.handle_assignment(parts);
@@ -214,10 +215,12 @@ impl Subscription {
         is_news
     }
 
-    /// Gives the start that the application has asked for to a partition that was unreachable when the subscription began.
+    /// Gives the start that the application has asked for to a partition that was unreachable when the
+    /// subscription began.
     ///
-    /// After a reconnect, the cursor of the filter lacks that partition. The node then sends all its messages, after a gap for the
-    /// earlier generations, although the application has missed nothing in those.
+    /// After a reconnect, the cursor of the filter lacks that partition. The node then sends all its
+    /// messages, after a gap for the earlier generations, although the application has missed nothing in
+    /// those.
     fn correct_late_start(&mut self, part: &mut wire::Part) {
         let (from, count) = match self.start {
             _ if part.from != Position::default() => return,
@@ -321,8 +324,8 @@ impl Subscription {
         }
         stats.gaps_reported += 1;
         let from = cursor.map_or(gap.from, |cursor| cursor.max(gap.from));
-        // Another connection has already reported the new generation, and this node has not said why the remaining
-        // messages are missing.
+        // Another connection has already reported the new generation, and this node has not said why the
+        // remaining messages are missing.
         let is_rest =
             gap.reason == multibeam_wire::GapReason::Generation && from.generation == gap.to.generation;
         let reason = if is_rest { multibeam_wire::GapReason::Uncertain } else { gap.reason };
@@ -335,8 +338,9 @@ impl Subscription {
         self.receive(event, frame, partition, gap.to)
     }
 
-    /// Moves the cursor past positions without a matching message. Returns whether an event was queued. Its frame is acked at once,
-    /// because the application may never ask for an event of a subscription that has no messages.
+    /// Moves the cursor past positions without a matching message. Returns whether an event was queued. Its
+    /// frame is acked at once, because the application may never ask for an event of a subscription that has
+    /// no messages.
     pub(super) fn handle_progress(&mut self, partition: PartitionId, to: Position) -> bool {
         if self.received_in(partition) >= Some(to) {
             return false;
@@ -389,7 +393,8 @@ impl Subscription {
         self.received.as_ref()?.position_in(partition)
     }
 
-    /// The position against which a frame that ends at `to` is checked. A frame of a group is never a duplicate.
+    /// The position against which a frame that ends at `to` is checked. A frame of a group is never a
+    /// duplicate.
     fn cursor_to_check(&self, partition: PartitionId, to: Position) -> Option<Position> {
         self.received_in(partition).filter(|cursor| self.group.is_none() || *cursor < to)
     }

@@ -96,7 +96,8 @@ impl Subscriptions {
         Ok(id)
     }
 
-    /// Adds a subscription that begins with the newest `count` messages of each partition, up to `bound` or else to the head.
+    /// Adds a subscription that begins with the newest `count` messages of each partition, up to `bound` or
+    /// else to the head.
     pub(super) fn add_recent(
         &mut self,
         selector: Selector,
@@ -135,8 +136,8 @@ impl Subscriptions {
         self.subscriptions.get(&SubscriptionId::SYSTEM)?.received()?.position()
     }
 
-    /// Removes a subscription. Its events are dropped and their frames acked; for a group only after the UNSUBSCRIBE,
-    /// because the node would take the acknowledgement as progress.
+    /// Removes a subscription. Its events are dropped and their frames acked; for a group only after the
+    /// UNSUBSCRIBE, because the node would take the acknowledgement as progress.
     pub(super) fn remove(&mut self, id: SubscriptionId) {
         if id == SubscriptionId::SYSTEM {
             let Some(system) = self.subscriptions.get_mut(&id) else { return };
@@ -165,7 +166,8 @@ impl Subscriptions {
         subscription.clear(&mut self.acked_frames);
     }
 
-    /// The connection is ending. Drops the events of groups without an acknowledgement: the group gets them again.
+    /// The connection is ending. Drops the events of groups without an acknowledgement: the group gets them
+    /// again.
     pub(super) fn drop_group_events(&mut self) {
         let is_member = |it: &&mut Subscription| it.is_leaving || it.group.is_some() && !it.ended;
         for member in self.subscriptions.values_mut().filter(is_member) {
@@ -272,7 +274,8 @@ impl Subscriptions {
         if self.earlier_parts.len() > PARTITIONS_MAX { Err(CloseCode::BadPayload) } else { Ok(()) }
     }
 
-    /// Processes SUBSCRIBED: its channels replace earlier ones of the subscription. `epoch` is that of the node.
+    /// Processes SUBSCRIBED: its channels replace earlier ones of the subscription. `epoch` is that of the
+    /// node.
     ///
     /// # Errors
     /// [`CloseCode::BadPayload`] if a channel or partition is repeated, or the number of parts is
@@ -407,7 +410,8 @@ impl Subscriptions {
         self.to_unsubscribe.insert(id);
     }
 
-    /// The node no longer has a subscription, which is held from now on. A group gets the events of its member again.
+    /// The node no longer has a subscription, which is held from now on. A group gets the events of its
+    /// member again.
     pub(super) fn handle_ended_by_node(&mut self, id: SubscriptionId) {
         let Some(subscription) = self.subscriptions.get_mut(&id) else { return };
         subscription.requested = None;
@@ -524,7 +528,8 @@ impl Subscriptions {
         Some((id, partition, subscription))
     }
 
-    /// For calls that add or remove subscriptions or channels. A subscription checks itself when its cursors move.
+    /// For calls that add or remove subscriptions or channels. A subscription checks itself when its cursors
+    /// move.
     fn invariants(&self) {
         debug_assert!(self.to_subscribe.iter().all(|id| self.subscriptions.contains_key(id)));
         debug_assert!(self.to_unsubscribe.iter().all(|id| !self.is_active(*id)));

@@ -42,14 +42,15 @@ impl Session {
         self.invariants();
     }
 
-    /// Ends the publishes and the connection that do not belong to the user of a new token. The refresh `previous` has produced the token
-    /// before it, and `had_failed` says whether the token function has failed in between.
+    /// Ends the publishes and the connection that do not belong to the user of a new token. The refresh
+    /// `previous` has produced the token before it, and `had_failed` says whether the token function has
+    /// failed in between.
     fn check_user(&mut self, previous: Refresh, had_failed: bool) {
         let state = &mut self.state;
         let has_changed = state.user.handle_token(state.credentials.token());
         let current = state.credentials.token_refresh();
-        // No token tells who the user was between two refreshes. If they were within one call, it is taken to be the user before and
-        // after them, so that an application may refresh several times in a row.
+        // No token tells who the user was between two refreshes. If they were within one call, it is taken to
+        // be the user before and after them, so that an application may refresh several times in a row.
         let is_former = |made_in| {
             if made_in <= previous { has_changed } else { made_in < current && (has_changed || had_failed) }
         };
@@ -78,8 +79,8 @@ impl Session {
         self.state.notices.push_back(Notice::TokenFetch);
     }
 
-    /// Returns a subscription whose token function has to be called now, once for each call. Report its result with
-    /// [`Self::handle_subscription_token`].
+    /// Returns a subscription whose token function has to be called now, once for each call. Report its
+    /// result with [`Self::handle_subscription_token`].
     pub fn poll_subscription_token_fetch(&mut self, now_ms: u64) -> Option<(SubscriptionId, TokenSource)> {
         let fetch = self.state.rights.start_fetch(now_ms).filter(|_| !self.closed);
         self.wake |= fetch.is_some();

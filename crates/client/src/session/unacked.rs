@@ -15,8 +15,9 @@ use crate::event::{Event, Message};
 use crate::ids::{AckId, PartitionId};
 use std::collections::{BTreeSet, VecDeque};
 
-/// Number of entries from which acked ones are compacted. The receive window does not limit them: after a reconnect, the
-/// messages that follow one that is never acked are acknowledged to the node and leave the window.
+/// Number of entries from which acked ones are compacted. The receive window does not limit them: after a
+/// reconnect, the messages that follow one that is never acked are acknowledged to the node and leave the
+/// window.
 const COMPACT_AT_ENTRIES_MIN: usize = 1024;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -175,8 +176,8 @@ impl Unacked {
         self.acked = cursor.cloned();
     }
 
-    /// Removes partitions that the subscription no longer covers from the cursors. `queue`: updates by the events that
-    /// come next.
+    /// Removes partitions that the subscription no longer covers from the cursors. `queue`: updates by the
+    /// events that come next.
     pub(super) fn retain<'a>(
         &mut self,
         queue: impl Iterator<Item = &'a mut CursorUpdate>,
@@ -200,8 +201,8 @@ impl Unacked {
         self.invariants();
     }
 
-    /// Removes acked entries whose cursor update is overwritten by a later one, with no unacked entry in between.
-    /// The `acked` cursor never stops between the two.
+    /// Removes acked entries whose cursor update is overwritten by a later one, with no unacked entry in
+    /// between. The `acked` cursor never stops between the two.
     fn compact(&mut self) {
         let mut advanced_later = BTreeSet::new();
         let mut begins_later = false;

@@ -1,7 +1,8 @@
 //! The user of a session, as far as the client can tell. A publish is sent only as the user who made it.
 //!
-//! The client notices another user in two ways. A new token names another subject, which it sees also while it is offline. Or a WELCOME
-//! names another user than the last one did, as happens if a cookie or a certificate says who the user is.
+//! The client notices another user in two ways. A new token names another subject, which it sees also while
+//! it is offline. Or a WELCOME names another user than the last one did, as happens if a cookie or a
+//! certificate says who the user is.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -39,7 +40,8 @@ impl User {
         sender.is_none() || sender == self.confirmed.as_deref()
     }
 
-    /// Returns whether the token is for another user than the previous one. That is also true of the first token.
+    /// Returns whether the token is for another user than the previous one. That is also true of the first
+    /// token.
     pub(super) fn handle_token(&mut self, token: &str) -> bool {
         let claim = if token.is_empty() { Claim::Anonymous } else { Claim::Subject(subject_of(token)) };
         let has_changed = claim != self.claim;

@@ -10,7 +10,8 @@ use std::time::Duration;
 /// Interval of the checks for a task that hangs; its exit is noticed at once.
 const PING: Duration = Duration::from_secs(1);
 
-/// The interval on a node without a vote. Such a node hardly uses its store, and its wake-ups add up in a large cluster.
+/// The interval on a node without a vote. Such a node hardly uses its store, and its wake-ups add up in a
+/// large cluster.
 const PING_WITHOUT_VOTE: Duration = Duration::from_secs(10);
 
 impl Consensus {

@@ -1,7 +1,9 @@
-//! Replaces the log of a running node without a majority: to recover from a lost quorum, or to begin with a backup.
+//! Replaces the log of a running node without a majority: to recover from a lost quorum, or to begin with a
+//! backup.
 //!
-//! The node hands its own Raft a snapshot, as if a leader of a much later term had sent it. Raft then drops its log and
-//! takes metadata and voters from the snapshot, as it does on any follower that lags. So nothing has to restart.
+//! The node hands its own Raft a snapshot, as if a leader of a much later term had sent it. Raft then drops
+//! its log and takes metadata and voters from the snapshot, as it does on any follower that lags. So nothing
+//! has to restart.
 
 use super::{Boxed, Consensus};
 use crate::error::ConsensusError;
@@ -20,8 +22,8 @@ use std::sync::Arc;
 const NO_LEADER: u64 = 0;
 
 impl Consensus {
-    /// The metadata after all entries of this node's log, as if it had become leader. Entries that it does not know to be
-    /// committed may have been acknowledged.
+    /// The metadata after all entries of this node's log, as if it had become leader. Entries that it does
+    /// not know to be committed may have been acknowledged.
     ///
     /// # Errors
     /// [`ConsensusError::Stopped`] if the store can't be read.
@@ -39,8 +41,8 @@ impl Consensus {
         })
     }
 
-    /// Replaces log, metadata and voters, durably. The caller must keep all nodes away that may still follow the former
-    /// voters. Nodes with an empty log or a part of the former one can be added.
+    /// Replaces log, metadata and voters, durably. The caller must keep all nodes away that may still follow
+    /// the former voters. Nodes with an empty log or a part of the former one can be added.
     ///
     /// # Errors
     /// [`ConsensusError::BadVoters`] or [`ConsensusError::Stopped`].
@@ -54,8 +56,8 @@ impl Consensus {
             if set.len() > VOTERS_MAX || !set.contains(&self.inner.id.0) {
                 return Err(ConsensusError::BadVoters(self.inner.id));
             }
-            // Term and index have to exceed those of all other nodes, which are unknown. The epoch does: it counts
-            // milliseconds, and each election and entry takes longer than one.
+            // Term and index have to exceed those of all other nodes, which are unknown. The epoch does: it
+            // counts milliseconds, and each election and entry takes longer than one.
             let status = self.status();
             let term = metadata.epoch().max(status.term + 1);
             let index = metadata.epoch().max(status.last_log.map_or(0, |last| last + 1));

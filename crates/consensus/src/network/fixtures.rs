@@ -49,7 +49,8 @@ fn fixtures_of_control_connections_build_the_same_metadata() {
     }
 }
 
-/// Decodes all frames of one direction, checks that this build encodes them in the same way, and returns the RPCs.
+/// Decodes all frames of one direction, checks that this build encodes them in the same way, and returns the
+/// RPCs.
 fn requests_in(mut bytes: &[u8], direction: LinkDirection) -> Vec<Request> {
     let mut decoder = LinkDecoder::new(direction);
     let mut requests = Vec::new();

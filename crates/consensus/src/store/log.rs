@@ -126,8 +126,8 @@ impl RaftLogStorage<Types> for Log {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
         let stored = self.read_vote().await?;
         let vote = *vote;
-        // That the candidate of the stored vote has won need not be synced now. It becomes durable with the leader's first
-        // entry, which follows at once. This saves two synced writes per election.
+        // That the candidate of the stored vote has won need not be synced now. It becomes durable with the
+        // leader's first entry, which follows at once. This saves two synced writes per election.
         let saved = if stored.is_some_and(|stored| stored.leader_id == vote.leader_id) {
             self.store.queue(move |store| store.put_state("vote", Durability::None, &vote)).await
         } else {
@@ -177,7 +177,8 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn purge(&mut self, to: LogId) -> Result<(), StorageError> {
-        // openraft purges the log while another task still stores the leader's snapshot. A crash between the two would leave neither.
+        // openraft purges the log while another task still stores the leader's snapshot. A crash between the
+        // two would leave neither.
         self.store.await_snapshot(to.index).await.map_err(writing(ErrorSubject::Logs))?;
         let range = (Bound::Unbounded, Bound::Included(to.index));
         self.cut(range, Some(to)).await

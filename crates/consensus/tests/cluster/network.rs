@@ -48,7 +48,8 @@ impl Network {
         });
     }
 
-    /// Whether `id` is attached and could be elected: it reaches a majority of its voters, and none of them leads.
+    /// Whether `id` is attached and could be elected: it reaches a majority of its voters, and none of them
+    /// leads.
     pub(crate) fn lacks_leader(&self, id: u64) -> bool {
         let state = self.0.lock().unwrap();
         let reached =

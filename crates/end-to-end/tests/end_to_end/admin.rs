@@ -18,7 +18,8 @@ impl Admin {
 
     pub(crate) async fn get(&self, node: usize, path: &'static str) -> Result<Answer> {
         let layout = Arc::clone(&self.layout);
-        // A request to another host blocks its thread, and a suspended node must not stop the proxy and the clients.
+        // A request to another host blocks its thread, and a suspended node must not stop the proxy and the
+        // clients.
         let ask = move || Handle::current().block_on(layout.ask(&layout.places[node], &Question::Look(path)));
         tokio::task::spawn_blocking(ask).await?
     }

@@ -1,4 +1,5 @@
-//! An open console for each node. Like the page, it repeats `GET /console` and subscribes to the topic in the response.
+//! An open console for each node. Like the page, it repeats `GET /console` and subscribes to the topic in the
+//! response.
 
 use crate::admin::Admin;
 use crate::native;

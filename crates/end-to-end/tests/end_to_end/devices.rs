@@ -1,8 +1,9 @@
 //! A fleet of MQTT devices with wills, and a back end that watches their status.
 //!
-//! A device numbers its connections. It publishes "online N" after it has connected, and its will is "offline N". A will has to arrive
-//! at most once, and not after the "online" of a later connection. A node may drop a will if its device returns, so most devices stay
-//! away after a restart of the proxy until the back end has their will.
+//! A device numbers its connections. It publishes "online N" after it has connected, and its will is "offline
+//! N". A will has to arrive at most once, and not after the "online" of a later connection. A node may drop a
+//! will if its device returns, so most devices stay away after a restart of the proxy until the back end has
+//! their will.
 
 use crate::mqtt::{Connection, PING_EACH};
 use crate::native;
@@ -134,7 +135,8 @@ impl Devices {
         } else if !device.wills.insert(number) {
             self.world.fail(format!("the will of connection {number} of device {index} arrived twice"));
         } else if number < device.online && device.accepted.contains(&number) {
-            // An attempt that the device gave up is different: a suspended node may accept it after the next one.
+            // An attempt that the device gave up is different: a suspended node may accept it after the next
+            // one.
             self.world.fail(format!(
                 "the will of connection {number} of device {index} arrived after connection {} was online",
                 device.online

@@ -1,4 +1,5 @@
-//! Subscribers that follow server-sent events as `EventSource` does: they reconnect with the id of their last event.
+//! Subscribers that follow server-sent events as `EventSource` does: they reconnect with the id of their last
+//! event.
 
 use crate::proxy;
 use crate::world::{Promise, RECONNECT_AFTER, World};
@@ -77,7 +78,8 @@ impl Subscriber {
         }
     }
 
-    /// Ids are opaque, so the history shows one subscription without a break, which begins at unknown positions.
+    /// Ids are opaque, so the history shows one subscription without a break, which begins at unknown
+    /// positions.
     fn handle_first_id(&self) {
         let subscription = self.reader;
         let topic = self.world.topic_index(self.filter);

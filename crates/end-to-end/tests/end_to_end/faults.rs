@@ -200,8 +200,8 @@ impl<'a> Faults<'a> {
         Ok(())
     }
 
-    /// Waits until all nodes are ready, as an operator would before the next restart. A node that has exited after its disk was
-    /// full is started again.
+    /// Waits until all nodes are ready, as an operator would before the next restart. A node that has exited
+    /// after its disk was full is started again.
     pub(crate) async fn wait_until_served(&self, nodes: &mut Nodes<'_>) -> Result<()> {
         let begun = Stopwatch::start();
         loop {

@@ -1,4 +1,5 @@
-//! End-to-end fault test: node processes and all kinds of clients on a real kernel, under faults from outside.
+//! End-to-end fault test: node processes and all kinds of clients on a real kernel, under faults from
+//! outside.
 //!
 //! ```text
 //!  cargo test --workspace --test end_to_end                       a few faults
@@ -11,8 +12,8 @@
 //!  console pages ───────────┘             └── node-3 ──┘
 //! ```
 //!
-//! Each node has a host of its own (network namespaces). It is killed, suspended, asked to stop, cut off, or finds its disk full. The
-//! proxy restarts, which closes all connections at once.
+//! Each node has a host of its own (network namespaces). It is killed, suspended, asked to stop, cut off, or
+//! finds its disk full. The proxy restarts, which closes all connections at once.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 

@@ -82,7 +82,8 @@ impl Connection {
         self.send(&Packet::Subscribe { id: 1, properties: Properties::NONE, filters }).await
     }
 
-    /// Waits for input, but no longer than `wait`, and returns the complete packets. Sends a ping if one is due.
+    /// Waits for input, but no longer than `wait`, and returns the complete packets. Sends a ping if one is
+    /// due.
     pub(crate) async fn poll(&mut self, wait: Duration) -> Option<Vec<Vec<u8>>> {
         if self.since_ping.elapsed() >= PING_EACH {
             self.since_ping = Stopwatch::start();

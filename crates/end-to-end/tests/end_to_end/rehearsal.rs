@@ -1,7 +1,8 @@
-//! Comparison of rehearsals with real processes. Both get the same settings, clients and event, and the same code measures their
-//! histories. It prints the table of `docs/operations/rehearsal.md`.
+//! Comparison of rehearsals with real processes. Both get the same settings, clients and event, and the same
+//! code measures their histories. It prints the table of `docs/operations/rehearsal.md`.
 //!
-//! Only losses and the need for an operator decide the result. Pauses that differ are marked, because they depend on the machine.
+//! Only losses and the need for an operator decide the result. Pauses that differ are marked, because they
+//! depend on the machine.
 
 use crate::admin::Admin;
 use crate::world::{LOOK_EACH, World};

@@ -1,7 +1,8 @@
 //! What the clients of the end-to-end test have published and received.
 //!
-//! Only one node fails at a time, and the classes retain all messages. So each reader has to receive every acknowledged message of
-//! its topics, in order and without a gap. The clients that see positions also write a history for the simulator's oracles.
+//! Only one node fails at a time, and the classes retain all messages. So each reader has to receive every
+//! acknowledged message of its topics, in order and without a gap. The clients that see positions also write
+//! a history for the simulator's oracles.
 
 use crate::STEP_TIMEOUT;
 use anyhow::{Result, anyhow, bail};
@@ -97,7 +98,8 @@ impl World {
         self.state.borrow().history.clone()
     }
 
-    /// The index of a topic in the plan. The topics of MQTT clients have none, because their messages may be stored twice.
+    /// The index of a topic in the plan. The topics of MQTT clients have none, because their messages may be
+    /// stored twice.
     pub(crate) fn topic_index(&self, topic: &str) -> Option<usize> {
         self.plan.workload.topics.iter().position(|known| known == topic)
     }

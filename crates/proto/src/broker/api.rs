@@ -1,6 +1,7 @@
 //! [`Api`]: the protocol of the HTTP API on the [`Broker`] interface. It runs each [`Call`] of an HTTP thread on a client without a
-//! socket, which has the token and the address of the caller. So admission, rights and the shares of a user apply as for any client.
-//! What the node itself publishes, such as notices and the feed of the console, takes the same path with a trusted client.
+//! socket, which has the token and the address of the caller. So admission, rights and the shares of a user
+//! apply as for any client. What the node itself publishes, such as notices and the feed of the console,
+//! takes the same path with a trusted client.
 //!
 //! | module | what it does |
 //! | --- | --- |
@@ -8,9 +9,10 @@
 //! | `history` | reads the events of a temporary subscription |
 //! | `page` | keeps those that belong to the page |
 //!
-//! A client has one call at a time, and then waits a while for the next one of its caller. That saves a busy caller the admission, the
-//! check of its token and a new producer for each request. Results wait until the ring has a free slot. The HTTP threads limit them,
-//! because they charge each call to its user until the result has arrived.
+//! A client has one call at a time, and then waits a while for the next one of its caller. That saves a busy
+//! caller the admission, the check of its token and a new producer for each request. Results wait until the
+//! ring has a free slot. The HTTP threads limit them, because they charge each call to its user until the
+//! result has arrived.
 
 mod history;
 mod page;
@@ -66,7 +68,8 @@ struct Session {
     token: SmolStr,
     /// The sequence number of its last message without an idempotency key.
     last_number: u64,
-    /// Whether its last publish had no idempotency key, so that the producer for the next such one is set. That costs two digests.
+    /// Whether its last publish had no idempotency key, so that the producer for the next such one is set.
+    /// That costs two digests.
     has_own_producer: bool,
     call: Option<OpenCall>,
     /// The end of its call, or of its wait for the next one.
@@ -226,7 +229,8 @@ impl Api<'_> {
         let session = self.state.session(id).expect("the client exists");
         let ended = session.advance(&mut self.broker, id, now);
         let client = self.broker.client(id);
-        // The client can only take a further call if nothing of this one is left. One that is owed a redirect has to go, because a node that drains waits for its clients to leave.
+        // The client can only take a further call if nothing of this one is left. One that is owed a redirect
+        // has to go, because a node that drains waits for its clients to leave.
         let is_usable = client.phase() == Phase::Open
             && client.are_requests_done()
             && !client.has_answers()
@@ -235,7 +239,8 @@ impl Api<'_> {
         let request_deadline = client.request_deadline();
         let caller = session.caller.clone();
         match ended {
-            // Other clients reconnect after a change of the classes. Here the call begins again on a new client, so that its caller need not retry.
+            // Other clients reconnect after a change of the classes. Here the call begins again on a new
+            // client, so that its caller need not retry.
             Some(EndedCall {
                 call: open,
                 result: CallResult::Closed { code: CloseCode::TopicsMoved, .. },
@@ -303,7 +308,8 @@ impl Session {
             // The client is not admitted yet. An operation always has the kind of its request.
             _ => None,
         };
-        // The operation's own result comes first, because it tells which messages were stored before the close.
+        // The operation's own result comes first, because it tells which messages were stored before the
+        // close.
         if let Some(result) = result.or_else(|| result_of_close(broker, id, now)) {
             return Some(EndedCall { call: open, result });
         }
@@ -326,7 +332,8 @@ impl Session {
                     wants_receipts: true,
                     wants_nodes: false,
                 };
-                // The caller finds the outcome in the phase of the client. A stalled client tries again when it is resumed.
+                // The caller finds the outcome in the phase of the client. A stalled client tries again when
+                // it is resumed.
                 let _ = broker.connect(id, &credentials, SystemStart::None, now);
             }
             (Phase::Open, _) if self.token != *token => broker.renew(id, token, now),
@@ -342,14 +349,16 @@ impl Session {
         self.token = token.clone();
     }
 
-    /// Begins the operation of a call on a client that is open. For a publish, this also chooses the producer.
+    /// Begins the operation of a call on a client that is open. For a publish, this also chooses the
+    /// producer.
     fn begin(&mut self, broker: &mut Broker<'_>, id: ConnectionId, call: &Call, now: Time) -> Operation {
         match &call.request {
             CallRequest::Publish { key: Some(key), messages } => {
                 broker.use_key(id, key);
                 self.has_own_producer = false;
                 let order = Some(PublishOrder::new(&broker.turn().config.classes));
-                // The key gives the producer, and each attempt numbers its messages from the start, so that a retry is recognised as a duplicate.
+                // The key gives the producer, and each attempt numbers its messages from the start, so that a
+                // retry is recognised as a duplicate.
                 let mut last_number = 0;
                 Operation::Publishing(Publishing::new(broker, id, messages, &mut last_number, order, now))
             }

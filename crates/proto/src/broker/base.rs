@@ -63,13 +63,15 @@ pub struct ShardSetup {
 }
 
 impl ShardSetup {
-    /// The threads that every node has beside its shards: the runtime, the link thread, the admin thread and the store thread.
+    /// The threads that every node has beside its shards: the runtime, the link thread, the admin thread and
+    /// the store thread.
     const FIXED_THREADS: usize = 4;
 
     /// More API threads than this would mostly wait for the accounts that they share.
     const API_THREADS_MAX: usize = 16;
 
-    /// Number of threads that serve the HTTP API on a node with this many shards. They are numbered after all others.
+    /// Number of threads that serve the HTTP API on a node with this many shards. They are numbered after all
+    /// others.
     #[must_use]
     pub fn api_threads(shards: usize) -> usize {
         shards.div_ceil(2).min(Self::API_THREADS_MAX)
@@ -153,8 +155,9 @@ impl Turn {
         self.work + self.config.connection_work_max.min(self.config.turn_work_max)
     }
 
-    /// Whether the invariants are checked in this turn. A shard with more `items` is checked less often, so that the checks take a
-    /// constant share of its time. It counts the turn, so it has to be called exactly once in each.
+    /// Whether the invariants are checked in this turn. A shard with more `items` is checked less often, so
+    /// that the checks take a constant share of its time. It counts the turn, so it has to be called exactly
+    /// once in each.
     pub(crate) const fn is_check_due(&mut self, items: usize) -> bool {
         self.unchecked = if self.unchecked < CHECK_TURNS_MIN + items { self.unchecked + 1 } else { 0 };
         self.unchecked == 0
@@ -164,8 +167,8 @@ impl Turn {
         &self.setup.routes
     }
 
-    /// The time for a message, in milliseconds since 1970. Times rarely decrease in a partition, so a wall clock that is far ahead
-    /// would spoil those of all later messages.
+    /// The time for a message, in milliseconds since 1970. Times rarely decrease in a partition, so a wall
+    /// clock that is far ahead would spoil those of all later messages.
     pub(crate) fn wall_ms(&self, now: Time) -> u64 {
         let own_ms = self.config.access.wall_ms(now);
         match self.agreed_ms(now) {
@@ -180,18 +183,20 @@ impl Turn {
         self.routes().agreed_offset_ms.map(|offset_ms| (now.0 / 1000).saturating_add_signed(offset_ms))
     }
 
-    /// Whether the topics of a partition may have had messages before its present generation, because that has replaced another one, or
-    /// because its class has taken topics from another class.
+    /// Whether the topics of a partition may have had messages before its present generation, because that
+    /// has replaced another one, or because its class has taken topics from another class.
     pub(crate) fn has_predecessor(&self, partition: PartitionId) -> bool {
         self.routes().record(partition).is_some_and(|record| record.is_renewed)
             || self.config.classes.is_added_later(partition.class)
     }
 
-    /// Whether a partition has had no other generation since a client has learnt `learnt_epoch`. A client that has connected while its
-    /// cluster was being formed knows an epoch from before the first generation, or none.
+    /// Whether a partition has had no other generation since a client has learnt `learnt_epoch`. A client
+    /// that has connected while its cluster was being formed knows an epoch from before the first generation,
+    /// or none.
     pub(crate) fn is_first_generation_since(&self, partition: PartitionId, learnt_epoch: Generation) -> bool {
         let origin = self.routes().origin;
-        // An epoch from before the origin belongs to an earlier cluster, whose messages this one does not have.
+        // An epoch from before the origin belongs to an earlier cluster, whose messages this one does not
+        // have.
         let is_of_this_cluster = learnt_epoch == Generation(0) || (origin > 0 && learnt_epoch.0 >= origin);
         is_of_this_cluster && !self.has_predecessor(partition)
     }
@@ -200,13 +205,15 @@ impl Turn {
         Clock { now, wall_ms: self.wall_ms(now) }
     }
 
-    /// Whether a position is in a partition that the cluster has created after the metadata that this shard has.
+    /// Whether a position is in a partition that the cluster has created after the metadata that this shard
+    /// has.
     pub(crate) fn is_unknown_yet(&self, partition: u32, position: Position) -> bool {
         position.generation.0 > self.routes().epoch
             && self.config.classes.is_later(PartitionId::from_number(partition).class)
     }
 
-    /// Whether a class of the cluster is on disk. Before the node has the cluster's classes, no partition has messages.
+    /// Whether a class of the cluster is on disk. Before the node has the cluster's classes, no partition has
+    /// messages.
     pub(crate) fn is_on_disk(&self, class: ClassId) -> bool {
         self.routes().classes.is_some() && self.config.classes.is_on_disk(class)
     }

@@ -1,6 +1,7 @@
 //! [`Clients`]: one row for each connection, whatever protocol it speaks, and the decisions about who may connect.
 //!
-//! A client is *stalled* while its input is not read, and it is *touched* when the event loop has to look at it again. A *ring* is the bounded queue of commands to another thread.
+//! A client is *stalled* while its input is not read, and it is *touched* when the event loop has to look at
+//! it again. A *ring* is the bounded queue of commands to another thread.
 //!
 //! | module | what it does |
 //! | --- | --- |
@@ -25,8 +26,8 @@
 //! | `redirect` | asks clients to use another node, and tells all of them that the node stops |
 //! | `dismissals` | clients that have to reconnect, and are closed at the rate of admission |
 //!
-//! Nothing is queued as bytes here. An answer is a small value, and a delivery is a cursor that has not reached the end of its log.
-//! A protocol encodes both when its socket is writable.
+//! Nothing is queued as bytes here. An answer is a small value, and a delivery is a cursor that has not
+//! reached the end of its log. A protocol encodes both when its socket is writable.
 
 mod access;
 mod admission;
@@ -226,7 +227,8 @@ impl ClientsState {
         self.rows.slots()
     }
 
-    /// The client in the highest slot below `end`, for a scan over several turns. It finds only clients with a socket.
+    /// The client in the highest slot below `end`, for a scan over several turns. It finds only clients with
+    /// a socket.
     pub(crate) fn last_below(&self, end: ClientSlot) -> Option<ConnectionId> {
         (0..end).rev().find_map(|slot| Some(self.at(slot)?.0))
     }
@@ -264,8 +266,8 @@ impl ClientsState {
         self.rows.put(id.slot, client);
     }
 
-    /// The connection exceeds `connections_max`, the limit of the shard. It is refused unless a slot can be found when it asks for
-    /// admission.
+    /// The connection exceeds `connections_max`, the limit of the shard. It is refused unless a slot can be
+    /// found when it asks for admission.
     pub(crate) fn mark_surplus(&mut self, id: ConnectionId, connections_max: usize) {
         self.pending.connections_max = connections_max;
         if let Some(client) = self.get_mut(id) {
@@ -273,7 +275,8 @@ impl ClientsState {
         }
     }
 
-    /// Sets the address of a client before its handshake. It is the user of the client until a token names another one.
+    /// Sets the address of a client before its handshake. It is the user of the client until a token names
+    /// another one.
     pub(crate) fn set_address(&mut self, id: ConnectionId, address: ClientAddress) {
         if let Some(client) = self.get_mut(id).filter(|client| client.phase == Phase::Connecting) {
             client.address = address;
@@ -294,11 +297,13 @@ impl ClientsState {
         }
     }
 
-    /// Makes a cursor pending, and touches its client. A cursor that has not started yet is left alone, because its start makes it pending.
+    /// Makes a cursor pending, and touches its client. A cursor that has not started yet is left alone,
+    /// because its start makes it pending.
     #[inline]
     pub(crate) fn wake_subscriber(&mut self, subscriber: SubscriberRef) {
         let client = &mut self.rows[subscriber.client];
-        // This is `touch` without a second lookup of the row. A cursor that was pending before needs no touch, because its client already waits for its socket or its window.
+        // This is `touch` without a second lookup of the row. A cursor that was pending before needs no
+        // touch, because its client already waits for its socket or its window.
         if !client.cursors[subscriber.sub].is_waiting()
             && client.cursors.push_pending(subscriber.sub)
             && !std::mem::replace(&mut client.is_touched, true)
@@ -327,7 +332,8 @@ impl ClientsState {
         self.touch(slot);
     }
 
-    /// Ends the stall of a client if it is of this kind. Returns false if it is not, or if the client has left.
+    /// Ends the stall of a client if it is of this kind. Returns false if it is not, or if the client has
+    /// left.
     pub(crate) fn resume(&mut self, id: ConnectionId, stall: Stall) -> bool {
         let is_resumed = self
             .get_mut(id)
@@ -338,7 +344,8 @@ impl ClientsState {
         is_resumed
     }
 
-    /// Moves a client to [`Phase::Closing`]. Returns false if it is closing already, and keeps its first code then. The caller ends its subscriptions. Every close code of every protocol passes through here.
+    /// Moves a client to [`Phase::Closing`]. Returns false if it is closing already, and keeps its first code
+    /// then. The caller ends its subscriptions. Every close code of every protocol passes through here.
     pub(crate) fn begin_close(&mut self, slot: ClientSlot, code: CloseCode) -> bool {
         let client = &mut self[slot];
         if client.close_code().is_some() {
@@ -414,7 +421,8 @@ impl ClientsState {
         !queue.is_empty() || queue.is_contended()
     }
 
-    /// Shrinks the containers. They keep their entries, because clients without a socket may still wait in them.
+    /// Shrinks the containers. They keep their entries, because clients without a socket may still wait in
+    /// them.
     pub(crate) fn release_memory(&mut self) {
         self.runs.shrink();
         self.touched.shrink_to_fit();
@@ -474,7 +482,8 @@ impl ClientsState {
         }
     }
 
-    /// Checks that `queue` has the clients that wait, and returns their number. It only counts, because it must not allocate.
+    /// Checks that `queue` has the clients that wait, and returns their number. It only counts, because it
+    /// must not allocate.
     fn check_queue(
         &self,
         awaited: &str,
@@ -540,7 +549,8 @@ impl Clients<'_> {
         }
     }
 
-    /// Removes a client without subscriptions, and releases all that is charged for it. Returns its row for the delivery history, unless it has neither been admitted nor been refused.
+    /// Removes a client without subscriptions, and releases all that is charged for it. Returns its row for
+    /// the delivery history, unless it has neither been admitted nor been refused.
     pub(crate) fn remove(&mut self, id: ConnectionId) -> Option<Client> {
         let mut client = self.state.rows.take(id.slot).expect("the slot has a client");
         self.state.take_presented(id.slot);
@@ -558,7 +568,8 @@ impl Clients<'_> {
         (client.was_connected || is_refused).then_some(client)
     }
 
-    /// Resumes the clients that have waited for this turn or for admission, and those whose wait for a window has timed out.
+    /// Resumes the clients that have waited for this turn or for admission, and those whose wait for a window
+    /// has timed out.
     pub(crate) fn begin_turn(&mut self, now: Time) {
         self.state.reading = None;
         self.state.awaiting_ring.iter_mut().for_each(RingQueue::begin_turn);
@@ -573,7 +584,9 @@ impl Clients<'_> {
         }
     }
 
-    /// Fails with the stall that the caller has to apply if the input of a client has used up its share of this turn. Input that comes in many pieces has one share, and the first request in a turn is always handled, so that every client makes progress.
+    /// Fails with the stall that the caller has to apply if the input of a client has used up its share of
+    /// this turn. Input that comes in many pieces has one share, and the first request in a turn is always
+    /// handled, so that every client makes progress.
     #[inline]
     pub(crate) fn check_share(&mut self, id: ConnectionId) -> Result<(), Stall> {
         let Some(InputShare { work_max, .. }) = self.state.reading.filter(|share| share.client == id) else {
@@ -610,7 +623,8 @@ impl Clients<'_> {
         self.state.touch(id.slot);
     }
 
-    /// Resumes as many of the clients that wait for the ring to `to` as it has free slots. Returns whether some still wait.
+    /// Resumes as many of the clients that wait for the ring to `to` as it has free slots. Returns whether
+    /// some still wait.
     pub(crate) fn resume_for_ring(&mut self, to: ShardId) -> bool {
         let at = usize::from(to.0);
         let free = self.outbox.quotas().requests(to);
@@ -623,12 +637,14 @@ impl Clients<'_> {
         !self.state.awaiting_ring[at].is_empty()
     }
 
-    /// Reserves a slot in the ring to `to` for a request of a client, and one for its reply. Returns false if the client has to wait.
+    /// Reserves a slot in the ring to `to` for a request of a client, and one for its reply. Returns false if
+    /// the client has to wait.
     #[inline]
     pub(crate) fn take_ring_slot(&mut self, id: ConnectionId, to: ShardId) -> bool {
         let queue = &mut self.state.awaiting_ring[usize::from(to.0)];
         let quotas = self.outbox.quotas_mut();
-        // Slots are kept for the users that were resumed and have not been read yet. The ring is not full then, so the quota has to be told that a client waits, or nothing would resume it.
+        // Slots are kept for the users that were resumed and have not been read yet. The ring is not full
+        // then, so the quota has to be told that a client waits, or nothing would resume it.
         if queue.is_contended() && !queue.may_take(self.state.ledger.user_key(id.slot), quotas.requests(to)) {
             quotas.requests_wait(to, true);
             return false;
@@ -663,7 +679,8 @@ impl Clients<'_> {
         request.window_charge = Some(WindowCharge { user, storage, bytes });
     }
 
-    /// Releases what [`Clients::charge_user_window`] has charged for a request, if anything, and resumes clients that wait for that window.
+    /// Releases what [`Clients::charge_user_window`] has charged for a request, if anything, and resumes
+    /// clients that wait for that window.
     fn release_user_window(&mut self, request: &mut PublishRequest) {
         let Some(WindowCharge { user, storage, bytes }) = request.window_charge.take() else { return };
         let budget = self.turn.config.publishes_budget();
@@ -727,7 +744,8 @@ impl Clients<'_> {
         }
     }
 
-    /// Whether a client still waits for the result of a publish. It does not if it has left, which counts as a stale command, or if it was already told that the deadline has passed.
+    /// Whether a client still waits for the result of a publish. It does not if it has left, which counts as
+    /// a stale command, or if it was already told that the deadline has passed.
     fn is_awaited(&mut self, id: ConnectionId, request: RequestNumber) -> bool {
         let client = self.state.get_mut(id);
         self.turn.stats.add(Stat::StaleCommands, u64::from(client.is_none()));

@@ -1,7 +1,7 @@
 //! [`Feeds`]: keeps copies of topic logs up to date across shards and nodes, in both directions.
 //!
-//! Only the home shard of a partition, on a node with a replica, has the original topic logs. Every other shard with a
-//! subscriber keeps a copy, and is a *reader* of the log that it *follows*.
+//! Only the home shard of a partition, on a node with a replica, has the original topic logs. Every other
+//! shard with a subscriber keeps a copy, and is a *reader* of the log that it *follows*.
 //!
 //! ```text
 //!  node with a replica        │ node without a replica
@@ -19,8 +19,8 @@
 //! | `scans` | visits all logs of a partition over several turns |
 //! | `watermarks` | tells how far all logs of a partition are complete |
 //!
-//! This module knows no clients. Its functions return the slots of logs that have changed, and `subscription/` tells the
-//! subscribers.
+//! This module knows no clients. Its functions return the slots of logs that have changed, and
+//! `subscription/` tells the subscribers.
 
 mod copies;
 pub(crate) mod lagging;
@@ -56,7 +56,8 @@ use tracing::debug;
 use upstream::Upstream;
 use watermarks::Watermarks;
 
-/// A user with this much in the ledger is *large*. Smaller users are all alike to the node with the original log.
+/// A user with this much in the ledger is *large*. Smaller users are all alike to the node with the original
+/// log.
 const LARGE_USER_BYTES: u32 = 16 << 10;
 
 /// The user whose subscription opens a topic log.
@@ -81,8 +82,8 @@ pub(crate) struct FeedsState {
     unanswered_follows: Vec<usize>,
     /// Copies that can't follow their logs until the home shard reaches a node with the partition.
     unreachable: BTreeSet<(PartitionId, TopicLogId)>,
-    /// Requests of readers. They are answered with the commits of the turn, because only then is it known whether this node has
-    /// a lease. Requests for partitions without a record stay here.
+    /// Requests of readers. They are answered with the commits of the turn, because only then is it known
+    /// whether this node has a lease. Requests for partitions without a record stay here.
     unanswered: Vec<Follow>,
     pages: PageRequests,
     /// Shards that have to be told when a partition can be reached again.
@@ -91,7 +92,8 @@ pub(crate) struct FeedsState {
     lagging: Vec<LaggingQueue>,
     shared: SharedEntries,
     nodes: NodeReaders,
-    /// For the copies that large users have opened, those users. They have their own share of a ring, and the node with the original log refuses them first.
+    /// For the copies that large users have opened, those users. They have their own share of a ring, and the
+    /// node with the original log refuses them first.
     large_openers: BTreeMap<LogSlot, Opener>,
     /// For each partition of which this home shard is or was a proxy, the node that it follows.
     upstreams: BTreeMap<PartitionId, Upstream>,
@@ -153,7 +155,8 @@ impl FeedsState {
             let is_home = log.home == turn.setup.id;
             assert_eq!(is_home, log.source != Source::HomeShard, "{} has the wrong source", log.text);
             assert!(is_home || log.readers().is_empty(), "a copy of {} has readers", log.text);
-            // Such a log is in no order of eviction, so it would stay for ever unless a reader is still on its way to it.
+            // Such a log is in no order of eviction, so it would stay for ever unless a reader is still on
+            // its way to it.
             if log.is_idle() && log.is_kept_for_nodes() && !self.has_backlog() {
                 let name = log.name();
                 assert!(
@@ -182,8 +185,8 @@ impl FeedsState {
         }
     }
 
-    /// Whether unanswered requests to follow hold all reply slots of another shard. This is only possible with fewer than
-    /// four slots, because otherwise a quarter of them is left to publishes.
+    /// Whether unanswered requests to follow hold all reply slots of another shard. This is only possible
+    /// with fewer than four slots, because otherwise a quarter of them is left to publishes.
     pub(crate) fn keeps_all_reply_slots(&self, turn: &Turn) -> bool {
         let mut waiting = vec![0; usize::from(turn.setup.shards)];
         for follow in &self.unanswered {
@@ -217,7 +220,8 @@ impl Feeds<'_> {
         slot
     }
 
-    /// Removes a topic log, or lets it be evicted, if it has neither subscribers nor readers and none will move to it.
+    /// Removes a topic log, or lets it be evicted, if it has neither subscribers nor readers and none will
+    /// move to it.
     pub(crate) fn release(&mut self, slot: LogSlot) {
         let log = &self.logs[slot];
         if !log.is_idle() || self.predecessor(slot).is_some() {
@@ -238,7 +242,8 @@ impl Feeds<'_> {
         }
     }
 
-    /// Removes a topic log without subscribers whose topic has moved to another partition in a change of the classes.
+    /// Removes a topic log without subscribers whose topic has moved to another partition in a change of the
+    /// classes.
     pub(crate) fn remove_moved(&mut self, slot: LogSlot) {
         assert!(
             self.logs[slot].subscribers.is_empty(),
@@ -258,7 +263,8 @@ impl Feeds<'_> {
         } else if self.logs[slot].filter {
             self.logs.remove(slot);
         } else {
-            // Subscribers of filters stay in the partition and miss the messages, so the partition has to remember the loss.
+            // Subscribers of filters stay in the partition and miss the messages, so the partition has to
+            // remember the loss.
             self.logs.evict_topic(slot);
         }
     }
@@ -278,7 +284,8 @@ impl Feeds<'_> {
         self.end_page_requests_of(node);
     }
 
-    /// Wakes the subscriptions and the other nodes that may have waited for this turn's commits of a partition.
+    /// Wakes the subscriptions and the other nodes that may have waited for this turn's commits of a
+    /// partition.
     pub(crate) fn handle_commits(&mut self, partition: PartitionId) {
         if self.partitions.end_wait_for_tail(partition, self.turn.now) {
             self.state.scans.begin(partition, Task::WakeWaiting);

@@ -1,22 +1,29 @@
 //! [`Broker`]: the interface between a protocol and the rest of a shard.
 //!
-//! A protocol decodes what its clients send, calls these functions, and encodes what they have to get. `native`, `sse`, `mqtt`, `api`
-//! and `internal` are protocols. Each has its own state in a column by the slot of the client.
+//! A protocol decodes what its clients send, calls these functions, and encodes what they have to get.
+//! `native`, `sse`, `mqtt`, `api` and `internal` are protocols. Each has its own state in a column by the
+//! slot of the client.
 //!
-//! * **Connect.** [`Broker::connect`] admits the client, refuses it, or stalls it until later. A *stalled* client is not read until it is resumed.
-//! * **Before each request,** [`Broker::check_share`] and [`Broker::check_request`] let the protocol go on, or stall the client.
+//! * **Connect.** [`Broker::connect`] admits the client, refuses it, or stalls it until later. A *stalled*
+//!   client is not read until it is resumed.
+//! * **Before each request,** [`Broker::check_share`] and [`Broker::check_request`] let the protocol go on,
+//!   or stall the client.
 //! * **Publish.** After [`Broker::publish`], the request is done or gets an answer later.
 //! * **Subscribe.** [`Broker::subscribe`] and [`Broker::unsubscribe`] lead to an answer later.
 //! * **Tokens.** [`Broker::renew`] and [`Broker::authorize_subscription`] queue an answer.
 //! * **Answers.** [`Broker::outgoing`] and then [`Outgoing::take_answer`] return the next one.
-//! * **Messages.** [`Outgoing::deliver`] passes messages and gaps to the protocol's sink, and moves the cursors. [`Broker::end_output`] follows it.
+//! * **Messages.** [`Outgoing::deliver`] passes messages and gaps to the protocol's sink, and moves the
+//!   cursors. [`Broker::end_output`] follows it.
 //! * **Acknowledgements.** [`Broker::acknowledge`] opens the window, and lets groups make progress.
-//! * **Close.** [`Broker::close`] ends the subscriptions, and [`Broker::remove`] follows when the connection is gone.
+//! * **Close.** [`Broker::close`] ends the subscriptions, and [`Broker::remove`] follows when the connection
+//!   is gone.
 //!
-//! A protocol reads a client through a [`ClientView`]. One with sockets also implements the traits in [`socket`].
+//! A protocol reads a client through a [`ClientView`]. One with sockets also implements the traits in
+//! [`socket`].
 //!
-//! The owners below this interface never call a protocol. The shard *touches* a client when there may be output for it, and the event loop then asks the protocol.
-//! All functions but [`Broker::find_client`] panic if the client is gone.
+//! The owners below this interface never call a protocol. The shard *touches* a client when there may be
+//! output for it, and the event loop then asks the protocol. All functions but [`Broker::find_client`] panic
+//! if the client is gone.
 
 mod class_change;
 mod large_messages;
@@ -57,8 +64,8 @@ use multibeam_wire::{
 use std::collections::BTreeSet;
 use tracing::debug;
 
-/// Bytes in flight to a member of a group. The shard remembers each of these deliveries, and the next member of a partition waits for
-/// them.
+/// Bytes in flight to a member of a group. The shard remembers each of these deliveries, and the next member
+/// of a partition waits for them.
 const MEMBER_WINDOW_MAX: u32 = 64 * 1024;
 
 /// See the module's documentation.
@@ -67,8 +74,8 @@ pub(crate) struct Broker<'a> {
     services: Services<'a>,
 }
 
-/// A request was not taken, because its client is stalled or closing now. If it is stalled, the protocol has to pass the request again
-/// when the client is resumed.
+/// A request was not taken, because its client is stalled or closing now. If it is stalled, the protocol has
+/// to pass the request again when the client is resumed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Halted;
 
@@ -107,7 +114,8 @@ impl<'a> Broker<'a> {
         self.services.clients.touch(id.slot);
     }
 
-    /// Handles the handshake of a client. Once it is admitted, it gets [`Answer::Connected`] and its system subscription.
+    /// Handles the handshake of a client. Once it is admitted, it gets [`Answer::Connected`] and its system
+    /// subscription.
     pub(crate) fn connect(
         &mut self,
         id: ConnectionId,
@@ -137,7 +145,8 @@ impl<'a> Broker<'a> {
         self.services.turn.stats.add(Stat::Accepted, 1);
     }
 
-    /// Admits a client without a socket that publishes for the node itself. It needs no token, and has all rights.
+    /// Admits a client without a socket that publishes for the node itself. It needs no token, and has all
+    /// rights.
     pub(crate) fn connect_node(&mut self, id: ConnectionId) {
         self.services.clients().admit_trusted(id);
     }
@@ -147,7 +156,8 @@ impl<'a> Broker<'a> {
         self.services.clients.open_internal(id, producer, now);
     }
 
-    /// Called before each piece of input is handled. Stalls the client if it has used up its share of this turn and `has_more` input.
+    /// Called before each piece of input is handled. Stalls the client if it has used up its share of this
+    /// turn and `has_more` input.
     #[inline]
     pub(crate) fn check_share(&mut self, id: ConnectionId, has_more: bool) -> Result<(), Halted> {
         match self.services.clients().check_share(id) {
@@ -163,8 +173,8 @@ impl<'a> Broker<'a> {
         self.check_share(id, has_more)
     }
 
-    /// Called before a publish, subscribe or unsubscribe. Stalls the client if it has too many unanswered requests, and closes it if
-    /// it is dismissed or its token has expired.
+    /// Called before a publish, subscribe or unsubscribe. Stalls the client if it has too many unanswered
+    /// requests, and closes it if it is dismissed or its token has expired.
     #[inline]
     pub(crate) fn check_request(&mut self, id: ConnectionId, now: Time) -> Result<(), Halted> {
         self.check_dismissal(id)?;
@@ -188,7 +198,8 @@ impl<'a> Broker<'a> {
 
     /// Answers the publishes of a client whose deadlines have passed.
     pub(crate) fn expire_requests(&mut self, id: ConnectionId, now: Time) {
-        // The node itself is not reading the client, so it must not blame the client for an acknowledgement that may be waiting in the socket.
+        // The node itself is not reading the client, so it must not blame the client for an acknowledgement
+        // that may be waiting in the socket.
         if self.client(id).is_held_up() && self.services.clients[id.slot].may_have_unread_ack() {
             self.restart_ack_timeout(id, now);
         }
@@ -210,8 +221,8 @@ impl<'a> Broker<'a> {
         client.requests.release_memory(client.window.acked());
     }
 
-    /// Takes the next request of a client, which is answered with [`Answer::Subscribed`] or [`Answer::Refused`].
-    /// `cursors` are further cursors of a filter, in addition to those in `subscribe`.
+    /// Takes the next request of a client, which is answered with [`Answer::Subscribed`] or
+    /// [`Answer::Refused`]. `cursors` are further cursors of a filter, in addition to those in `subscribe`.
     pub(crate) fn subscribe(
         &mut self,
         id: ConnectionId,
@@ -259,7 +270,8 @@ impl<'a> Broker<'a> {
         } else {
             let parts = self.services.subscriptions().parts(subscribe, cursors);
             if matches!(parts, Err(ErrorCode::Offline)) && id.has_socket() {
-                // The client has seen later classes than this node. It would give up a subscription that is refused, but resumes it after a reconnect.
+                // The client has seen later classes than this node. It would give up a subscription that is
+                // refused, but resumes it after a reconnect.
                 self.close(id, CloseCode::TopicsMoved);
                 return request;
             }
@@ -301,7 +313,8 @@ impl<'a> Broker<'a> {
         self.services.clients().resume_for_requests(id);
     }
 
-    /// Ends a subscription. Also completes its request if that has no answer yet, which would otherwise hold up all later ones.
+    /// Ends a subscription. Also completes its request if that has no answer yet, which would otherwise hold
+    /// up all later ones.
     fn end_subscription(&mut self, id: ConnectionId, subscription: SubscriptionId) {
         let unanswered = self.services.clients[id.slot]
             .cursors
@@ -326,7 +339,8 @@ impl<'a> Broker<'a> {
         if cursor_count <= config.subscriptions_max {
             return true;
         }
-        // A filter has a cursor in each of its partitions. There is an allowance for one filter over all partitions, which might otherwise never fit.
+        // A filter has a cursor in each of its partitions. There is an allowance for one filter over all
+        // partitions, which might otherwise never fit.
         cursor_count <= config.subscriptions_max + config.classes.partition_count()
             && subscriptions().collect::<BTreeSet<_>>().len() < config.subscriptions_max
     }
@@ -359,7 +373,8 @@ impl<'a> Broker<'a> {
         self.services.clients().resume_for_requests(id);
     }
 
-    /// The client has acknowledged `count` more of the deliveries in flight, and has granted a window of this many bytes.
+    /// The client has acknowledged `count` more of the deliveries in flight, and has granted a window of this
+    /// many bytes.
     #[inline]
     pub(crate) fn acknowledge(&mut self, id: ConnectionId, count: u32, window: u32, now: Time) {
         let window_max =
@@ -382,7 +397,8 @@ impl<'a> Broker<'a> {
         self.acknowledge(id, in_flight.cast_unsigned(), window, now);
     }
 
-    /// The protocol of a client with a socket has no acknowledgements, so a delivery leaves the window as soon as it is sent.
+    /// The protocol of a client with a socket has no acknowledgements, so a delivery leaves the window as
+    /// soon as it is sent.
     pub(crate) fn disable_acknowledgements(&mut self, id: ConnectionId) {
         self.services.clients[id.slot].acknowledges = false;
     }
@@ -399,7 +415,8 @@ impl<'a> Broker<'a> {
         self.services.subscriptions().end_all(id);
     }
 
-    /// Closes a client, unless it is closing already. The protocol sends its queued answers, and then the code.
+    /// Closes a client, unless it is closing already. The protocol sends its queued answers, and then the
+    /// code.
     pub(crate) fn close(&mut self, id: ConnectionId, code: CloseCode) {
         self.services.subscriptions().close(id, code);
     }
@@ -417,13 +434,14 @@ impl<'a> Broker<'a> {
         }
     }
 
-    /// Attributes work to the user of a client: the amount by which [`Turn::work`] has grown since it was `before`.
+    /// Attributes work to the user of a client: the amount by which [`Turn::work`] has grown since it was
+    /// `before`.
     pub(crate) fn record_work(&mut self, id: ConnectionId, before: u64) {
         self.services.clients.record_work(id.slot, self.services.turn.work - before, self.services.turn.now);
     }
 
-    /// Changes the charge for the buffers that the protocol, the event loop and the kernel hold for a client. Closes the client if they have grown
-    /// beyond what its user may have.
+    /// Changes the charge for the buffers that the protocol, the event loop and the kernel hold for a client.
+    /// Closes the client if they have grown beyond what its user may have.
     pub(crate) fn charge_buffers(&mut self, id: ConnectionId, released: usize, charged: usize) {
         self.services.clients.ledger.adjust(id.slot, released, charged);
         if charged > released {
@@ -436,7 +454,8 @@ impl<'a> Broker<'a> {
         self.services.clients.ledger.release(id.slot, bytes);
     }
 
-    /// Closes a client whose buffers have grown beyond what its user may have, or closes larger users to make space for it.
+    /// Closes a client whose buffers have grown beyond what its user may have, or closes larger users to make
+    /// space for it.
     fn check_buffers(&mut self, id: ConnectionId) {
         // A closing client frees its buffers anyway.
         if self.services.clients[id.slot].close_code().is_some() {
@@ -446,7 +465,8 @@ impl<'a> Broker<'a> {
             Ok(()) => self.displace(),
             Err(limit) => self.close_at_limit(id, limit),
         }
-        // The connections that have given way may still hold their memory, and the budget as a whole must not stay exceeded.
+        // The connections that have given way may still hold their memory, and the budget as a whole must not
+        // stay exceeded.
         if self.services.clients.ledger.is_exceeded(&self.services.turn.config)
             && self.services.clients[id.slot].close_code().is_none()
         {
@@ -454,7 +474,8 @@ impl<'a> Broker<'a> {
         }
     }
 
-    /// Notes that a closed client keeps its memory for a while. Other clients are closed if that memory is needed.
+    /// Notes that a closed client keeps its memory for a while. Other clients are closed if that memory is
+    /// needed.
     pub(crate) fn linger(&mut self, id: ConnectionId) {
         self.services.clients.ledger.begin_linger(id.slot);
         self.displace();
@@ -473,7 +494,8 @@ impl<'a> Broker<'a> {
         self.services.subscriptions().remove_client(id);
     }
 
-    /// Closes a client because of a timeout. One that has waited too long for admission is told when to return.
+    /// Closes a client because of a timeout. One that has waited too long for admission is told when to
+    /// return.
     pub(crate) fn time_out(&mut self, id: ConnectionId, code: CloseCode, now: Time) {
         if code == CloseCode::Surge {
             self.services.clients().refuse_in_surge(id, RetrySchedule::Common, now);

@@ -1,10 +1,11 @@
 //! [`Internal`]: the client without a socket through which a shard itself publishes and subscribes, for its services.
 //!
-//! It is the second protocol on the [`Broker`] interface, and the smallest example of one. It has no encoding, and acknowledges each
-//! delivery at once.
+//! It is the second protocol on the [`Broker`] interface, and the smallest example of one. It has no
+//! encoding, and acknowledges each delivery at once.
 //!
-//! It also runs the shard's *self-check* for the watchdog: a request that the broker refuses without asking another node or a disk.
-//! It skips the window for requests, but otherwise waits for whatever stalls this client, and its answer comes in the usual way.
+//! It also runs the shard's *self-check* for the watchdog: a request that the broker refuses without asking
+//! another node or a disk. It skips the window for requests, but otherwise waits for whatever stalls this
+//! client, and its answer comes in the usual way.
 
 use crate::broker::base::columns::EXTRA_SLOT;
 use crate::broker::base::config::ShardConfig;
@@ -44,7 +45,8 @@ pub(crate) struct InternalState {
     last_number: u64,
     /// Publishes that are not done, in order.
     publishes: VecDeque<(RequestNumber, Task)>,
-    /// The request of each subscription. A refusal refers to it, and may come long after the subscription has started.
+    /// The request of each subscription. A refusal refers to it, and may come long after the subscription has
+    /// started.
     subscriptions: BTreeMap<SubscriptionId, RequestNumber>,
     /// The request of the self-check, until it is answered.
     self_check: Option<RequestNumber>,
@@ -169,7 +171,8 @@ impl Internal<'_> {
         }
     }
 
-    /// Receipts arrive in any order, so a publish that waits for a dead node or a slow disk holds up the result of no other.
+    /// Receipts arrive in any order, so a publish that waits for a dead node or a slow disk holds up the
+    /// result of no other.
     fn receive_receipts(&mut self, id: ConnectionId, now: Time) {
         loop {
             let mut broker = self.broker();
@@ -184,7 +187,8 @@ impl Internal<'_> {
         }
     }
 
-    /// Passes the result of a publish to the service that has asked for it. A value that was not stored is retried, unless there is no space for it.
+    /// Passes the result of a publish to the service that has asked for it. A value that was not stored is
+    /// retried, unless there is no space for it.
     fn handle_result(&mut self, publish: Task, result: SendResult, now: Time) {
         let topics = self.services.state.topics_mut();
         match (publish, result.map_err(|refusal| refusal.code)) {
@@ -195,7 +199,8 @@ impl Internal<'_> {
         }
     }
 
-    /// Finds out whether a refusal is for the self-check, a publish or a subscription. It is for none of them if the subscription has ended since.
+    /// Finds out whether a refusal is for the self-check, a publish or a subscription. It is for none of them
+    /// if the subscription has ended since.
     fn handle_refusal(&mut self, request: RequestNumber, refusal: PublishRefusal, now: Time) {
         if self.state.self_check.take_if(|check| *check == request).is_some() {
             self.services.state.topics_mut().handle_self_check_passed();
@@ -213,7 +218,8 @@ impl Internal<'_> {
         }
     }
 
-    /// Takes the next gaps and message of the first pending subscription. Returns false if no subscription is pending.
+    /// Takes the next gaps and message of the first pending subscription. Returns false if no subscription is
+    /// pending.
     fn receive_delivery(&mut self, id: ConnectionId, now: Time) -> bool {
         let mut broker = self.broker();
         let mut inbox = Inbox::default();
@@ -303,7 +309,8 @@ impl Internal<'_> {
         now: Time,
     ) -> Result<(), Halted> {
         self.broker().require_share(id)?;
-        // Probes skip the limit on open requests, or publishes that wait for another node would make this one look stuck.
+        // Probes skip the limit on open requests, or publishes that wait for another node would make this one
+        // look stuck.
         if priority == Priority::Services {
             self.broker().check_request(id, now)?;
         }
@@ -371,7 +378,8 @@ impl Internal<'_> {
     }
 }
 
-/// The sink of the internal client. It keeps the deliveries of one step, because the services can't run while the client is borrowed.
+/// The sink of the internal client. It keeps the deliveries of one step, because the services can't run while
+/// the client is borrowed.
 #[derive(Default)]
 struct Inbox {
     /// A step has at most two gaps and a message.

@@ -1,11 +1,14 @@
 //! [`Logs`]: the topic logs of a shard, with the indexes for filters, last values, retention, and the memory budget.
 //!
-//! A log is found by its name or its slot. This module knows nothing about replication, so callers pass in a partition's end.
+//! A log is found by its name or its slot. This module knows nothing about replication, so callers pass in a
+//! partition's end.
 //!
 //! The files of `log/` use these terms:
 //!
-//! * A *subscriber* is a client of this shard. A *reader* is another shard or node that keeps a copy of a log.
-//! * A log is *idle* if it has neither. An idle topic stays only for its messages, and may be evicted as a whole.
+//! * A *subscriber* is a client of this shard. A *reader* is another shard or node that keeps a copy of a
+//!   log.
+//! * A log is *idle* if it has neither. An idle topic stays only for its messages, and may be evicted as a
+//!   whole.
 //! * The *head* of a log is the position of its newest message, even if that message has been evicted.
 //! * A *proxied* log follows a log of another node, because this node has no replica of the partition.
 //! * An *outdated* log still has the state of an earlier generation of its partition, see [`outdated`].
@@ -111,7 +114,8 @@ pub(crate) struct Logs {
     /// The memory of the logs that other nodes follow, without their messages.
     bytes_for_nodes: usize,
     evictions: Evictions,
-    /// Set while logs may exist of topics that a change of the classes has moved to other partitions. They are not found by name.
+    /// Set while logs may exist of topics that a change of the classes has moved to other partitions. They
+    /// are not found by name.
     has_moved_topics: bool,
 }
 
@@ -229,8 +233,8 @@ impl Logs {
         }
         match key.filter_lane {
             Some(lane) => lane == log.lane_id(),
-            // The key of a topic has no partition. While the classes change, the log in the former partition must not
-            // be taken for the one in the new partition.
+            // The key of a topic has no partition. While the classes change, the log in the former partition
+            // must not be taken for the one in the new partition.
             None => !self.has_moved(log),
         }
     }
@@ -310,8 +314,8 @@ impl Logs {
         (self.table.used(id.slot)? == id.generation).then_some(id.slot)
     }
 
-    /// The logs with this name: the log of this node's replica (or a copy of it), and the proxied log. Both exist while readers
-    /// move from one to the other.
+    /// The logs with this name: the log of this node's replica (or a copy of it), and the proxied log. Both
+    /// exist while readers move from one to the other.
     pub(crate) fn find_both(&self, name: &TopicLogName) -> impl Iterator<Item = LogSlot> + use<> {
         [self.find_name(name), self.find_proxied(name)].into_iter().flatten()
     }
@@ -358,8 +362,9 @@ impl Logs {
         *evicted_to = head.max(*evicted_to);
     }
 
-    /// Begins a change of the classes. It removes the last values whose topics have moved, and returns each with the partition
-    /// that it was in. The caller has to remove the logs that have moved, and then call [`Logs::end_class_change`].
+    /// Begins a change of the classes. It removes the last values whose topics have moved, and returns each
+    /// with the partition that it was in. The caller has to remove the logs that have moved, and then call
+    /// [`Logs::end_class_change`].
     pub(crate) fn set_classes(&mut self, classes: Arc<ClassSet>) -> Vec<(PartitionId, Arc<Entry>)> {
         let losing: Vec<ClassId> = self.classes.losing_topics_to(&classes).map(|(id, _)| id).collect();
         let moved = self.values.remove_moved(&losing, |topic| classes.partition_of(topic));
@@ -378,8 +383,8 @@ impl Logs {
         self.partitions.retain(|id, _| self.classes.contains(*id));
     }
 
-    /// Opens a topic log on its home shard. `end` is the last message of the partition that was applied to the logs. The log is not
-    /// evicted until it is released or gets a message.
+    /// Opens a topic log on its home shard. `end` is the last message of the partition that was applied to
+    /// the logs. The log is not evicted until it is released or gets a message.
     pub(crate) fn open_home(&mut self, name: &TopicLogName, home: ShardId, end: Position) -> LogSlot {
         // The caller must not see the state of an earlier generation. The reset may remove the log.
         self.reset_outdated_by_name(name);
@@ -391,8 +396,9 @@ impl Logs {
     fn insert_home(&mut self, name: &TopicLogName, home: ShardId, end: Position) -> LogSlot {
         let Position { generation, offset: last } = end;
         let evicted_to = self.evicted_to(name.partition, generation);
-        // The log of a filter begins at the end of the partition, and earlier messages are read by pages. A topic may have had
-        // a log that was evicted, so its history is only known after the highest head of all evicted topics.
+        // The log of a filter begins at the end of the partition, and earlier messages are read by pages. A
+        // topic may have had a log that was evicted, so its history is only known after the highest head of
+        // all evicted topics.
         let start = if name.filter { last } else { evicted_to };
         let state = TopicLogState {
             generation,
@@ -412,8 +418,8 @@ impl Logs {
         slot
     }
 
-    /// Opens a new copy of a topic log. `source` says whether it follows another shard or another node. The copy has no state
-    /// until the log that it follows has sent one.
+    /// Opens a new copy of a topic log. `source` says whether it follows another shard or another node. The
+    /// copy has no state until the log that it follows has sent one.
     ///
     /// # Panics
     /// If the copy exists already.
@@ -436,7 +442,8 @@ impl Logs {
         source: Source,
         state: TopicLogState,
     ) -> LogSlot {
-        // The slot serves as the channel in the stored frames, because no other log of this shard has the same one.
+        // The slot serves as the channel in the stored frames, because no other log of this shard has the
+        // same one.
         let (vacant_slot, _) = self.table.vacancy();
         let topic_log = TopicLog::new(name, ChannelId(vacant_slot), home, source, state);
         let name_hash = NameKey::of_log(&topic_log).hash(self.secret);
@@ -445,7 +452,8 @@ impl Logs {
         slot
     }
 
-    /// Removes a topic log from all indexes and budgets. Unlike [`Logs::evict_topic`], it leaves no record of the messages.
+    /// Removes a topic log from all indexes and budgets. Unlike [`Logs::evict_topic`], it leaves no record of
+    /// the messages.
     pub(crate) fn remove(&mut self, slot: LogSlot) {
         self.discharge(slot);
         let topic_log = &self[slot];
@@ -475,8 +483,8 @@ impl Logs {
         }
     }
 
-    /// Frees one removed topic log, and returns its size. This is deferred because returning much memory to the system is slow, and
-    /// a client with many filters removes all their logs at once.
+    /// Frees one removed topic log, and returns its size. This is deferred because returning much memory to
+    /// the system is slow, and a client with many filters removes all their logs at once.
     pub(crate) fn free_removed(&mut self) -> Option<usize> {
         self.removed.pop().map(|topic_log| topic_log.memory())
     }
@@ -510,7 +518,8 @@ impl Logs {
             lost_to = lost.0, discarded = log.len(), "topic log has lost a range of messages"
         );
         if log.is_original_topic() {
-            // Pages of filters find the losses of topics through the index of names, also of topics without a message.
+            // Pages of filters find the losses of topics through the index of names, also of topics without a
+            // message.
             self.index_name(slot);
         }
         self.clear(slot, |topic_log| topic_log.lose(lost));
@@ -526,13 +535,14 @@ impl Logs {
         !self.filters.is_empty()
     }
 
-    /// Appends the logs of all filters that match a topic to `found`, with all their lanes. Returns the work it took.
+    /// Appends the logs of all filters that match a topic to `found`, with all their lanes. Returns the work
+    /// it took.
     pub(crate) fn find_filters(&self, topic: &str, partition: PartitionId, found: &mut Vec<LogSlot>) -> u64 {
         self.filters.find(topic, partition, found).into()
     }
 
-    /// Releases a topic log of this home shard that has no subscribers and no readers. It is removed if it belongs to a filter,
-    /// whose messages its topics have too, or if it never had a message.
+    /// Releases a topic log of this home shard that has no subscribers and no readers. It is removed if it
+    /// belongs to a filter, whose messages its topics have too, or if it never had a message.
     pub(crate) fn release(&mut self, slot: LogSlot) {
         let topic_log = &self[slot];
         let evicted_to = self.evicted_to(topic_log.partition, topic_log.generation());
@@ -545,7 +555,8 @@ impl Logs {
         }
     }
 
-    /// Evicts a topic log with its messages. Its partition remembers the head, so that later subscriptions can report a gap.
+    /// Evicts a topic log with its messages. Its partition remembers the head, so that later subscriptions
+    /// can report a gap.
     pub(crate) fn evict_topic(&mut self, slot: LogSlot) {
         // The head of an outdated log is in an earlier generation, and says nothing about the present one.
         if self.is_outdated(slot) {
@@ -554,7 +565,8 @@ impl Logs {
         let head = self[slot].head();
         self.note_evicted(self[slot].partition, head);
         if self[slot].is_indexed && !self.trackers.is_empty() {
-            // Loss trackers only learn of messages that leave an existing log, so the log is emptied before it is removed.
+            // Loss trackers only learn of messages that leave an existing log, so the log is emptied before
+            // it is removed.
             self.clear(slot, |topic_log| topic_log.lose(head.offset));
         }
         self.remove(slot);
@@ -595,7 +607,8 @@ impl Logs {
 struct NameKey<'a> {
     /// Topic name or filter.
     text: &'a str,
-    /// A filter has one log for each partition and lane. A topic is in only one partition, and has `None` here.
+    /// A filter has one log for each partition and lane. A topic is in only one partition, and has `None`
+    /// here.
     filter_lane: Option<LaneId>,
     /// A name has two logs while its subscribers move between a replica and a proxied log.
     is_proxied: bool,
@@ -628,10 +641,11 @@ impl<'a> NameKey<'a> {
 /// Order of the field in which names are hashed, a Mersenne prime.
 const FIELD: u64 = (1 << 61) - 1;
 
-/// Hash of a text and a number of up to 40 bits: the value of a polynomial at a secret point, with their words as coefficients.
+/// Hash of a text and a number of up to 40 bits: the value of a polynomial at a secret point, with their
+/// words as coefficients.
 ///
-/// Two polynomials of degree n agree at n points at most, so clients can't find names that collide, and it takes a
-/// fraction of the time of SipHash.
+/// Two polynomials of degree n agree at n points at most, so clients can't find names that collide, and it
+/// takes a fraction of the time of SipHash.
 pub(crate) fn hash(secret: u64, text: &str, kind: u64) -> u64 {
     let point = mix(secret) >> 3;
     // The length distinguishes names that differ only in the zero padding of their last word.
@@ -647,7 +661,8 @@ pub(crate) fn hash(secret: u64, text: &str, kind: u64) -> u64 {
     mix(times(sum, point) + last)
 }
 
-/// Multiplies modulo [`FIELD`]. The result may be too high by a small multiple of it. `a` has up to 62 bits, `b` up to 61.
+/// Multiplies modulo [`FIELD`]. The result may be too high by a small multiple of it. `a` has up to 62 bits,
+/// `b` up to 61.
 const fn times(a: u64, b: u64) -> u64 {
     let product = a as u128 * b as u128;
     // 2^61 is 1 modulo `FIELD`, so adding the high bits to the low ones replaces a division.

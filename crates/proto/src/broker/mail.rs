@@ -1,6 +1,7 @@
 //! [`Outbox`] and [`Inbox`]: the commands that a shard exchanges with other threads, and its messages with other nodes.
 //!
-//! Nothing queues up here for a slow receiver. Work waits at its source until a ring has a free slot or a link a free buffer.
+//! Nothing queues up here for a slow receiver. Work waits at its source until a ring has a free slot or a
+//! link a free buffer.
 
 pub(crate) mod call;
 pub(crate) mod command;
@@ -66,8 +67,8 @@ impl Outbox {
         }
     }
 
-    /// Queues a command whose slot in the ring is reserved: in the [quotas](Self::quotas), or by the request that it answers.
-    /// The same holds for the methods that send to the other kinds of thread.
+    /// Queues a command whose slot in the ring is reserved: in the [quotas](Self::quotas), or by the request
+    /// that it answers. The same holds for the methods that send to the other kinds of thread.
     pub(crate) fn send_to_shard(&mut self, shard: ShardId, command: ShardCommand) {
         self.commands.push_back((shard, Command::Shard(command)));
     }
@@ -109,8 +110,9 @@ impl Outbox {
     /// A request with arbitrary content, whose memory is reused if possible.
     pub(crate) fn spare_request(&mut self) -> Box<PublishRequest> {
         let request = self.spare_requests.pop().unwrap_or_default();
-        // Another thread has usually used a spare request last, so it is not in this core's cache. The address
-        // of its body is in the request, so the request is prefetched two calls ahead, and its body one.
+        // Another thread has usually used a spare request last, so it is not in this core's cache. The
+        // address of its body is in the request, so the request is prefetched two calls ahead, and its body
+        // one.
         if let [.., after_next, next] = &self.spare_requests[..] {
             prefetch_bytes(next.body.as_ptr(), next.body.len());
             prefetch(&**after_next);
@@ -118,7 +120,8 @@ impl Outbox {
         request
     }
 
-    /// Keeps a request for reuse if it is small. Otherwise each spare one would end up with the memory for the most keys.
+    /// Keeps a request for reuse if it is small. Otherwise each spare one would end up with the memory for
+    /// the most keys.
     pub(crate) fn release_request(&mut self, request: Box<PublishRequest>) {
         let is_small = request.body.capacity() <= POOLED_BODY_MAX && request.keys.capacity() == 0;
         if is_small && self.spare_requests.len() < SPARE_REQUESTS_MAX {

@@ -20,8 +20,9 @@
 //! | `message` | maps the properties of MQTT 5.0 to headers and back |
 //! | `reasons` | maps close codes and error codes to reason codes |
 //!
-//! A connection always has a transport, so its output counts as sent once it is staged. CONNECT and SUBSCRIBE take several steps. Such a
-//! packet stays in the input, and is handled again after each wait, so later packets always see its effect.
+//! A connection always has a transport, so its output counts as sent once it is staged. CONNECT and SUBSCRIBE
+//! take several steps. Such a packet stays in the input, and is handled again after each wait, so later
+//! packets always see its effect.
 //!
 //! A function that returns [`Halted`] has paused or closed the connection, so its caller has to stop handling
 //! the packet.
@@ -140,8 +141,8 @@ impl MqttState {
         self.counters = Some(counters);
     }
 
-    /// When [`Mqtt::advance`] has something to do, apart from the events in its mailboxes. `has_displaced` says whether
-    /// [`Broker::poll_displaced`] has a result.
+    /// When [`Mqtt::advance`] has something to do, apart from the events in its mailboxes. `has_displaced`
+    /// says whether [`Broker::poll_displaced`] has a result.
     pub(crate) fn wake(&self, has_displaced: bool, turn: &Turn) -> Wake {
         Wake::earliest([
             self.store.wake(turn),
@@ -341,7 +342,8 @@ impl Mqtt<'_> {
         }
     }
 
-    /// Clients of MQTT follow no redirect, so they are closed at the time at which a native client would leave.
+    /// Clients of MQTT follow no redirect, so they are closed at the time at which a native client would
+    /// leave.
     fn handle_redirect(&mut self, id: ConnectionId, now: Time) {
         let Some(departure) = self.broker.outgoing(id, now).take_departure() else { return };
         let must_leave = matches!(departure.reason, GoAwayReason::Isolated | GoAwayReason::Drain);

@@ -6,8 +6,8 @@
 //! | `input` | decodes frames, and passes them to the broker |
 //! | `output` | encodes answers and deliveries for a writable socket, and reports what it has accepted |
 //!
-//! The sequence numbers of a client's frames are the numbers of its requests, and those of the node's frames are the numbers of its
-//! deliveries.
+//! The sequence numbers of a client's frames are the numbers of its requests, and those of the node's frames
+//! are the numbers of its deliveries.
 
 mod input;
 mod output;
@@ -29,7 +29,8 @@ use std::collections::BTreeMap;
 use std::ops::Index;
 use std::time::Duration;
 
-/// Time to send the last answers after the deadline for publishes, if the client has closed its sending direction.
+/// Time to send the last answers after the deadline for publishes, if the client has closed its sending
+/// direction.
 const LAST_ANSWER_MAX: Duration = Duration::from_secs(1);
 
 /// The state that [`Native`] works on. Indexing by the slot of a client gives its session.
@@ -125,7 +126,8 @@ impl SocketProtocol for Native<'_> {
     }
 
     fn handle_end_of_input(&mut self, id: ConnectionId, now: Time) {
-        // A client that has shut down its sending direction gets no more heartbeats. Its timer is used as the deadline for the answers to its publishes instead.
+        // A client that has shut down its sending direction gets no more heartbeats. Its timer is used as the
+        // deadline for the answers to its publishes instead.
         let deadline = now + self.broker.turn().config.publish_deadline;
         let (session, client) = self.session(id);
         if client.accepts_input() {
@@ -142,7 +144,8 @@ impl SocketProtocol for Native<'_> {
         self.broker.expire_requests(id, now);
         let (session, client) = self.session(id);
         let phase = client.phase();
-        // The last answer may have come just now, and the socket may have taken only a part of it. So the deadline for answers is extended, but only once.
+        // The last answer may have come just now, and the socket may have taken only a part of it. So the
+        // deadline for answers is extended, but only once.
         let is_extended = session.heartbeat_at > session.received_at + client.config().publish_deadline;
         if phase == Phase::Ending && now >= session.heartbeat_at && !is_extended {
             session.heartbeat_at = now + LAST_ANSWER_MAX;

@@ -81,8 +81,8 @@ use tracing::debug;
 /// How long a count of zero is reused, see [`PartitionsState::losing_replicas`].
 const LOSING_COUNT_INTERVAL: Duration = Duration::from_millis(500);
 
-/// For polling commits before the lease was read in this turn. A replica then applies what it already knows to be
-/// committed, but a leader decides no new commit.
+/// For polling commits before the lease was read in this turn. A replica then applies what it already knows
+/// to be committed, but a leader decides no new commit.
 pub(crate) const WITHOUT_LEASE: bool = false;
 
 /// Whether new routes have changed where this node reads the messages of a partition.
@@ -104,8 +104,8 @@ pub(crate) struct PartitionsState {
     intake: intake::Intake,
     /// Bytes of the publishes in partitions, which have no result yet.
     publish_bytes: usize,
-    /// Partitions with entries that are not committed, or publishes that are not acknowledged. Also those whose
-    /// input or timer has to be looked at.
+    /// Partitions with entries that are not committed, or publishes that are not acknowledged. Also those
+    /// whose input or timer has to be looked at.
     commit_queue: VecDeque<PartitionId>,
     /// Topic logs that will get a message with the commits of this turn, and were not prefetched yet.
     expected: Vec<LogSlot>,
@@ -174,11 +174,12 @@ impl PartitionsState {
             partition.replication.connected(*peer);
         }
         self.table.insert(id, partition);
-        // A partition that the store has is left to `Shard::set_routes`, which calls `update` and then applies
-        // the restored state. Polling it here would throw that state away.
+        // A partition that the store has is left to `Shard::set_routes`, which calls `update` and then
+        // applies the restored state. Polling it here would throw that state away.
         if !self.storage.restored.contains_key(&id) {
             self.update(id, turn, now);
-            // A leader begins its generation with a reset. There are no messages yet, so nothing has to be applied.
+            // A leader begins its generation with a reset. There are no messages yet, so nothing has to be
+            // applied.
             while self.partition_mut(id).replication.poll_commit(WITHOUT_LEASE, now).is_some() {}
         }
     }
@@ -229,18 +230,21 @@ impl PartitionsState {
         );
     }
 
-    /// An offset up to which all messages of a partition are older than this time, in milliseconds since 1970.
+    /// An offset up to which all messages of a partition are older than this time, in milliseconds
+    /// since 1970.
     pub(crate) fn offset_before(&self, id: PartitionId, time_ms: u64) -> Offset {
         self.table.get(id).map_or(Offset(0), |partition| partition.times.before(time_ms))
     }
 
-    /// Forgets the hand-overs that new routes have decided, so that others can begin. Called after all partitions were updated.
+    /// Forgets the hand-overs that new routes have decided, so that others can begin. Called after all
+    /// partitions were updated.
     pub(crate) fn forget_decided_hand_overs(&mut self) {
         let is_undecided = |partition: &Partition| partition.replication.is_handing_over();
         self.handing_over.retain(|id| self.table.get(*id).is_some_and(is_undecided));
     }
 
-    /// Removes the partitions of classes that do not exist any more, also from the disk. They must have no publishes.
+    /// Removes the partitions of classes that do not exist any more, also from the disk. They must have no
+    /// publishes.
     pub(crate) fn remove_unknown(&mut self, turn: &Turn) {
         let classes = &turn.config.classes;
         for (id, partition) in self.table.iter().filter(|(id, _)| !classes.contains(*id)) {
@@ -308,7 +312,8 @@ impl PartitionsState {
         logs.open_home(name, turn.setup.id, self.end_of_logs(name.partition, turn))
     }
 
-    /// No message of the partition after this position was ever delivered. Only a leader with a lease knows that.
+    /// No message of the partition after this position was ever delivered. Only a leader with a lease knows
+    /// that.
     pub(crate) fn newest(&self, id: PartitionId, turn: &Turn) -> Option<Position> {
         let partition = self.table.get(id)?;
         if !turn.has_lease || !partition.replication.is_ready() {
@@ -319,7 +324,8 @@ impl PartitionsState {
         Some(Position { generation: partition.generation(), offset: partition.replication.end() })
     }
 
-    /// As [`PartitionsState::newest`], without the trims after the last message. A reader that has got here lacks nothing.
+    /// As [`PartitionsState::newest`], without the trims after the last message. A reader that has got here
+    /// lacks nothing.
     pub(crate) fn newest_message(&self, id: PartitionId, turn: &Turn) -> Option<Position> {
         self.newest(id, turn).map(|end| self.without_trims(id, end))
     }
@@ -334,13 +340,15 @@ impl PartitionsState {
         }
     }
 
-    /// Whether subscriptions to a topic log have to wait, because its replica may not have applied all acknowledged messages yet (D20).
+    /// Whether subscriptions to a topic log have to wait, because its replica may not have applied all
+    /// acknowledged messages yet (D20).
     pub(crate) fn awaits_restored_tail(&self, log: &TopicLog) -> bool {
         log.source == Source::Replica
             && self.table.get(log.partition).is_some_and(|partition| partition.restored_tail.is_some())
     }
 
-    /// Ends the wait for the restored tail of a partition if it is over. Returns true if subscriptions can start now.
+    /// Ends the wait for the restored tail of a partition if it is over. Returns true if subscriptions can
+    /// start now.
     pub(crate) fn end_wait_for_tail(&mut self, id: PartitionId, now: Time) -> bool {
         let partition = self.partition_mut(id);
         let Some(tail) =
@@ -373,7 +381,8 @@ impl PartitionsState {
         }
     }
 
-    /// Topic logs that will get a message with the commits of this turn. The caller prefetches and removes them.
+    /// Topic logs that will get a message with the commits of this turn. The caller prefetches and removes
+    /// them.
     pub(crate) const fn expected(&mut self) -> &mut Vec<LogSlot> {
         &mut self.expected
     }
@@ -391,7 +400,8 @@ impl PartitionsState {
         self.table.iter().map(|(id, _)| id).collect()
     }
 
-    /// The partitions that new routes concern: those with a record whose home is this shard, the open ones, and the `restored` ones.
+    /// The partitions that new routes concern: those with a record whose home is this shard, the open ones,
+    /// and the `restored` ones.
     pub(crate) fn ids_to_update(&self, restored: &[PartitionId], turn: &Turn) -> BTreeSet<PartitionId> {
         let own = turn.routes().ids().filter(|id| id.home(turn.setup.shards) == turn.setup.id);
         own.chain(self.ids()).chain(restored.iter().copied()).collect()
@@ -401,7 +411,8 @@ impl PartitionsState {
         self.table.iter().map(|(id, partition)| (id, &partition.replication))
     }
 
-    /// Producers and sequence numbers of the messages that were committed after an offset, with their offsets.
+    /// Producers and sequence numbers of the messages that were committed after an offset, with their
+    /// offsets.
     pub(crate) fn committed_after(&self, id: PartitionId, after: Offset) -> Vec<(ProducerId, u64, Offset)> {
         let Some(partition) = self.table.get(id) else { return Vec::new() };
         // The clock only dates idempotency keys, and the result has no times.
@@ -412,15 +423,17 @@ impl PartitionsState {
         numbers.into_iter().map(|stored| (stored.producer, stored.number, stored.offset)).collect()
     }
 
-    /// Whether the topic logs of a partition have still to learn that it keeps its messages in a new generation.
+    /// Whether the topic logs of a partition have still to learn that it keeps its messages in a new
+    /// generation.
     pub(crate) fn has_unpolled_relabel(&self, id: PartitionId) -> bool {
         self.table.get(id).is_some_and(|partition| partition.replication.has_unpolled_relabel())
     }
 
     /// The number of replicas that cannot catch up with the partitions that this shard leads.
     ///
-    /// Counting them visits every partition, which would be the largest cost of a short turn. So while there are none, the result may
-    /// be up to [`LOSING_COUNT_INTERVAL`] old. A replica falls behind only under load, which brings further turns.
+    /// Counting them visits every partition, which would be the largest cost of a short turn. So while there
+    /// are none, the result may be up to [`LOSING_COUNT_INTERVAL`] old. A replica falls behind only under
+    /// load, which brings further turns.
     pub(crate) fn losing_replicas(&mut self, now: Time) -> usize {
         if now < self.next_losing_count {
             return 0;
@@ -441,12 +454,14 @@ impl PartitionsState {
         self.storage.chunks.bytes()
     }
 
-    /// The size of the chunks that were sent to other nodes, and are not synced there yet. Only the buffers of a link still hold any.
+    /// The size of the chunks that were sent to other nodes, and are not synced there yet. Only the buffers
+    /// of a link still hold any.
     pub(crate) fn sent_chunk_bytes(&self) -> usize {
         self.replicas().map(|(_, replication)| replication.snapshot_bytes()).sum()
     }
 
-    /// The size of the messages from other nodes that wait for the disk or for their commit. One that waits for both counts twice.
+    /// The size of the messages from other nodes that wait for the disk or for their commit. One that waits
+    /// for both counts twice.
     pub(crate) fn unsynced_bytes(&self) -> usize {
         let followers = self.replicas().filter(|(_, replication)| replication.leader_epoch().is_none());
         self.storage.received_bytes()
@@ -458,7 +473,8 @@ impl PartitionsState {
     }
 
     pub(crate) fn refresh_stats(&mut self, turn: &mut Turn) {
-        // Keys are otherwise only evicted by publishes, so their budget would look full long after the last one.
+        // Keys are otherwise only evicted by publishes, so their budget would look full long after the last
+        // one.
         self.dedup.keys.evict(turn.now);
         turn.stats.refresh([
             (Stat::ReplicasFallingBehind, self.losing_replicas(turn.now) as u64),
@@ -471,7 +487,8 @@ impl PartitionsState {
     /// Whether requests wait for the record of a partition, or for its leader.
     pub(crate) fn awaits_peers(&self, logs: &Logs) -> bool {
         let waits = |(id, partition): (PartitionId, &Partition)| {
-            // Generations begin at 1, and a partition without a record matters only if a topic log waits for it.
+            // Generations begin at 1, and a partition without a record matters only if a topic log waits for
+            // it.
             let has_no_record =
                 partition.generation() == Generation(0) && logs.stored_logs(id).next().is_some();
             let awaits_tail = partition.restored_tail.is_some() && partition.timer.is_some();

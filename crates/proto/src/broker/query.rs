@@ -1,8 +1,9 @@
 //! [`Queries`]: answers the runtime thread's queries about the clients and messages of a shard, for `multibeam why`,
 //! `multibeam connections`, `multibeam top`, the console, presence lists, the metrics, and readiness.
 //!
-//! It only reads the other owners, except that it starts the readiness probe. A result may take many turns, so it has no reply slot,
-//! and waits until the ring has a free one. The runtime gives up on a query after a while.
+//! It only reads the other owners, except that it starts the readiness probe. A result may take many turns,
+//! so it has no reply slot, and waits until the ring has a free one. The runtime gives up on a query after a
+//! while.
 
 mod connections;
 mod message;
@@ -40,7 +41,8 @@ pub const LISTED_MAX: usize = 1000;
 /// Topics that begin with this are used by the nodes themselves, and are not listed.
 const INTERNAL_PREFIX: &str = "$.";
 
-/// Unanswered queries. The runtime has fewer open, so it has given up on the oldest one, which is dropped beyond this limit.
+/// Unanswered queries. The runtime has fewer open, so it has given up on the oldest one, which is dropped
+/// beyond this limit.
 const QUERIES_MAX: usize = 32;
 
 /// The state that [`Queries`] works on.

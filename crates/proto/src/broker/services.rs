@@ -1,9 +1,9 @@
 //! [`Services`]: the features that a shard builds on ordinary topics: consumer groups, presence, connection events, the readiness probe,
 //! the census of what is owed, and the move of last values to other classes.
 //!
-//! They reach other nodes by publishing and subscribing through the internal client. So they get the order, replication and failover
-//! of partitions, and need no messages of their own between nodes. A protocol can build such a service too, as MQTT does for its
-//! sessions: it gets a [`ServiceContext`].
+//! They reach other nodes by publishing and subscribing through the internal client. So they get the order,
+//! replication and failover of partitions, and need no messages of their own between nodes. A protocol can
+//! build such a service too, as MQTT does for its sessions: it gets a [`ServiceContext`].
 
 pub(crate) mod census;
 mod connection_events;

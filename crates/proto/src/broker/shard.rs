@@ -1,6 +1,6 @@
 //! [`Shard`]: the state machine of one thread of the data plane. It holds the owners, puts the steps of a turn in order, and passes each
-//! input to the owner that it is for. An *owner* is a module that holds one part of the state, such as the partitions
-//! or the clients. A *turn* is one iteration of the event loop.
+//! input to the owner that it is for. An *owner* is a module that holds one part of the state, such as the
+//! partitions or the clients. A *turn* is one iteration of the event loop.
 //!
 //! | module | what it dispatches |
 //! | --- | --- |
@@ -11,16 +11,19 @@
 //!
 //! # Contract
 //!
-//! In each turn, the event loop calls [`Shard::turn_started`], [`Shard::set_quota`] and [`Shard::advance_sweeps`], reports events
-//! ([`Shard::opened`], [`Shard::received`], [`Shard::peer_ended`], [`Shard::timeout`], [`Shard::closed`], [`Shard::command`]), and ends the
-//! input with [`Shard::commit_publishes`]. It then drains the results: [`Shard::poll_touched`] returns the connections whose output, deadline or
-//! stall may have changed, and [`Shard::poll_command`] the commands for other threads. Finally, [`Shard::wake`] says
-//! when the next turn has to run.
+//! In each turn, the event loop calls [`Shard::turn_started`], [`Shard::set_quota`] and
+//! [`Shard::advance_sweeps`], reports events ([`Shard::opened`], [`Shard::received`], [`Shard::peer_ended`],
+//! [`Shard::timeout`], [`Shard::closed`], [`Shard::command`]), and ends the input with
+//! [`Shard::commit_publishes`]. It then drains the results: [`Shard::poll_touched`] returns the connections
+//! whose output, deadline or stall may have changed, and [`Shard::poll_command`] the commands for other
+//! threads. Finally, [`Shard::wake`] says when the next turn has to run.
 //!
-//! [`Shard::stage`] encodes output when a socket is writable, and [`Shard::commit`] applies what the socket has accepted. Topic logs only
-//! get messages from commands and from [`Shard::commit_publishes`], and neither may be called between a staging and its commit.
+//! [`Shard::stage`] encodes output when a socket is writable, and [`Shard::commit`] applies what the socket
+//! has accepted. Topic logs only get messages from commands and from [`Shard::commit_publishes`], and neither
+//! may be called between a staging and its commit.
 //!
-//! A connection that closes with a code exists until [`Shard::closed`] is called. The event loop discards its further input.
+//! A connection that closes with a code exists until [`Shard::closed`] is called. The event loop discards its
+//! further input.
 
 mod commands;
 mod connections;
@@ -84,13 +87,15 @@ pub struct Shard {
 /// Bytes of a shard that depend on what its clients do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Memory {
-    /// For users, stored topics and messages, last values and deduplication. It includes the kernel's memory for connections.
+    /// For users, stored topics and messages, last values and deduplication. It includes the kernel's memory
+    /// for connections.
     pub charged: usize,
-    /// Messages on their way, which have limits of their own and are not part of `charged`: publishes without a result, and pages and
-    /// snapshot chunks that are not sent yet.
+    /// Messages on their way, which have limits of their own and are not part of `charged`: publishes without
+    /// a result, and pages and snapshot chunks that are not sent yet.
     pub in_transit: usize,
-    /// Messages from other nodes that wait for the disk or for their commit, see [`ShardConfig::unsynced_bytes_max`]. It also
-    /// counts the snapshot chunks that other nodes have still to sync.
+    /// Messages from other nodes that wait for the disk or for their commit, see
+    /// [`ShardConfig::unsynced_bytes_max`]. It also counts the snapshot chunks that other nodes have still to
+    /// sync.
     pub unsynced: usize,
     /// The sum of the budgets that bound `charged`.
     pub budget: usize,
@@ -166,11 +171,11 @@ impl Shard {
         self.clients().begin_turn(now);
     }
 
-    /// Continues the work that concerns many clients, such as a revocation or a redirect. Called after [`Shard::set_quota`], because ending
-    /// subscriptions sends commands.
+    /// Continues the work that concerns many clients, such as a revocation or a redirect. Called after
+    /// [`Shard::set_quota`], because ending subscriptions sends commands.
     ///
-    /// `output_capacity` is the number of connections to which this work, and broadcasts, may give output in this turn. It keeps the
-    /// queues of the event loop short.
+    /// `output_capacity` is the number of connections to which this work, and broadcasts, may give output in
+    /// this turn. It keeps the queues of the event loop short.
     pub fn advance_sweeps(&mut self, output_capacity: usize) {
         self.turn.output_capacity = output_capacity;
         self.broker().check_revocations();
@@ -179,8 +184,8 @@ impl Shard {
         self.broker().notify_clients();
     }
 
-    /// Until this time, the revocations in the routes count as complete. Before the first call and from that time on, the shard accepts
-    /// no token (P13).
+    /// Until this time, the revocations in the routes count as complete. Before the first call and from that
+    /// time on, the shard accepts no token (P13).
     pub const fn set_metadata_current_until(&mut self, until: Time) {
         self.clients.set_metadata_current_until(until);
     }
@@ -195,8 +200,9 @@ impl Shard {
         self.logs.expire(now);
     }
 
-    /// Commits what can be committed, and does all that depends on it. Called once per turn, after all input was handled. `has_lease`
-    /// must come from a clock that was read since then. What exceeds the work of a turn waits for the next one.
+    /// Commits what can be committed, and does all that depends on it. Called once per turn, after all input
+    /// was handled. `has_lease` must come from a clock that was read since then. What exceeds the work of a
+    /// turn waits for the next one.
     pub fn commit_publishes(&mut self, has_lease: bool, now: Time) {
         self.turn.now = now;
         // No more publishes will join the last group of prefetches, so it is taken however small it is.
@@ -207,7 +213,8 @@ impl Shard {
         if has_lease != had_lease {
             debug!(shard = self.turn.setup.id.0, has_lease, "the lease for commits has changed");
         }
-        // The messages of other nodes that the last turn has left come before new work, unless commits are left too.
+        // The messages of other nodes that the last turn has left come before new work, unless commits are
+        // left too.
         if self.inbox.is_cut() && !self.unfinished.commits {
             self.handle_peer_input(now);
         }
@@ -227,8 +234,8 @@ impl Shard {
         }
     }
 
-    /// Runs the owners that work without input from a socket, and then the intake. This comes before the commits,
-    /// so that what they publish can be committed in the same turn.
+    /// Runs the owners that work without input from a socket, and then the intake. This comes before the
+    /// commits, so that what they publish can be committed in the same turn.
     fn advance_publishers(&mut self, now: Time) {
         self.internal().receive(now);
         self.services().advance(now);
@@ -256,7 +263,8 @@ impl Shard {
         }
     }
 
-    /// Appends, commits and acknowledges in all queued partitions. One that reaches the limit of work stays first in the queue.
+    /// Appends, commits and acknowledges in all queued partitions. One that reaches the limit of work stays
+    /// first in the queue.
     fn commit_queued(&mut self, has_lease: bool, now: Time) -> Step {
         let mut step = Step::Finished;
         // A leader that waits for its replicas is queued again, so the queue may never become empty.
@@ -281,7 +289,8 @@ impl Shard {
         step
     }
 
-    /// Appends the waiting publishes of a partition if this node leads it, and refuses those that have waited too long for a leader.
+    /// Appends the waiting publishes of a partition if this node leads it, and refuses those that have waited
+    /// too long for a leader.
     fn append_waiting(&mut self, partition: PartitionId, has_lease: bool, now: Time) -> Step {
         // A new generation or a snapshot changes the sequence numbers that the publishes are compared with.
         while self.partitions().has_unapplied_changes(partition) {
@@ -293,7 +302,8 @@ impl Shard {
         loop {
             match self.partitions().advance(partition, now) {
                 Advance::Idle => return Step::Finished,
-                // It is committed at once if possible, while the message and its topic log are in the processor's cache.
+                // It is committed at once if possible, while the message and its topic log are in the
+                // processor's cache.
                 Advance::Appended => _ = self.commit_next(partition, has_lease),
                 Advance::Refused(Some(reply)) => self.clients().handle_reply(reply),
                 Advance::Refused(None) => {}
@@ -306,7 +316,8 @@ impl Shard {
                     }
                 }
             }
-            // An append can be expensive without a commit too, because a conditional publish searches the tail.
+            // An append can be expensive without a commit too, because a conditional publish searches the
+            // tail.
             if self.turn.is_work_done() {
                 return Step::Unfinished;
             }
@@ -333,7 +344,8 @@ impl Shard {
         let Some(committed) = self.partitions().poll_commit(partition, has_lease) else { return false };
         match committed {
             Committed::Entry(offset, entry) => {
-                // Only a message from a snapshot names its predecessor. This one follows the head of its topic.
+                // Only a message from a snapshot names its predecessor. This one follows the head of its
+                // topic.
                 let prev = None;
                 self.subscriptions().add_committed(partition, offset, prev, &entry);
                 self.outbox.entries().release(entry);
@@ -427,8 +439,8 @@ impl Shard {
         !self.turn.has_lease && self.partitions.has_uncommitted()
     }
 
-    /// Whether requests wait for other nodes: for the record of a partition, for its leader, or for the owner of a session.
-    /// The back end that checks logins counts as such a node. For tests.
+    /// Whether requests wait for other nodes: for the record of a partition, for its leader, or for the owner
+    /// of a session. The back end that checks logins counts as such a node. For tests.
     #[must_use]
     pub fn awaits_peers(&self) -> bool {
         self.partitions.awaits_peers(&self.logs)
@@ -437,12 +449,14 @@ impl Shard {
             || self.clients.has_waiting_logins()
     }
 
-    /// Statistics, shared with the event loop. Those of the topic logs are updated by [`Shard::refresh_stats`].
+    /// Statistics, shared with the event loop. Those of the topic logs are updated by
+    /// [`Shard::refresh_stats`].
     pub fn stats(&mut self) -> &mut Stats {
         &mut self.turn.stats
     }
 
-    /// Updates the statistics of the topic logs. Doing so for each message would cost as much as finding its topic.
+    /// Updates the statistics of the topic logs. Doing so for each message would cost as much as finding its
+    /// topic.
     pub fn refresh_stats(&mut self) -> &mut Stats {
         self.clients.refresh_stats(&mut self.turn);
         self.partitions.refresh_stats(&mut self.turn);
@@ -472,13 +486,15 @@ impl Shard {
         self.partitions.replicas()
     }
 
-    /// Producers and sequence numbers of the messages of a replica that were committed after `after`, with their offsets. For checks.
+    /// Producers and sequence numbers of the messages of a replica that were committed after `after`, with
+    /// their offsets. For checks.
     #[must_use]
     pub fn committed_after(&self, partition: PartitionId, after: Offset) -> Vec<(ProducerId, u64, Offset)> {
         self.partitions.committed_after(partition, after)
     }
 
-    /// The topics of the last values of a partition, each with whether the value has a time to live. For checks.
+    /// The topics of the last values of a partition, each with whether the value has a time to live. For
+    /// checks.
     pub fn values(&self, partition: PartitionId) -> impl Iterator<Item = (&str, bool)> {
         let values = self.logs.values.in_partition(partition, "");
         values.map(|value| (value.topic(), value.expires_at().is_some()))
@@ -534,8 +550,8 @@ impl Shard {
         self.logs.len()
     }
 
-    /// Frees memory after the last socket was closed. Owners only shrink their containers and drop caches for this. They never drop
-    /// an entry, because the internal client and the clients of the HTTP API go on.
+    /// Frees memory after the last socket was closed. Owners only shrink their containers and drop caches for
+    /// this. They never drop an entry, because the internal client and the clients of the HTTP API go on.
     pub fn release_memory(&mut self) {
         debug_assert!(self.turn.stats.load(Stat::Connections) <= self.api.clients() as u64);
         self.outbox.release_memory();
@@ -550,8 +566,8 @@ impl Shard {
         }
     }
 
-    /// Checks the invariants of all owners, which takes time in proportion to the size of the shard. With debug assertions,
-    /// [`Shard::commit_publishes`] calls it from time to time.
+    /// Checks the invariants of all owners, which takes time in proportion to the size of the shard. With
+    /// debug assertions, [`Shard::commit_publishes`] calls it from time to time.
     ///
     /// # Panics
     /// If an invariant is violated.
@@ -576,7 +592,8 @@ impl Shard {
         self.queries.invariants();
     }
 
-    // Each of the following methods lends an owner its state, together with that of the owners which it may use.
+    // Each of the following methods lends an owner its state, together with that of the owners which it may
+    // use.
 
     #[inline]
     fn partitions(&mut self) -> Partitions<'_> {

@@ -13,8 +13,9 @@
 //! | `encoded` | recent messages as events, which the streams of a shard share |
 //! | `output` | writes events while the socket is writable |
 //!
-//! A stream always has a transport, so its output counts as sent once it is staged. Its client acknowledges nothing. Comments keep data
-//! in flight, so TCP notices a dead peer, and a stream is closed if its socket has no room for a comment in time.
+//! A stream always has a transport, so its output counts as sent once it is staged. Its client acknowledges
+//! nothing. Comments keep data in flight, so TCP notices a dead peer, and a stream is closed if its socket
+//! has no room for a comment in time.
 
 mod encoded;
 mod id;
@@ -42,7 +43,8 @@ use std::ops::Index;
 use std::time::Duration;
 use tracing::debug;
 
-/// Time for the subscriptions of a stream to start. It includes a failover of a partition, which takes up to 4 s.
+/// Time for the subscriptions of a stream to start. It includes a failover of a partition, which takes up to
+/// 4 s.
 const START_MAX: Duration = Duration::from_secs(8);
 
 /// What the transport has concluded from the origin and the host of a request.
@@ -65,7 +67,8 @@ pub(crate) struct SseState {
 #[derive(Debug)]
 pub(crate) struct Stream {
     step: Step,
-    /// The client speaks HTTP/1.1. With chunks it can tell a broken connection from the end, and libraries pass each on at once.
+    /// The client speaks HTTP/1.1. With chunks it can tell a broken connection from the end, and libraries
+    /// pass each on at once.
     is_chunked: bool,
     /// Its ids have a tag for each topic.
     is_tagged: bool,
@@ -74,7 +77,8 @@ pub(crate) struct Stream {
     is_heartbeat_owed: bool,
     /// A cursor has moved without an event since the last id.
     is_id_owed: bool,
-    /// When the next heartbeat is due, or was due if it is owed. Before [`Step::Streaming`], when the present step began.
+    /// When the next heartbeat is due, or was due if it is owed. Before [`Step::Streaming`], when the present
+    /// step began.
     timer: Time,
     rare: Option<Box<Rare>>,
 }
@@ -240,7 +244,8 @@ impl Sse<'_> {
         (&mut self.state.streams[id.slot], self.broker.client(id))
     }
 
-    /// Parses a request, connects its client, and subscribes to its topics. It runs again from the start if the client has to wait for admission.
+    /// Parses a request, connects its client, and subscribes to its topics. It runs again from the start if
+    /// the client has to wait for admission.
     fn handle_request(
         &mut self,
         id: ConnectionId,
@@ -313,7 +318,8 @@ impl Sse<'_> {
         stream.step = Step::Starting { unanswered: count };
         stream.timer = now;
         stream.topics = count;
-        // The topics of a token can differ at the next request, so their ids have tags even if there is only one.
+        // The topics of a token can differ at the next request, so their ids have tags even if there is only
+        // one.
         stream.is_tagged = parameters.topics.len() != 1;
         let is_tagged = stream.is_tagged;
         for (number, topic) in (0..).zip(&topics) {
@@ -336,7 +342,8 @@ impl Sse<'_> {
                         self.broker.turn().is_unknown_yet(partition.0, *position)
                     }) =>
                 {
-                    // The ids of this stream would lack those partitions, so that the client would later get their messages again.
+                    // The ids of this stream would lack those partitions, so that the client would later get
+                    // their messages again.
                     let error = "this node does not have the latest topic classes yet; retry";
                     return Err(StreamError::refused(ErrorCode::Offline, error));
                 }
@@ -359,7 +366,8 @@ impl Sse<'_> {
         Ok(())
     }
 
-    /// Closes a stream, whose last output is this problem. A stream that is closing already keeps its first reason.
+    /// Closes a stream, whose last output is this problem. A stream that is closing already keeps its first
+    /// reason.
     fn end(&mut self, id: ConnectionId, problem: StreamError) {
         let (stream, client) = self.stream(id);
         if client.close_code().is_none() {

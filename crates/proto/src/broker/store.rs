@@ -1,14 +1,15 @@
 //! The contents of the message store: what a replica on disk consists of, how it changes, and how it is read.
 //!
-//! This module makes the decisions, and `crates/store` has the files and the locks. It runs on the threads of the store, not on a shard.
+//! This module makes the decisions, and `crates/store` has the files and the locks. It runs on the threads of
+//! the store, not on a shard.
 //!
 //! ```text
 //!  Change ──► StoredLog ── flush ──► blocks:    the messages, by offset. A damaged one is repaired from another replica.
 //!              heads                 summaries: tail, heads, sequence numbers and last values. Each is stored twice.
 //! ```
 //!
-//! There is no index of messages by topic. Each record names the one before it in its topic, and the *head* of each topic names the last
-//! one. The heads are in memory until they fill their budget.
+//! There is no index of messages by topic. Each record names the one before it in its topic, and the *head*
+//! of each topic names the last one. The heads are in memory until they fill their budget.
 //!
 //! A range of offsets always excludes its first bound (`after` or `from`) and includes its second one (`to`).
 //!

@@ -1,6 +1,9 @@
 //! [`Subscriptions`]: starts and ends the cursors of clients in topic logs, and decides what each of them gets next.
 //!
-//! A subscription has one *cursor* in each partition that it reads. The cursor is stored in the row of its client, and is listed as a subscriber in the topic log. It is *waiting* until its start position is known, and *pending* while it is in its client's queue of cursors that may have something to deliver. To *wake* a subscriber is to make its cursor pending.
+//! A subscription has one *cursor* in each partition that it reads. The cursor is stored in the row of its
+//! client, and is listed as a subscriber in the topic log. It is *waiting* until its start position is known,
+//! and *pending* while it is in its client's queue of cursors that may have something to deliver. To *wake* a
+//! subscriber is to make its cursor pending.
 //!
 //! | module | what it does |
 //! | --- | --- |
@@ -68,8 +71,8 @@ use tracing::debug;
 /// The charge for an entry among the subscribers of a topic log, whose list is at least a quarter full.
 const SUBSCRIBER_BYTES: usize = 4 * size_of::<SubscriberRef>();
 
-/// The charge for a topic log with subscribers on this shard, and for the log that it follows on its home shard. The user of the first
-/// subscriber pays it, and passes it on when that one leaves.
+/// The charge for a topic log with subscribers on this shard, and for the log that it follows on its home
+/// shard. The user of the first subscriber pays it, and passes it on when that one leaves.
 fn shared_bytes(text: &str, is_filter: bool, partition: PartitionId, turn: &Turn) -> usize {
     log_bytes(text, is_filter, usize::from(partition.home(turn.setup.shards) != turn.setup.id))
 }
@@ -81,11 +84,13 @@ pub(crate) struct SubscriptionsState {
     waiting: BTreeMap<(LogSlot, SubscriberRef), Option<start::RequestedReplay>>,
     /// Topic logs with many waiting subscriptions that may be able to start, each with the next one to try.
     starting: BTreeMap<LogSlot, SubscriberRef>,
-    /// Subscriptions that resume past the end of a partition. They are refused after the commits of the turn, if that is still so.
+    /// Subscriptions that resume past the end of a partition. They are refused after the commits of the turn,
+    /// if that is still so.
     seemingly_ahead: Vec<(ConnectionId, SubscriptionId)>,
     /// Set while the commits of the turn are known, so that such a subscription is refused at once.
     is_end_final: bool,
-    /// A topic log whose subscribers were not woken for its last messages. Consecutive messages wake them only once.
+    /// A topic log whose subscribers were not woken for its last messages. Consecutive messages wake them
+    /// only once.
     unwoken: Option<(LogSlot, UserId)>,
     /// Buffer for the filters that match a message.
     matching: Vec<LogSlot>,
@@ -107,7 +112,8 @@ pub(crate) struct SubscriptionsState {
 
 /// Learns how subscriptions begin and end. This is how presence and groups hear of it.
 pub(crate) trait Observer {
-    /// A subscription is in a topic log, or is about to leave it. Returns the bytes to release and to charge for its client.
+    /// A subscription is in a topic log, or is about to leave it. Returns the bytes to release and to charge
+    /// for its client.
     fn handle_presence(
         &mut self,
         turn: &mut Turn,
@@ -118,8 +124,8 @@ pub(crate) trait Observer {
         is_subscribed: bool,
     ) -> (usize, usize);
 
-    /// A lane that its group has not read before starts, and its partition ends at `head`. Returns where the partition ended when the
-    /// first such lane started.
+    /// A lane that its group has not read before starts, and its partition ends at `head`. Returns where the
+    /// partition ended when the first such lane started.
     fn handle_new_lane(
         &mut self,
         client: ClientSlot,
@@ -232,7 +238,8 @@ impl SubscriptionsState {
                     sub.id
                 );
                 if let SubState::Active { next_index, .. } = sub.state {
-                    // The index alone does not tell, because a copy can get messages that are before the cursor.
+                    // The index alone does not tell, because a copy can get messages that are before the
+                    // cursor.
                     let has_all = next_index >= log.next_index() || sub.cursor >= log.last();
                     // A cursor with unread messages that nothing is going to wake would wait for ever.
                     let catches_up = sub.reads_pages() || self.exhausted.contains(&subscriber);
@@ -286,14 +293,16 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Ends all subscriptions of an open client, and queues it to be closed with `code`. The queue spreads the reconnects of many clients over time.
+    /// Ends all subscriptions of an open client, and queues it to be closed with `code`. The queue spreads
+    /// the reconnects of many clients over time.
     #[must_use]
     pub(crate) fn dismiss(&mut self, id: ConnectionId, code: CloseCode) -> Dismissal {
         let client = &self.clients[id.slot];
         if client.dismissal().is_some() {
             return Dismissal::Queued;
         }
-        // A client that waits for an answer, or for the partitions of a group, would never get them once its subscriptions have ended.
+        // A client that waits for an answer, or for the partitions of a group, would never get them once its
+        // subscriptions have ended.
         let awaits_answer = client.is_in_group
             || client.requests.has_answers()
             || client.cursors.iter().any(|(_, sub)| sub.is_waiting());
@@ -338,7 +347,8 @@ impl Subscriptions<'_> {
         // The last entry of the table is never free, so this visits each cursor once.
         while let Some(last) = self.clients[id.slot].cursors.end().checked_sub(1) {
             let client = &mut self.clients[id.slot];
-            // A waiting subscription will get no answer now, and its open request would hold up all later ones.
+            // A waiting subscription will get no answer now, and its open request would hold up all later
+            // ones.
             if let Some(request) = client.cursors[last].request() {
                 client.requests.finish(request);
             }
@@ -368,7 +378,8 @@ impl Subscriptions<'_> {
         self.clients.touch(id.slot);
     }
 
-    /// Tells presence again about the subscriptions of a client, whose token or whose settings may have changed.
+    /// Tells presence again about the subscriptions of a client, whose token or whose settings may have
+    /// changed.
     pub(crate) fn refresh_presence(&mut self, id: ConnectionId) {
         for index in 0..self.clients[id.slot].cursors.end() {
             let client = &self.clients[id.slot];
@@ -381,7 +392,8 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Takes a client out of the group of one subscription, or out of all its groups if `subscription` is `None`.
+    /// Takes a client out of the group of one subscription, or out of all its groups if `subscription` is
+    /// `None`.
     fn end_membership(&mut self, id: ConnectionId, subscription: Option<SubscriptionId>) {
         let client = &mut self.clients[id.slot];
         if client.is_in_group {
@@ -393,7 +405,8 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Removes a cursor from its client and from its topic log, and releases what was charged for it. The topic log may be removed too.
+    /// Removes a cursor from its client and from its topic log, and releases what was charged for it. The
+    /// topic log may be removed too.
     fn leave(&mut self, id: ConnectionId, index: SubIndex, cause: LeaveCause) {
         let client = &mut self.clients[id.slot];
         let subscriber = SubscriberRef { client: id.slot, sub: index };
@@ -448,12 +461,14 @@ impl Subscriptions<'_> {
         };
         let released = SUBSCRIBER_BYTES + shared + cursors_bytes_before + presence_bytes;
         self.clients.ledger.adjust(id.slot, released, cursors_bytes);
-        // The last subscriber has moved to the free index, and takes over the charge if it is the first one now.
+        // The last subscriber has moved to the free index, and takes over the charge if it is the first one
+        // now.
         if let Some(moved) = log.subscribers.get(sub.subscriber as usize) {
             self.clients[moved.client].cursors[moved.sub].subscriber = sub.subscriber;
             self.clients.ledger.force_charge(moved.client, shared);
         }
-        // `SUBSCRIBER_BYTES` only covers a list that is a quarter full. Despite its name, `grow` also shrinks.
+        // `SUBSCRIBER_BYTES` only covers a list that is a quarter full. Despite its name, `grow` also
+        // shrinks.
         if log.subscribers.len() < log.subscribers.capacity() / 4 {
             log.subscribers.grow(2 * log.subscribers.len());
         }

@@ -1,6 +1,7 @@
 //! [`Trace`]: the recent delivery history of a shard, and the latencies of its messages.
 //!
-//! All owners write here, and `query/` reads it for `multibeam why` and the metrics. Nothing else depends on its content.
+//! All owners write here, and `query/` reads it for `multibeam why` and the metrics. Nothing else depends on
+//! its content.
 
 pub(crate) mod history;
 pub mod latency;
@@ -27,8 +28,8 @@ impl Trace {
         Self { history: History::new(entries), latencies: Latencies::default() }
     }
 
-    /// Whether the messages of a topic are traced. Those of groups, probes and the console are not, so that an idle node
-    /// shows none.
+    /// Whether the messages of a topic are traced. Those of groups, probes and the console are not, so that
+    /// an idle node shows none.
     pub(crate) fn includes(&self, topic: &str) -> bool {
         !self.history.is_off() && !is_internal(topic)
     }

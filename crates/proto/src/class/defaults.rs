@@ -15,8 +15,8 @@ pub(super) fn add_missing(classes: &mut Vec<Class>, defaults: Vec<Class>) {
         let is_configured = classes.iter().any(|other| other.pattern == class.pattern);
         // Only one class may have `on_connect`.
         let is_second_on_connect = class.on_connect && classes.iter().any(|other| other.on_connect);
-        // An internal class comes before all classes that would take its topics. The others only come before a class for topics of
-        // any name, such as `{app}.>`.
+        // An internal class comes before all classes that would take its topics. The others only come before
+        // a class for topics of any name, such as `{app}.>`.
         let is_general = |other: &Class| {
             other.pattern.as_filter().starts_with('*') && other.pattern.overlaps(class.pattern.as_filter())
         };
@@ -39,13 +39,15 @@ pub(super) fn takes_topics_of_groups(class: &Class) -> bool {
     class.pattern.overlaps("$.*.>") && class.pattern.as_str() != LIVE_PATTERN
 }
 
-/// The [`Retention::burst`] of a class that does not set it. Classes that conflate and internal classes want only the latest messages.
+/// The [`Retention::burst`] of a class that does not set it. Classes that conflate and internal classes want
+/// only the latest messages.
 #[must_use]
 pub fn default_burst(pattern: &str, overflow: Overflow) -> Duration {
     if overflow == Overflow::Conflate || is_internal(pattern) { Duration::ZERO } else { BURST_DEFAULT }
 }
 
-/// The number of partitions of a class that does not set it. Without a key, all messages of the class are in one order.
+/// The number of partitions of a class that does not set it. Without a key, all messages of the class are in
+/// one order.
 #[must_use]
 pub const fn default_partitions(pattern: &Pattern) -> u16 {
     if pattern.key_segment().is_some() { KEYED_PARTITIONS_DEFAULT } else { 1 }
@@ -78,8 +80,8 @@ pub fn catch_all() -> Class {
     }
 }
 
-/// The built-in classes of a node whose class `>` is `everything`. Those for the messages of users and for notices inherit its
-/// retention, storage and replication.
+/// The built-in classes of a node whose class `>` is `everything`. Those for the messages of users and for
+/// notices inherit its retention, storage and replication.
 #[must_use]
 pub fn built_in_with(everything: Class) -> Vec<Class> {
     let is_conflating = everything.overflow == Overflow::Conflate;

@@ -1,7 +1,8 @@
 //! Lanes: the parts of a partition that a consumer group gives to different members.
 //!
-//! A group has at least [`LANES_MIN`] lanes in each class, however few partitions that has. A lane selects messages by a hash, so every
-//! shard can tell which lane a message is in, and the partition stores nothing for it.
+//! A group has at least [`LANES_MIN`] lanes in each class, however few partitions that has. A lane selects
+//! messages by a hash, so every shard can tell which lane a message is in, and the partition stores nothing
+//! for it.
 
 use super::{Class, ClassSet, Overflow, PartitionId, stable_hash};
 use multibeam_wire::limits::{LANE_SHIFT, PARTITIONS_MAX};
@@ -83,7 +84,8 @@ impl Lane {
         self.is_whole() || self.spread != Spread::Offset || self.has_hash_of(&offset.0.to_le_bytes())
     }
 
-    /// The last offset after `after` and up to `to` that [can be in this lane](Lane::has_offset), or `after` if there is none.
+    /// The last offset after `after` and up to `to` that [can be in this lane](Lane::has_offset), or `after`
+    /// if there is none.
     pub(crate) fn last_offset(self, after: Offset, to: Offset) -> Offset {
         // A valid lane has one offset in 24, so the limit is only for a name that another node has got wrong.
         const EXAMINED_MAX: usize = 1024;
@@ -131,7 +133,8 @@ pub struct LaneId {
 }
 
 impl LaneId {
-    /// Its number in the protocol: that of the partition, with the lane in the bits that the index of the partition does not need.
+    /// Its number in the protocol: that of the partition, with the lane in the bits that the index of the
+    /// partition does not need.
     pub(crate) const fn number(self) -> u32 {
         self.partition.number() | (self.lane.index as u32) << LANE_SHIFT
     }

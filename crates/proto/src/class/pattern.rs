@@ -96,7 +96,8 @@ impl Pattern {
         }
     }
 
-    /// The key of all topics that match both this pattern and `filter`, if the filter has no wildcard in its place.
+    /// The key of all topics that match both this pattern and `filter`, if the filter has no wildcard in its
+    /// place.
     #[must_use]
     pub fn key_of_filter<'f>(&self, filter: &'f str) -> Option<&'f str> {
         self.key
@@ -135,7 +136,8 @@ impl Pattern {
     }
 }
 
-/// The key of a topic or filter whose class names none. All users of one topic have their presence in the same partition.
+/// The key of a topic or filter whose class names none. All users of one topic have their presence in the
+/// same partition.
 fn default_key(text: &str) -> &str {
     let is_presence = text.starts_with(PRESENCE_PREFIX) && !text.ends_with('>');
     is_presence.then(|| text.rsplit_once('.')).flatten().map_or(text, |(key, _)| key)

@@ -73,7 +73,8 @@ pub enum Output {
     Heartbeat { to: DiskId, heartbeat: LinkHeartbeat },
     /// Send the newest metadata to a peer that has that of an older epoch, or the changes since then.
     State { to: DiskId, since: Epoch },
-    /// Tell a voter which members this node cannot exchange data with. It goes to [`Agent::handle_link_report`] there.
+    /// Tell a voter which members this node cannot exchange data with. It goes to
+    /// [`Agent::handle_link_report`] there.
     LinkReport { to: DiskId, report: LinkReport },
     /// Let this node's Raft stand for election.
     Stand,
@@ -323,8 +324,8 @@ impl Agent {
         lease.granted = may_grant && self.grantor.grant(peer.node, peer.incarnation, &self.metadata, now);
         self.requests.granted += u64::from(lease.granted);
         self.requests.refused += u64::from(is_voter && !lease.granted);
-        // Only voters send metadata. The grant counts only once the peer has this epoch, so another voter gets it this way too,
-        // although it will also get it from Raft: its disk may be slow.
+        // Only voters send metadata. The grant counts only once the peer has this epoch, so another voter
+        // gets it this way too, although it will also get it from Raft: its disk may be slow.
         if is_voter && peer.needs_metadata(epoch, heartbeat.epoch, now) {
             self.outputs.push_back(Output::State { to: from, since: heartbeat.epoch });
         }
@@ -483,8 +484,8 @@ impl Agent {
         if self.signed_off {
             return None;
         }
-        // A shard with older metadata may still take itself for the leader of a partition that has moved. So a
-        // grant counts only once the shards, and not only this agent, have the epoch that it names.
+        // A shard with older metadata may still take itself for the leader of a partition that has moved. So
+        // a grant counts only once the shards, and not only this agent, have the epoch that it names.
         let applied_everywhere = self.epoch().min(self.served);
         self.holder.lease_until(applied_everywhere, now)
     }
@@ -516,8 +517,9 @@ impl Agent {
         if leads { Some(self.own.disk) } else { self.peers.leader(now) }
     }
 
-    /// Whether this node is the controller, and takes changes from other parts of the cluster. One that has resigned does not, because no
-    /// other voter can win an election while its log keeps growing (section 3.10 of Ongaro's dissertation).
+    /// Whether this node is the controller, and takes changes from other parts of the cluster. One that has
+    /// resigned does not, because no other voter can win an election while its log keeps growing (section
+    /// 3.10 of Ongaro's dissertation).
     #[must_use]
     pub fn accepts_changes(&self, now: Time) -> bool {
         self.raft.is_controller && !self.controller.is_resigning(&self.input(), now)
@@ -554,7 +556,8 @@ impl Agent {
         self.reachability.report()
     }
 
-    /// Whether this node, whose stop the metadata has recorded, may end now, because no change of the voters would help (R11).
+    /// Whether this node, whose stop the metadata has recorded, may end now, because no change of the voters
+    /// would help (R11).
     #[must_use]
     pub fn may_stop(&self, now: Time) -> bool {
         // Voters that another node has reported are committed.
@@ -595,8 +598,8 @@ impl Agent {
         self.update(now);
     }
 
-    /// When [`Agent::tick`] is due at the latest: within a quarter of a heartbeat if this voter has peers to watch. A later
-    /// tick means that the process stood still.
+    /// When [`Agent::tick`] is due at the latest: within a quarter of a heartbeat if this voter has peers to
+    /// watch. A later tick means that the process stood still.
     #[must_use]
     pub fn next_tick(&mut self, now: Time) -> Time {
         let is_idle = self.peers.is_empty() || !self.raft.voters.contains(self.own.disk);
@@ -611,8 +614,8 @@ impl Agent {
         self.active_at = self.heartbeats;
     }
 
-    /// Until when an idle member without a vote may leave the input of its links unread: its next heartbeat. A grant
-    /// counts from when its request was sent, so reading it later does not shorten the lease.
+    /// Until when an idle member without a vote may leave the input of its links unread: its next heartbeat.
+    /// A grant counts from when its request was sent, so reading it later does not shorten the lease.
     pub fn defer_input(&mut self, now: Time) -> Option<Time> {
         // A voter has to answer the heartbeats of others at once, or they would lose their leases.
         let is_idle = self.heartbeats - self.active_at > IDLE_HEARTBEATS
@@ -628,8 +631,8 @@ impl Agent {
         Some(next)
     }
 
-    /// For `silent_after`, this voter grants no lease unless it has dialled all other voters. One of them may know that
-    /// this node's disk was rolled back and has lost fencing votes ([`super::Standing`]).
+    /// For `silent_after`, this voter grants no lease unless it has dialled all other voters. One of them may
+    /// know that this node's disk was rolled back and has lost fencing votes ([`super::Standing`]).
     pub fn await_witnesses(&mut self, now: Time) {
         self.unconfirmed_until = now + self.config.silent_after;
     }
@@ -655,8 +658,9 @@ impl Agent {
         u32::try_from(self.config.lease.as_millis()).unwrap_or(u32::MAX)
     }
 
-    /// Members send heartbeats to voters only. A voter hears them that way and a member hears the answers, so that voters notice
-    /// a silent member and remove it. Two members without a vote notice each other's silence by the data connection.
+    /// Members send heartbeats to voters only. A voter hears them that way and a member hears the answers, so
+    /// that voters notice a silent member and remove it. Two members without a vote notice each other's
+    /// silence by the data connection.
     fn choose_watched(&mut self, now: Time) {
         let voters = self.voters();
         let metadata = &self.metadata;
@@ -673,7 +677,8 @@ impl Agent {
         let directions = |disk: DiskId, peer: &PeerState| {
             let all = watches_all || !is_member(peer.node, peer.incarnation);
             let peer_votes = voters.contains(disk);
-            // The first answer tells a voter how long the leases are that the peer may have granted as a voter.
+            // The first answer tells a voter how long the leases are that the peer may have granted as a
+            // voter.
             let sends = all || sends_all || peer_votes || (votes && peer.lease.is_zero());
             (sends, all || votes)
         };
@@ -686,8 +691,9 @@ impl Agent {
         self.peers.watched()
     }
 
-    /// Whether a control connection to a peer is to be closed because no frame has arrived on it since `heard`. `dialled`: by
-    /// this node. If there are no heartbeats on that connection, it ends with the other one.
+    /// Whether a control connection to a peer is to be closed because no frame has arrived on it since
+    /// `heard`. `dialled`: by this node. If there are no heartbeats on that connection, it ends with the
+    /// other one.
     #[must_use]
     pub fn is_silent(&self, disk: DiskId, dialled: bool, heard: Time, now: Time) -> bool {
         let Some(peer) = self.peers.get(disk) else { return false };
@@ -697,7 +703,8 @@ impl Agent {
         }
     }
 
-    /// Whether this node sends heartbeats to a peer, so that [`Agent::is_silent`] notices if the connection that it has dialled breaks.
+    /// Whether this node sends heartbeats to a peer, so that [`Agent::is_silent`] notices if the connection
+    /// that it has dialled breaks.
     #[must_use]
     pub fn sends_heartbeats_to(&self, disk: DiskId) -> bool {
         self.peers.get(disk).is_some_and(|peer| peer.sends_since.is_some())

@@ -1,4 +1,5 @@
-//! Assignment: the replicas that each partition should have now, by [`Placement`] and the state of the members.
+//! Assignment: the replicas that each partition should have now, by [`Placement`] and the state of the
+//! members.
 //!
 //! ```text
 //!  order of a partition:   A      B          C       D       E
@@ -6,16 +7,18 @@
 //!  placed, 3 replicas:     A                 C
 //! ```
 //!
-//! A node that is away keeps its replicas for `replace_after`, so that a restart moves no messages; the same applies to one
-//! that stops, and replicas on disk wait longer. Others replace it at once if it will not return, or if fewer than `min_in_sync` replicas would be left.
+//! A node that is away keeps its replicas for `replace_after`, so that a restart moves no messages; the same
+//! applies to one that stops, and replicas on disk wait longer. Others replace it at once if it will not
+//! return, or if fewer than `min_in_sync` replicas would be left.
 //!
-//! The order goes through all zones before it names a second node of any, so replicas are spread as evenly as the zones allow.
+//! The order goes through all zones before it names a second node of any, so replicas are spread as evenly as
+//! the zones allow.
 //!
-//! For a partition on disk, nodes whose disks cannot take it come last, whatever their zones are. So they get a replica only if no
-//! other node can.
+//! For a partition on disk, nodes whose disks cannot take it come last, whatever their zones are. So they get
+//! a replica only if no other node can.
 //!
-//! The order begins with the leader. That is the first node by placement which does not lead more than its share of all
-//! partitions already: by hashing alone, one of a few nodes often leads 1.3 times the mean.
+//! The order begins with the leader. That is the first node by placement which does not lead more than its
+//! share of all partitions already: by hashing alone, one of a few nodes often leads 1.3 times the mean.
 
 mod zones;
 
@@ -51,7 +54,8 @@ struct Basis {
     classes: Option<Arc<ClassSet>>,
 }
 
-/// Replicas on disk wait this many times as long for a node that is away. They survive a reboot, and copying them takes long.
+/// Replicas on disk wait this many times as long for a node that is away. They survive a reboot, and copying
+/// them takes long.
 const DISK_PATIENCE: u32 = 15;
 
 /// See the module's documentation. Each node has its own, so they may differ while a node is away.
@@ -75,8 +79,8 @@ impl Assignment {
         is_settled(&self.in_memory) && (is_settled(&self.on_disk) || !has_disk(metadata))
     }
 
-    /// The metadata may have changed, or time has passed. `replace_after`: how long a node may be away before others get
-    /// its replicas in memory.
+    /// The metadata may have changed, or time has passed. `replace_after`: how long a node may be away before
+    /// others get its replicas in memory.
     pub fn update(&mut self, metadata: &ClusterMetadata, replace_after: Duration, now: Time) {
         self.in_memory.update(metadata, replace_after, now);
         if has_disk(metadata) {
@@ -129,7 +133,8 @@ fn disk_state_for(metadata: &ClusterMetadata, partition: PartitionId, node: Node
     match member.map_or(DiskState::Usable, |member| member.disk_state) {
         // A nearly full disk keeps the replicas that it has, and only avoids new ones.
         DiskState::NearlyFull if is_in_sync(metadata, partition, node) => DiskState::Usable,
-        // Equal disks fill together. If the others copied the partitions of the first full one, they would all be full at once.
+        // Equal disks fill together. If the others copied the partitions of the first full one, they would
+        // all be full at once.
         DiskState::NearlyFull if !awaits_copy(metadata, partition) => DiskState::Full,
         state @ (DiskState::Usable | DiskState::NearlyFull | DiskState::Full | DiskState::Hanging) => state,
     }
@@ -209,7 +214,8 @@ impl Layout {
         classes.partitions().filter_map(leader).collect()
     }
 
-    /// All nodes that may have replicas of a partition: the one that should lead, then in order of preference.
+    /// All nodes that may have replicas of a partition: the one that should lead, then in order of
+    /// preference.
     fn order(&self, metadata: &ClusterMetadata, partition: PartitionId) -> impl Iterator<Item = NodeId> {
         let with_disk = move |state: DiskState| {
             let leader = self.leaders.get(&partition).copied();

@@ -52,7 +52,8 @@ struct Report {
     capacity: u32,
 }
 
-/// Tells whether the clients of a member really move. They do not if they know no other node, or if their load balancer is sticky.
+/// Tells whether the clients of a member really move. They do not if they know no other node, or if their
+/// load balancer is sticky.
 #[derive(Clone, Copy, Debug, Default)]
 struct Trial {
     began_at: Time,
@@ -92,7 +93,8 @@ pub struct Balance {
 }
 
 impl Balance {
-    /// A member reports its number of clients. Returns how many of them should leave, at most `rate` for each report.
+    /// A member reports its number of clients. Returns how many of them should leave, at most `rate` for each
+    /// report.
     pub fn report(
         &mut self,
         metadata: &ClusterMetadata,
@@ -143,9 +145,9 @@ impl Balance {
         Surplus { clients: u32::try_from(leaving).unwrap_or(u32::MAX), to_nodes }
     }
 
-    /// Adds the spare capacity of a member to its report. Returns the addresses of other members with spare capacity, each
-    /// with the clients per second that the member may send there. All members together get only half of that capacity,
-    /// because they learn late that it is used up.
+    /// Adds the spare capacity of a member to its report. Returns the addresses of other members with spare
+    /// capacity, each with the clients per second that the member may send there. All members together get
+    /// only half of that capacity, because they learn late that it is used up.
     pub fn report_capacity(
         &mut self,
         metadata: &ClusterMetadata,

@@ -1,8 +1,8 @@
 //! Wall clocks of the voters, and the *agreed time* that follows from them: their median.
 //!
-//! Each answer to a heartbeat carries the wall clock of its sender. Everything in the metadata that depends on the date
-//! uses the agreed time: epochs (R13), revocations and the age of ticket keys. So a minority of wrong clocks, which may
-//! include that of the controller, leaves no trace there.
+//! Each answer to a heartbeat carries the wall clock of its sender. Everything in the metadata that depends
+//! on the date uses the agreed time: epochs (R13), revocations and the age of ticket keys. So a minority of
+//! wrong clocks, which may include that of the controller, leaves no trace there.
 
 use super::placement::MEMBERS_MAX;
 use crate::time::Time;
@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 /// Clocks that differ by more than this disagree. It is far more than NTP and the delay of an answer explain.
 pub const CLOCK_DIFFERENCE_MAX_MS: u64 = 5_000;
 
-/// A clock that shows this much less than the epoch of the metadata is certainly wrong, since the epoch was the agreed
-/// time once.
+/// A clock that shows this much less than the epoch of the metadata is certainly wrong, since the epoch was
+/// the agreed time once.
 const BEHIND_EPOCH_MAX_MS: u64 = 3_600_000;
 
 /// The two clocks in the middle, in milliseconds since 1970. They are the same one if an odd number is known.
@@ -27,7 +27,8 @@ struct Median {
 #[derive(Clone, Debug)]
 pub struct Clocks {
     own: DiskId,
-    /// The wall clock of each node minus the monotonic clock of this one. The entry of a node that is down is kept.
+    /// The wall clock of each node minus the monotonic clock of this one. The entry of a node that is down is
+    /// kept.
     offsets_ms: BTreeMap<DiskId, i64>,
     voters: Voters,
 }
@@ -59,7 +60,8 @@ impl Clocks {
         }
     }
 
-    /// The newest voters that this node has heard of. Unlike those of a lease, they stay known without a majority.
+    /// The newest voters that this node has heard of. Unlike those of a lease, they stay known without a
+    /// majority.
     #[must_use]
     pub const fn voters(&self) -> &Voters {
         &self.voters
@@ -82,16 +84,16 @@ impl Clocks {
         })
     }
 
-    /// The agreed time. If two clocks are in the middle, the earlier one counts unless `epoch` shows that it is wrong:
-    /// an epoch in the future would stay there.
+    /// The agreed time. If two clocks are in the middle, the earlier one counts unless `epoch` shows that it
+    /// is wrong: an epoch in the future would stay there.
     #[must_use]
     pub fn agreed_ms(&self, epoch: u64, now: Time) -> Option<u64> {
         let Median { lower_ms, upper_ms } = self.median(now)?;
         Some(if lower_ms.saturating_add(BEHIND_EPOCH_MAX_MS) < epoch { upper_ms } else { lower_ms })
     }
 
-    /// The time up to which tokens are revoked. `None` if the clocks in the middle disagree: an earlier time would miss
-    /// tokens, and a later one would lock their subject out until then.
+    /// The time up to which tokens are revoked. `None` if the clocks in the middle disagree: an earlier time
+    /// would miss tokens, and a later one would lock their subject out until then.
     #[must_use]
     pub fn revocation_ms(&self, now: Time) -> Option<u64> {
         let Median { lower_ms, upper_ms } = self.median(now)?;
@@ -100,8 +102,8 @@ impl Clocks {
         agree(lower_ms, upper_ms).then(|| upper_ms.max(own_ms.unwrap_or(0)))
     }
 
-    /// How far the clock of a node is ahead of the median; negative if it is behind. With two clocks in the middle the
-    /// more distant one counts, so that two nodes that disagree are both reported.
+    /// How far the clock of a node is ahead of the median; negative if it is behind. With two clocks in the
+    /// middle the more distant one counts, so that two nodes that disagree are both reported.
     #[must_use]
     pub fn error_ms(&self, disk: DiskId, now: Time) -> Option<i64> {
         let Median { lower_ms, upper_ms } = self.median(now)?;

@@ -21,22 +21,25 @@ pub struct ClusterConfig {
     /// A voter that was silent for this long is replaced, if another member can take its vote. One that lost
     /// its disk is replaced at once.
     pub voter_patience: Duration,
-    /// A partition begins a new generation if no process with a replica of it was a member for this long (R3);
-    /// `None`: it stays offline until one returns or an operator decides.
+    /// A partition begins a new generation if no process with a replica of it was a member for this long
+    /// (R3); `None`: it stays offline until one returns or an operator decides.
     pub abandon_after: Option<Duration>,
     /// The replicas of a node that was no member for this long are replaced on other nodes.
     pub replace_after: Duration,
     /// Target number of voters; odd.
     pub voters: usize,
-    /// A member that could not exchange data with another one for this long reports that, and one of them is excluded (R12).
+    /// A member that could not exchange data with another one for this long reports that, and one of them is
+    /// excluded (R12).
     pub exclude_after: Duration,
     /// An excluded node closes the connections of its clients after this time, in which it redirects them.
     pub close_after: Duration,
-    /// Shortest time for which a majority of voters must have heard no leader before one of them starts an election.
+    /// Shortest time for which a majority of voters must have heard no leader before one of them starts an
+    /// election.
     pub election_min: Duration,
     /// Longest such time. Each voter draws its own for each election.
     pub election_max: Duration,
-    /// Time-out of an operation of the Raft group. A leader that no majority has answered for this long is replaced.
+    /// Time-out of an operation of the Raft group. A leader that no majority has answered for this long is
+    /// replaced.
     pub consensus_timeout: Duration,
     /// The topic classes of a cluster that has none yet.
     pub classes: Vec<Class>,
@@ -81,15 +84,17 @@ pub enum ClusterConfigError {
 impl ClusterConfig {
     /// Sets the times that have no setting of their own.
     pub fn derive_from_heartbeat_and_lease(&mut self) {
-        // Fencing begins shortly before the lease of a failed node ends, so that it adds little to a failover.
+        // Fencing begins shortly before the lease of a failed node ends, so that it adds little to a
+        // failover.
         self.silent_after = self.lease.saturating_sub(self.heartbeat / 2).max(self.heartbeat * 3);
         self.isolated_after = self.heartbeat * 20;
         self.election_min = self.heartbeat * 3;
         self.election_max = self.heartbeat * 6;
     }
 
-    /// Longest round trip between nodes that these settings can handle. The answer to a heartbeat has to arrive before the
-    /// lease of the previous one ends and before the peer counts as silent, with half a heartbeat to spare.
+    /// Longest round trip between nodes that these settings can handle. The answer to a heartbeat has to
+    /// arrive before the lease of the previous one ends and before the peer counts as silent, with half a
+    /// heartbeat to spare.
     #[must_use]
     pub fn round_trip_max(&self) -> Duration {
         self.lease.min(self.silent_after).saturating_sub(self.heartbeat * 3 / 2)

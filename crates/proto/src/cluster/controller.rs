@@ -42,7 +42,8 @@ pub use voters::PROMOTE_LAG_MAX;
 use voters::VoterChange;
 pub(super) use voters::{is_gone, may_stop, stays};
 
-/// Maximum number of operations in a batch. With the longest records they fill half of the size limit of a batch.
+/// Maximum number of operations in a batch. With the longest records they fill half of the size limit of a
+/// batch.
 const OPS_MAX: usize = 256;
 
 /// Interval of fence requests while there is nothing to fence: the answers list open fencing votes.
@@ -57,7 +58,8 @@ const UNKNOWN_PAUSE: Duration = Duration::from_millis(100);
 /// State of this node's Raft.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RaftState {
-    /// This node is the Raft leader. It was elected, or a majority has answered it, within `consensus_timeout`.
+    /// This node is the Raft leader. It was elected, or a majority has answered it, within
+    /// `consensus_timeout`.
     pub leads: bool,
     /// It leads, and the metadata includes all entries of earlier terms.
     pub is_controller: bool,
@@ -106,7 +108,8 @@ impl ControllerInput<'_> {
     }
 }
 
-/// Something for the driver to do. [`Controller::handle_action_done`] follows each but `RequestFences` and `RequestLogs`.
+/// Something for the driver to do. [`Controller::handle_action_done`] follows each but `RequestFences` and
+/// `RequestLogs`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     Propose(Batch),
@@ -124,8 +127,8 @@ pub enum Action {
     ChangeVoters(Vec<DiskId>),
 }
 
-/// What a controller has to have observed before it may remove a member. Each node observes it all the time, so that a new
-/// controller removes at once a member that fell silent before the election.
+/// What a controller has to have observed before it may remove a member. Each node observes it all the time,
+/// so that a new controller removes at once a member that fell silent before the election.
 #[derive(Clone, Debug, Default)]
 struct Observed {
     updated_at: Time,
@@ -253,7 +256,8 @@ impl Controller {
     /// Resigns if the disk of this node hangs, or if its process keeps standing still.
     fn resign_if_unfit(&mut self, input: &ControllerInput<'_>, now: Time) {
         let has_successor = input.raft.voters.all().any(|voter| input.is_working(voter, now));
-        // Raft notices a disk that hangs only when it has something to write, but fencing votes need the disk too.
+        // Raft notices a disk that hangs only when it has something to write, but fencing votes need the disk
+        // too.
         if has_successor && self.has_stalled_disk(input, now) {
             self.resignation.resign_from_term(input, now);
         } else if has_successor && self.observed.dropouts.is_repeated(now) {
@@ -265,7 +269,8 @@ impl Controller {
     pub fn handle_action_done(&mut self, outcome: Option<&Outcome>, now: Time) {
         if let Some(leadership) = &mut self.leadership {
             leadership.busy = false;
-            // Pause even if nothing was refused: with metadata that does not match the log, the same batch would follow.
+            // Pause even if nothing was refused: with metadata that does not match the log, the same batch
+            // would follow.
             let pause = match outcome {
                 None => Some(UNKNOWN_PAUSE),
                 Some(outcome) if !outcome.changed => Some(REFUSED_PAUSE),
@@ -316,8 +321,8 @@ impl Controller {
         self.is_store_stalled = is_stalled;
     }
 
-    /// Whether this node's disk hangs. If it holds up messages too, their partitions wait for the controller to move them, so a slow
-    /// write of the consensus is enough to treat the disk as stalled.
+    /// Whether this node's disk hangs. If it holds up messages too, their partitions wait for the controller
+    /// to move them, so a slow write of the consensus is enough to treat the disk as stalled.
     fn has_stalled_disk(&self, input: &ControllerInput<'_>, now: Time) -> bool {
         let is_slow = Duration::from_millis(input.raft.write_ms.into()) > input.config.write_time_max();
         !input.is_working(input.own.disk, now) || (self.is_store_stalled && is_slow)
@@ -337,8 +342,8 @@ impl Controller {
             || voters::is_stopping(input, input.own.disk)
     }
 
-    /// An operator gives up the messages of all partitions without a replica among the members. Returns how many there
-    /// are; those whose replicas return before the next batch keep their messages.
+    /// An operator gives up the messages of all partitions without a replica among the members. Returns how
+    /// many there are; those whose replicas return before the next batch keep their messages.
     pub fn abandon_offline(&mut self, metadata: &ClusterMetadata) -> usize {
         self.partitions.abandon_offline(metadata)
     }
@@ -355,8 +360,8 @@ impl Observed {
     fn update(&mut self, input: &ControllerInput<'_>, has_broken_links: bool, now: Time) -> bool {
         let ControllerInput { own, raft, config, .. } = input;
         let stood_still = now.since(std::mem::replace(&mut self.updated_at, now)) >= config.heartbeat * 2;
-        // After a standstill, frames of the peers are still unread. If this node was cut off, the others may not be back
-        // yet. And without a vote, it does not hear all members.
+        // After a standstill, frames of the peers are still unread. If this node was cut off, the others may
+        // not be back yet. And without a vote, it does not hear all members.
         let hears_majority = raft.voters.majority(|voter| input.is_alive(voter, now));
         self.dropouts.observe(stood_still, hears_majority && !has_broken_links, now);
         let hears_all = !stood_still && raft.voters.contains(own.disk) && hears_majority;
@@ -399,8 +404,8 @@ impl Term {
         if self.fences_requested_at.is_some_and(|at| now.since(at) < pause) {
             return Vec::new();
         }
-        // Without a majority in reach, no fence can be decided. This node's own fencing votes would still have to be
-        // decided once it is back, and would remove members that were alive all the time.
+        // Without a majority in reach, no fence can be decided. This node's own fencing votes would still
+        // have to be decided once it is back, and would remove members that were alive all the time.
         let in_reach = |voter: DiskId| input.is_dialled(voter) && input.is_alive(voter, now);
         if !input.raft.voters.majority(in_reach) {
             return Vec::new();
@@ -419,8 +424,8 @@ const fn joining(op: &Op) -> Option<(NodeId, Incarnation)> {
     if let Op::Join { node, incarnation, .. } = op { Some((*node, *incarnation)) } else { None }
 }
 
-/// The highest feature level that all members support, and all nodes that may become members. A node that is away for a
-/// while could not join any more if the others used a level that its build does not know.
+/// The highest feature level that all members support, and all nodes that may become members. A node that is
+/// away for a while could not join any more if the others used a level that its build does not know.
 fn supported_level(input: &ControllerInput<'_>) -> u16 {
     let members = input.metadata.members().values().map(|member| member.feature_level);
     let away = input.metadata.departed().values().filter(|gone| gone.reason.may_return());
@@ -434,7 +439,8 @@ fn joins(input: &ControllerInput<'_>, now: Time) -> Vec<Op> {
     let own = input.own;
     let may_join = |node: NodeId, incarnation: Incarnation, disk: DiskId, address: &str| {
         match input.metadata.members().get(&node) {
-            // With another disk or address, the earlier incarnation has to be removed first: it may still run elsewhere.
+            // With another disk or address, the earlier incarnation has to be removed first: it may still run
+            // elsewhere.
             Some(member) => member.is_restarted_as(disk, address) && member.incarnation < incarnation,
             None => true,
         }

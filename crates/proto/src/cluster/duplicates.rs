@@ -1,7 +1,9 @@
-//! Duplicates of a node: a second process with its name or a copy of its disk must not disturb a first one that still answers.
+//! Duplicates of a node: a second process with its name or a copy of its disk must not disturb a first one
+//! that still answers.
 //!
-//! The process that the metadata lists for a node is the *incumbent*, and any other one with its node id is a *claimant*. A claimant
-//! is usually the same node after a restart, so it is accepted as soon as the incumbent's address leads to it, or to no node at all.
+//! The process that the metadata lists for a node is the *incumbent*, and any other one with its node id is a
+//! *claimant*. A claimant is usually the same node after a restart, so it is accepted as soon as the
+//! incumbent's address leads to it, or to no node at all.
 
 use super::controller::ControllerInput;
 use super::handshake::RefusedPeer;
@@ -20,7 +22,8 @@ pub enum Claim {
     Refused(RefusedPeer),
 }
 
-/// The member or former member with the node id of a peer. A former member does not count if it has joined under another name.
+/// The member or former member with the node id of a peer. A former member does not count if it has joined
+/// under another name.
 pub(super) fn incumbent<'a>(metadata: &'a ClusterMetadata, peer: &Identity) -> Option<ListedNode<'a>> {
     let listed = metadata.listed(peer.node, peer.disk).find(|listed| listed.node == peer.node)?;
     let is_renamed =
@@ -68,7 +71,8 @@ pub(super) fn check_claim(
     if was_accepted || link.is_address_vacated { Claim::Accepted } else { Claim::Contested }
 }
 
-/// Whether the incumbent may only be restarting. A copy of its configuration would otherwise take its place then.
+/// Whether the incumbent may only be restarting. A copy of its configuration would otherwise take its place
+/// then.
 fn is_expected_back(peer: &Identity, input: &ControllerInput<'_>, agreed_ms: Option<u64>) -> bool {
     // A peer with later metadata may have replaced the incumbent while this node was down.
     if peer.epoch.0 > input.metadata.epoch() {

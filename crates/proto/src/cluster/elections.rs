@@ -1,9 +1,10 @@
 //! Elections: decides when this node's Raft asks for votes.
 //!
-//! The timers of openraft are not used. They take a leader that waits for its disk for a dead one, and without a pre-vote a
-//! voter that was cut off deposes a leader that all others hear. Instead, each answer to a heartbeat says whether its sender
-//! leads or hears a leader, and how long its log is. That is the pre-vote of section 9.6 of Ongaro's dissertation
-//! (*Consensus: Bridging Theory and Practice*): a voter stands only if a majority hears no leader and would vote for it.
+//! The timers of openraft are not used. They take a leader that waits for its disk for a dead one, and
+//! without a pre-vote a voter that was cut off deposes a leader that all others hear. Instead, each answer to
+//! a heartbeat says whether its sender leads or hears a leader, and how long its log is. That is the pre-vote
+//! of section 9.6 of Ongaro's dissertation (*Consensus: Bridging Theory and Practice*): a voter stands only
+//! if a majority hears no leader and would vote for it.
 
 use super::controller::ControllerInput;
 use crate::class::stable_hash;
@@ -11,8 +12,8 @@ use crate::time::Time;
 use multibeam_wire::link::{ConsensusReport, DiskId, Leadership, Voters};
 use std::time::Duration;
 
-/// Durable writes that follow each other from the start of an election until the winner reports that it leads: its own vote,
-/// that of another voter, and its first entry.
+/// Durable writes that follow each other from the start of an election until the winner reports that it
+/// leads: its own vote, that of another voter, and its first entry.
 const ELECTION_WRITES: u32 = 3;
 
 /// See the module's documentation.
@@ -21,8 +22,8 @@ pub(super) struct Elections {
     term: u64,
     /// Since when this voter could win an election.
     could_win_since: Option<Time>,
-    /// The last election, which a new one must not cut short. It is remembered while the voter could not win, because a former leader
-    /// that is heard now and then interrupts that time.
+    /// The last election, which a new one must not cut short. It is remembered while the voter could not win,
+    /// because a former leader that is heard now and then interrupts that time.
     last: Option<Election>,
 }
 
@@ -45,8 +46,9 @@ enum Stage {
 impl Elections {
     /// Returns whether to start an election now.
     ///
-    /// `own`: what this node reports. `voters`: the newest known ones; the log of a node that has lost its vote does not say
-    /// so. `is_reluctant`: other voters would be better controllers, and get the time to win first.
+    /// `own`: what this node reports. `voters`: the newest known ones; the log of a node that has lost its
+    /// vote does not say so. `is_reluctant`: other voters would be better controllers, and get the time to
+    /// win first.
     pub(super) fn update(
         &mut self,
         input: &ControllerInput<'_>,
@@ -72,9 +74,11 @@ impl Elections {
             Stage::NewTerm if has_rival => last.since + election,
             Stage::NewTerm => last.since,
         });
-        // The random time-out is seeded with the start of the last election, because its estimated end changes.
+        // The random time-out is seeded with the start of the last election, because its estimated end
+        // changes.
         let timeout = timeout(input, self.last.map_or(since, |last| last.since.max(since)));
-        // The logs of the others only lag for a moment while a controller that has resigned still replicates to them.
+        // The logs of the others only lag for a moment while a controller that has resigned still replicates
+        // to them.
         let delay = if is_reluctant && (has_rival || input.raft.leads) {
             config.election_max * 2 + election
         } else {
@@ -132,7 +136,8 @@ fn election_time(input: &ControllerInput<'_>, own: &ConsensusReport) -> Duration
     Duration::from_millis(write_ms.into()) * ELECTION_WRITES + round_trip * 2
 }
 
-/// A time between `election_min` and `election_max` that differs between voters, and from one wait to the next.
+/// A time between `election_min` and `election_max` that differs between voters, and from one wait to the
+/// next.
 fn timeout(input: &ControllerInput<'_>, since: Time) -> Duration {
     let min = input.config.election_min;
     let max = input.config.election_max;

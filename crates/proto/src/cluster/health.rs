@@ -1,5 +1,5 @@
-//! Health: how close the cluster is to losing its majority, as one node sees it. It is for status output, logs and alerts, and
-//! no decision depends on it.
+//! Health: how close the cluster is to losing its majority, as one node sees it. It is for status output,
+//! logs and alerts, and no decision depends on it.
 
 use super::controller::ControllerInput;
 use crate::time::Time;

@@ -1,4 +1,5 @@
-//! Isolation: decides whether this node keeps its clients, redirects them, or closes their connections (R8, R12).
+//! Isolation: decides whether this node keeps its clients, redirects them, or closes their connections (R8,
+//! R12).
 
 use super::config::ClusterConfig;
 use crate::time::Time;

@@ -1,4 +1,5 @@
-//! Cluster metadata: the members, the topic classes, and a record for each partition. It is the state machine of the Raft log.
+//! Cluster metadata: the members, the topic classes, and a record for each partition. It is the state machine
+//! of the Raft log.
 //!
 //! It changes only by batches, one log entry each. Applying is a pure function, so two nodes at the same
 //! epoch have the same metadata (P6). It refuses operations that would break a rule, whichever node proposes
@@ -53,8 +54,8 @@ pub const LOST_MAX: usize = 64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 pub enum MemberState {
     Up,
-    /// The member stops, and is expected back. It gets no partitions any more, and keeps its vote if the others have a
-    /// majority without it.
+    /// The member stops, and is expected back. It gets no partitions any more, and keeps its vote if the
+    /// others have a majority without it.
     Stopping,
     /// The member leaves for good. Other members take over its replicas and its vote (R11).
     Draining,
@@ -88,13 +89,15 @@ impl Departure {
         }
     }
 
-    /// Whether the cluster expects the node back, and keeps its vote and its share of the replicas for some time.
+    /// Whether the cluster expects the node back, and keeps its vote and its share of the replicas for some
+    /// time.
     #[must_use]
     pub const fn may_return(self) -> bool {
         matches!(self, Self::Failed | Self::Excluded | Self::Stopped)
     }
 
-    /// Whether the process counts as ended. Its replicas are dead then, and only a later incarnation may join.
+    /// Whether the process counts as ended. Its replicas are dead then, and only a later incarnation may
+    /// join.
     #[must_use]
     pub const fn ends_process(self) -> bool {
         matches!(self, Self::Stopped | Self::Drained | Self::Lost)
@@ -125,16 +128,16 @@ pub struct Member {
 }
 
 impl Member {
-    /// Whether a later process with this disk and address shows that the member has ended, because it has the lock of the same data
-    /// directory. A copy of the directory has a lock of its own.
+    /// Whether a later process with this disk and address shows that the member has ended, because it has the
+    /// lock of the same data directory. A copy of the directory has a lock of its own.
     #[must_use]
     pub fn is_restarted_as(&self, disk: DiskId, address: &str) -> bool {
         self.disk == disk && (self.address == address || self.address == NO_LINKS || address == NO_LINKS)
     }
 }
 
-/// Formats and rules that this build supports: of messages between nodes, of the metadata, and of what applying a batch
-/// does. A change needs the next level, and is only used once the cluster has that level.
+/// Formats and rules that this build supports: of messages between nodes, of the metadata, and of what
+/// applying a batch does. A change needs the next level, and is only used once the cluster has that level.
 pub const FEATURE_LEVEL: u16 = 1;
 
 /// The agreed state of one partition.
@@ -150,15 +153,18 @@ pub struct PartitionRecord {
     pub leader_epoch: u64,
     /// The node that orders the partition; `None` while it is offline or between two leaders.
     pub leader: Option<NodeId>,
-    /// Replicas that are complete, sorted by node. Never empty (R3). Only the leader drops one that may be alive,
-    /// so those of removed nodes stay until then.
+    /// Replicas that are complete, sorted by node. Never empty (R3). Only the leader drops one that may be
+    /// alive, so those of removed nodes stay until then.
     pub in_sync: Vec<Replica>,
-    /// With fewer in-sync replicas than this, no publish is acknowledged. It is raised to the value of the class when the
-    /// in-sync set first reaches that size in a cluster of at least three nodes. Only the commands of an operator lower it.
+    /// With fewer in-sync replicas than this, no publish is acknowledged. It is raised to the value of the
+    /// class when the in-sync set first reaches that size in a cluster of at least three nodes. Only the
+    /// commands of an operator lower it.
     pub min_in_sync: u8,
-    /// Whether the only in-sync replica keeps the log that it has from an earlier generation (D19). This ends when the set changes.
+    /// Whether the only in-sync replica keeps the log that it has from an earlier generation (D19). This ends
+    /// when the set changes.
     pub keeps_log: bool,
-    /// The last generation that began empty. The logs of all later ones are copies of it with the same offsets (D19).
+    /// The last generation that began empty. The logs of all later ones are copies of it with the same
+    /// offsets (D19).
     pub first_generation: Generation,
     pub ancestors: Ancestors,
 }
@@ -202,7 +208,8 @@ pub struct ClusterMetadata {
     classes: Option<Arc<ClassSet>>,
     records: BTreeMap<PartitionId, PartitionRecord>,
     departed: BTreeMap<NodeId, Departed>,
-    /// Whether the progress of groups was lost by a restore, or with their class. New partitions then count as renewed.
+    /// Whether the progress of groups was lost by a restore, or with their class. New partitions then count
+    /// as renewed.
     has_lost_progress: bool,
     /// Disks that will not return, the newest last.
     lost: Vec<DiskId>,
@@ -218,8 +225,9 @@ impl ClusterMetadata {
         self.epoch
     }
 
-    /// The epoch in which the first node joined, or 0 before that. It tells this cluster from any other, also from one that was created
-    /// from a backup. Unlike the id of the cluster, it stays the same in a recovery, as do the messages of the survivors.
+    /// The epoch in which the first node joined, or 0 before that. It tells this cluster from any other, also
+    /// from one that was created from a backup. Unlike the id of the cluster, it stays the same in a
+    /// recovery, as do the messages of the survivors.
     #[must_use]
     pub const fn origin(&self) -> u64 {
         self.origin
@@ -418,9 +426,10 @@ impl ClusterMetadata {
         removed.filter(|(replica, _)| !self.is_current(replica))
     }
 
-    /// Whether a replica is lost for good (R3): a later incarnation of its node has joined, its process has stopped
-    /// in order, or an operator has declared the node lost. A node that is only away may return with it. A replica on disk also
-    /// outlives a stop, and a join with the same store gives it the new incarnation.
+    /// Whether a replica is lost for good (R3): a later incarnation of its node has joined, its process has
+    /// stopped in order, or an operator has declared the node lost. A node that is only away may return with
+    /// it. A replica on disk also outlives a stop, and a join with the same store gives it the new
+    /// incarnation.
     #[must_use]
     pub fn is_dead(&self, partition: PartitionId, replica: &Replica) -> bool {
         let has_ended = |reason: Departure| {

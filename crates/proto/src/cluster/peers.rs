@@ -14,8 +14,8 @@ use smol_str::SmolStr;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Maximum number of peers that are remembered. It exceeds the limit of members, because former members and nodes that may
-/// join count as well.
+/// Maximum number of peers that are remembered. It exceeds the limit of members, because former members and
+/// nodes that may join count as well.
 const PEERS_MAX: usize = 4 * crate::cluster::placement::MEMBERS_MAX;
 
 /// Pause before the same metadata is sent to a peer again.
@@ -180,7 +180,8 @@ impl PeerStatus {
 #[derive(Clone, Debug)]
 pub struct Peers {
     by_disk: BTreeMap<DiskId, PeerState>,
-    /// Number of linked peers. With it and `watched`, a heartbeat of a member costs the same in clusters of any size.
+    /// Number of linked peers. With it and `watched`, a heartbeat of a member costs the same in clusters of
+    /// any size.
     linked: usize,
     watched: Vec<DiskId>,
     /// A peer has changed in a way that may change the directions of heartbeats.
@@ -330,8 +331,8 @@ impl Peers {
         self.by_disk.values_mut().filter(is_leaving).for_each(|peer| peer.leaving = true);
     }
 
-    /// Chooses the peers to exchange heartbeats with. `directions`: whether this node sends them, and whether the peer does.
-    /// `has_changed`: it may answer differently than at the last call.
+    /// Chooses the peers to exchange heartbeats with. `directions`: whether this node sends them, and whether
+    /// the peer does. `has_changed`: it may answer differently than at the last call.
     pub(super) fn watch(
         &mut self,
         directions: impl Fn(DiskId, &PeerState) -> (bool, bool),
@@ -370,7 +371,8 @@ impl Peers {
         }
     }
 
-    /// The contact with a peer that was last heard at `heard`. A standstill of this process does not count as silence.
+    /// The contact with a peer that was last heard at `heard`. A standstill of this process does not count as
+    /// silence.
     pub(super) fn contact_since(&self, heard: Time, now: Time) -> Contact {
         Contact::of(self.standstill.silent_since(heard, now), self.heartbeat, self.silent_after, now)
     }

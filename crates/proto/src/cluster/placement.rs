@@ -1,6 +1,7 @@
 //! Placement: consistent hashing of partitions over members; a pure function, the same on every machine.
 //!
-//! It gives the order in which nodes are preferred for the replicas of a partition; [`super::Assignment`] chooses among them.
+//! It gives the order in which nodes are preferred for the replicas of a partition; [`super::Assignment`]
+//! chooses among them.
 //!
 //! `consistent_hash_ring` does the hashing. This wrapper adds what a cluster needs: a hash that does not
 //! depend on the byte order of the machine or the version of Rust, more virtual nodes, and a check for weight
@@ -11,12 +12,13 @@ use consistent_hash_ring::{Ring, RingBuilder};
 use multibeam_wire::link::NodeId;
 use std::hash::{BuildHasher, Hash, Hasher};
 
-/// Virtual nodes per unit of weight. With 128, the shares of members of equal weight vary by 4 to 9 %, which is less than
-/// the random variation with a few hundred partitions per node.
+/// Virtual nodes per unit of weight. With 128, the shares of members of equal weight vary by 4 to 9 %, which
+/// is less than the random variation with a few hundred partitions per node.
 const VNODES: usize = 128;
 
-/// Maximum number of virtual nodes of all members: as many as a hundred members of weight 1 have. The time to build a ring
-/// grows with the square of this number, and the controller builds one between two heartbeats whenever members change.
+/// Maximum number of virtual nodes of all members: as many as a hundred members of weight 1 have. The time to
+/// build a ring grows with the square of this number, and the controller builds one between two heartbeats
+/// whenever members change.
 const VNODES_MAX: usize = VNODES * MEMBERS_MAX;
 
 /// Most members of a cluster.

@@ -1,8 +1,9 @@
 //! Proof that a peer is the node that it says it is.
 //!
 //! With TLS the peer's certificate is enough. Without it, any process that reaches the link port can send the
-//! ids of another node. Then an address is the proof: a node that the cluster knows has to answer at its address
-//! in the metadata or in the configuration, before this node believes what it says on connections that it dialled.
+//! ids of another node. Then an address is the proof: a node that the cluster knows has to answer at its
+//! address in the metadata or in the configuration, before this node believes what it says on connections
+//! that it dialled.
 
 use super::metadata::{ClusterMetadata, ListedNode};
 use super::peers::PeerState;
@@ -19,7 +20,8 @@ pub struct PeerLink<'a> {
     pub certified: bool,
     /// The configuration of this node names the address.
     pub configured: bool,
-    /// This node's last dial of the address that the metadata has for the peer's node id has failed, or has led to another disk.
+    /// This node's last dial of the address that the metadata has for the peer's node id has failed, or has
+    /// led to another disk.
     pub is_address_vacated: bool,
 }
 
@@ -91,8 +93,8 @@ fn proof_of(link: &PeerLink<'_>, existing: Option<&PeerState>, metadata: &Cluste
     }
 }
 
-/// Whether the recorded state is of a later incarnation, and proven at least as well as `proof`. Without proof it counts
-/// only as long as its connection is open.
+/// Whether the recorded state is of a later incarnation, and proven at least as well as `proof`. Without
+/// proof it counts only as long as its connection is open.
 fn outranks(existing: &PeerState, incarnation: Incarnation, proof: Proof) -> bool {
     let counts = existing.proof > Proof::None || (proof == Proof::None && existing.is_linked());
     incarnation < existing.incarnation && counts

@@ -1,8 +1,9 @@
-//! Reachability: finds the members that this node cannot exchange data with, and reports them to the voters (R12).
+//! Reachability: finds the members that this node cannot exchange data with, and reports them to the voters
+//! (R12).
 //!
-//! A link is *broken* if it has been down without a break for `exclude_after`. It is *unstable* if it has kept failing for
-//! twice that time, although it could be opened again in between. A network that drops large packets causes that, but so
-//! does an overloaded node, and the controller treats the two kinds differently.
+//! A link is *broken* if it has been down without a break for `exclude_after`. It is *unstable* if it has
+//! kept failing for twice that time, although it could be opened again in between. A network that drops large
+//! packets causes that, but so does an overloaded node, and the controller treats the two kinds differently.
 
 use super::controller::ControllerInput;
 use super::metadata::Member;
@@ -86,8 +87,8 @@ impl Reachability {
         &self.report
     }
 
-    /// Checks all links, and returns whether the voters need the report. `reaches_majority` says whether this node reaches
-    /// a majority of the voters.
+    /// Checks all links, and returns whether the voters need the report. `reaches_majority` says whether this
+    /// node reaches a majority of the voters.
     pub(super) fn update(&mut self, input: &ControllerInput<'_>, reaches_majority: bool, now: Time) -> bool {
         let ControllerInput { own, metadata, config, .. } = input;
         let is_excluded = metadata.is_excluded(own.node);
@@ -99,11 +100,13 @@ impl Reachability {
             self.lacks_majority_since = None;
         }
         self.update_outages(input, now);
-        // Peers close their links to a process that keeps standing still. It must not report them as the unstable ones.
+        // Peers close their links to a process that keeps standing still. It must not report them as the
+        // unstable ones.
         if let Some(end) = input.peers.standstill.end_of_long(config.silent_after / 2, now) {
             self.outages.values_mut().for_each(|outage| outage.began = outage.began.max(end));
         }
-        // After a long network partition, each link needs its own time to be dialled again. The last ones must not count as broken.
+        // After a long network partition, each link needs its own time to be dialled again. The last ones
+        // must not count as broken.
         let was_cut_off =
             self.lacks_majority_since.is_some_and(|since| now.since(since) >= config.exclude_after / 2);
         if was_cut_off && reaches_majority {

@@ -8,11 +8,12 @@ use crate::replication::PartitionInfo;
 use crate::time::Time;
 use multibeam_wire::link::{DiskId, NodeId};
 
-/// A node waits for the voters to grow for at most this many consensus timeouts. The controller may be configured for fewer voters.
+/// A node waits for the voters to grow for at most this many consensus timeouts. The controller may be
+/// configured for fewer voters.
 const GROWTH_TIMEOUTS_MAX: u32 = 3;
 
-/// What a node that has joined still waits for. Once it has all of that it stays ready, because a later fault of another node is no
-/// reason to reject clients (P12).
+/// What a node that has joined still waits for. Once it has all of that it stays ready, because a later fault
+/// of another node is no reason to reject clients (P12).
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Readiness {
     joined_at: Option<Time>,
@@ -48,7 +49,8 @@ impl Readiness {
         }
         let has_absent_nodes = metadata.has_absent_nodes();
         let is_awaited = |info: &&PartitionInfo| {
-            // A partition that waits for another node is reported in the status. It must not keep this one out of service.
+            // A partition that waits for another node is reported in the status. It must not keep this one
+            // out of service.
             let awaits_other = match info.leader {
                 None => {
                     info.absent.len() == info.in_sync.len()

@@ -1,7 +1,8 @@
 //! Standing of a node: whether its disk still fits the cluster, as its peers tell it in each handshake.
 //!
-//! A disk can't tell that it was replaced by an earlier copy of itself. So each node counts the writes that others rely
-//! on, reports the count before anything that depends on them, and its peers remember it ([`Witness`]).
+//! A disk can't tell that it was replaced by an earlier copy of itself. So each node counts the writes that
+//! others rely on, reports the count before anything that depends on them, and its peers remember it
+//! ([`Witness`]).
 
 use super::metadata::ClusterMetadata;
 use super::placement::MEMBERS_MAX;
@@ -10,7 +11,8 @@ use multibeam_wire::link::{ClusterId, DiskId, Identity, Incarnation, KnownPeer, 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Maximum number of disks whose writes are remembered: one for each possible member, and as many for former ones.
+/// Maximum number of disks whose writes are remembered: one for each possible member, and as many for former
+/// ones.
 const DISKS_MAX: usize = 2 * MEMBERS_MAX;
 
 /// The highest count of writes that each other node has reported for its disk.
@@ -27,7 +29,8 @@ impl std::fmt::Debug for Witness {
 }
 
 impl Witness {
-    /// Records a count. When the table is full, disks that `metadata` does not know or has given up are evicted.
+    /// Records a count. When the table is full, disks that `metadata` does not know or has given up are
+    /// evicted.
     pub fn record(&mut self, disk: DiskId, writes: u64, metadata: &ClusterMetadata) {
         if writes <= self.writes(disk) || mutations::on(Mutation::RollbackUnnoticed) {
             return;
@@ -46,8 +49,8 @@ impl Witness {
         self.writes_by_disk.get(&disk).copied().unwrap_or(0)
     }
 
-    /// What a node of the cluster `own` tells a peer that has dialled it. `None`: this node can't tell yet whether the
-    /// peer has survived the recovery, since it still has the metadata from before.
+    /// What a node of the cluster `own` tells a peer that has dialled it. `None`: this node can't tell yet
+    /// whether the peer has survived the recovery, since it still has the metadata from before.
     #[must_use]
     pub fn describe_dialler(
         &self,
@@ -82,15 +85,15 @@ pub enum Standing {
     Unchanged,
     /// Its disk is an earlier state of one that the cluster knows. It has to start again with an empty one.
     RolledBack,
-    /// Its node has joined before with another disk and this incarnation, which is not lower than its own: a clock was
-    /// wrong then, or is now. It has to start again with a higher one.
+    /// Its node has joined before with another disk and this incarnation, which is not lower than its own: a
+    /// clock was wrong then, or is now. It has to start again with a higher one.
     IncarnationTooLow(Incarnation),
     /// Its cluster was recovered with it. It takes the new cluster id and keeps its messages.
     Survivor(ClusterId),
     /// Its cluster was recovered without it, and it has no vote. It has to start again with an empty disk.
     LeftOut(ClusterId),
-    /// Its cluster was recovered without it, and it is a voter. Its disk may have changes that the recovered cluster lacks,
-    /// so an operator has to give it up.
+    /// Its cluster was recovered without it, and it is a voter. Its disk may have changes that the recovered
+    /// cluster lacks, so an operator has to give it up.
     Superseded(ClusterId),
 }
 
@@ -127,8 +130,9 @@ impl Standing {
         Self::Unchanged
     }
 
-    /// The incarnation that keeps this node from joining, according to its own metadata. The join of an earlier process can be committed
-    /// after the links of this one were established, so a LINK_WELCOME does not always show it.
+    /// The incarnation that keeps this node from joining, according to its own metadata. The join of an
+    /// earlier process can be committed after the links of this one were established, so a LINK_WELCOME does
+    /// not always show it.
     #[must_use]
     pub fn blocking_incarnation(own: &Identity, metadata: &ClusterMetadata) -> Option<Incarnation> {
         let was_member = metadata.address_of(own.disk).is_some() || metadata.is_lost(own.disk);

@@ -6,8 +6,8 @@ use crate::time::Time;
 use multibeam_wire::link::{ClusterId, DiskId, EntryId};
 use std::time::Duration;
 
-/// A node that recovers the cluster closes its links, and accepts them again within this time. So a node that was heard
-/// more recently is not given up yet.
+/// A node that recovers the cluster closes its links, and accepts them again within this time. So a node that
+/// was heard more recently is not given up yet.
 const SILENT_MIN: Duration = Duration::from_secs(4);
 
 /// Why a node may not recover its cluster.
@@ -36,9 +36,9 @@ pub enum NotRecoverable {
 impl Agent {
     /// Returns the disks of the other nodes that survive if this node recovers the cluster from `metadata`.
     ///
-    /// Of the nodes that are linked with each other, only one may recover: that with the newest metadata. At equal epochs the
-    /// voter with the most recent log is preferred, because it may hold entries that are not applied yet, and then the highest
-    /// disk id.
+    /// Of the nodes that are linked with each other, only one may recover: that with the newest metadata. At
+    /// equal epochs the voter with the most recent log is preferred, because it may hold entries that are not
+    /// applied yet, and then the highest disk id.
     ///
     /// # Errors
     /// See [`NotRecoverable`]. With `trusts_clock`, never [`NotRecoverable::ClockAhead`].
@@ -61,7 +61,8 @@ impl Agent {
         if !self.has_lost_quorum(now) || missing.iter().any(was_just_heard) {
             return Err(NotRecoverable::QuorumReachable);
         }
-        // All survivors have to compare the same values, so this node uses those that it reports to the others.
+        // All survivors have to compare the same values, so this node uses those that it reports to the
+        // others.
         let rank = |epoch: u64, disk: DiskId, last_entry: EntryId| {
             (epoch, clocks.voters().contains(disk).then_some(last_entry), is_listed(disk), disk)
         };

@@ -148,7 +148,8 @@ fn join_in(node: u64, name: &str) -> Op {
     op
 }
 
-/// Node 1 as controller, linked with all others of the nodes 1 to `count`. They are members, and then `ops` are applied.
+/// Node 1 as controller, linked with all others of the nodes 1 to `count`. They are members, and then `ops`
+/// are applied.
 fn controller_of(count: u64, voters: &[u64], ops: &[Op]) -> Agent {
     let mut agent = agent();
     let members: Vec<Op> = (1..=count).map(|node| join(node, 1, 100 + node)).collect();

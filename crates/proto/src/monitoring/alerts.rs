@@ -1,6 +1,7 @@
 //! Alerts that a node evaluates by itself, so that the console needs no Prometheus.
 //!
-//! As in Prometheus, an alert is *pending* as soon as its condition holds, and is *firing* once it has held for the time of its rule.
+//! As in Prometheus, an alert is *pending* as soon as its condition holds, and is *firing* once it has held
+//! for the time of its rule.
 
 mod rules;
 
@@ -149,7 +150,8 @@ pub struct Alert {
 }
 
 impl Alert {
-    /// Returns one alert for each rule that is active on any node, the most urgent first. Rules that only other builds know are left out.
+    /// Returns one alert for each rule that is active on any node, the most urgent first. Rules that only
+    /// other builds know are left out.
     #[must_use]
     pub fn merge(reported: &[(NodeId, &ActiveAlert)]) -> Vec<Self> {
         let of_rule = |rule: &'static Rule| {

@@ -11,7 +11,8 @@ const SPAN: Duration = Duration::from_secs(60);
 /// A shard is busy if it works for more than this fraction of the time.
 const BUSY_SHARE: f64 = 0.7;
 
-/// A shard that stores fewer messages per second is busy with something else, such as fan-out, which a key would not spread.
+/// A shard that stores fewer messages per second is busy with something else, such as fan-out, which a key
+/// would not spread.
 const STORED_PER_SECOND_MIN: f64 = 1000.0;
 
 /// The counters of one shard.

@@ -110,7 +110,8 @@ pub struct DiskGauges {
     pub repaired_blocks: u64,
 }
 
-/// How full each memory budget is on the fullest shard of a node, in percent. The metrics `multibeam_budget_*_percent` describe them.
+/// How full each memory budget is on the fullest shard of a node, in percent. The metrics
+/// `multibeam_budget_*_percent` describe them.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Budgets {
     pub messages: u8,
@@ -207,7 +208,8 @@ impl Series {
     }
 }
 
-/// The samples of several nodes for one interval. Values are sums over the nodes, unless their names end in `max`.
+/// The samples of several nodes for one interval. Values are sums over the nodes, unless their names end in
+/// `max`.
 #[derive(Clone, Debug, Default)]
 pub struct Point {
     /// The number of nodes that have a sample for this interval.

@@ -1,8 +1,9 @@
 //! [`Watchdog`]: decides that a node is stuck, because one of its shards passes no self-check any more.
 //!
-//! A stuck shard may sleep like a healthy one, so the watchdog looks at results and not at threads. A self-check needs neither another
-//! node nor a disk, and a single success within the limit is enough. So a lost quorum, a slow disk or overload do not trigger it. It counts
-//! rounds instead of reading a clock, so a suspended machine does not trigger it either.
+//! A stuck shard may sleep like a healthy one, so the watchdog looks at results and not at threads. A
+//! self-check needs neither another node nor a disk, and a single success within the limit is enough. So a
+//! lost quorum, a slow disk or overload do not trigger it. It counts rounds instead of reading a clock, so a
+//! suspended machine does not trigger it either.
 
 use crate::commands::{PendingCheck, SelfChecks};
 use std::time::Duration;
@@ -12,7 +13,8 @@ use std::time::Duration;
 pub struct WatchdogSettings {
     /// Time between two rounds.
     pub interval: Duration,
-    /// Each process draws its limit between this and three times this, so that nodes with the same fault do not restart together.
+    /// Each process draws its limit between this and three times this, so that nodes with the same fault do
+    /// not restart together.
     pub limit_min: Duration,
 }
 
@@ -55,9 +57,9 @@ impl Watchdog {
         self.limit
     }
 
-    /// Ends a round that was meant to take `interval`, and returns the shards that are stuck. `reports` has the last answer of each shard
-    /// to a probe, and `silent` lists the shards that have not answered in this round. An overloaded shard answers late, so its answer to an
-    /// earlier round may still show progress.
+    /// Ends a round that was meant to take `interval`, and returns the shards that are stuck. `reports` has
+    /// the last answer of each shard to a probe, and `silent` lists the shards that have not answered in this
+    /// round. An overloaded shard answers late, so its answer to an earlier round may still show progress.
     pub fn handle_round(
         &mut self,
         reports: &[SelfChecks],

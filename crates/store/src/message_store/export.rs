@@ -1,7 +1,8 @@
 //! Export: reads the pages of a backup while the node runs.
 //!
-//! The store reads them like the chunks for a replica that catches up, so a slow client holds up no flush. Only the sweeps of the
-//! partition that is being read wait, because they would remove messages whose replacements come after the end of the backup.
+//! The store reads them like the chunks for a replica that catches up, so a slow client holds up no flush.
+//! Only the sweeps of the partition that is being read wait, because they would remove messages whose
+//! replacements come after the end of the backup.
 
 use super::source::ReplicaSource;
 use super::{MessageStore, for_log, lock};
@@ -72,10 +73,11 @@ impl MessageStore {
         (log.generation() == generation).then(|| log.commit())
     }
 
-    /// Prepares a store that no node runs for [`MessageStore::export_offline`], with the classes that it has seen last. Returns `None`
-    /// if it was never part of a cluster.
+    /// Prepares a store that no node runs for [`MessageStore::export_offline`], with the classes that it has
+    /// seen last. Returns `None` if it was never part of a cluster.
     ///
-    /// It commits the tails, because they may have acknowledged messages (D5). A restore begins a new generation, so it may keep all.
+    /// It commits the tails, because they may have acknowledged messages (D5). A restore begins a new
+    /// generation, so it may keep all.
     ///
     /// # Errors
     /// See [`StorageError`].
@@ -88,7 +90,8 @@ impl MessageStore {
         Ok(Some(context))
     }
 
-    /// As [`MessageStore::export`]. No other replica can repair a damaged block, so its messages are given up.
+    /// As [`MessageStore::export`]. No other replica can repair a damaged block, so its messages are given
+    /// up.
     ///
     /// # Errors
     /// See [`ExportError`].
@@ -114,7 +117,8 @@ impl MessageStore {
         }
     }
 
-    /// Reads a page of a backup. After [`ExportError::Failed`], the next maintenance fails too, so that the node stops.
+    /// Reads a page of a backup. After [`ExportError::Failed`], the next maintenance fails too, so that the
+    /// node stops.
     ///
     /// # Errors
     /// See [`ExportError`].
@@ -180,7 +184,8 @@ impl MessageStore {
             bytes += chunk.retained.iter().map(|retained| retained.entry.bytes()).sum::<usize>();
             chunks.push(chunk);
         }
-        // If the sweeps have not waited all the time, the backup needs the messages that have displaced those that it came for.
+        // If the sweeps have not waited all the time, the backup needs the messages that have displaced those
+        // that it came for.
         let end = end.max(self.pause_sweeps(cursor)?);
         let next = (after < end).then_some(Cursor { end, section: Section::Messages { after }, ..*cursor });
         Ok(Page { chunks, next, values_at: Offset(0) })

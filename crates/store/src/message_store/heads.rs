@@ -56,7 +56,8 @@ impl State {
         Pressure::of(self.count_head_bytes(bytes_max), bytes_max)
     }
 
-    /// Applies a batch of the journal while no other thread uses the store. `read` returns a head block of the file.
+    /// Applies a batch of the journal while no other thread uses the store. `read` returns a head block of
+    /// the file.
     pub(super) fn replay(
         &mut self,
         batch: &Batch,
@@ -122,8 +123,8 @@ impl MessageStore {
         }
     }
 
-    /// Archives heads of the replicas that have most, until enough memory is free or it has used the bytes of one step. Returns whether it
-    /// has done anything. The catalog has to be locked.
+    /// Archives heads of the replicas that have most, until enough memory is free or it has used the bytes of
+    /// one step. Returns whether it has done anything. The catalog has to be locked.
     pub(super) fn archive_heads(&self, context: &Context, horizon_ms: u64) -> Result<bool, StorageError> {
         let free_bytes = lock(&self.state).metrics.usage.map_or(u64::MAX, |usage| usage.free_bytes);
         // The replaced blocks are freed only after the flush.

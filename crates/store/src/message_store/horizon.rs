@@ -1,7 +1,7 @@
 //! [`Horizon`]: the time by which the store decides to delete old messages.
 //!
-//! Deleting can't be undone, so the horizon follows a wall clock that jumps ahead only slowly. That leaves a day to correct the clock.
-//! At a start, such a jump looks like downtime, so it is believed sooner.
+//! Deleting can't be undone, so the horizon follows a wall clock that jumps ahead only slowly. That leaves a
+//! day to correct the clock. At a start, such a jump looks like downtime, so it is believed sooner.
 
 use multibeam_proto::Time;
 use serde::{Deserialize, Serialize};
@@ -19,7 +19,8 @@ const DOUBT_AT_START: Duration = Duration::from_hours(1);
 /// A start takes a wall clock that is at most this far ahead for downtime, and believes it at once.
 const DOWNTIME_BELIEVED_MS: u64 = 86_400_000;
 
-/// The same if the disk is full. Doubt would then refuse publishes for the sake of messages that have most likely expired.
+/// The same if the disk is full. Doubt would then refuse publishes for the sake of messages that have most
+/// likely expired.
 const DOWNTIME_BELIEVED_IF_FULL_MS: u64 = 30 * DOWNTIME_BELIEVED_MS;
 
 /// Shards learn the horizon in steps of this size.
@@ -29,8 +30,9 @@ const ANNOUNCED_STEP_MS: u64 = 60_000;
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct StoredHorizon {
     ms: u64,
-    /// Where it was before it last followed a clock that had jumped ahead. It goes back only to undo that jump, because messages would
-    /// otherwise be dated before earlier ones, and take those with them when they get too old.
+    /// Where it was before it last followed a clock that had jumped ahead. It goes back only to undo that
+    /// jump, because messages would otherwise be dated before earlier ones, and take those with them when
+    /// they get too old.
     jumped_from_ms: Option<u64>,
 }
 
@@ -80,7 +82,8 @@ impl Horizon {
         }
     }
 
-    /// Follows the wall clock, and returns [`Horizon::at`]. A store without messages has nothing to lose, and believes any clock.
+    /// Follows the wall clock, and returns [`Horizon::at`]. A store without messages has nothing to lose, and
+    /// believes any clock.
     pub(super) fn advance(&mut self, now: Time, wall_ms: u64, is_store_empty: bool) -> u64 {
         let is_believed = self.doubt_ends_at.is_some_and(|at| now >= at);
         if is_store_empty {

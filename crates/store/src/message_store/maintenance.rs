@@ -84,14 +84,15 @@ impl MessageStore {
         Ok(())
     }
 
-    /// Tells the store how long the last call of [`MessageStore::maintain`] has taken, so that it can adapt the size of the next steps.
+    /// Tells the store how long the last call of [`MessageStore::maintain`] has taken, so that it can adapt
+    /// the size of the next steps.
     pub fn handle_maintenance_time(&self, time: Duration) {
         let state = &mut *lock(&self.state);
         state.pace.get_or_insert_default().handle_flush(state.last_flush_bytes, time);
     }
 
-    /// Flushes the journal if the last write has brought other classes. The journal does not have them, and a salvage without the
-    /// cluster's metadata needs them for each message that was acknowledged.
+    /// Flushes the journal if the last write has brought other classes. The journal does not have them, and a
+    /// salvage without the cluster's metadata needs them for each message that was acknowledged.
     ///
     /// # Errors
     /// See [`StorageError`].
@@ -108,7 +109,8 @@ impl MessageStore {
         lock(&self.state).reserve_bytes = settings.reserve_bytes;
     }
 
-    /// Flushes the journal for the last time, so that the next start does not depend on it. No later write may be acknowledged.
+    /// Flushes the journal for the last time, so that the next start does not depend on it. No later write
+    /// may be acknowledged.
     ///
     /// # Errors
     /// See [`StorageError`].
@@ -116,14 +118,16 @@ impl MessageStore {
         self.finish(&mut lock(&self.catalog))
     }
 
-    /// As [`MessageStore::flush_journal`], and records that `process` has closed its proven replicas in order (D18).
+    /// As [`MessageStore::flush_journal`], and records that `process` has closed its proven replicas in order
+    /// (D18).
     ///
     /// # Errors
     /// See [`StorageError`].
     pub fn close(&self, process: Incarnation) -> Result<(), StorageError> {
         let mut catalog = lock(&self.catalog);
-        // Only a replica that has accepted a leader's tail in this process is known to be current. If the others were
-        // listed too, a disk that went back to a snapshot would be trusted after one start and one stop.
+        // Only a replica that has accepted a leader's tail in this process is known to be current. If the
+        // others were listed too, a disk that went back to a snapshot would be trusted after one start and
+        // one stop.
         let proven = lock(&self.state).proven.clone();
         debug!(proven = proven.len(), "closing the store");
         // A process that has never joined has no proven replica, and leaves the record of its predecessor.
@@ -133,8 +137,8 @@ impl MessageStore {
         self.finish(&mut catalog)
     }
 
-    /// Gives the store another id from its next start on. The cluster then takes its replicas for lost, and uses their logs only to
-    /// begin new generations (D7, D19).
+    /// Gives the store another id from its next start on. The cluster then takes its replicas for lost, and
+    /// uses their logs only to begin new generations (D7, D19).
     ///
     /// # Errors
     /// See [`StorageError`].
@@ -206,7 +210,8 @@ impl MessageStore {
             let log_ignored = |reason: &str| {
                 debug!(partition = %for_log(partition), after = from.0, reason, "ignoring a repair");
             };
-            // The source comes first, so that it is of the damaged generation if the damage is still listed afterwards.
+            // The source comes first, so that it is of the damaged generation if the damage is still listed
+            // afterwards.
             let Some(mut source) = ReplicaSource::new(self, partition) else {
                 log_ignored("the replica was deleted");
                 continue;
@@ -246,7 +251,8 @@ impl MessageStore {
         Ok(repairs)
     }
 
-    /// Advances the sweeps that are due, until it has read the bytes of one step. Returns whether it has done anything.
+    /// Advances the sweeps that are due, until it has read the bytes of one step. Returns whether it has done
+    /// anything.
     fn sweep(
         &self,
         context: &Context,
@@ -265,7 +271,8 @@ impl MessageStore {
             context.classes.contains(**id) && !state.is_damaged(**id) && !state.exported.contains_key(*id)
         });
         let mut partitions: Vec<PartitionId> = partitions.copied().collect();
-        // The partitions are served round-robin, so that a busy one does not keep the others from being swept.
+        // The partitions are served round-robin, so that a busy one does not keep the others from being
+        // swept.
         let first = partitions.partition_point(|id| *id < state.next_swept);
         partitions.rotate_left(first);
         drop(state);
@@ -350,16 +357,16 @@ impl MessageStore {
         catch_damage(|| self.flush(begin_write(&self.messages)?, catalog, Vec::new()))
     }
 
-    /// Stores all that the batches so far have changed, and commits the transaction. Returns the new summaries by the numbers of their
-    /// replicas.
+    /// Stores all that the batches so far have changed, and commits the transaction. Returns the new
+    /// summaries by the numbers of their replicas.
     fn flush(
         &self,
         transaction: WriteTransaction,
         catalog: &mut Catalog,
         rewrites: Rewrites,
     ) -> Result<Vec<(u64, Summary)>, StorageError> {
-        // The changes of all replicas and the mark in the journal are taken under one lock, so that a start replays
-        // exactly the batches that this flush lacks.
+        // The changes of all replicas and the mark in the journal are taken under one lock, so that a start
+        // replays exactly the batches that this flush lacks.
         let mut state = lock(&self.state);
         catalog.flushes += 1;
         catalog.flushed = state.applied;

@@ -33,7 +33,8 @@ pub struct Entropy {
 impl MessageStore {
     /// Opens the store, and returns the replicas that it has. If both files are empty, this creates a store.
     ///
-    /// It reads the summaries and the journal, but no blocks. If the last batch of the journal is damaged, the store takes a new id.
+    /// It reads the summaries and the journal, but no blocks. If the last batch of the journal is damaged,
+    /// the store takes a new id.
     ///
     /// # Errors
     /// See [`StorageError`].
@@ -68,8 +69,8 @@ impl MessageStore {
         drop(transaction);
         // The flush below has to succeed on a full volume too.
         journal.release_spare_space()?;
-        // The replay has applied OPENs of an earlier process. Only one that this process accepts proves that the disk
-        // has not gone back to an earlier state.
+        // The replay has applied OPENs of an earlier process. Only one that this process accepts proves that
+        // the disk has not gone back to an earlier state.
         state.proven.clear();
         state.announce_horizon();
         let store = Self {
@@ -81,7 +82,8 @@ impl MessageStore {
             catalog: Mutex::new(catalog),
             state: Mutex::new(state),
         };
-        // After a failed sync, the journal may have been read from the kernel's cache alone. So it is flushed before it is used (D14).
+        // After a failed sync, the journal may have been read from the kernel's cache alone. So it is flushed
+        // before it is used (D14).
         let flushed = store.flush_now(&mut lock(&store.catalog))?;
         lock(&store.journal).clear_damage()?;
         lock(&store.journal).hold_spare_space();
@@ -153,7 +155,8 @@ fn open_journal(
                  copied from other replicas if there are any, and otherwise subscribers get a gap; check the \
                  disk"
             );
-            // The cluster then takes these replicas for lost, and uses their logs only to begin new generations (D7, D19).
+            // The cluster then takes these replicas for lost, and uses their logs only to begin new
+            // generations (D7, D19).
             catalog.store_id = entropy.store_id.0;
             catalog.closed = None;
         }

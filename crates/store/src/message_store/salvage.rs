@@ -1,7 +1,8 @@
 //! Salvage: copies what is readable of a stopped store into a new file of messages.
 //!
-//! The copy has the changes of the journal, and its next start creates a new journal. Offsets whose blocks can't be read get a
-//! damaged block, which the node then repairs from another replica, or reports as a gap (D16).
+//! The copy has the changes of the journal, and its next start creates a new journal. Offsets whose blocks
+//! can't be read get a damaged block, which the node then repairs from another replica, or reports as a gap
+//! (D16).
 
 mod loose_pages;
 mod remains;
@@ -33,7 +34,8 @@ pub struct Salvage {
     pub lost: Vec<LostRange>,
     /// The partitions whose state was rebuilt from their blocks. Their latest messages may be lost.
     pub rebuilt: Vec<PartitionId>,
-    /// Whether the journal or the root of the file is missing or damaged, so that the latest messages of any partition may be lost.
+    /// Whether the journal or the root of the file is missing or damaged, so that the latest messages of any
+    /// partition may be lost.
     pub is_journal_lost: bool,
 }
 
@@ -57,8 +59,9 @@ struct Replica {
     unflushed: Vec<Arc<Block>>,
 }
 
-/// Copies the store in `journal` and `messages` into the empty file `copy`, and changes neither of the two. If the end of a log may be
-/// lost, the copy has `new_id`, so that the cluster does not rely on it (D7). `progress` gets the number of messages so far.
+/// Copies the store in `journal` and `messages` into the empty file `copy`, and changes neither of the two.
+/// If the end of a log may be lost, the copy has `new_id`, so that the cluster does not rely on it (D7).
+/// `progress` gets the number of messages so far.
 ///
 /// # Errors
 /// No copy of the catalog is readable, or a call of the file system fails.
@@ -123,7 +126,8 @@ fn load(
             for id in merged.head_blocks() {
                 head_block(id)?.iter().for_each(|block| merged.add_heads(block));
             }
-            // The changes in the journal may not continue what is left, so they are not applied to this replica.
+            // The changes in the journal may not continue what is left, so they are not applied to this
+            // replica.
             let log = SalvagedLog::incomplete(merged, generation, catalog.cell_key);
             // A lost summary may have had a higher commit offset, so all blocks that can be found are copied.
             let flushed_to = Offset(u64::MAX);

@@ -153,8 +153,8 @@ impl Source for ReplicaSource<'_> {
                 }
                 Ok(Some(block))
             }
-            // A block leaves the file only after it has left the directory. So if the directory lacks it, it was replaced
-            // meanwhile, and otherwise both copies are lost.
+            // A block leaves the file only after it has left the directory. So if the directory lacks it, it
+            // was replaced meanwhile, and otherwise both copies are lost.
             Err(_) if !self.with_log(|log| log.has_head_block(id))? => Ok(None),
             Err(error) => Err(Unreadable::Fatal(error)),
         }

@@ -20,7 +20,8 @@ use tracing::debug;
 /// The reserve is at most this part of the volume.
 const RESERVE_PART: u64 = 10;
 
-/// The journal is flushed when its batches reach this part of the reserve, so that a small volume always has space for the flush.
+/// The journal is flushed when its batches reach this part of the reserve, so that a small volume always has
+/// space for the flush.
 const JOURNAL_PART: u64 = 16;
 
 /// A disk is nearly full when its messages can grow by less than this part, or by less than the reserve.
@@ -96,7 +97,8 @@ pub(super) struct State {
     pub(super) failure: Option<StorageError>,
     pub(super) status: Arc<StoreStatus>,
     pub(super) metrics: StoreMetrics,
-    /// [`State::count_head_bytes`] at the last check of the space, and what writes have added since. Each write needs it.
+    /// [`State::count_head_bytes`] at the last check of the space, and what writes have added since. Each
+    /// write needs it.
     pub(super) head_bytes: usize,
     /// The size of all summaries.
     pub(super) summary_bytes: u64,
@@ -233,7 +235,8 @@ impl State {
         {
             let reserve = self.reserve_bytes.min(volume_bytes / RESERVE_PART);
             self.journal_bytes_max = settings.journal_bytes.min((reserve / JOURNAL_PART).max(1) as usize);
-            // The file seldom shrinks, but the pages that sweeps have freed are used again. This is an estimate of them.
+            // The file seldom shrinks, but the pages that sweeps have freed are used again. This is an
+            // estimate of them.
             let used_bytes = self.logs().map(|(_, log)| log.bytes() + log.archive_bytes()).sum::<u64>()
                 + self.summary_bytes;
             let reusable_bytes = file_bytes.saturating_sub(used_bytes + used_bytes / 4);

@@ -40,7 +40,8 @@ pub(super) struct World {
     slow_thread: Option<usize>,
     clients: Vec<Client>,
     history: History,
-    /// When each shard last held as many connections as it may. A full shard does not wait until a client has read BYE.
+    /// When each shard last held as many connections as it may. A full shard does not wait until a client has
+    /// read BYE.
     full_at: Vec<Time>,
     outcome: Outcome,
     turns: usize,
@@ -439,8 +440,8 @@ impl World {
         Ok(())
     }
 
-    /// Whether the client was not accepted yet, because the shard uses all its sockets. That takes a while if rejected
-    /// clients do not close.
+    /// Whether the client was not accepted yet, because the shard uses all its sockets. That takes a while if
+    /// rejected clients do not close.
     fn waits_for_place(&self, client: &Client) -> bool {
         client.connection.as_ref().is_some_and(|connection| {
             let sockets = self.node.threads[connection.shard].sockets.borrow();

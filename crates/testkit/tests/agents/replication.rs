@@ -84,8 +84,8 @@ impl World {
         }
     }
 
-    /// Elects a voter that stands for election and gets the votes of a majority, if there is one. Now and then one stands
-    /// without a reason.
+    /// Elects a voter that stands for election and gets the votes of a majority, if there is one. Now and
+    /// then one stands without a reason.
     pub(crate) fn elect(&mut self) -> Result<(), String> {
         let impatient = self.now < self.faults_until && self.rng.one_in(60);
         let first = self.rng.index(self.machines.len());

@@ -142,7 +142,8 @@ pub(crate) struct World {
     pub story: Option<VecDeque<String>>,
     pub faults_until: u64,
     pub dead_for_good: Vec<usize>,
-    /// Machines whose node id another process had for a while. If that one joined, only a restart lets them join again.
+    /// Machines whose node id another process had for a while. If that one joined, only a restart lets them
+    /// join again.
     pub replaced: Vec<usize>,
     events: BTreeMap<(u64, u64), Event>,
     number: u64,
@@ -473,7 +474,8 @@ impl World {
                     self.send_to_peer(at, to, Message::State(metadata));
                 }
             }
-            // There are no data connections here, so none is broken. A node that was excluded for flapping has to report that.
+            // There are no data connections here, so none is broken. A node that was excluded for flapping
+            // has to report that.
             Output::LinkReport { to, .. } => self.request(at, to, Message::CleanLinkReport),
             Output::Stand => {
                 if let Some(process) = self.process(at) {

@@ -1,11 +1,13 @@
-//! A subscription from the first message is told if earlier ones are gone, and the operator is told what subscribers miss.
+//! A subscription from the first message is told if earlier ones are gone, and the operator is told what
+//! subscribers miss.
 
 use super::{World, class};
 use multibeam_proto::class::Overflow;
 use multibeam_proto::stats::Stat;
 use multibeam_wire::{Cursors, GapReason, Position, Replay, Start};
 
-/// A node whose topics `t.>` share a partition and retain two messages each. With a small `scan_step`, filters count as wide.
+/// A node whose topics `t.>` share a partition and retain two messages each. With a small `scan_step`,
+/// filters count as wide.
 fn world(scan_step: u32) -> World {
     World::new(vec![class("t.>", 1, Overflow::Gap, 2)], scan_step)
 }

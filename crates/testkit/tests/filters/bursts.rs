@@ -1,4 +1,5 @@
-//! P14: a topic keeps a burst beyond its limits while the messages are young, and gives the memory back afterwards.
+//! P14: a topic keeps a burst beyond its limits while the messages are young, and gives the memory back
+//! afterwards.
 
 use super::{World, class};
 use multibeam_proto::class::{Class, Overflow, Retention};

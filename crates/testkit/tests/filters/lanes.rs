@@ -104,7 +104,8 @@ fn lane_that_has_caught_up_gets_no_gap_when_the_messages_of_other_lanes_are_gone
     let mut world = World::new(vec![class("jobs.>", 1, Overflow::Gap, 1)], 64);
     let mut members = vec![world.subscribe("jobs.a", Start::UnorderedGroup("g"))];
     read(&mut world, &mut members);
-    // The offsets of the other topic fall into all lanes, so an offset does not tell whether a lane has lost a message.
+    // The offsets of the other topic fall into all lanes, so an offset does not tell whether a lane has lost
+    // a message.
     for _ in 0..6 {
         world.publish(["jobs.other"; 40]);
         world.publish(["jobs.a"]);

@@ -1,4 +1,5 @@
-//! Subscriptions that begin with last values, with recent messages, at a time, or with the progress of a group.
+//! Subscriptions that begin with last values, with recent messages, at a time, or with the progress of a
+//! group.
 
 use super::{Subscriber, World, class};
 use multibeam_proto::Time;
@@ -144,7 +145,8 @@ fn expired_messages_do_not_count_as_recent_ones() {
     assert_eq!(world.read("a.1.1", replay(Replay::Recent(2))).numbers(), [2, 3]);
 }
 
-/// A replica that lags is in the same situation, and would send messages again that the client has got from another node.
+/// A replica that lags is in the same situation, and would send messages again that the client has got from
+/// another node.
 #[test]
 fn subscription_resumes_at_a_cursor_after_the_head_of_its_topic() {
     let mut world = World::new(vec![class("a.>", 1, Overflow::Gap, 10)], 4096);

@@ -138,7 +138,8 @@ fn nothing_is_left_after_all_sessions_have_expired() {
     });
 }
 
-/// The deletion of the former progress begins after each number of turns that the SUBSCRIBE of the next member takes.
+/// The deletion of the former progress begins after each number of turns that the SUBSCRIBE of the next
+/// member takes.
 #[test]
 fn member_that_joins_during_the_deletion_gets_only_new_messages() {
     for turns in 0..30 {

@@ -1,7 +1,7 @@
 //! The network: processes with one replica each, the links between them, and their clock.
 //!
-//! The caller decides when a message is sent or delivered, and gives the replicas their records and leases. Every commit
-//! goes to the [`Oracle`].
+//! The caller decides when a message is sent or delivered, and gives the replicas their records and leases.
+//! Every commit goes to the [`Oracle`].
 
 use super::oracle::Oracle;
 use multibeam_proto::replication::{Committed, Entry, ReplicaMessage, Replication, Retained, SnapshotChunk};
@@ -41,7 +41,8 @@ pub(crate) struct Process {
     pub(crate) resets: u64,
 }
 
-/// Messages from one process to another. After its end, those on the way can still be read, until the next link.
+/// Messages from one process to another. After its end, those on the way can still be read, until the next
+/// link.
 struct Link {
     /// Each message with the earliest time of its arrival.
     messages: VecDeque<(Time, ReplicaMessage)>,
@@ -168,8 +169,8 @@ impl Network {
         true
     }
 
-    /// Passes the next message that has arrived to its receiver, or else the end of the link. Returns whether there was
-    /// a message.
+    /// Passes the next message that has arrived to its receiver, or else the end of the link. Returns whether
+    /// there was a message.
     pub(crate) fn deliver(&mut self, from: usize, to: usize) -> bool {
         let Some(process) = &mut self.processes[to] else { return false };
         let Some(link) = self.links.get_mut(&(from, to)) else { return false };
@@ -187,7 +188,8 @@ impl Network {
         true
     }
 
-    /// Applies what is committed at a node. Fails if another node has committed a different message at the same offset.
+    /// Applies what is committed at a node. Fails if another node has committed a different message at the
+    /// same offset.
     pub(crate) fn commit(&mut self, at: usize, has_lease: bool) -> Result<(), String> {
         let Some(process) = &mut self.processes[at] else { return Ok(()) };
         while let Some(change) = process.replication.poll_commit(has_lease, self.now) {

@@ -214,7 +214,8 @@ fn leader_whose_disk_went_back_hands_over() {
     });
 }
 
-/// The disk of A goes back to a tail with these messages, which B has replaced by another one that is acknowledged.
+/// The disk of A goes back to a tail with these messages, which B has replaced by another one that is
+/// acknowledged.
 fn with_outdated_tail(numbers: &[u64]) -> Cluster {
     let mut cluster = Cluster::new(&[A, B]);
     numbers.iter().for_each(|number| cluster.publish(*number));
@@ -252,7 +253,8 @@ fn replica_that_has_just_started_commits_only_an_entry_that_another_one_has_comm
     }
 }
 
-/// B has caught up with A, and then learns that it should have no replica. With `is_wanted`, A still thinks that it should.
+/// B has caught up with A, and then learns that it should have no replica. With `is_wanted`, A still thinks
+/// that it should.
 fn with_leaving_replica(is_wanted: bool) -> Cluster {
     let mut cluster = Cluster::new(&[A, B]);
     cluster.acknowledge(1, &[B]);
@@ -363,7 +365,8 @@ fn idle_follower_is_out_of_sync_while_its_store_has_a_fault() {
     }
 }
 
-/// Under load, a replica can join only if commits wait for it. They do not wait for one whose store has a fault.
+/// Under load, a replica can join only if commits wait for it. They do not wait for one whose store has a
+/// fault.
 #[test]
 fn commits_wait_for_a_replica_that_copies_after_its_stall_has_ended() {
     let mut cluster = Cluster::new(&[A, B, C]);

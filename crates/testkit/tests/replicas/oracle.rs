@@ -58,7 +58,8 @@ impl Oracle {
         Offset(self.committed.get(&generation).map_or(0, Vec::len) as u64)
     }
 
-    /// D22: checks that a replica of a generation removes messages only by a trim that is committed in that generation.
+    /// D22: checks that a replica of a generation removes messages only by a trim that is committed in that
+    /// generation.
     pub(crate) fn check_trim(&self, generation: Generation, trim: &Trim) -> Result<(), String> {
         let mut history = self.committed.get(&generation).into_iter().flatten();
         if history.any(|entry| entry.trim.as_ref().is_some_and(|it| it.time_ms == trim.time_ms)) {
@@ -67,7 +68,8 @@ impl Oracle {
         Err(format!("D22: the trim {} is applied in {}, but not committed there", trim.time_ms, generation.0))
     }
 
-    /// D21: checks that each earlier generation has the same messages as this one, as far as its ancestors say.
+    /// D21: checks that each earlier generation has the same messages as this one, as far as its ancestors
+    /// say.
     pub(crate) fn check_ancestors(
         &self,
         generation: Generation,

@@ -1,5 +1,5 @@
-//! Rules of the partition records. Without one of them, acknowledged messages are lost or a partition stops for ever.
-//! Each test has the history in its documentation.
+//! Rules of the partition records. Without one of them, acknowledged messages are lost or a partition stops
+//! for ever. Each test has the history in its documentation.
 
 use multibeam_proto::class::{ClassId, PartitionId};
 use multibeam_proto::cluster::metadata::{
@@ -79,8 +79,8 @@ fn replica(node: u64, incarnation: u64) -> Replica {
     Replica { node: NodeId(node), incarnation: Incarnation(incarnation) }
 }
 
-/// {1,2} have message 1. Node 1 restarts without its memory. Node 2 is cut off and removed, and node 1 joins. Node 2
-/// still has message 1, so there must be no new generation.
+/// {1,2} have message 1. Node 1 restarts without its memory. Node 2 is cut off and removed, and node 1 joins.
+/// Node 2 still has message 1, so there must be no new generation.
 #[test]
 fn removed_node_keeps_its_place_in_the_record() {
     let mut history = History::of(&[1, 2]);
@@ -92,8 +92,8 @@ fn removed_node_keeps_its_place_in_the_record() {
     history.elect(2).unwrap();
 }
 
-/// {1,2} have message 1. Node 1, the leader, is removed, and node 2 has just crashed when it is named leader. Node 1
-/// returns with message 1.
+/// {1,2} have message 1. Node 1, the leader, is removed, and node 2 has just crashed when it is named leader.
+/// Node 1 returns with message 1.
 #[test]
 fn takeover_leaves_the_in_sync_set_as_it_is() {
     let mut history = History::of(&[1, 2]);
@@ -120,8 +120,8 @@ fn leader_drops_absent_replicas_one_by_one() {
     assert_eq!(history.change(&[replica(2, 1), replica(3, 1)]), Err(Refusal::NotCurrent(NodeId(3))));
 }
 
-/// {1}: a proposal to add node 2 gets lost, and commits wait for node 2 as long as it may still be applied. To propose
-/// the record as it is settles that.
+/// {1}: a proposal to add node 2 gets lost, and commits wait for node 2 as long as it may still be applied.
+/// To propose the record as it is settles that.
 #[test]
 fn change_without_a_difference_settles_earlier_proposals() {
     let mut history = History::of(&[1]);
@@ -142,8 +142,8 @@ fn history_is_not_given_up_while_there_is_a_leader() {
     history.renew(2, RenewReason::Away).unwrap();
 }
 
-/// {1}: an operator declares node 1 lost, but its process still runs and joins again. Then its messages would be given
-/// up although it has them.
+/// {1}: an operator declares node 1 lost, but its process still runs and joins again. Then its messages would
+/// be given up although it has them.
 #[test]
 fn node_that_was_declared_lost_must_restart() {
     let mut history = History::of(&[1]);

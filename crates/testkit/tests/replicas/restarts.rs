@@ -1,8 +1,8 @@
 //! Random histories of a partition on disk with three replicas, for the rules D18, D19, D21 and D22.
 //!
-//! Nodes crash and stop in order, leaders hand over, messages and proposals are late, disks fill up, and an operator gives up the
-//! in-sync replicas. The disk of one node also goes back to earlier states. In some histories, leaders append trims between their
-//! messages. The metadata is the real one.
+//! Nodes crash and stop in order, leaders hand over, messages and proposals are late, disks fill up, and an
+//! operator gives up the in-sync replicas. The disk of one node also goes back to earlier states. In some
+//! histories, leaders append trims between their messages. The metadata is the real one.
 
 use super::disk::Disk;
 use super::network::{Network, index, node, tell};
@@ -248,8 +248,8 @@ impl World {
         }
     }
 
-    /// An operator gives up the in-sync replicas, after their nodes have been removed. They may still run. The node `at` stays if it is
-    /// not in sync.
+    /// An operator gives up the in-sync replicas, after their nodes have been removed. They may still run.
+    /// The node `at` stays if it is not in sync.
     fn give_up(&mut self, at: usize) -> Result<(), String> {
         let in_sync = self.record().in_sync.clone();
         if in_sync.iter().any(|replica| replica.node == node(at)) {
@@ -259,7 +259,8 @@ impl World {
         self.join(at);
         in_sync.iter().for_each(|replica| self.remove(index(replica.node)));
         let members = self.members();
-        // A log that its process has already discarded for a later generation is no copy, even if that is not written yet.
+        // A log that its process has already discarded for a later generation is no copy, even if that is not
+        // written yet.
         for at in members.iter().map(|member| index(member.node)) {
             while self.network.processes[at]
                 .as_ref()

@@ -170,7 +170,8 @@ fn replica_is_added_in_the_incarnation_that_caught_up() -> Result<(), String> {
     world.check()
 }
 
-/// B and C have a message that A has acknowledged. C gets the first message of B, which leads next, and no other one.
+/// B and C have a message that A has acknowledged. C gets the first message of B, which leads next, and no
+/// other one.
 #[test]
 fn tail_is_replaced_at_once() -> Result<(), String> {
     let world = &mut World::new(3, 3, 1);
@@ -220,7 +221,8 @@ fn commit_offset_counts_only_after_the_tail_of_its_leader() -> Result<(), String
     world.check()
 }
 
-/// B is gone for good, and the record may not get smaller. So C has to be added before B has acknowledged anything.
+/// B is gone for good, and the record may not get smaller. So C has to be added before B has acknowledged
+/// anything.
 #[test]
 fn replica_is_added_before_all_others_have_answered() -> Result<(), String> {
     let world = &mut World::new(3, 2, 2);

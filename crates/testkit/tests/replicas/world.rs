@@ -1,6 +1,7 @@
 //! The world: a [`Network`] of replicas, and the metadata with its controller.
 //!
-//! The controller is any valid operation at any time. It removes a member only after its lease has ended (R7).
+//! The controller is any valid operation at any time. It removes a member only after its lease has ended
+//! (R7).
 
 use super::network::{Counts, Network, Process, index, node, tell};
 use multibeam_proto::class::{ClassId, PartitionId};
@@ -61,8 +62,8 @@ enum Event {
     HandOver,
 }
 
-/// How often events happen. Each history multiplies them by factors of its own, so that rare sequences become likely in
-/// some of them.
+/// How often events happen. Each history multiplies them by factors of its own, so that rare sequences become
+/// likely in some of them.
 const EVENTS: [(Event, u64); 14] = [
     (Event::Deliver, 24),
     (Event::Send, 24),

@@ -193,7 +193,8 @@ impl Node {
         self.send(ShardCommand::Routes(Arc::new(routes)));
     }
 
-    /// Lets the partition of a topic begin a generation that keeps its messages up to an offset, as after a recovery.
+    /// Lets the partition of a topic begin a generation that keeps its messages up to an offset, as after a
+    /// recovery.
     pub(crate) fn keep_log(&mut self, classes: Arc<ClassSet>, topic: &str, offset: u64) {
         use multibeam_proto::replication::{Ancestors, PartitionInfo};
         let before = Routes::alone(Replica::default(), Generation(3));

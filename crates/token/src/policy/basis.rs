@@ -1,7 +1,7 @@
 //! [`Basis`]: the keys, passwords and certificates on which an authorization rests.
 //!
-//! Connections and wills keep their basis, and are checked against the present policy. That is how a reload reaches
-//! clients that have logged in before it.
+//! Connections and wills keep their basis, and are checked against the present policy. That is how a reload
+//! reaches clients that have logged in before it.
 
 use super::{Authorization, Policy, TokenError, invalid};
 use crate::access_list::{AccessList, PatternValues, Verdict};
@@ -91,7 +91,8 @@ impl Authorization {
         self.basis.chain()
     }
 
-    /// Whether both are certain to allow the same. Equal claims are not enough, because keys may have different scopes.
+    /// Whether both are certain to allow the same. Equal claims are not enough, because keys may have
+    /// different scopes.
     #[must_use]
     pub fn has_same_rights(&self, other: &Self) -> bool {
         self.rights == other.rights && self.basis == other.basis
@@ -107,8 +108,9 @@ impl Policy {
 
     /// Checks that a client has presented all proofs that its listener requires.
     ///
-    /// If the listener names none, one proof is enough. The exception is a node with both client certificates and a
-    /// password file. Its operator may expect that a device needs both, so only a token is enough by itself there.
+    /// If the listener names none, one proof is enough. The exception is a node with both client certificates
+    /// and a password file. Its operator may expect that a device needs both, so only a token is enough by
+    /// itself there.
     ///
     /// # Errors
     /// [`TokenError::ProofMissing`].
@@ -126,7 +128,8 @@ impl Policy {
     /// The authorization of a user. It counts as a token that is issued at `wall_ms`.
     ///
     /// # Errors
-    /// The name is not a valid subject or is revoked, or the files have changed since the proofs were verified.
+    /// The name is not a valid subject or is revoked, or the files have changed since the proofs were
+    /// verified.
     pub fn log_in(
         &self,
         login: UserLogin<'_>,
@@ -172,8 +175,8 @@ impl Policy {
         self.scope_of(token).is_none_or(|scope| scope.has_topics(text))
     }
 
-    /// As in mosquitto, a user of the access list does not get the rights of anonymous clients. A back end does not get them
-    /// outside of its scope, because it may also purge what it may publish to.
+    /// As in mosquitto, a user of the access list does not get the rights of anonymous clients. A back end
+    /// does not get them outside of its scope, because it may also purge what it may publish to.
     pub(super) fn has_anonymous_rights(&self, token: &Authorization, action: Action, text: &str) -> bool {
         let acts_as_backend = action == Action::Publish && token.rights.may(Manage::Backend);
         !self.is_on_access_list(token) && (!acts_as_backend || self.has_topics_in_scope(token, text))
@@ -259,7 +262,8 @@ impl Policy {
     }
 
     fn scope_of(&self, token: &Authorization) -> Option<&KeyScope> {
-        // The clients of a removed key are closed over several turns. Until then they must not gain any topic.
+        // The clients of a removed key are closed over several turns. Until then they must not gain any
+        // topic.
         static NO_TOPICS: KeyScope =
             KeyScope { topic_prefixes: Some(Vec::new()), subject_prefix: None, manage: Vec::new() };
         self.key(token.basis.key()?).map_or(Some(&NO_TOPICS), |key| key.scope.as_ref())

@@ -6,7 +6,8 @@ use crate::revocations::Revocations;
 use crate::rights::{Action, Filters, Manage, Rights};
 use serde::{Deserialize, Serialize};
 
-/// The part of an [`Authorization`] that concerns publishing to one topic. Any node can check it by its own policy.
+/// The part of an [`Authorization`] that concerns publishing to one topic. Any node can check it by its own
+/// policy.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct DeferredRight {
     /// Whether the token itself allows the topic. Otherwise the right comes from the settings of the node.
@@ -46,8 +47,8 @@ impl Authorization {
 }
 
 impl Policy {
-    /// Whether a client may still publish to the topic for which [`Authorization::defer`] has returned `right`. That is `None` for a
-    /// client without a token. The expiry of the token is not checked.
+    /// Whether a client may still publish to the topic for which [`Authorization::defer`] has returned
+    /// `right`. That is `None` for a client without a token. The expiry of the token is not checked.
     #[must_use]
     pub fn allows_deferred(
         &self,

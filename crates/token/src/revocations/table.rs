@@ -1,7 +1,8 @@
 //! [`Table`]: revocations in buckets that are copied on write.
 //!
-//! Each change of the cluster metadata makes a new version of the table, while the shards still read the former one. Versions share the
-//! buckets that have not changed. So a change copies a thousandth of the table, and a shard finds it by comparing pointers.
+//! Each change of the cluster metadata makes a new version of the table, while the shards still read the
+//! former one. Versions share the buckets that have not changed. So a change copies a thousandth of the
+//! table, and a shard finds it by comparing pointers.
 
 use serde::ser::SerializeSeq;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -14,7 +15,8 @@ const BUCKET_BITS: u32 = 10;
 /// Size of a removal in the encoded metadata, without its topic.
 const REMOVAL_BYTES: usize = 18;
 
-/// The charge for a revocation of a whole subject. It is about its size in memory, and so limits their number.
+/// The charge for a revocation of a whole subject. It is about its size in memory, and so limits their
+/// number.
 const SUBJECT_BYTES: usize = 64;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -128,13 +130,14 @@ impl Table {
         entries.filter(move |entry| entry.at_s < before_s)
     }
 
-    /// Removes the entries from before a time, but only in the bucket with the oldest one, which bounds the work. Returns the time of the
-    /// newest one that it has removed.
+    /// Removes the entries from before a time, but only in the bucket with the oldest one, which bounds the
+    /// work. Returns the time of the newest one that it has removed.
     pub(super) fn forget_some(&mut self, before_s: u64) -> Option<u64> {
         self.remove(self.oldest_bucket()?, |entry| entry.at_s < before_s)
     }
 
-    /// Removes the oldest entries until the others fit. Returns the time of the newest one that it has removed.
+    /// Removes the oldest entries until the others fit. Returns the time of the newest one that it has
+    /// removed.
     pub(super) fn shrink_to(&mut self, bytes_max: usize) -> Option<u64> {
         let mut newest_s = None;
         while self.bytes > bytes_max {

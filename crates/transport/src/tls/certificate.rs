@@ -67,7 +67,8 @@ impl Certificate {
         Self { allows_tls12, ..self }
     }
 
-    /// Asks clients for a certificate, which they need not have. `pem` has the authorities to trust, and any revocation lists of them.
+    /// Asks clients for a certificate, which they need not have. `pem` has the authorities to trust, and any
+    /// revocation lists of them.
     ///
     /// # Errors
     /// It has no certificate, or an invalid section.

@@ -1,7 +1,8 @@
 //! The certificates of clients, and the authorities that a node trusts with them.
 //!
-//! rustls verifies a certificate only during the handshake. This module also gives fingerprints to authorities and
-//! serial numbers, by which the node later finds the clients that a new revocation list concerns.
+//! rustls verifies a certificate only during the handshake. This module also gives fingerprints to
+//! authorities and serial numbers, by which the node later finds the clients that a new revocation list
+//! concerns.
 
 use super::certificate::{CertificateError, Validity, field, fields};
 use ring::digest::{SHA256, digest};
@@ -14,7 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use yasna::ASN1Result;
 
-/// A longer chain does not count as a certificate. rustls follows at most six intermediate certificates anyway.
+/// A longer chain does not count as a certificate. rustls follows at most six intermediate certificates
+/// anyway.
 const CHAIN_MAX: usize = 8;
 
 /// The indexes of some fields of a certificate (RFC 5280, section 4.1).
@@ -32,7 +34,8 @@ pub struct ClientAuthorities {
     verifier: Arc<dyn ClientCertVerifier>,
     /// The fingerprints of the authorities, by their encoded names.
     by_name: BTreeMap<Vec<u8>, BTreeSet<u64>>,
-    /// A fingerprint of the name and key of each authority. It stays the same if the authority's certificate is renewed.
+    /// A fingerprint of the name and key of each authority. It stays the same if the authority's certificate
+    /// is renewed.
     pub trusted: Arc<BTreeSet<u64>>,
     /// A fingerprint of the issuer and serial number of each revoked certificate.
     pub revoked_serials: Arc<BTreeSet<u64>>,
@@ -46,7 +49,8 @@ pub struct ClientCertificate {
     pub validity: Validity,
     /// The entries of [`ClientAuthorities::trusted`] that its chain names as issuers.
     pub authorities: Vec<u64>,
-    /// The fingerprints that the certificates of its chain would have in [`ClientAuthorities::revoked_serials`].
+    /// The fingerprints that the certificates of its chain would have in
+    /// [`ClientAuthorities::revoked_serials`].
     pub serials: Vec<u64>,
 }
 
@@ -120,8 +124,8 @@ fn signed_field(signed: &[u8], index: usize) -> ASN1Result<Vec<u8>> {
     field(&field(signed, 0)?, index)
 }
 
-/// Reads the number of a revocation list (RFC 5280, section 5.2.3). It stays in DER, where the length comes first, so
-/// that the bytes are ordered like the numbers.
+/// Reads the number of a revocation list (RFC 5280, section 5.2.3). It stays in DER, where the length comes
+/// first, so that the bytes are ordered like the numbers.
 fn read_list_number(list: &[u8]) -> Option<Vec<u8>> {
     /// The encoded object identifier 2.5.29.20.
     const CRL_NUMBER: [u8; 5] = [0x06, 3, 0x55, 29, 20];
@@ -134,7 +138,8 @@ fn read_list_number(list: &[u8]) -> Option<Vec<u8>> {
 
 /// Reads the issuer of a revocation list, and the fingerprints of its entries (RFC 5280, section 5.1).
 fn read_revocations(list: &[u8]) -> ASN1Result<(Vec<u8>, Vec<u64>)> {
-    // The issuer has the same index as in a certificate. Of the fields after it, only the entries are a sequence.
+    // The issuer has the same index as in a certificate. Of the fields after it, only the entries are a
+    // sequence.
     let issuer = signed_field(list, ISSUER)?;
     let mut later = fields(&field(list, 0)?)?.into_iter().skip(ISSUER + 1);
     let mut serials = Vec::new();

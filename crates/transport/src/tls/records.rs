@@ -62,7 +62,8 @@ impl Records {
         self.authorities.as_ref()?.describe(self.connection.peer_certificates()?)
     }
 
-    /// Decrypts the whole records of `input`, which begins with what was held before. Appends answers to `out`.
+    /// Decrypts the whole records of `input`, which begins with what was held before. Appends answers to
+    /// `out`.
     pub(crate) fn decrypt(&mut self, input: &mut [u8], plain: &mut Vec<u8>, out: &mut Vec<u8>) -> Decrypted {
         let mut done = Decrypted::default();
         let mut start = 0;
@@ -109,8 +110,9 @@ impl Records {
         done
     }
 
-    /// rustls leaves whole records in the input if they are the first parts of a handshake message, and then needs them in
-    /// each call. Sending has no input, so such a message must not wait for its rest while the node may send.
+    /// rustls leaves whole records in the input if they are the first parts of a handshake message, and then
+    /// needs them in each call. Sending has no input, so such a message must not wait for its rest while the
+    /// node may send.
     fn check_held(&self, held: &[u8]) -> Result<(), Error> {
         let has_whole_record =
             held.first_chunk().is_some_and(|[_, _, _, high, low]: &[u8; RECORD_HEADER_BYTES]| {

@@ -21,8 +21,8 @@ pub struct Tickets {
 }
 
 impl Tickets {
-    /// `lifetime`: for how long a key is kept at least after it has been replaced. Each key comes with its number, and the
-    /// last one encrypts new tickets.
+    /// `lifetime`: for how long a key is kept at least after it has been replaced. Each key comes with its
+    /// number, and the last one encrypts new tickets.
     #[must_use]
     pub fn new<'a>(lifetime: Duration, keys: impl IntoIterator<Item = (u64, &'a [u8; 32])>) -> Self {
         let key = |(number, secret): (u64, &[u8; 32])| {

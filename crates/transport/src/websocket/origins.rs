@@ -1,5 +1,5 @@
-//! Origins of the web pages that may connect. A browser lets any page open a WebSocket to any address, also within a
-//! private network, and names the page in the header `Origin`.
+//! Origins of the web pages that may connect. A browser lets any page open a WebSocket to any address, also
+//! within a private network, and names the page in the header `Origin`.
 
 use std::net::IpAddr;
 
@@ -60,8 +60,8 @@ impl Origins {
         format!("pages of {origin} may not connect; an operator can add this origin to websocket.origins")
     }
 
-    /// Whether a page may act as the user whose cookies the browser adds. The browser adds them for any page, so only a listed origin
-    /// may, and no other page on the user's machine.
+    /// Whether a page may act as the user whose cookies the browser adds. The browser adds them for any page,
+    /// so only a listed origin may, and no other page on the user's machine.
     #[must_use]
     pub fn allow_cookies(&self, origin: &[u8]) -> bool {
         self.allowed.iter().any(|allowed| matches(allowed, origin))

@@ -1,4 +1,5 @@
-//! AUTHORIZED, SUBSCRIPTION_TOKEN, SUBSCRIPTION_AUTHORIZED and UNSUBSCRIBED: tokens, and the subscriptions that depend on them.
+//! AUTHORIZED, SUBSCRIPTION_TOKEN, SUBSCRIPTION_AUTHORIZED and UNSUBSCRIBED: tokens, and the subscriptions
+//! that depend on them.
 
 use super::subscription_id;
 use crate::codec::{Reader, Sink, Unreadable};
@@ -10,7 +11,8 @@ use crate::list::List;
 /// AUTHORIZED: the node has accepted the client's latest token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Authorized<'a> {
-    /// Milliseconds until the token expires, so that a client needs no clock that agrees with that of the node.
+    /// Milliseconds until the token expires, so that a client needs no clock that agrees with that of the
+    /// node.
     pub valid_ms: u32,
     pub topics: Topics<'a>,
 }

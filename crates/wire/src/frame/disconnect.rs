@@ -33,7 +33,8 @@ impl<'a> Bye<'a> {
     }
 }
 
-/// REJECT: the node does not accept this client, and names other nodes or assigns a time for the next attempt.
+/// REJECT: the node does not accept this client, and names other nodes or assigns a time for the next
+/// attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reject<'a> {
     /// Number of a [`CloseCode`].
@@ -105,8 +106,8 @@ impl GoAwayReason {
 pub struct GoAway<'a> {
     /// Number of a [`GoAwayReason`]; may be unknown if the node is newer.
     pub reason: u16,
-    /// Milliseconds until the node closes the connection; from an isolated node, until the retry-after time of its last
-    /// client.
+    /// Milliseconds until the node closes the connection; from an isolated node, until the retry-after time
+    /// of its last client.
     pub deadline_ms: u32,
     /// Milliseconds until the client may connect to another node.
     pub retry_after_ms: u32,

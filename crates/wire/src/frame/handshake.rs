@@ -88,8 +88,8 @@ pub struct Welcome<'a> {
     pub session: u64,
     /// Maximum number of unanswered requests; the node stops reading while there are as many.
     pub requests_in_flight_max: u32,
-    /// The node holds a lease, so it commits messages. Without one, a client that is connected to another node
-    /// stays there.
+    /// The node holds a lease, so it commits messages. Without one, a client that is connected to another
+    /// node stays there.
     pub has_lease: bool,
     /// Other nodes of the cluster, which serve the client as well. Only with [`Features::NODES`].
     pub addresses: Addresses<'a>,

@@ -29,8 +29,8 @@ pub enum HeadersError {
 impl<'a> Headers<'a> {
     pub const NONE: Headers<'static> = Headers { encoded: &[] };
 
-    /// Appends headers to `buffer`, which must be empty or contain encoded headers, and returns all that it has then. Use
-    /// [`Headers::check`] before sending them.
+    /// Appends headers to `buffer`, which must be empty or contain encoded headers, and returns all that it
+    /// has then. Use [`Headers::check`] before sending them.
     pub fn encode<'p>(pairs: impl IntoIterator<Item = (&'p str, &'p str)>, buffer: &'a mut Vec<u8>) -> Self {
         for text in pairs.into_iter().flat_map(<[&str; 2]>::from) {
             let mut length = text.len();

@@ -27,8 +27,8 @@ const fn flag(is_set: bool, flag: u64) -> u64 {
 /// DATA from a client: a message for a topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Publish<'a> {
-    /// Producer sequence number of this message; it grows by 1 per message over all topics. A publish with keys takes one
-    /// number per key, starting here; the last one fits 64 bits, too.
+    /// Producer sequence number of this message; it grows by 1 per message over all topics. A publish with
+    /// keys takes one number per key, starting here; the last one fits 64 bits, too.
     pub number: u64,
     /// Topic name; with keys, a template: a name in which one segment is `*`. Not validated.
     pub topic: &'a str,
@@ -38,7 +38,8 @@ pub struct Publish<'a> {
     pub retry_of: Option<Generation>,
     /// Time to live in milliseconds, at most [`TTL_MS_MAX`]; afterwards the message is not delivered.
     pub ttl_ms: Option<u64>,
-    /// Takes the place of the producer and of `number` in deduplication, so that any client of the same user can repeat the publish.
+    /// Takes the place of the producer and of `number` in deduplication, so that any client of the same user
+    /// can repeat the publish.
     pub idempotency_key: Option<&'a str>,
     /// Not validated.
     pub headers: Headers<'a>,
@@ -189,10 +190,12 @@ impl<'a> Keys<'a> {
 /// What a delivery says about its message, apart from topic and body.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Metadata<'a> {
-    /// When the leader of the partition accepted the message, in milliseconds since 1970. It does not decrease within a
-    /// generation of the partition, unless a wrong clock has dated a message more than ten minutes ahead.
+    /// When the leader of the partition accepted the message, in milliseconds since 1970. It does not
+    /// decrease within a generation of the partition, unless a wrong clock has dated a message more than ten
+    /// minutes ahead.
     pub time_ms: u64,
-    /// The verified subject of the publisher's token. `None` if there was no token, or if the class hides senders.
+    /// The verified subject of the publisher's token. `None` if there was no token, or if the class hides
+    /// senders.
     pub sender: Option<&'a str>,
     pub headers: Headers<'a>,
     /// The message has set the last value of its topic, or has deleted it if the body is empty.

@@ -1,4 +1,5 @@
-//! SUBSCRIBE, CURSORS, SUBSCRIBED, PARTS, GAP and PROGRESS: subscriptions, and the positions in them that have no message.
+//! SUBSCRIBE, CURSORS, SUBSCRIBED, PARTS, GAP and PROGRESS: subscriptions, and the positions in them that
+//! have no message.
 
 use super::{position, put_position, subscription_id};
 use crate::codec::{Reader, Sink, Unreadable};
@@ -37,12 +38,15 @@ pub enum Start<'a> {
     /// Filters only: in each partition with the first message after its cursor. A partition without a cursor
     /// starts with the oldest retained message, preceded by a GAP if older ones were evicted.
     AfterEach(Cursors<'a>),
-    /// As a member of the consumer group of this name: in the lanes that the group assigns, after its progress.
+    /// As a member of the consumer group of this name: in the lanes that the group assigns, after its
+    /// progress.
     Group(&'a str),
-    /// As [`Start::Group`], for a group that also spreads the messages of one topic over its members, and keeps no order.
+    /// As [`Start::Group`], for a group that also spreads the messages of one topic over its members, and
+    /// keeps no order.
     UnorderedGroup(&'a str),
-    /// With some of the stored messages, and then with all later ones. In a partition that has a cursor, the subscription resumes after
-    /// it, and the replay applies up to [`Cursor::replay_to`]. A topic has at most one cursor, whose partition is ignored.
+    /// With some of the stored messages, and then with all later ones. In a partition that has a cursor, the
+    /// subscription resumes after it, and the replay applies up to [`Cursor::replay_to`]. A topic has at most
+    /// one cursor, whose partition is ignored.
     Replay(Replay, Cursors<'a>),
 }
 
@@ -92,7 +96,8 @@ pub struct Cursor {
     pub partition: u32,
     /// Last position that the client has handled.
     pub position: Position,
-    /// For [`Start::Replay`]: the last offset of the replay in this partition, which is below `u64::MAX`. `None` if the replay is over.
+    /// For [`Start::Replay`]: the last offset of the replay in this partition, which is below `u64::MAX`.
+    /// `None` if the replay is over.
     pub replay_to: Option<Offset>,
 }
 
@@ -112,7 +117,8 @@ impl Item<'_> for Cursor {
     }
 }
 
-/// Cursor of a filter: one position per partition, ordered by partition number, at most [`PARTS_MAX`] in one frame.
+/// Cursor of a filter: one position per partition, ordered by partition number, at most [`PARTS_MAX`] in one
+/// frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Cursors<'a> {
     list: List<'a, Cursor>,
@@ -211,7 +217,8 @@ impl<'a> Subscribe<'a> {
 pub struct Subscribed<'a> {
     /// As in SUBSCRIBE; [`SubscriptionId::SYSTEM`] for the system subscription.
     pub subscription: SubscriptionId,
-    /// One part for a topic, one per partition for a filter; for a member of a group, the lanes that it has now.
+    /// One part for a topic, one per partition for a filter; for a member of a group, the lanes that it has
+    /// now.
     pub parts: Parts<'a>,
 }
 
@@ -231,20 +238,21 @@ impl<'a> Subscribed<'a> {
 pub struct Part {
     /// Names this part in deliveries and gaps from now on.
     pub channel: ChannelId,
-    /// Number of the partition, used in cursors: class in the upper 16 bits, index in the lower 10. For a member of a group,
-    /// the bits between them are the lane.
+    /// Number of the partition, used in cursors: class in the upper 16 bits, index in the lower 10. For a
+    /// member of a group, the bits between them are the lane.
     pub partition: u32,
     /// Deliveries start after this position.
     pub from: Position,
     /// Last message when the frame was sent: up to here messages are replayed, later ones are live.
     pub head: Position,
-    /// Number of messages to replay. Some may be evicted before they are sent; a GAP reports them. It is 0 for a filter, which
-    /// finds its messages only as it reads them.
+    /// Number of messages to replay. Some may be evicted before they are sent; a GAP reports them. It is 0
+    /// for a filter, which finds its messages only as it reads them.
     pub count: u64,
-    /// Whether a GAP follows, because messages after the requested cursor are gone. A filter may get one without this flag.
+    /// Whether a GAP follows, because messages after the requested cursor are gone. A filter may get one
+    /// without this flag.
     pub gap: bool,
-    /// The node cannot reach the partition. Its deliveries begin after another SUBSCRIBED with their positions; those
-    /// here are 0.
+    /// The node cannot reach the partition. Its deliveries begin after another SUBSCRIBED with their
+    /// positions; those here are 0.
     pub waits: bool,
 }
 
@@ -382,8 +390,8 @@ impl Gap {
     }
 }
 
-/// PROGRESS: a subscription has no further message up to and including `to`, and nothing is lost there. It moves the cursor of a subscription
-/// that catches up past the messages of other topics.
+/// PROGRESS: a subscription has no further message up to and including `to`, and nothing is lost there. It
+/// moves the cursor of a subscription that catches up past the messages of other topics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
     pub channel: ChannelId,

@@ -5,8 +5,8 @@ use crate::limits::{ADDRESS_BYTES_MAX, CLUSTER_NAME_BYTES_MAX, ZONE_BYTES_MAX};
 
 const WELCOME_SURVIVOR: u64 = 1;
 
-/// Id of a cluster: 64 random bits that are drawn when it is bootstrapped, 16 that count its recoveries from a lost quorum,
-/// and 48 random bits that change with each. 0: the node belongs to no cluster yet.
+/// Id of a cluster: 64 random bits that are drawn when it is bootstrapped, 16 that count its recoveries from
+/// a lost quorum, and 48 random bits that change with each. 0: the node belongs to no cluster yet.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct ClusterId(pub u128);
@@ -57,7 +57,8 @@ impl std::fmt::Display for NodeId {
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct DiskId(pub u64);
 
-/// Random id of the files in which a node stores messages. Its replicas on disk exist as long as this id stays the same.
+/// Random id of the files in which a node stores messages. Its replicas on disk exist as long as this id
+/// stays the same.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize, serde::Deserialize))]
 pub struct StoreId(pub u64);
@@ -187,7 +188,8 @@ pub struct KnownPeer {
     pub incarnation: Incarnation,
     /// Most writes that the dialler has reported for its present disk.
     pub disk_writes: u64,
-    /// The acceptor's cluster was recovered from that of the dialler, with the dialler as one of the survivors.
+    /// The acceptor's cluster was recovered from that of the dialler, with the dialler as one of the
+    /// survivors.
     pub is_survivor: bool,
 }
 

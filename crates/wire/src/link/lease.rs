@@ -38,7 +38,8 @@ pub struct Lease {
     pub incarnation: Incarnation,
     /// The newest set of voters that the answering node has applied.
     pub voters: Voters,
-    /// A later set in its log that may not be committed yet, or empty. The grant counts only together with a majority of it.
+    /// A later set in its log that may not be committed yet, or empty. The grant counts only together with a
+    /// majority of it.
     pub pending: VoterSet,
     /// Epoch that the voter has applied; the grant counts once its holder has applied it too.
     pub epoch: Epoch,
@@ -55,7 +56,8 @@ pub struct Lease {
 pub struct ConsensusReport {
     pub leadership: Leadership,
     pub last_entry: EntryId,
-    /// Duration of the node's last durable write in milliseconds, or of the one in progress if that is longer.
+    /// Duration of the node's last durable write in milliseconds, or of the one in progress if that is
+    /// longer.
     pub write_ms: u32,
 }
 
@@ -70,8 +72,8 @@ pub enum Leadership {
     Leads = 2,
 }
 
-/// Id of an entry of the Raft log; all zero for an empty log. Of two logs, the one whose last entry has the greater id is the
-/// more recent.
+/// Id of an entry of the Raft log; all zero for an empty log. Of two logs, the one whose last entry has the
+/// greater id is the more recent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct EntryId {
     pub term: u64,

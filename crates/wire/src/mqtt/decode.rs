@@ -11,7 +11,8 @@ use crate::{Direction, Step};
 /// The reason codes of PUBACK and PUBREC.
 const PUBLISH_REASONS: [u8; 9] = [0, 0x10, 0x80, 0x83, 0x87, 0x90, 0x91, 0x97, 0x99];
 
-/// Decodes the packet at the start of `input`. A CONNECT has its own version. `bytes_max` limits the length of the whole packet.
+/// Decodes the packet at the start of `input`. A CONNECT has its own version. `bytes_max` limits the length
+/// of the whole packet.
 ///
 /// # Errors
 /// The packet is invalid, too long, or not one that is sent in this direction.
@@ -41,7 +42,8 @@ pub fn decode(
     }
 }
 
-/// The length of the whole packet at the start of `input`, if that is a PUBLISH whose fixed header is complete.
+/// The length of the whole packet at the start of `input`, if that is a PUBLISH whose fixed header is
+/// complete.
 #[must_use]
 #[inline]
 pub fn publish_length(input: &[u8]) -> Option<usize> {
@@ -58,7 +60,8 @@ pub fn publish_topic(input: &[u8]) -> Option<&str> {
     reader.byte().and_then(|_| reader.varint()).and_then(|_| topic_name(&mut reader, true)).ok()
 }
 
-/// The version that a CONNECT names, even if the packet is incomplete or invalid. A refusal has to be encoded in it.
+/// The version that a CONNECT names, even if the packet is incomplete or invalid. A refusal has to be encoded
+/// in it.
 #[must_use]
 pub fn connect_version(input: &[u8]) -> Version {
     let mut reader = Reader { rest: input };

@@ -3,7 +3,8 @@
 use super::{Ack, AckKind, Connect, Packet, Properties, Publish, Qos, Version, reason};
 
 impl Packet<'_> {
-    /// Appends the packet. MQTT 3 has neither properties nor reason codes in acknowledgements, so they are left out there.
+    /// Appends the packet. MQTT 3 has neither properties nor reason codes in acknowledgements, so they are
+    /// left out there.
     pub fn encode(&self, version: Version, out: &mut Vec<u8>) {
         let is_v5 = version == Version::V5;
         let mut body = Vec::new();

@@ -7,9 +7,9 @@
 //! | `a~2Fb` | `a/b` | the same in the other direction |
 //! | `/a` | `~.a` | an empty level is `~` |
 //!
-//! Names that already look like these forms move aside, so that no two names get the same image. The MQTT level `~` is the native
-//! segment `~~`, and the MQTT text `~2E` is `~7E2E`. The escapes are those of [`crate::topic_segment`], so rights with `${sub}` work
-//! for subjects with dots.
+//! Names that already look like these forms move aside, so that no two names get the same image. The MQTT
+//! level `~` is the native segment `~~`, and the MQTT text `~2E` is `~7E2E`. The escapes are those of
+//! [`crate::topic_segment`], so rights with `${sub}` work for subjects with dots.
 
 use super::reader::is_allowed;
 use std::fmt::Write;
@@ -52,9 +52,11 @@ pub fn split_shared(filter: &str) -> (Option<&str>, &str) {
     (Some(name), filter)
 }
 
-/// Replaces the content of `out` by the native form of an MQTT topic name or filter. The result may exceed the limits of native names.
+/// Replaces the content of `out` by the native form of an MQTT topic name or filter. The result may exceed
+/// the limits of native names.
 ///
-/// Unlike `#`, the wildcard `>` does not match the parent level, so a filter that ends with `/#` needs a second subscription.
+/// Unlike `#`, the wildcard `>` does not match the parent level, so a filter that ends with `/#` needs a
+/// second subscription.
 pub fn to_native(name: &str, out: &mut String) {
     out.clear();
     for (at, level) in name.split('/').enumerate() {
@@ -88,8 +90,8 @@ pub fn from_native(name: &str, out: &mut String) {
     }
 }
 
-/// Appends one level. Characters that only the source allows are escaped, and the escapes of those that only the target allows are
-/// resolved.
+/// Appends one level. Characters that only the source allows are escaped, and the escapes of those that only
+/// the target allows are resolved.
 fn translate(level: &str, is_of_source: fn(char) -> bool, is_of_target: fn(char) -> bool, out: &mut String) {
     let mut rest = level;
     while let Some(char) = rest.chars().next() {

@@ -99,8 +99,8 @@ pub enum Value<'a> {
 }
 
 impl Property {
-    /// Appends this property. A string that MQTT does not allow would make the client close its connection, so such a property is
-    /// left out.
+    /// Appends this property. A string that MQTT does not allow would make the client close its connection,
+    /// so such a property is left out.
     ///
     /// # Panics
     /// If the value is not of the type of the property.

@@ -4,8 +4,8 @@ use super::Violation;
 
 const TOO_SHORT: Violation = Violation::malformed("a field is longer than the rest of its packet");
 
-/// Whether a character may be in a string. The standard forbids U+0000, and lets a receiver refuse other control characters and
-/// non-characters.
+/// Whether a character may be in a string. The standard forbids U+0000, and lets a receiver refuse other
+/// control characters and non-characters.
 pub(super) const fn is_allowed(char: char) -> bool {
     let is_non_character = matches!(char, '\u{fdd0}'..='\u{fdef}') || char as u32 & 0xfffe == 0xfffe;
     !is_non_character && !matches!(char, '\0'..='\u{1f}' | '\u{7f}'..='\u{9f}')

@@ -1,6 +1,7 @@
 //! Event log of the cluster: logs changes of membership, controller, voters and partitions, each once.
 //!
-//! It compares the state with that of the last call. Events that happen at one place in the code are logged there.
+//! It compares the state with that of the last call. Events that happen at one place in the code are logged
+//! there.
 
 use crate::peer::hex;
 use multibeam_proto::Replica;

@@ -159,7 +159,8 @@ impl<P: Platform> ControlPlane for Rc<Membership<P>> {
     }
 }
 
-/// A node proposes changes of the partitions that it leads, the state of its disk, and the changes of its operator.
+/// A node proposes changes of the partitions that it leads, the state of its disk, and the changes of its
+/// operator.
 fn may_propose(op: &Op, node: NodeId) -> bool {
     match op {
         Op::Change { proposer, .. } | Op::SetDiskState { node: proposer, .. } => *proposer == node,

@@ -1,4 +1,5 @@
-//! Converts the status of the consensus into the state that the agent needs, above all whether this node is the leader.
+//! Converts the status of the consensus into the state that the agent needs, above all whether this node is
+//! the leader.
 
 use crate::control::base::millis;
 use multibeam_consensus::{Role, Status};
@@ -53,7 +54,8 @@ impl LeaderWatch {
         });
         RaftState {
             leads: leading.is_some(),
-            // A new leader proposes nothing until its metadata contains everything that was in its log when its term began.
+            // A new leader proposes nothing until its metadata contains everything that was in its log when
+            // its term began.
             is_controller: leading.is_some_and(|elected| status.applied >= elected.last_log),
             term: status.term,
             voters: status.voters,

@@ -1,7 +1,8 @@
-//! Passes the metrics of this node to its [`Recorder`](multibeam_proto::monitoring::Recorder), and collects the recordings of all members.
+//! Passes the metrics of this node to its [`Recorder`](multibeam_proto::monitoring::Recorder), and collects
+//! the recordings of all members.
 //!
-//! Recording has no timer of its own: it runs in a wake-up of the heartbeat (decision 22). Only the latencies need an answer from the shards,
-//! which are not asked while no message is published or delivered.
+//! Recording has no timer of its own: it runs in a wake-up of the heartbeat (decision 22). Only the latencies
+//! need an answer from the shards, which are not asked while no message is published or delivered.
 
 use super::Monitoring;
 use crate::control::requests;
@@ -20,7 +21,8 @@ pub struct Recordings {
 }
 
 impl<P: Platform> Monitoring<P> {
-    /// The active alerts of each member, and its samples of the last `span`. Their times refer to the clock of this node.
+    /// The active alerts of each member, and its samples of the last `span`. Their times refer to the clock
+    /// of this node.
     pub(crate) async fn recordings(&self, span: Duration) -> Recordings {
         let own = async { Some(self.recording(span)) };
         let mut all = Recordings::default();
@@ -42,7 +44,8 @@ impl<P: Platform> Monitoring<P> {
         self.recorder.borrow().recording(span, self.base.platform.wall_ms(), self.base.now())
     }
 
-    /// Records a sample if one is due. `read` gets the wall clock in milliseconds, and reads everything but the latencies.
+    /// Records a sample if one is due. `read` gets the wall clock in milliseconds, and reads everything but
+    /// the latencies.
     pub(crate) fn record_if_due(self: &Rc<Self>, read: impl FnOnce(u64) -> Reading) {
         let time_ms = self.base.platform.wall_ms();
         if self.recorder.borrow_mut().poll_due(time_ms) {

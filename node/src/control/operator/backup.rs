@@ -47,8 +47,8 @@ impl<P: Platform> Operator<P> {
         self.base.metadata().backup(self.base.own().cluster)
     }
 
-    /// Creates a cluster from a backup, as a bootstrap does. If this node has a cluster, that gets the classes of the
-    /// backup, and its revocations beside the present ones.
+    /// Creates a cluster from a backup, as a bootstrap does. If this node has a cluster, that gets the
+    /// classes of the backup, and its revocations beside the present ones.
     ///
     /// # Errors
     /// See [`RestoreError`].

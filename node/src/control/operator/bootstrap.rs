@@ -71,7 +71,8 @@ pub struct Bootstrapped {
     pub is_new: bool,
 }
 
-/// Completes a bootstrap, restore or recovery that was interrupted by a restart; bootstraps a node without `[cluster]`.
+/// Completes a bootstrap, restore or recovery that was interrupted by a restart; bootstraps a node without
+/// `[cluster]`.
 pub(in crate::control) async fn resume<P: Platform>(operator: &Operator<P>) -> Result<(), BootstrapError> {
     let own = operator.base.own();
     let first = identity::first_voters(&operator.base.store).map_err(failed)?;
@@ -150,10 +151,11 @@ impl<P: Platform> Operator<P> {
         self.begin_with(identity::new_cluster_id(&self.base.platform), Some(&voters), metadata).await
     }
 
-    /// Takes the cluster id `id`, and replaces the log by `metadata`. Without `first_voters`, this node is the only voter.
+    /// Takes the cluster id `id`, and replaces the log by `metadata`. Without `first_voters`, this node is
+    /// the only voter.
     ///
-    /// The id comes first, so that no node of another cluster ever meets the new log. The metadata is stored with it, so
-    /// that [`resume`] can finish after a crash.
+    /// The id comes first, so that no node of another cluster ever meets the new log. The metadata is stored
+    /// with it, so that [`resume`] can finish after a crash.
     pub(super) async fn begin_with(
         &self,
         id: ClusterId,

@@ -40,8 +40,8 @@ pub enum ClassesError {
 }
 
 impl<P: Platform> Operator<P> {
-    /// Applies the classes in the configuration of a single node at its start. A file can be missing by accident, so a lower retention on
-    /// disk needs `discard` too.
+    /// Applies the classes in the configuration of a single node at its start. A file can be missing by
+    /// accident, so a lower retention on disk needs `discard` too.
     ///
     /// # Errors
     /// See [`ClassesError`].
@@ -61,7 +61,8 @@ impl<P: Platform> Operator<P> {
         self.apply_classes(classes, discard).await
     }
 
-    /// Replaces the topic classes on all nodes. Works at each of them. A change that loses messages on disk needs `discard`.
+    /// Replaces the topic classes on all nodes. Works at each of them. A change that loses messages on disk
+    /// needs `discard`.
     ///
     /// # Errors
     /// See [`ClassesError`]. With [`ClassesError::NotAgreed`] the change may still follow.

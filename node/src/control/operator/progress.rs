@@ -40,7 +40,8 @@ pub struct DrainProgress {
     pub bytes_left: u64,
     /// Link addresses of the nodes that have still to copy some of those partitions.
     pub copying: Vec<String>,
-    /// Those of them whose disks are full or hang. No other node can take their copies, so the drain waits for an operator.
+    /// Those of them whose disks are full or hang. No other node can take their copies, so the drain waits
+    /// for an operator.
     pub blocked: Vec<String>,
     pub has_vote: bool,
     /// Link addresses of the nodes that are away. The drain may have to wait until they are back or removed.
@@ -111,7 +112,8 @@ impl<P: Platform> Operator<P> {
         left
     }
 
-    /// Tells whether a majority of the voters, and `min_in_sync` replicas of each partition, remain without a node.
+    /// Tells whether a majority of the voters, and `min_in_sync` replicas of each partition, remain without a
+    /// node.
     ///
     /// # Errors
     /// See [`UnknownNode`].

@@ -1,7 +1,7 @@
 //! Recovery from a lost quorum: one surviving node becomes the only voter of a cluster with a new id.
 //!
-//! The new id keeps the former majority out. Other survivors take it when they dial this node (`standing.rs`), and the
-//! controller adds voters as usual.
+//! The new id keeps the former majority out. Other survivors take it when they dial this node
+//! (`standing.rs`), and the controller adds voters as usual.
 
 use super::Operator;
 use crate::peer::hex;
@@ -68,8 +68,8 @@ pub enum RecoverError {
 }
 
 impl<P: Platform> Operator<P> {
-    /// Makes this node the only voter, with all that it knows. Its messages stay, as do those of the nodes that it is
-    /// linked with.
+    /// Makes this node the only voter, with all that it knows. Its messages stay, as do those of the nodes
+    /// that it is linked with.
     ///
     /// # Errors
     /// See [`RecoverError`]. Nothing was changed, except with [`RecoverError::Failed`].

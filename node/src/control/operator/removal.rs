@@ -1,5 +1,5 @@
-//! The commands `cluster drain`, which lets a node leave, `cluster remove`, which gives up a node, and `cluster abandon`,
-//! which gives up the in-sync replicas of offline partitions. All work at every node.
+//! The commands `cluster drain`, which lets a node leave, `cluster remove`, which gives up a node, and
+//! `cluster abandon`, which gives up the in-sync replicas of offline partitions. All work at every node.
 
 use super::Operator;
 use crate::control::requests;
@@ -70,7 +70,8 @@ pub(super) fn find_node(metadata: &ClusterMetadata, name: &str) -> Option<NodeId
 }
 
 impl<P: Platform> Operator<P> {
-    /// Lets a member leave for good: it gives up its partitions, clients and vote, and stops. Works at each node. Returns its id.
+    /// Lets a member leave for good: it gives up its partitions, clients and vote, and stops. Works at each
+    /// node. Returns its id.
     ///
     /// # Errors
     /// See [`DrainError`].
@@ -144,8 +145,8 @@ impl<P: Platform> Operator<P> {
         node == agent.node_identity().node || peers.any(|status| status.is_alive() && !status.peer.leaving)
     }
 
-    /// Gives up the in-sync replicas of offline partitions, so that they begin a new generation at once. Those on disk keep the
-    /// best copy that a member has (D19). Returns how many there were.
+    /// Gives up the in-sync replicas of offline partitions, so that they begin a new generation at once.
+    /// Those on disk keep the best copy that a member has (D19). Returns how many there were.
     ///
     /// # Errors
     /// See [`AbandonError`].

@@ -41,9 +41,9 @@ pub enum RevokeError {
 }
 
 impl<P: Platform> Operator<P> {
-    /// Revokes the tokens that were issued to `subject` up to a time, in seconds since 1970, and returns that time. By default
-    /// these are all that a node would accept now. With `topic`, a valid topic or filter, they are revoked only for that. Works at
-    /// each node.
+    /// Revokes the tokens that were issued to `subject` up to a time, in seconds since 1970, and returns that
+    /// time. By default these are all that a node would accept now. With `topic`, a valid topic or filter,
+    /// they are revoked only for that. Works at each node.
     ///
     /// # Errors
     /// See [`RevokeError`]. With [`RevokeError::NotAgreed`] the revocation may still follow.
@@ -63,7 +63,8 @@ impl<P: Platform> Operator<P> {
             }
         };
         let policy = Arc::clone(self.reloader.current().policy());
-        // The clock of an issuer may be ahead, so a node accepts tokens that seem to be issued a little later.
+        // The clock of an issuer may be ahead, so a node accepts tokens that seem to be issued a little
+        // later.
         let default_s = policy.issued_up_to_s(now_ms);
         let issued_up_to_s = issued_up_to_s.unwrap_or(default_s);
         let latest_s = default_s + policy.lifetime_max.as_secs();
@@ -84,8 +85,8 @@ impl<P: Platform> Operator<P> {
         Ok(issued_up_to_s)
     }
 
-    /// Waits until all members have applied the revocations that this node has to all their clients. Returns false if one has not
-    /// confirmed that in time.
+    /// Waits until all members have applied the revocations that this node has to all their clients. Returns
+    /// false if one has not confirmed that in time.
     pub async fn await_enforcement(&self) -> bool {
         let query = Query::Enforced { epoch: self.base.metadata().epoch() };
         let confirmed = async {
@@ -100,8 +101,8 @@ impl<P: Platform> Operator<P> {
         self.base.platform.timeout(ENFORCED_MAX, confirmed).await.is_some()
     }
 
-    /// The revocations that this node knows, if it has no way to get the current ones. `None` while it may still get them, as during its
-    /// start.
+    /// The revocations that this node knows, if it has no way to get the current ones. `None` while it may
+    /// still get them, as during its start.
     pub(crate) async fn last_known_revocations(&self) -> Option<Arc<Revocations>> {
         let is_in_cluster = self.base.own().cluster != ClusterId::default();
         if is_in_cluster && !self.base.is_isolated() {
@@ -110,7 +111,8 @@ impl<P: Platform> Operator<P> {
         if !is_in_cluster || self.lease.has_ever_held() {
             return Some(Arc::clone(self.base.metadata().revoked()));
         }
-        // After a restart without a quorum, a voter does not know that the last entries of its log were committed.
+        // After a restart without a quorum, a voter does not know that the last entries of its log were
+        // committed.
         let logged = self.base.consensus.metadata_of_whole_log().await.ok()?;
         Some(Arc::clone(ClusterMetadata::later_of(&logged, &self.base.metadata()).revoked()))
     }

@@ -1,4 +1,5 @@
-//! Keeps the cached keys of the identity provider current. The periodic reload then reads them from their file.
+//! Keeps the cached keys of the identity provider current. The periodic reload then reads them from their
+//! file.
 
 use super::Reloader;
 use crate::platform::Platform;
@@ -6,7 +7,8 @@ use multibeam_proto::stats::Stat;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// A key that the provider has withdrawn is accepted for at most this long, while the provider can be reached.
+/// A key that the provider has withdrawn is accepted for at most this long, while the provider can be
+/// reached.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Shortest time between two requests, however many tokens name an unknown key.

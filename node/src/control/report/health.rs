@@ -1,4 +1,5 @@
-//! Warnings about the health of the cluster: absent nodes, missing voters, and what the next failure would do.
+//! Warnings about the health of the cluster: absent nodes, missing voters, and what the next failure would
+//! do.
 
 use super::Reporter;
 use crate::control::base::millis;
@@ -187,7 +188,8 @@ fn no_tolerance(present: usize, voters: usize) -> String {
     }
 }
 
-/// Describes the risks to the availability of the cluster. Each has a key that stays the same while the risk lasts.
+/// Describes the risks to the availability of the cluster. Each has a key that stays the same while the risk
+/// lasts.
 fn risks(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<((&'static str, DiskId), String)> {
     let metadata = agent.metadata();
     let voters = agent.voters().all().count();

@@ -20,7 +20,8 @@ pub struct PartitionCounts {
     pub below_min_in_sync: usize,
     /// Partitions whose replicas are not those that they should have: messages are being copied, or will be.
     pub moving: usize,
-    /// Partitions with fewer in-sync replicas on members than their class asks for. It is 0 on a standalone node.
+    /// Partitions with fewer in-sync replicas on members than their class asks for. It is 0 on a standalone
+    /// node.
     pub under_replicated: usize,
 }
 

@@ -7,7 +7,8 @@ use multibeam_proto::query::{Query, QueryResult};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-/// The limit of pending queries. It does not apply to the readiness probe, of which the admin server has one at a time.
+/// The limit of pending queries. It does not apply to the readiness probe, of which the admin server has one
+/// at a time.
 const QUERIES_MAX: usize = 16;
 
 #[derive(Debug)]
@@ -19,8 +20,8 @@ pub(crate) struct PendingQuery {
 }
 
 impl Control {
-    /// The merged result of all shards; `None` if too many queries are pending or the node stops. The caller needs a
-    /// deadline.
+    /// The merged result of all shards; `None` if too many queries are pending or the node stops. The caller
+    /// needs a deadline.
     pub fn ask(&self, query: Query) -> impl Future<Output = Option<QueryResult>> + use<> {
         let (reply, replied) = oneshot::channel();
         let pending = PendingQuery { query: Arc::new(query), result: None, answers: 0, reply };

@@ -1,8 +1,10 @@
-//! Passes calls to the shards, and returns their results. This is the only way in which the admin server publishes, for the HTTP API,
-//! for operators and for the console. On each HTTP thread, one task owns the mailbox.
+//! Passes calls to the shards, and returns their results. This is the only way in which the admin server
+//! publishes, for the HTTP API, for operators and for the console. On each HTTP thread, one task owns the
+//! mailbox.
 //!
-//! Each shard has its own account for a user. All calls of a user therefore go to one shard if they read history, or if that user has a
-//! limit. Other publishes are spread over the shards by their connections, so that one back end can use them all.
+//! Each shard has its own account for a user. All calls of a user therefore go to one shard if they read
+//! history, or if that user has a limit. Other publishes are spread over the shards by their connections, so
+//! that one back end can use them all.
 //!
 //! A call stays charged until its result has arrived, even if its caller has left, so the
 //! budget for requests limits what is queued here and in the shards.
@@ -92,13 +94,15 @@ impl Calls {
         )
     }
 
-    /// Creates a handle and a task for another thread, which has its own mailbox. [`Calls::close`] applies to both.
+    /// Creates a handle and a task for another thread, which has its own mailbox. [`Calls::close`] applies to
+    /// both.
     pub(in crate::http) fn for_another_thread(&self) -> (Self, CallTask) {
         let (calls, task) = Self::new(self.shards);
         (Self { closed: Arc::clone(&self.closed), ..calls }, task)
     }
 
-    /// Refuses all later calls, because no shard would answer them. The admin server of a drained node outlives its shards.
+    /// Refuses all later calls, because no shard would answer them. The admin server of a drained node
+    /// outlives its shards.
     pub fn close(&self) {
         self.closed.get_or_init(|| ());
     }
@@ -136,8 +140,9 @@ impl Calls {
         Ok((result, charge.expect("the charge returns with the result")))
     }
 
-    /// Publishes at most [`multibeam_wire::limits::DEDUP_WINDOW`] messages as the node itself, and returns the result of each. The caller
-    /// has checked the right to that. Without a `charge`, it has to await the result before it publishes again.
+    /// Publishes at most [`multibeam_wire::limits::DEDUP_WINDOW`] messages as the node itself, and returns
+    /// the result of each. The caller has checked the right to that. Without a `charge`, it has to await the
+    /// result before it publishes again.
     pub(in crate::http) async fn publish_as_node(
         &self,
         messages: Vec<CallMessage>,
@@ -183,7 +188,8 @@ impl Calls {
 impl CallTask {
     /// Runs until every [`Calls`] is dropped.
     pub async fn serve(mut self, mut mailbox: impl RuntimeMailbox) {
-        // All calls share one timer. A timer for each would cost a system call, with which tokio wakes its own thread.
+        // All calls share one timer. A timer for each would cost a system call, with which tokio wakes its
+        // own thread.
         let mut timer = pin!(sleep(RESULT_MAX));
         loop {
             mailbox.disarm();
@@ -221,7 +227,8 @@ impl CallTask {
         }
     }
 
-    /// Ends the wait for the results that are overdue. Returns the next deadline that any call has or can get.
+    /// Ends the wait for the results that are overdue. Returns the next deadline that any call has or can
+    /// get.
     fn expire(&mut self, now: Instant) -> Instant {
         let unsent = self.unsent.iter_mut().flatten().map(|queued| &mut queued.pending);
         let mut next = now + RESULT_MAX;
@@ -235,7 +242,8 @@ impl CallTask {
         next
     }
 
-    /// Sends calls while the ring has free slots. After that, the shard wakes this task when it has one again.
+    /// Sends calls while the ring has free slots. After that, the shard wakes this task when it has one
+    /// again.
     fn send(&mut self, shard: usize, mailbox: &mut impl RuntimeMailbox) {
         while !self.unsent[shard].is_empty() {
             if mailbox.free_capacity(shard) == 0 {

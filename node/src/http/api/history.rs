@@ -1,4 +1,5 @@
-//! `GET /v1/history` and `GET /v1/cursor`: one page of the retained messages of a topic or filter, and the cursor after the newest one.
+//! `GET /v1/history` and `GET /v1/cursor`: one page of the retained messages of a topic or filter, and the
+//! cursor after the newest one.
 
 use super::super::Admin;
 use super::super::caller::Caller;

@@ -1,7 +1,7 @@
 //! Reads the messages of a publish from its request, and checks them.
 //!
-//! Lists are counted while they are parsed, and a topic is checked before it is combined with its keys. So the work for a request,
-//! and the size of its answer, have limits that its content does not multiply.
+//! Lists are counted while they are parsed, and a topic is checked before it is combined with its keys. So
+//! the work for a request, and the size of its answer, have limits that its content does not multiply.
 
 use super::super::problem::Problem;
 use base64::Engine;
@@ -17,7 +17,8 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::num::NonZeroU64;
 
-/// Items of any list in a request. The node must remember all messages of a request to recognise them when it is repeated.
+/// Items of any list in a request. The node must remember all messages of a request to recognise them when it
+/// is repeated.
 const ITEMS_MAX: usize = DEDUP_WINDOW;
 
 /// One message of a request.

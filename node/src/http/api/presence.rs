@@ -23,7 +23,8 @@ const LISTED_DEFAULT: usize = 100;
 /// The charge for each subscriber that may be listed.
 const LISTED_BYTES: usize = 2048;
 
-/// Answers with a [`Presence`]. The caller needs the right to monitor, or to subscribe to the presence events of the topic.
+/// Answers with a [`Presence`]. The caller needs the right to monitor, or to subscribe to the presence events
+/// of the topic.
 pub(super) async fn presence(
     State(admin): State<Admin>,
     caller: Caller,

@@ -58,7 +58,8 @@ pub(super) fn encoded_topic(uri: &Uri) -> Option<&str> {
     uri.path().strip_prefix("/v1/publish/").filter(|topic| !topic.is_empty() && !topic.contains('/'))
 }
 
-/// `POST /v1/publish/{topic}`: stores the body as one message, and answers with its receipt. The path has an [`encoded_topic`].
+/// `POST /v1/publish/{topic}`: stores the body as one message, and answers with its receipt. The path has an
+/// [`encoded_topic`].
 pub(super) async fn one(admin: &Admin, peer: &Peer, request: Request<Incoming>) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
     if parts.method != Method::POST {
@@ -69,7 +70,8 @@ pub(super) async fn one(admin: &Admin, peer: &Peer, request: Request<Incoming>) 
         let options = Options::from_query(parts.uri.query().unwrap_or_default())?;
         Ok((caller, topic, options, idempotency_key(&parts.headers)?))
     });
-    // The headers refer to the input buffer of the connection, which hyper can only use again once they are gone.
+    // The headers refer to the input buffer of the connection, which hyper can only use again once they are
+    // gone.
     drop(parts);
     let (caller, topic, options, key) = match head {
         Ok(head) => head,
@@ -98,7 +100,8 @@ fn idempotency_key(headers: &HeaderMap) -> Result<Option<Vec<u8>>, Problem> {
     }
 }
 
-/// `POST /v1/publish`: answers with a receipt or an error for each topic of a batch. The status is 207 unless all are stored.
+/// `POST /v1/publish`: answers with a receipt or an error for each topic of a batch. The status is 207 unless
+/// all are stored.
 pub(super) async fn many(
     State(admin): State<Admin>,
     caller: Result<Caller, Problem>,
@@ -150,13 +153,14 @@ fn too_large(admin: &Admin, caller: &Caller, topic: Option<&str>, bytes: usize, 
     admin.log_refusal(caller.address, Problem::refused(ErrorCode::BodyTooLong, error))
 }
 
-/// Adds the outcome to the problem of a request that has not reached a partition. With an idempotency key, an earlier attempt may have.
+/// Adds the outcome to the problem of a request that has not reached a partition. With an idempotency key, an
+/// earlier attempt may have.
 fn unsent(has_key: bool) -> impl FnOnce(Problem) -> Problem {
     move |problem| problem.with_outcome(!has_key)
 }
 
-/// Reads the body of a refused request without keeping it, and returns the problem. hyper closes a connection with unread input, which
-/// could destroy the answer, and would fail the caller's next request.
+/// Reads the body of a refused request without keeping it, and returns the problem. hyper closes a connection
+/// with unread input, which could destroy the answer, and would fail the caller's next request.
 async fn discard(admin: &Admin, mut body: impl RequestBody, problem: Problem) -> Problem {
     let receive = async {
         let mut received = 0;
@@ -233,7 +237,8 @@ async fn store(
     checked: Vec<Checked>,
     mut charge: Charge,
 ) -> Result<(Vec<Outcome>, Charge), Problem> {
-    // The answer is charged first, because it can't be refused once the messages are stored. An error may quote the topic again.
+    // The answer is charged first, because it can't be refused once the messages are stored. An error may
+    // quote the topic again.
     let answer_bytes =
         checked.iter().flat_map(|message| &message.topics).map(|topic| OUTCOME_BYTES + 8 * topic.len()).sum();
     let has_key = key.is_some();
@@ -288,7 +293,8 @@ async fn store(
     Ok((topics.into_iter().map(outcome).collect(), charge))
 }
 
-/// Explains an error in terms of the idempotency key, because callers know nothing of producers and sequence numbers.
+/// Explains an error in terms of the idempotency key, because callers know nothing of producers and sequence
+/// numbers.
 #[allow(clippy::wildcard_enum_match_arm, reason = "the other errors have nothing to do with the key")]
 const fn sentence_with_key(code: ErrorCode) -> &'static str {
     match code {

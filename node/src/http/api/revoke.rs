@@ -1,4 +1,5 @@
-//! `POST /v1/disconnect` and `POST /v1/unsubscribe`: revoke the tokens of a user, as a whole or for some topics.
+//! `POST /v1/disconnect` and `POST /v1/unsubscribe`: revoke the tokens of a user, as a whole or for some
+//! topics.
 
 use super::super::caller::Caller;
 use super::super::problem::Problem;
@@ -17,7 +18,8 @@ use smol_str::SmolStr;
 /// JSON may use six bytes for each byte of a text.
 const BODY_BYTES_MAX: usize = 8 * (SUBJECT_BYTES_MAX + TOPIC_BYTES_MAX);
 
-/// `POST /v1/disconnect`: revokes the tokens of a subject, and answers with [`Disconnected`] once the cluster has agreed.
+/// `POST /v1/disconnect`: revokes the tokens of a subject, and answers with [`Disconnected`] once the cluster
+/// has agreed.
 pub(super) async fn disconnect(
     State(admin): State<Admin>,
     caller: Caller,
@@ -28,7 +30,8 @@ pub(super) async fn disconnect(
     Ok(ok(&Disconnected { sub, issued_up_to }))
 }
 
-/// `POST /v1/unsubscribe`: revokes them for some topics, waits until the nodes enforce that, and answers with [`Unsubscribed`].
+/// `POST /v1/unsubscribe`: revokes them for some topics, waits until the nodes enforce that, and answers with
+/// [`Unsubscribed`].
 pub(super) async fn unsubscribe(
     State(admin): State<Admin>,
     caller: Caller,

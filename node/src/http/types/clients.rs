@@ -57,8 +57,8 @@ pub struct ConnectionList {
     pub connections: Vec<Connection>,
 }
 
-/// A socket and its session. The fields from `connection` to `unacknowledged_bytes` are `None` if it has no session, and the three
-/// names of the client are also `None` before the handshake.
+/// A socket and its session. The fields from `connection` to `unacknowledged_bytes` are `None` if it has no
+/// session, and the three names of the client are also `None` before the handshake.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Connection {
     /// The session id that was sent in WELCOME, in hexadecimal.

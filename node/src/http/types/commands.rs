@@ -103,7 +103,8 @@ pub struct ApplyClassesRequest {
 pub struct AppliedClasses {
     /// Always true.
     pub applied: bool,
-    /// The number of last values that are not yet stored in their new partitions. `None` if only a node that has not answered can have any.
+    /// The number of last values that are not yet stored in their new partitions. `None` if only a node that
+    /// has not answered can have any.
     pub values_moving: Option<u64>,
 }
 

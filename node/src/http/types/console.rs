@@ -24,7 +24,8 @@ pub struct ConsoleFeed {
     pub seconds: u32,
 }
 
-/// The state of the cluster during the last few seconds. Arrays of three have one entry for each stage of delivery.
+/// The state of the cluster during the last few seconds. Arrays of three have one entry for each stage of
+/// delivery.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ClusterSummary {
     /// The members that have answered.

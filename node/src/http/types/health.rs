@@ -9,7 +9,8 @@ pub struct HealthRequest {}
 /// Whether the process works, or needs a restart. A response with status 503 has this body too.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct HealthReport {
-    /// `ok` or `drained` if the node is healthy. Otherwise `stuck`, `stopping`, `shards not responding` or `unknown`.
+    /// `ok` or `drained` if the node is healthy. Otherwise `stuck`, `stopping`, `shards not responding` or
+    /// `unknown`.
     pub status: String,
     /// Explains the statuses `stuck` and `unknown`. It is absent for the others.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -45,7 +45,8 @@ pub struct ShardSockets {
 }
 
 impl ShardSockets {
-    /// Registers the listeners, a new doorbell and a timer, for a shard that may open `sockets_max` connections.
+    /// Registers the listeners, a new doorbell and a timer, for a shard that may open `sockets_max`
+    /// connections.
     ///
     /// # Errors
     /// No descriptor or memory left.
@@ -194,7 +195,8 @@ impl Io for EpollIo {
     fn buffered_bytes(&self, sock: &OwnedFd) -> usize {
         let mut values = [0_u32; libc::SK_MEMINFO_WMEM_QUEUED as usize + 1];
         let mut length = size_of_val(&values) as libc::socklen_t;
-        // SAFETY: the descriptor is open, and the call writes at most `length` bytes to `values`. If it fails, they stay 0.
+        // SAFETY: the descriptor is open, and the call writes at most `length` bytes to `values`. If it
+        // fails, they stay 0.
         unsafe {
             libc::getsockopt(
                 sock.as_raw_fd(),

@@ -16,9 +16,9 @@ pub const BACKLOG: i32 = 4096;
 /// Time for the peer's TCP to acknowledge sent data. The default of Linux is about 15 minutes.
 const USER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A socket accepts no further segment while it has this many bytes that it could not send yet. The default of Linux lets a
-/// client that does not read have megabytes. Bytes in flight do not count, so this does not limit the throughput to a distant
-/// client.
+/// A socket accepts no further segment while it has this many bytes that it could not send yet. The default
+/// of Linux lets a client that does not read have megabytes. Bytes in flight do not count, so this does not
+/// limit the throughput to a distant client.
 const UNSENT_BYTES_MAX: u32 = 32 * 1024;
 
 /// Opens one listener per shard. With port 0 the system chooses one port for all. All shards listen when this
@@ -47,8 +47,8 @@ fn listen_all(address: SocketAddr, shards: usize) -> io::Result<(SocketAddr, Vec
     Ok((bound, listeners))
 }
 
-/// Makes a listener report a connection only with its first bytes, which saves a wake-up: clients speak first. A silent one
-/// is reported after about a second, and has no descriptor until then.
+/// Makes a listener report a connection only with its first bytes, which saves a wake-up: clients speak
+/// first. A silent one is reported after about a second, and has no descriptor until then.
 ///
 /// # Errors
 /// The listener is not a TCP socket.
@@ -89,8 +89,8 @@ fn listen(address: SocketAddr) -> io::Result<Socket> {
 }
 
 /// Set on the listener: on Linux accepted sockets inherit the options, which saves two system calls per
-/// connection. There is no TCP keep-alive: each phase of a session has a deadline, and probes would wake the radio of a client
-/// whose heartbeats are rarer.
+/// connection. There is no TCP keep-alive: each phase of a session has a deadline, and probes would wake the
+/// radio of a client whose heartbeats are rarer.
 pub(crate) fn set_connection_options(socket: &impl std::os::fd::AsFd) -> io::Result<()> {
     let socket = SockRef::from(socket);
     socket.set_tcp_nodelay(true)?;

@@ -1,7 +1,7 @@
 //! Timer that wakes a thread from epoll.
 //!
-//! A timeout of the wait would be set and cancelled again for each message. Deadlines mostly move to later times, so
-//! the timer is left alone until it expires, and is set again then.
+//! A timeout of the wait would be set and cancelled again for each message. Deadlines mostly move to later
+//! times, so the timer is left alone until it expires, and is set again then.
 
 use rustix::event::Timespec;
 use rustix::time::{

@@ -47,7 +47,8 @@ impl KernelCounts {
         self.counters[UNTRACKED]
     }
 
-    /// The sum of the lifetimes of closed connections, and the upper bound and count of each bucket; in seconds.
+    /// The sum of the lifetimes of closed connections, and the upper bound and count of each bucket; in
+    /// seconds.
     pub fn lifetimes(&self) -> (f64, impl Iterator<Item = (Option<f64>, u64)>) {
         let bound = |at: usize| (at < LIFETIME_BUCKETS - 1).then(|| 0.25 * 4_f64.powi(at as i32));
         let buckets = (0..LIFETIME_BUCKETS).map(move |at| (bound(at), self.counters[LIFETIMES + at]));

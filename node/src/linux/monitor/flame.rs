@@ -59,7 +59,8 @@ fn functions(address: u64) -> Vec<String> {
     if names.is_empty() { vec!["[unknown]".to_owned()] } else { names }
 }
 
-/// Debug symbols name an inlined function `turn<Kernel>`, where a path would end with the name of the function.
+/// Debug symbols name an inlined function `turn<Kernel>`, where a path would end with the name of the
+/// function.
 fn without_arguments(mut name: String) -> String {
     if name.ends_with('>') {
         name.truncate(name.find('<').filter(|at| *at > 0).unwrap_or(name.len()));
@@ -67,7 +68,8 @@ fn without_arguments(mut name: String) -> String {
     name
 }
 
-/// Debug symbols name an inlined function without its path, so the name of its source file takes the place of the module.
+/// Debug symbols name an inlined function without its path, so the name of its source file takes the place of
+/// the module.
 fn with_module(name: String, file: Option<&Path>) -> String {
     let Some(file) = file.filter(|_| !name.contains("::")) else { return name };
     let is_library =

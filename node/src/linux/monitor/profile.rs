@@ -1,7 +1,8 @@
 //! Profile: the stack samples and the durations of the turns of all shards, for the last minute.
 //!
-//! A shard handles requests in batches, so the time of a request on a shard is that of its turn (decision 28). Each sample
-//! carries the duration of its turn, and the P99 flame graph has those whose turn was slower than 99 % of all.
+//! A shard handles requests in batches, so the time of a request on a shard is that of its turn (decision
+//! 28). Each sample carries the duration of its turn, and the P99 flame graph has those whose turn was slower
+//! than 99 % of all.
 
 use super::lock;
 use crate::config::MonitorSettings;
@@ -13,11 +14,12 @@ use std::time::Duration;
 
 pub const WINDOW: Duration = Duration::from_secs(60);
 
-/// Waits are sampled for at most this long after a request or a slow second: it costs microseconds for each one.
+/// Waits are sampled for at most this long after a request or a slow second: it costs microseconds for each
+/// one.
 pub const OFF_CPU_MAX: Duration = WINDOW;
 
-/// The limit of samples per second, for all shards together; one takes about 300 bytes. Beyond it, the samples of the
-/// shortest turns are dropped.
+/// The limit of samples per second, for all shards together; one takes about 300 bytes. Beyond it, the
+/// samples of the shortest turns are dropped.
 const SECOND_SAMPLES_MAX: usize = 4096;
 
 /// Four buckets for each doubling, up to a minute.
@@ -174,8 +176,8 @@ impl Profile {
         }
     }
 
-    /// Takes what a shard has collected, and returns what it should sample next. Returns `None` if another thread holds
-    /// the lock, because a shard must not wait.
+    /// Takes what a shard has collected, and returns what it should sample next. Returns `None` if another
+    /// thread holds the lock, because a shard must not wait.
     pub(super) fn exchange(
         &self,
         turns: &mut Turns,

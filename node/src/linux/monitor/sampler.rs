@@ -1,4 +1,5 @@
-//! Sampler: reads the perf events of a shard's thread after each turn, so that it knows the turn of each sample.
+//! Sampler: reads the perf events of a shard's thread after each turn, so that it knows the turn of each
+//! sample.
 
 use super::profile::{Place, Profile, Sample, Sampling, SamplingPlan, Stack, Turns};
 use crate::config::CurrentReader;
@@ -17,8 +18,8 @@ const FRAMES_MAX: u16 = 127;
 /// Holds the samples of a turn of about two seconds.
 const RING_BYTES: usize = 64 * 1024;
 
-/// Interval at which a shard passes its samples to the profile and gets a new plan. An idle shard does so in its next
-/// turn.
+/// Interval at which a shard passes its samples to the profile and gets a new plan. An idle shard does so in
+/// its next turn.
 const EXCHANGE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The limit of samples that wait for the next exchange.

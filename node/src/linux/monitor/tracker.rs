@@ -1,8 +1,9 @@
-//! Tracker: finds connections in trouble in the kernel, names their clients, and compares the kernel's table with the shards'.
+//! Tracker: finds connections in trouble in the kernel, names their clients, and compares the kernel's table
+//! with the shards'.
 //!
-//! The eBPF programs report half-closes and retransmissions at once, however many connections there are. A *sweep*
-//! reads the whole table, as often as its share of a core allows. It finds zero windows and leaks, and all other
-//! troubles if eBPF is not available.
+//! The eBPF programs report half-closes and retransmissions at once, however many connections there are. A
+//! *sweep* reads the whole table, as often as its share of a core allows. It finds zero windows and leaks,
+//! and all other troubles if eBPF is not available.
 
 use super::ebpf::{Ebpf, EbpfError, KernelCounts};
 use super::sock_diag::{self, Socket};
@@ -25,16 +26,16 @@ use std::time::Duration;
 /// Connections in trouble that are followed at a time; as many as the map of the eBPF programs holds.
 pub(super) const TROUBLED_MAX: usize = 4096;
 
-/// Intervals between two checks of the kernel's state, with and without connections. Retransmissions show a cut cable
-/// after about 0.85 s, and its client has to be named within a second.
+/// Intervals between two checks of the kernel's state, with and without connections. Retransmissions show a
+/// cut cable after about 0.85 s, and its client has to be named within a second.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause after a sweep is this many times its CPU time, without eBPF and with it.
 const SWEEP_PAUSE: [u32; 2] = [200, 500];
 
-/// Interval between two comparisons of the kernel's table with those of the shards. A difference counts only if two in
-/// a row show it, because the tables are not read at the same moment.
+/// Interval between two comparisons of the kernel's table with those of the shards. A difference counts only
+/// if two in a row show it, because the tables are not read at the same moment.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Time for the shards to answer.

@@ -28,7 +28,8 @@ impl Usage {
     }
 }
 
-/// The CPU times of the threads that run as long as the node, ordered by name. Threads that can't be read are left out.
+/// The CPU times of the threads that run as long as the node, ordered by name. Threads that can't be read are
+/// left out.
 #[must_use]
 pub fn thread_times() -> Vec<ThreadTime> {
     let tasks = fs::read_dir("/proc/self/task").into_iter().flatten().flatten();

@@ -75,7 +75,8 @@ impl DataDir {
                     "another node uses it; stop that node",
                 ));
             }
-            // After a failed sync, Linux keeps pages in its cache that have never reached the disk. This process must not build on them.
+            // After a failed sync, Linux keeps pages in its cache that have never reached the disk. This
+            // process must not build on them.
             let _ = fadvise(&file, 0, None, Advice::DontNeed);
             let jobs = start_threads([format!("write-{name}")], 0)?;
             let lock = Arc::clone(&self.lock);
@@ -115,14 +116,15 @@ fn sync_names(path: &Path) -> io::Result<()> {
     path.parent().map_or(Ok(()), |folder| File::open(folder)?.sync_all())
 }
 
-/// Jobs that wait for the disk. Each belongs to a task that waits for its result, so there are only a few; with more,
-/// the caller waits too.
+/// Jobs that wait for the disk. Each belongs to a task that waits for its result, so there are only a few;
+/// with more, the caller waits too.
 const DISK_JOBS_MAX: usize = 1024;
 
 /// Reads of one file that may wait for the disk at the same time.
 const READERS: usize = 4;
 
-/// Readers have a lower priority, so that subscribers that catch up do not delay live messages when the processors are busy.
+/// Readers have a lower priority, so that subscribers that catch up do not delay live messages when the
+/// processors are busy.
 const READER_NICENESS: i32 = 10;
 
 /// Starts threads that wait for the disk. They end after the last job once the sender is dropped.
@@ -146,7 +148,8 @@ pub struct DiskFile {
     file: File,
     path: PathBuf,
     jobs: SyncSender<DiskJob>,
-    /// The threads for reads are started by the first one. If that fails, the thread for writes does their work.
+    /// The threads for reads are started by the first one. If that fails, the thread for writes does their
+    /// work.
     reads: OnceLock<Option<SyncSender<DiskJob>>>,
     /// A write may still run when the node has stopped; no other node may open the file before it is done.
     _lock: Arc<File>,

@@ -1,14 +1,14 @@
 //! File descriptors of the process, and how many of them clients may use.
 //!
-//! Without a free descriptor, a node can't answer health checks, reach other nodes or open files. So clients get what
-//! is left after a reserve for everything else.
+//! Without a free descriptor, a node can't answer health checks, reach other nodes or open files. So clients
+//! get what is left after a reserve for everything else.
 
 use crate::config::{LoopLimits, NodeConfig};
 use multibeam_proto::cluster::MEMBERS_MAX;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Standard streams, data directory, signals, timers and eBPF: about 35 are open. The rest is for files that are open for a
-/// moment.
+/// Standard streams, data directory, signals, timers and eBPF: about 35 are open. The rest is for files that
+/// are open for a moment.
 const FILES: usize = 64;
 
 /// Connections of the admin server that a node always has room for.
@@ -17,8 +17,8 @@ const HTTP_MIN: usize = 32;
 /// Beyond that, its connections may take a 32nd of the descriptors.
 const HTTP_PART: usize = 32;
 
-/// Links in a cluster of the greatest size: four accepted and two dialled connections for each member, and pending
-/// handshakes.
+/// Links in a cluster of the greatest size: four accepted and two dialled connections for each member, and
+/// pending handshakes.
 const LINKS: usize = 6 * MEMBERS_MAX + 64;
 
 /// Epoll instance, listener, doorbell and two perf events of a shard.
@@ -27,8 +27,8 @@ const SHARD: usize = 5;
 /// A shard needs one socket for a client and one to reject others.
 const SOCKETS_MIN: usize = 2;
 
-/// If the limit of open files leaves room for fewer clients, it is probably the default of the system and not meant for
-/// a server of connections.
+/// If the limit of open files leaves room for fewer clients, it is probably the default of the system and not
+/// meant for a server of connections.
 pub const CONNECTIONS_FEW: usize = 10_000;
 
 const REMEDY: &str = "raise the limit of open files (ulimit -n, or LimitNOFILE= in the systemd unit)";
@@ -41,8 +41,8 @@ pub struct TooFewDescriptors {
     least: usize,
 }
 
-/// Raises the limit of open files as far as this process may, and returns it. The usual soft limit of 1,024 is meant for
-/// programs that use `select`.
+/// Raises the limit of open files as far as this process may, and returns it. The usual soft limit of 1,024
+/// is meant for programs that use `select`.
 pub fn raise_descriptor_limit() -> usize {
     let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
@@ -61,8 +61,8 @@ fn reserved(limit: usize, config: &NodeConfig) -> usize {
     FILES + http_connections(limit, config) + links + (SHARD + config.listeners.len()) * config.shards
 }
 
-/// Client connections that this limit of open files has room for, whatever `connections_per_shard_max` is; 0 if the node
-/// would not start.
+/// Client connections that this limit of open files has room for, whatever `connections_per_shard_max` is; 0
+/// if the node would not start.
 #[must_use]
 pub fn connections_fitting(limit: usize, config: &NodeConfig) -> usize {
     let sockets = limit.saturating_sub(reserved(limit, config)) / config.shards;

@@ -1,7 +1,8 @@
-//! Pause in which the runtime thread does not watch its sockets, so that answers to its heartbeats do not wake it.
+//! Pause in which the runtime thread does not watch its sockets, so that answers to its heartbeats do not
+//! wake it.
 //!
-//! Tokio calls [`InputPause::wait`] when the thread has nothing to do, before it waits in epoll. Another thread that wakes
-//! a task, such as a shard or the admin server, ends that wait at once.
+//! Tokio calls [`InputPause::wait`] when the thread has nothing to do, before it waits in epoll. Another
+//! thread that wakes a task, such as a shard or the admin server, ends that wait at once.
 
 use crate::linux::clock::Clock;
 use multibeam_proto::Time;

@@ -24,8 +24,8 @@ impl LinkThread for OsLinkThread {
         tokio::time::sleep(duration).await;
     }
 
-    /// A socket of tokio belongs to the runtime in which it was created, so this creates another one for the same
-    /// connection.
+    /// A socket of tokio belongs to the runtime in which it was created, so this creates another one for the
+    /// same connection.
     fn adopt(&self, stream: &mut TcpStream) -> io::Result<()> {
         let descriptor = stream.as_fd().try_clone_to_owned()?;
         *stream = TcpStream::from_std(descriptor.into())?;

@@ -1,4 +1,5 @@
-//! Salvage: repairs the message store of a stopped node, or turns it into a backup. It needs no file but those of the store.
+//! Salvage: repairs the message store of a stopped node, or turns it into a backup. It needs no file but
+//! those of the store.
 
 use crate::linux::os::{DataDir, version};
 use crate::storage::{CONSENSUS_FILE, DAMAGE_FILE, JOURNAL_FILE, MESSAGES_FILE};
@@ -34,12 +35,14 @@ pub struct Job<'a, F> {
 }
 
 impl<F: Fn(u64)> Job<'_, F> {
-    /// Replaces the store by a copy of all that is readable in it. Also returns the directory that now has the former files.
+    /// Replaces the store by a copy of all that is readable in it. Also returns the directory that now has
+    /// the former files.
     ///
     /// One rename replaces the store, so an interrupted repair leaves either the old store or the new one.
     ///
     /// # Errors
-    /// The directory is in use or has no store, too much of the store is damaged, or the disk fails or is full.
+    /// The directory is in use or has no store, too much of the store is damaged, or the disk fails or is
+    /// full.
     pub fn repair(&self) -> Result<(Salvage, PathBuf), Box<dyn Error>> {
         let directory = self.open()?;
         let path = |name| self.data_dir.join(name);
@@ -76,8 +79,8 @@ impl<F: Fn(u64)> Job<'_, F> {
         Ok((report, former))
     }
 
-    /// Writes all that is readable in the store to `output`, as a backup without revocations. `scratch` is an empty directory for a
-    /// copy of the store. `wall_ms` is the present time in milliseconds since 1970.
+    /// Writes all that is readable in the store to `output`, as a backup without revocations. `scratch` is an
+    /// empty directory for a copy of the store. `wall_ms` is the present time in milliseconds since 1970.
     ///
     /// # Errors
     /// As for [`Job::repair`], and those of `output`.

@@ -1,6 +1,8 @@
-//! Version check: refuses a data directory that a newer version has written, before any of its files is changed.
+//! Version check: refuses a data directory that a newer version has written, before any of its files is
+//! changed.
 //!
-//! A damaged or unreadable file passes this check. The code that opens the file reports that, and a salvage has to accept it.
+//! A damaged or unreadable file passes this check. The code that opens the file reports that, and a salvage
+//! has to accept it.
 
 use super::DataDir;
 use crate::control::stored_feature_level;
@@ -41,7 +43,8 @@ fn newer_content(directory: &DataDir, name: &str, feature_level: u16) -> Option<
     if name == MESSAGES_FILE {
         return newer_store_format(&disk).map(|format| format!("format {format}"));
     }
-    // After a crash, only a repair finds the last valid commit of this file. The file is small, so a copy is repaired.
+    // After a crash, only a repair finds the last valid commit of this file. The file is small, so a copy is
+    // repaired.
     let store = Store::open(copy_to_memory(&*disk).ok()?);
     match store.and_then(|store| store.check_metadata_version().and_then(|()| stored_feature_level(&store))) {
         Ok(level) if level > feature_level => Some(format!("feature level {level}")),

@@ -1,7 +1,7 @@
 //! Task of one data connection: writes what its port has to send, and reads messages for the shards.
 //!
-//! It reads only while all messages that it has read were passed on, so that a slow shard holds back the peer through
-//! the window of TCP, and no other connection.
+//! It reads only while all messages that it has read were passed on, so that a slow shard holds back the peer
+//! through the window of TCP, and no other connection.
 
 use super::framing::{self, MessageTooLong, Splitter};
 use super::port::{Outgoing, Port};
@@ -20,17 +20,18 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// Buffers of one write: enough for a full socket buffer of small ones.
 const SLICES_MAX: usize = 16;
 
-/// A connection without messages for this many heartbeat intervals is *quiet*: both sides then send keep-alives
-/// [`QUIET_HEARTBEATS`] apart. The first message makes it busy again on both sides, so that its sender soon notices if the peer is
-/// gone.
+/// A connection without messages for this many heartbeat intervals is *quiet*: both sides then send
+/// keep-alives [`QUIET_HEARTBEATS`] apart. The first message makes it busy again on both sides, so that its
+/// sender soon notices if the peer is gone.
 const BUSY_INTERVALS: u32 = 10;
 
-/// In a cluster of 60 nodes, keep-alives of all connections would otherwise take more processor time than all else. This has to
-/// be well below `exclude_after_ms`: a keep-alive is what tells the dialler that the other side has closed a quiet connection.
+/// In a cluster of 60 nodes, keep-alives of all connections would otherwise take more processor time than all
+/// else. This has to be well below `exclude_after_ms`: a keep-alive is what tells the dialler that the other
+/// side has closed a quiet connection.
 const QUIET_HEARTBEATS: u32 = 15;
 
-/// The pace grows by one for so many connections, so that the keep-alives of a node grow more slowly than the cluster. A peer that dies
-/// is noticed by the controller, whose heartbeats keep their interval.
+/// The pace grows by one for so many connections, so that the keep-alives of a node grow more slowly than the
+/// cluster. A peer that dies is noticed by the controller, whose heartbeats keep their interval.
 const CONNECTIONS_PER_PACE: usize = 8;
 
 /// With the default times, a silent peer is still noticed before the connection becomes quiet.
@@ -48,7 +49,8 @@ pub(super) struct Connection<T: LinkThread> {
     flushed: bool,
     /// Intervals that began since something was written.
     idle_intervals: u8,
-    /// Idle intervals before a keep-alive on a busy connection, as this side and the peer have last announced them.
+    /// Idle intervals before a keep-alive on a busy connection, as this side and the peer have last announced
+    /// them.
     pace: u8,
     peer_pace: u8,
     /// Intervals that began since the peer was heard.
@@ -128,7 +130,8 @@ impl<T: LinkThread> Connection<T> {
         }
     }
 
-    /// Time until the next interval begins. All connections begin theirs together, in one wake-up of the thread (decision 22).
+    /// Time until the next interval begins. All connections begin theirs together, in one wake-up of the
+    /// thread (decision 22).
     fn interval(&self, is_quiet: bool) -> Duration {
         let heartbeat = self.shared.setup.heartbeat;
         let now = self.thread.now();
@@ -138,8 +141,8 @@ impl<T: LinkThread> Connection<T> {
         (now + least).next_multiple(length).since(now)
     }
 
-    /// Keeps an idle connection alive, and closes that of a silent peer. Silence is counted in intervals, so that a
-    /// process that was paused reads what has arrived before it decides that the peer is silent.
+    /// Keeps an idle connection alive, and closes that of a silent peer. Silence is counted in intervals, so
+    /// that a process that was paused reads what has arrived before it decides that the peer is silent.
     fn begin_interval(&mut self) -> Result<(), LinkEnd> {
         let setup = &self.shared.setup;
         let mut to_send = self.port.to_send.borrow_mut();
@@ -224,7 +227,8 @@ impl<T: LinkThread> Connection<T> {
         Ok(true)
     }
 
-    /// Reads what has arrived, unless earlier messages wait for their shards. Returns whether bytes were read.
+    /// Reads what has arrived, unless earlier messages wait for their shards. Returns whether bytes were
+    /// read.
     fn poll_receive(&mut self, cx: &mut Context<'_>) -> Result<bool, LinkEnd> {
         if !self.port.received.borrow().is_empty() {
             return Ok(false);

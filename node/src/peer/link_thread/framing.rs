@@ -10,7 +10,8 @@ use multibeam_proto::commands::{PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES};
 /// Takes the position of the partition's number in a keep-alive, with the pace in its last byte.
 const KEEP_ALIVE_PARTITION: u32 = 0xffff_ff00;
 
-/// A keep-alive that announces the sender's *pace*: the number of idle heartbeat intervals before it sends one.
+/// A keep-alive that announces the sender's *pace*: the number of idle heartbeat intervals before it sends
+/// one.
 pub(super) const fn keep_alive(pace: u8) -> [u8; PEER_PREFIX_BYTES] {
     [0, 0, 0, 0, 0xff, 0xff, 0xff, pace]
 }
@@ -76,8 +77,8 @@ pub(super) fn count(mut bytes: &[u8]) -> u64 {
     count
 }
 
-/// Bytes between the end of `start` and the end of its first message, or of the prefix while that is incomplete;
-/// 0 if the message is whole.
+/// Bytes between the end of `start` and the end of its first message, or of the prefix while that is
+/// incomplete; 0 if the message is whole.
 fn missing_bytes(start: &[u8]) -> Result<usize, MessageTooLong> {
     if start.len() < PEER_PREFIX_BYTES {
         return Ok(PEER_PREFIX_BYTES - start.len());

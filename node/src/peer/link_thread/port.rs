@@ -33,8 +33,8 @@ pub(super) struct Port {
     pub(super) to_send: RefCell<VecDeque<Outgoing>>,
     /// Written messages, with the shards that get them back.
     pub(super) sent: RefCell<Vec<(ShardId, Box<PeerMessages>)>>,
-    /// Received messages that wait for their shards, one entry per shard. The connection is read only while this is
-    /// empty.
+    /// Received messages that wait for their shards, one entry per shard. The connection is read only while
+    /// this is empty.
     pub(super) received: RefCell<Vec<(ShardId, Box<PeerMessages>)>>,
     /// The router has ended the link; the task closes the connection.
     pub(super) is_closed: Cell<bool>,

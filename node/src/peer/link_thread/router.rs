@@ -6,12 +6,12 @@
 //!  PeerLink ◄──────── number of the present link, a latest value for each node and shard
 //! ```
 //!
-//! Nothing here waits: what a shard can't take stays in its port, and only the connection of that port remains
-//! unread (R-flow).
+//! Nothing here waits: what a shard can't take stays in its port, and only the connection of that port
+//! remains unread (R-flow).
 //!
-//! `SendToPeer` and `FromPeer` are *requests*. Before a thread sends a request, it reserves a slot for the reply
-//! in the ring that leads back to it. So a reply needs no check of capacity, but each request must get exactly
-//! one: otherwise its slot would stay reserved for ever.
+//! `SendToPeer` and `FromPeer` are *requests*. Before a thread sends a request, it reserves a slot for the
+//! reply in the ring that leads back to it. So a reply needs no check of capacity, but each request must get
+//! exactly one: otherwise its slot would stay reserved for ever.
 
 use super::Shared;
 use super::port::{Outgoing, Port};
@@ -23,7 +23,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use tracing::debug;
 
-/// Unanswered [`ShardCommand::FromPeer`] for each shard and peer: the shard handles one while the next one is under way.
+/// Unanswered [`ShardCommand::FromPeer`] for each shard and peer: the shard handles one while the next one is
+/// under way.
 pub(super) const UNANSWERED_MAX: usize = 2;
 
 /// Commands that are handled before the thread yields to the connections.
@@ -81,7 +82,8 @@ impl<M: Mailbox> Router<M> {
         }
     }
 
-    /// Opens a link in place of any earlier one to the same node. `None`: there is one to a later incarnation.
+    /// Opens a link in place of any earlier one to the same node. `None`: there is one to a later
+    /// incarnation.
     pub(super) fn open(&mut self, replica: Replica) -> Option<Rc<Port>> {
         let shards = vec![ShardLink::default(); self.unanswered.len()];
         let peer = self.peers.entry(replica.node).or_insert(Peer { replica, port: None, shards });
@@ -100,8 +102,8 @@ impl<M: Mailbox> Router<M> {
         Some(port)
     }
 
-    /// Handles commands and changed ports, sends what the shards can take, and arms the doorbell. Returns whether the
-    /// thread can wait now.
+    /// Handles commands and changed ports, sends what the shards can take, and arms the doorbell. Returns
+    /// whether the thread can wait now.
     pub(super) fn settle(&mut self) -> bool {
         self.mailbox.disarm();
         for _ in 0..COMMANDS_MAX {
@@ -149,8 +151,8 @@ impl<M: Mailbox> Router<M> {
         port.filter(|port| (port.number, port.peer) == (messages.link, messages.peer))
     }
 
-    /// Queues the messages of a shard for their connection, or drops them if that has ended. In either case the
-    /// shard gets its buffer back by [`Router::return_sent`].
+    /// Queues the messages of a shard for their connection, or drops them if that has ended. In either case
+    /// the shard gets its buffer back by [`Router::return_sent`].
     fn send_to_peer(&mut self, from: ShardId, messages: Box<PeerMessages>) {
         // Shards send no empty buffers. This guard is only defensive: a write of no bytes would look like a
         // closed connection.
@@ -182,8 +184,8 @@ impl<M: Mailbox> Router<M> {
         self.shared.reuse(messages);
     }
 
-    /// Replies to a `SendToPeer`, whether or not its messages were written. The ring has capacity, because the
-    /// shard has reserved the slot for this reply.
+    /// Replies to a `SendToPeer`, whether or not its messages were written. The ring has capacity, because
+    /// the shard has reserved the slot for this reply.
     fn return_sent(&mut self, to: ShardId, messages: Box<PeerMessages>) {
         self.mailbox.send_to_shard(to.0.into(), ShardCommand::SentToPeer(messages));
     }
@@ -311,7 +313,8 @@ impl<M: RuntimeMailbox> Router<M> {
     }
 }
 
-/// Whether a command can be pushed to shard `to`. If not, the shard wakes this thread when there is free capacity.
+/// Whether a command can be pushed to shard `to`. If not, the shard wakes this thread when there is free
+/// capacity.
 fn has_capacity(mailbox: &mut impl Mailbox, to: usize) -> bool {
     loop {
         if mailbox.free_capacity(to) > 0 {

@@ -38,9 +38,9 @@ impl Material {
         Ok(Self { authorities, roots: Arc::new(roots), chain, key })
     }
 
-    /// The validity of the certificate in the chain that expires first, and that of the CA that has issued it. Other
-    /// CAs of the file may be about to be removed; nodes that still depend on one of them warn of its expiry
-    /// themselves.
+    /// The validity of the certificate in the chain that expires first, and that of the CA that has issued
+    /// it. Other CAs of the file may be about to be removed; nodes that still depend on one of them warn of
+    /// its expiry themselves.
     pub(super) fn validities(&self, verifier: &Verifier) -> (Option<Validity>, Option<Validity>) {
         let chain = self.chain.iter().filter_map(|certificate| Validity::of(certificate));
         let issuers = self.authorities.iter().filter(|ca| verifier.is_issued_by(&self.chain, ca));

@@ -80,8 +80,9 @@ impl<C: ControlPlane> Accept<C> {
         control.links().table.borrow_mut().accepted -= 1;
     }
 
-    /// Waits until the identity of the peer is proven, and no other process contests it. For that, this node dials the known address of the peer. The
-    /// peer has already been sent LINK_WELCOME, because it may be waiting for this node in the same way.
+    /// Waits until the identity of the peer is proven, and no other process contests it. For that, this node
+    /// dials the known address of the peer. The peer has already been sent LINK_WELCOME, because it may be
+    /// waiting for this node in the same way.
     async fn prove(&self, established: &Established) -> Result<(), Failed> {
         let control = &self.control;
         let is_unproven = || matches!(established.check(control), LinkCheck::Unproven | LinkCheck::Contested);

@@ -27,8 +27,9 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 
 const READ_BYTES: usize = 16 * 1024;
 
-/// Requests of a peer that are being answered or whose responses wait to be sent. Further ones get no response and time
-/// out. The connection is still read, because the heartbeats after them must not wait for a slow disk.
+/// Requests of a peer that are being answered or whose responses wait to be sent. Further ones get no
+/// response and time out. The connection is still read, because the heartbeats after them must not wait for a
+/// slow disk.
 pub(super) const REQUESTS_MAX: usize = 32;
 
 /// Bytes of encoded metadata that arrives in parts.
@@ -484,8 +485,8 @@ impl<C: ControlPlane> Connection<C> {
         Ok(())
     }
 
-    /// Whether to apply metadata of this peer. Not without a common cluster. The controller has the newest metadata,
-    /// unless another voter has replaced it without its knowledge, as while its disk stalls.
+    /// Whether to apply metadata of this peer. Not without a common cluster. The controller has the newest
+    /// metadata, unless another voter has replaced it without its knowledge, as while its disk stalls.
     fn accepts_metadata(&self) -> bool {
         let agent = self.control.agent().borrow();
         let cluster = agent.node_identity().cluster;

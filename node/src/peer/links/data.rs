@@ -14,7 +14,8 @@ pub(super) async fn run<C: ControlPlane>(
     established: Established,
 ) -> Ended {
     let Established { peer, dialled, address, input, .. } = established;
-    // A node that was removed from the cluster may have missed a revocation. It must apply that before it gets newer messages.
+    // A node that was removed from the cluster may have missed a revocation. It must apply that before it
+    // gets newer messages.
     let Links { platform, settings, .. } = control.links();
     let patience = settings.times.silent_after;
     if platform.timeout(patience, await_metadata(control, peer.epoch)).await.is_none() {

@@ -1,6 +1,6 @@
 //! Dials other nodes: the addresses of the configuration, of all members and voters, and of linked peers.
-//! Each address has a task for the control connection and one for the data connection, and a third one that looks up
-//! its name.
+//! Each address has a task for the control connection and one for the data connection, and a third one that
+//! looks up its name.
 
 use super::connection::{self, Ended, Established};
 use super::handshake::{self, HandshakeError};
@@ -31,8 +31,9 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// Pause after either side rejected the other: an operator has to intervene.
 const PAUSE_REJECTED: Duration = Duration::from_secs(2);
 
-/// Pause after an address has led to this node. It is usually another name of this node. But the name of another node also leads here for
-/// a while if this node has got its former IP address, so the address is never given up.
+/// Pause after an address has led to this node. It is usually another name of this node. But the name of
+/// another node also leads here for a while if this node has got its former IP address, so the address is
+/// never given up.
 const PAUSE_OWN: Duration = Duration::from_secs(10);
 
 /// Dials addresses at which a peer has to prove that it has this disk, until [`end_proof`].
@@ -129,7 +130,8 @@ fn wanted<C: ControlPlane>(control: &C) -> BTreeMap<String, Vec<DiskId>> {
     }
     for (address, disk) in &control.links().table.borrow().proofs {
         let expected = wanted.entry(address.to_string()).or_default();
-        // The name of a former member may still lead to another node. It is only looked up again if a node is expected there.
+        // The name of a former member may still lead to another node. It is only looked up again if a node is
+        // expected there.
         if expected.is_empty() {
             expected.push(*disk);
         }
@@ -145,8 +147,8 @@ impl DialTarget {
         self.changed.notify_one();
     }
 
-    /// Where the control connection leads, if another node answers there than the expected ones: it may have got the
-    /// former IP address of the name.
+    /// Where the control connection leads, if another node answers there than the expected ones: it may have
+    /// got the former IP address of the name.
     pub(super) fn misdirected_to(&self) -> Option<SocketAddr> {
         let disk = self.disk.get()?;
         let expected = self.expected.borrow();
@@ -273,8 +275,8 @@ impl<C: ControlPlane> Dialler<C> {
             };
             let is_due = match self.purpose {
                 LinkPurpose::Control => true,
-                // The data connection is dialled after the control connection. It serves both directions, so only the
-                // node with the lower id dials it.
+                // The data connection is dialled after the control connection. It serves both directions, so
+                // only the node with the lower id dials it.
                 LinkPurpose::Data => {
                     peer.is_some_and(|peer| self.control.agent().borrow().node_identity().node < peer.node)
                 }
@@ -295,8 +297,8 @@ impl<C: ControlPlane> Dialler<C> {
         false
     }
 
-    /// A random time between half of the pause and all of it, so that two nodes do not keep dialling each other at the
-    /// same time.
+    /// A random time between half of the pause and all of it, so that two nodes do not keep dialling each
+    /// other at the same time.
     fn jittered(&self, pause: Duration) -> Duration {
         let part = (self.control.links().platform.random() % 512) as u32;
         pause * (512 + part) / 1024
@@ -339,9 +341,9 @@ impl<C: ControlPlane> Dialler<C> {
         }
     }
 
-    /// Connects, and starts again if the dial becomes due meanwhile, because the system repeats a packet that was lost
-    /// while the peer was down only after a second. A forged LINK_HELLO also makes the dial due. So the second attempt
-    /// is never cancelled, and further ones run concurrently with it.
+    /// Connects, and starts again if the dial becomes due meanwhile, because the system repeats a packet that
+    /// was lost while the peer was down only after a second. A forged LINK_HELLO also makes the dial due. So
+    /// the second attempt is never cancelled, and further ones run concurrently with it.
     async fn connect(&self) -> Result<(Stream<C>, SocketAddr), HandshakeError> {
         tokio::select! {
             biased;
@@ -437,8 +439,8 @@ impl<C: ControlPlane> Dialler<C> {
         ended
     }
 
-    /// Runs a data connection. Also returns when the address leads to another node now; the connection then continues
-    /// in its own task.
+    /// Runs a data connection. Also returns when the address leads to another node now; the connection then
+    /// continues in its own task.
     async fn run_data(&self, stream: MaybeTls<Stream<C>>, established: Established) -> Ended {
         let control = self.control.clone();
         let peer = established.peer.disk;

@@ -65,8 +65,8 @@ impl HandshakeError {
         matches!(self, Self::Rejected(RefusedPeer::SelfConnection))
     }
 
-    /// Whether a dialler that is rejected for this gets LINK_WELCOME first: it recognises its own identity there, or
-    /// learns what it has to change.
+    /// Whether a dialler that is rejected for this gets LINK_WELCOME first: it recognises its own identity
+    /// there, or learns what it has to change.
     const fn needs_welcome(&self) -> bool {
         self.is_itself()
             || matches!(self, Self::Rejected(RefusedPeer::StaleIncarnation(_) | RefusedPeer::Recovered))
@@ -239,7 +239,8 @@ fn welcome<C: ControlPlane>(control: &C, peer: &Identity) -> Option<LinkWelcome>
     Some(LinkWelcome { identity, disk_writes: control.disk_writes(), dialler })
 }
 
-/// Checks whether the disk of either node is out of date. `witness`: as it was before this node sent LINK_HELLO.
+/// Checks whether the disk of either node is out of date. `witness`: as it was before this node sent
+/// LINK_HELLO.
 fn check_welcome<C: ControlPlane>(
     control: &C,
     welcome: &LinkWelcome,
@@ -276,7 +277,8 @@ fn check_peer<C: ControlPlane>(
     if agent.has_capacity(peer.disk) { Ok(adopted) } else { Err(HandshakeError::Full) }
 }
 
-/// Checks whether a peer is a duplicate of another node. [`check_peer`] deals with this node's own id, and with other clusters.
+/// Checks whether a peer is a duplicate of another node. [`check_peer`] deals with this node's own id, and
+/// with other clusters.
 fn check_claim<C: ControlPlane>(control: &C, peer: &Identity, address: &str, dialled: bool) -> Claim {
     let agent = control.agent().borrow();
     let own = agent.node_identity();

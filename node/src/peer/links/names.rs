@@ -1,8 +1,9 @@
-//! Name cache of the links: remembers the IP addresses of each `host:port`, and looks them up in the background.
+//! Name cache of the links: remembers the IP addresses of each `host:port`, and looks them up in the
+//! background.
 //!
-//! Only the first dial of a name waits for the resolver. Each later one uses the cached addresses at once and starts a
-//! look-up in the background, whose answer causes another dial if the name has moved. A failed look-up changes no
-//! address.
+//! Only the first dial of a name waits for the resolver. Each later one uses the cached addresses at once and
+//! starts a look-up in the background, whose answer causes another dial if the name has moved. A failed
+//! look-up changes no address.
 
 use super::{ControlPlane, DIALS_MAX};
 use crate::platform::Platform;
@@ -14,8 +15,8 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
 
-/// Names that are remembered. Those of nodes that have left are among them, since they may return while the resolver is
-/// down.
+/// Names that are remembered. Those of nodes that have left are among them, since they may return while the
+/// resolver is down.
 const NAMES_MAX: usize = 2 * DIALS_MAX;
 
 /// Addresses that are taken from one answer.
@@ -68,8 +69,8 @@ impl Names {
         });
     }
 
-    /// A peer that goes by the name `text` has connected from `ip`. Name servers may give out the former address of a node
-    /// for many seconds after it has moved.
+    /// A peer that goes by the name `text` has connected from `ip`. Name servers may give out the former
+    /// address of a node for many seconds after it has moved.
     pub(super) fn seen_at(&self, text: &str, ip: IpAddr) {
         let port = text.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
         if let (Some(name), Some(port)) = (self.by_text.get(text), port) {
@@ -218,7 +219,8 @@ pub(super) async fn look_up<C: ControlPlane>(control: C, text: String, name: Rc<
     }
 }
 
-/// If the link of a name leads to an unexpected node: closes it once the name has moved, and looks it up again until then.
+/// If the link of a name leads to an unexpected node: closes it once the name has moved, and looks it up
+/// again until then.
 fn leave_former_address<C: ControlPlane>(control: &C, text: &str) {
     let links = control.links().table.borrow();
     let Some(target) = links.targets.get(text) else { return };

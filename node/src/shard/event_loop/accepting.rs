@@ -1,5 +1,5 @@
-//! Accepts new connections within a budget, and marks those beyond the limit of connections, which get REJECT.
-//! Connections that are not admitted yet give way to new ones.
+//! Accepts new connections within a budget, and marks those beyond the limit of connections, which get
+//! REJECT. Connections that are not admitted yet give way to new ones.
 
 use super::Loop;
 use super::connections::Flags;
@@ -119,7 +119,8 @@ impl<K: Kernel> Loop<K> {
         self.connections.occupy(token, sock);
         if let Some(connection) = self.connections.at_mut(token.slot()) {
             connection.flags.set(Flags::OPENING);
-            // The listener reports a connection only with its first bytes, so it is read and answered in this turn.
+            // The listener reports a connection only with its first bytes, so it is read and answered in this
+            // turn.
             connection.flags.set(Flags::READABLE);
             connection.flags.set(Flags::WRITABLE);
             if is_handshaking {
@@ -149,7 +150,8 @@ impl<K: Kernel> Loop<K> {
         self.refresh(token.slot(), now);
     }
 
-    /// Closes a connection that is not admitted; see [`multibeam_proto::shard::Shard::displace_pending`]. Returns `None` if none has to give way.
+    /// Closes a connection that is not admitted; see [`multibeam_proto::shard::Shard::displace_pending`].
+    /// Returns `None` if none has to give way.
     fn displace_pending(&mut self, new_address: Option<ClientAddress>, now: Time) -> Option<CloseCode> {
         let (id, code) = self.shard.displace_pending(new_address, now)?;
         debug!(

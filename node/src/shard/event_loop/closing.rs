@@ -68,7 +68,8 @@ impl<K: Kernel> Loop<K> {
             let is_costly = code == CloseCode::UsersBytesMax
                 && (self.holds_many_bytes(slot)
                     || (self.shard.is_short_of_memory() && self.has_charged_buffers(slot)));
-            // A smaller user has got its slot or its memory. Waiting for its client would keep the next user from being accepted.
+            // A smaller user has got its slot or its memory. Waiting for its client would keep the next user
+            // from being accepted.
             let is_full =
                 self.connections.open() > self.limits.connections_max || self.shard.is_short_of_memory();
             let waits_for_client = bye_sent || !flags.has(Flags::WRITABLE);
@@ -83,8 +84,8 @@ impl<K: Kernel> Loop<K> {
                 || closing.discarded >= self.limits.linger_bytes_max
                 || is_costly
                 || is_in_the_way;
-            // A socket with much unacknowledged output stays open, because no user could be charged for its buffers after
-            // the close.
+            // A socket with much unacknowledged output stays open, because no user could be charged for its
+            // buffers after the close.
             if is_forced || (bye_sent && !lingers && !self.holds_many_bytes(slot)) {
                 let mode = if is_forced { CloseMode::Forced } else { CloseMode::Regular };
                 self.close(slot, CloseReason::Numbered(code), mode);
@@ -137,7 +138,8 @@ impl<K: Kernel> Loop<K> {
         self.accept_at = None;
     }
 
-    /// While the shard is stopping: closes the listener. At the deadline, the timers of all remaining connections expire.
+    /// While the shard is stopping: closes the listener. At the deadline, the timers of all remaining
+    /// connections expire.
     pub(super) fn advance_stop(&mut self, now: Time) {
         if !self.shard.stopping() {
             return;

@@ -36,18 +36,20 @@ impl Flags {
     pub(super) const ENDING: Self = Self { bits: 1 << 7 };
     /// The connection comes from a load balancer, whose PROXY header was not read yet.
     pub(super) const PROXY_HEADER: Self = Self { bits: 1 << 8 };
-    /// A send has failed. The slot is in `due`, and the connection is closed with the timers, which are limited.
+    /// A send has failed. The slot is in `due`, and the connection is closed with the timers, which are
+    /// limited.
     pub(super) const BROKEN: Self = Self { bits: 1 << 9 };
     /// The first bytes, which tell the transport, have not arrived.
     pub(super) const OPENING: Self = Self { bits: 1 << 10 };
     /// The connection has TLS or WebSocket.
     pub(super) const TRANSPORT: Self = Self { bits: 1 << 11 };
-    /// The TLS handshake is not answered yet, or the HELLO not handled. Such connections are read round-robin by
-    /// address.
+    /// The TLS handshake is not answered yet, or the HELLO not handled. Such connections are read round-robin
+    /// by address.
     pub(super) const HANDSHAKING: Self = Self { bits: 1 << 12 };
     /// The connection comes from a trusted proxy, whose HTTP request may name the client.
     pub(super) const FORWARDED: Self = Self { bits: 1 };
-    /// Another connection needs its slot or its socket, so it is closed as soon as BYE is sent and its input is read.
+    /// Another connection needs its slot or its socket, so it is closed as soon as BYE is sent and its input
+    /// is read.
     pub(super) const DISPLACED: Self = Self { bits: 1 << 15 };
 
     pub(super) const fn has(self, flag: Self) -> bool {

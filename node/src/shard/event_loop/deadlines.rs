@@ -9,19 +9,23 @@ use multibeam_proto::Time;
 use multibeam_wire::CloseCode;
 use std::time::Duration;
 
-/// No turn takes so long. If a timer is later than this, or than half a heartbeat interval, the process was suspended.
+/// No turn takes so long. If a timer is later than this, or than half a heartbeat interval, the process was
+/// suspended.
 const DELAY_MAX: Duration = Duration::from_secs(1);
 
-/// Time to work off the timers that have expired during a suspension. Later ones count, even if the backlog never ends.
+/// Time to work off the timers that have expired during a suspension. Later ones count, even if the backlog
+/// never ends.
 const BACKLOG_MAX: Duration = Duration::from_secs(10);
 
 impl<K: Kernel> Loop<K> {
-    /// Notices that the process was suspended. It has to come before the input of a turn, which may set deadlines that have passed.
+    /// Notices that the process was suspended. It has to come before the input of a turn, which may set
+    /// deadlines that have passed.
     pub(super) fn check_suspension(&mut self, now: Time) {
         let delay_max = (self.shard.config().heartbeat_interval / 2).min(DELAY_MAX);
         let last_turn_at = std::mem::replace(&mut self.last_turn_at, now);
         if self.timers.next().is_some_and(|at| now.since(at.max(last_turn_at)) > delay_max) {
-            // Clients could not be heard meanwhile, so their expired timeouts begin again instead of closing them.
+            // Clients could not be heard meanwhile, so their expired timeouts begin again instead of closing
+            // them.
             tracing::debug!(shard = self.shard.id().0, "restarting timeouts after a suspension");
             self.resumed_at = Some(now);
         } else {
@@ -30,14 +34,16 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
-    /// Handles timers until they have used one share of the turn's work, or have caused half of its sends and closes.
+    /// Handles timers until they have used one share of the turn's work, or have caused half of its sends and
+    /// closes.
     pub(super) fn run_timers(&mut self, now: Time) {
         self.timers.take_expired(now, &mut self.due);
         self.shard.tick(now);
         let work_max = self.shard.turn_work() + self.shard.config().connection_work_max;
         let open = self.connections.open();
         let queued = self.writers.len();
-        // The oldest and the newest timer alternate, so that a single timer does not wait for a million that have expired together.
+        // The oldest and the newest timer alternate, so that a single timer does not wait for a million that
+        // have expired together.
         for is_oldest in [true, false].into_iter().cycle() {
             // Each close and each queued send costs a system call.
             let system_calls = (open - self.connections.open()) + (self.writers.len() - queued);

@@ -1,7 +1,8 @@
 //! Queue of pending handshakes: new connections whose input may need a TLS handshake or the check of a token.
 //!
-//! A handshake costs a thousand times as much as a frame, and needs no credentials to start. So addresses are served
-//! round-robin, and each turn of the loop reads at most one pending handshake before it reads from connected clients.
+//! A handshake costs a thousand times as much as a frame, and needs no credentials to start. So addresses are
+//! served round-robin, and each turn of the loop reads at most one pending handshake before it reads from
+//! connected clients.
 
 use super::Loop;
 use super::connections::Flags;
@@ -31,7 +32,8 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
-    /// If more than `handshakes_max` handshakes are pending, refuses some from the addresses that have the most.
+    /// If more than `handshakes_max` handshakes are pending, refuses some from the addresses that have the
+    /// most.
     pub(super) fn limit_handshakes(&mut self, now: Time) {
         while self.handshakes.len() > self.limits.handshakes_max
             && let Some(slot) = self.handshakes.shed()

@@ -1,4 +1,5 @@
-//! Lets a shard borrow from the node's budgets for messages, topics and last values between its turns. [`StoredBytes`] has the rules.
+//! Lets a shard borrow from the node's budgets for messages, topics and last values between its turns.
+//! [`StoredBytes`] has the rules.
 
 use super::Loop;
 use crate::shard::kernel::Kernel;
@@ -52,8 +53,9 @@ fn adjust(reserve: &Reserve, part: usize, used: usize, loan: &mut usize) -> usiz
     part - StoredBytes::lent(part) + *loan
 }
 
-/// As [`adjust`], for last values. A shard gets those from its disk and from other nodes whatever its limit is, and another shard may
-/// have borrowed the reserve first. It then takes its equal part, and the shards that have more give back what they do not use.
+/// As [`adjust`], for last values. A shard gets those from its disk and from other nodes whatever its limit
+/// is, and another shard may have borrowed the reserve first. It then takes its equal part, and the shards
+/// that have more give back what they do not use.
 #[inline]
 fn adjust_values(reserve: &Reserve, part: usize, used: usize, loan: &mut usize) -> usize {
     let own = part - StoredBytes::lent(part);

@@ -1,14 +1,16 @@
 //! Returns memory to the system after a peak of connections, topics, messages or partial frames.
 //!
-//! The allocator keeps much of it, so the driver has to trim the heap. That takes time in proportion to the heap, and
-//! other threads wait for it when they allocate. A client can cause a peak, so it is done at intervals.
+//! The allocator keeps much of it, so the driver has to trim the heap. That takes time in proportion to the
+//! heap, and other threads wait for it when they allocate. A client can cause a peak, so it is done at
+//! intervals.
 
 use super::Loop;
 use crate::shard::kernel::Kernel;
 use multibeam_proto::Time;
 use std::time::Duration;
 
-/// The heap is trimmed only after the bytes of messages and partial frames have fallen by this much, and to less than half.
+/// The heap is trimmed only after the bytes of messages and partial frames have fallen by this much, and to
+/// less than half.
 const FREED_BYTES_MIN: usize = 4 << 20;
 
 /// Least time between two requests to trim the heap.
@@ -32,7 +34,8 @@ impl Peaks {
         self.bytes = self.bytes.max(bytes);
     }
 
-    /// Checks whether a peak is over, when the loop is about to sleep with this many bytes of messages and partial frames.
+    /// Checks whether a peak is over, when the loop is about to sleep with this many bytes of messages and
+    /// partial frames.
     fn compare_bytes(&mut self, bytes: usize) {
         if self.bytes.saturating_sub(bytes) >= FREED_BYTES_MIN && bytes < self.bytes / 2 {
             self.bytes = bytes;
@@ -77,8 +80,8 @@ impl<K: Kernel> Loop<K> {
         self.trim_heap |= self.peaks.take_trim(now);
     }
 
-    /// Frees what was sized for the peak of connections and topics, once all connections are closed. Topics that other
-    /// shards follow remain until those unsubscribe, so this may run again later.
+    /// Frees what was sized for the peak of connections and topics, once all connections are closed. Topics
+    /// that other shards follow remain until those unsubscribe, so this may run again later.
     fn free_items(&mut self) {
         let left = self.shard.topics();
         let gone = self.peaks.items.saturating_sub(left);

@@ -11,8 +11,8 @@ use std::net::IpAddr;
 use std::ops::ControlFlow;
 
 impl<K: Kernel> Loop<K> {
-    /// Inspects the first `end` bytes of the scratch buffer. Returns `Continue` with the length of the header once the
-    /// transport is chosen. Until then it returns `Break` with the number of bytes that it has used.
+    /// Inspects the first `end` bytes of the scratch buffer. Returns `Continue` with the length of the header
+    /// once the transport is chosen. Until then it returns `Break` with the number of bytes that it has used.
     pub(super) fn choose_transport(
         &mut self,
         slot: u32,
@@ -71,8 +71,9 @@ impl<K: Kernel> Loop<K> {
         ControlFlow::Continue(header)
     }
 
-    /// Suppresses BYE for a client that has timed out before its protocol is known, and returns whether this is one. It may be an MQTT
-    /// device on a slow line. Such a client is treated like one whose HTTP request is incomplete, which gets no answer.
+    /// Suppresses BYE for a client that has timed out before its protocol is known, and returns whether this
+    /// is one. It may be an MQTT device on a slow line. Such a client is treated like one whose HTTP request
+    /// is incomplete, which gets no answer.
     #[cold]
     pub(super) fn mute_if_silent(&mut self, slot: u32) -> bool {
         let is_silent = self.shard.closing(self.connections.id(slot)) == Some(CloseCode::HelloTimeout);
@@ -82,12 +83,14 @@ impl<K: Kernel> Loop<K> {
         is_silent
     }
 
-    /// A trusted proxy has sent its PROXY header, maybe with the address of the client, or has begun without one.
+    /// A trusted proxy has sent its PROXY header, maybe with the address of the client, or has begun without
+    /// one.
     fn handle_proxy_header(&mut self, slot: u32, client: Option<IpAddr>) {
         let trusted = &self.limits.trusted_proxies;
         if let Some(connection) = self.connections.at_mut(slot) {
             connection.flags.clear(Flags::PROXY_HEADER);
-            // A load balancer passes on what its client has sent, so the request only counts if that client is a proxy too.
+            // A load balancer passes on what its client has sent, so the request only counts if that client
+            // is a proxy too.
             if client.is_none_or(|client| trusted.iter().any(|network| network.contains(client))) {
                 connection.flags.set(Flags::FORWARDED);
             }

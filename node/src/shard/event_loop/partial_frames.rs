@@ -1,5 +1,5 @@
-//! Partial frames of a shard: the received parts of incomplete frames, and input that a stalled session has not taken
-//! yet.
+//! Partial frames of a shard: the received parts of incomplete frames, and input that a stalled session has
+//! not taken yet.
 //!
 //! The event loop charges each one to the user of its connection.
 
@@ -93,8 +93,8 @@ impl PartialFrames {
         let before = input.reserved();
         let length = input.bytes.len() + more.len();
         if length > input.bytes.capacity() {
-            // A frame that arrives byte by byte is copied only at each doubling. A client can't reserve more than
-            // twice what it has sent.
+            // A frame that arrives byte by byte is copied only at each doubling. A client can't reserve more
+            // than twice what it has sent.
             let capacity = length.max(needed.min(2 * input.bytes.capacity()));
             input.bytes.reserve_exact(capacity - input.bytes.len());
         }

@@ -1,4 +1,5 @@
-//! Reads sockets into a shared scratch buffer and passes the bytes to sessions. Partial frames are copied out of it.
+//! Reads sockets into a shared scratch buffer and passes the bytes to sessions. Partial frames are copied out
+//! of it.
 //!
 //! A *partial frame* is the input of a connection that its session has not handled yet. A read leaves a gap
 //! for it at the start of the scratch buffer, and it is copied there only once the session can go on. With a
@@ -39,8 +40,8 @@ enum AfterRead {
 }
 
 impl<K: Kernel> Loop<K> {
-    /// Reads from the connections that are queued now, with one share of the turn for each user. Those queued meanwhile wait for the
-    /// next turn, as do all once the turn is full.
+    /// Reads from the connections that are queued now, with one share of the turn for each user. Those queued
+    /// meanwhile wait for the next turn, as do all once the turn is full.
     pub(super) fn read(&mut self, now: Time) {
         self.readers.begin_round(self.shard.turn_work(), self.shard.config().connection_work_max);
         while !self.shard.is_turn_full() {
@@ -102,8 +103,8 @@ impl<K: Kernel> Loop<K> {
             }
             if budget == 0 {
                 self.shard.stats().add(Stat::ReadsLimited, 1);
-                // No further edge will report the remaining input. `READABLE` stays set, so the refresh queues the connection
-                // again.
+                // No further edge will report the remaining input. `READABLE` stays set, so the refresh
+                // queues the connection again.
                 break;
             }
             match self.read_chunk(slot, &mut budget, now) {
@@ -122,8 +123,8 @@ impl<K: Kernel> Loop<K> {
         let partial = self.connections.partial(slot).map_or(0, |id| self.partial.bytes(id).len());
         let chunk = self.limits.read_chunk.min(*budget);
         let Some(sock) = self.connections.sock(slot) else { return Visit::Over };
-        // The read fits, because a partial frame is always shorter than a whole frame and the undecoded bytes of a
-        // transport.
+        // The read fits, because a partial frame is always shorter than a whole frame and the undecoded bytes
+        // of a transport.
         let result = self.kernel.read(sock, &mut self.scratch[partial..partial + chunk]);
         let Some(connection) = self.connections.at_mut(slot) else { return Visit::Over };
         let flags = &mut connection.flags;
@@ -135,8 +136,9 @@ impl<K: Kernel> Loop<K> {
             }
             Ok(Read { bytes, drained }) => {
                 *budget -= bytes;
-                // A drained socket saves the read that would return `Again`. But if an edge has already reported the end of
-                // the stream, no other will follow, so the loop has to read up to that end.
+                // A drained socket saves the read that would return `Again`. But if an edge has already
+                // reported the end of the stream, no other will follow, so the loop has to read up to that
+                // end.
                 let over = drained && !flags.has(Flags::ENDING);
                 if over {
                     flags.clear(Flags::READABLE);
@@ -153,8 +155,8 @@ impl<K: Kernel> Loop<K> {
                 flags.clear(Flags::READABLE);
                 Visit::Over
             }
-            // No edge follows an interruption, so the socket stays readable. It counts as a byte, so that repeated
-            // interruptions use up the budget.
+            // No edge follows an interruption, so the socket stays readable. It counts as a byte, so that
+            // repeated interruptions use up the budget.
             Err(Errno::Interrupted) => {
                 *budget -= 1;
                 self.shard.stats().add(Stat::Interrupted, 1);
@@ -181,8 +183,8 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
-    /// Handles the partial frame and `count` new bytes. In the scratch buffer, the new bytes follow a gap for the
-    /// partial frame.
+    /// Handles the partial frame and `count` new bytes. In the scratch buffer, the new bytes follow a gap for
+    /// the partial frame.
     fn handle_input(&mut self, slot: u32, mut count: usize, now: Time) {
         let Some(connection) = self.connections.at_mut(slot) else { return };
         // The count limits how much a closing client can make the node read. `closing_mut` would allocate for
@@ -230,7 +232,8 @@ impl<K: Kernel> Loop<K> {
         let mut held = held as usize;
         let needed = needed as usize;
         let start = partial.map_or(0, |id| self.partial.bytes(id).len()) - held;
-        // Before its first byte, the protocol is not known. A whole CONNECT of MQTT can be shorter than a native header.
+        // Before its first byte, the protocol is not known. A whole CONNECT of MQTT can be shorter than a
+        // native header.
         let needed = if start == 0 { needed.min(1) } else { needed };
         let mut end = start + count;
         let has_transport = self.connections.flags(slot).has(Flags::TRANSPORT);
@@ -269,8 +272,8 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
-    /// Stores the unused bytes of the scratch buffer as a partial frame: those up to the end of `new`, and the `held`
-    /// ones after them.
+    /// Stores the unused bytes of the scratch buffer as a partial frame: those up to the end of `new`, and
+    /// the `held` ones after them.
     fn keep_unused(
         &mut self,
         slot: u32,
@@ -279,8 +282,8 @@ impl<K: Kernel> Loop<K> {
         held: usize,
         received: Received,
     ) {
-        // The session can't handle bytes that the transport has not decoded. If only those are left, it needs at
-        // least one more byte, or else the partial frame would count as ready for ever.
+        // The session can't handle bytes that the transport has not decoded. If only those are left, it needs
+        // at least one more byte, or else the partial frame would count as ready for ever.
         let has_used_all = received.used == new.end;
         let needed = received.needed.max(usize::from(has_used_all));
         let end = new.end + held;
@@ -317,7 +320,8 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
-    /// Charges the change of a connection's partial frame to its user. All partial frames had `before` bytes before that change.
+    /// Charges the change of a connection's partial frame to its user. All partial frames had `before` bytes
+    /// before that change.
     #[inline]
     fn charge_partial(&mut self, slot: u32, before: usize) {
         let after = self.partial.reserved();

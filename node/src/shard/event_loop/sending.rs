@@ -16,8 +16,8 @@ use smallvec::SmallVec;
 use std::io::IoSlice;
 use tracing::debug;
 
-/// Ranges of a topic log up to this length are copied while they are in the CPU caches, from which the earlier sends of
-/// the batch would evict them.
+/// Ranges of a topic log up to this length are copied while they are in the CPU caches, from which the
+/// earlier sends of the batch would evict them.
 const COPIED_BYTES_MAX: usize = 256;
 
 /// One user's share of a round of output is one part in this many of the bytes that a turn may stage.
@@ -26,13 +26,14 @@ const USER_PART: usize = 4;
 /// Broadcasts get at least one part in this many of the sends and bytes of a turn.
 const BROADCAST_PART: usize = 4;
 
-/// The slots that are queued for sending. Those with nothing but broadcasts have a queue of their own, so that other output overtakes
-/// them. A slot that gets other output while it waits there is in both queues.
+/// The slots that are queued for sending. Those with nothing but broadcasts have a queue of their own, so
+/// that other output overtakes them. A slot that gets other output while it waits there is in both queues.
 #[derive(Debug, Default)]
 pub(super) struct Writers {
     priority: Scheduler,
     broadcasts: Scheduler,
-    /// The priority queue has used up the last turn, as it can with tiny budgets. The next turn begins with the broadcasts.
+    /// The priority queue has used up the last turn, as it can with tiny budgets. The next turn begins with
+    /// the broadcasts.
     are_broadcasts_starved: bool,
 }
 
@@ -99,7 +100,8 @@ impl<K: Kernel> Loop<K> {
         self.shard.stats().add(Stat::SendsLimited, u64::from(!self.writers.is_empty()));
     }
 
-    /// Stages output from one queue until the turn has this many sends or bytes. Much output is scheduled by user.
+    /// Stages output from one queue until the turn has this many sends or bytes. Much output is scheduled by
+    /// user.
     fn stage_queue(&mut self, queue: Queue, sends_max: usize, bytes_max: usize, now: Time) {
         let mut bytes = 0;
         let share = (self.limits.stage_bytes / USER_PART) as u64;
@@ -128,7 +130,8 @@ impl<K: Kernel> Loop<K> {
     /// Stages the output of one connection. `queued` is the flag of the queue from which its slot was taken.
     #[inline]
     fn stage_one(&mut self, slot: u32, queued: Flags, now: Time) {
-        // Without the flag, the entry belongs to an earlier connection in this slot, or the other queue has served the connection.
+        // Without the flag, the entry belongs to an earlier connection in this slot, or the other queue has
+        // served the connection.
         let Some(connection) =
             self.connections.at_mut(slot).filter(|connection| connection.flags.has(queued))
         else {

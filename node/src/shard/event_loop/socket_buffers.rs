@@ -1,15 +1,16 @@
 //! Charges what waits in the buffers of a socket, and its unsent tail, to the user of the connection.
 //!
-//! Most output is gone within milliseconds, so sending only counts bytes. The buffers are measured whenever the timer of the
-//! connection expires: at its heartbeats, soon after it has moved many bytes, and each second while something is charged.
+//! Most output is gone within milliseconds, so sending only counts bytes. The buffers are measured whenever
+//! the timer of the connection expires: at its heartbeats, soon after it has moved many bytes, and each
+//! second while something is charged.
 
 use super::Loop;
 use crate::shard::kernel::Kernel;
 use multibeam_proto::Time;
 use std::time::Duration;
 
-/// A connection is measured soon after it has moved this many bytes. A socket that holds as many is not left to the system when its
-/// connection ends, because nobody could be charged for it.
+/// A connection is measured soon after it has moved this many bytes. A socket that holds as many is not left
+/// to the system when its connection ends, because nobody could be charged for it.
 const MANY_BYTES: usize = 16 * 1024;
 
 /// Fewer bytes are not charged. A heartbeat in flight takes about half as many.

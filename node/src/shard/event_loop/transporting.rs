@@ -1,7 +1,7 @@
 //! Passes the bytes of connections with TLS, WebSocket, MQTT or server-sent events through their transports.
 //!
-//! Encoding can't be undone. So the frames of such a connection count as sent once they are encoded, and what the
-//! socket does not accept waits in the tail. That is why they are staged in smaller amounts.
+//! Encoding can't be undone. So the frames of such a connection count as sent once they are encoded, and what
+//! the socket does not accept waits in the tail. That is why they are staged in smaller amounts.
 
 use super::connections::Flags;
 use super::{Loop, StagedSend};
@@ -19,8 +19,8 @@ use std::ops::Range;
 /// Bytes that are staged for a connection at once: one TLS record, with the header of a WebSocket frame.
 const STAGED_BYTES_MAX: usize = 16 * 1024 - 4;
 
-/// Bytes that are read from a connection in a turn: one full TLS record. If they are a thousand tiny records, decoding
-/// takes about a third of a millisecond, which is a connection's share of a turn.
+/// Bytes that are read from a connection in a turn: one full TLS record. If they are a thousand tiny records,
+/// decoding takes about a third of a millisecond, which is a connection's share of a turn.
 pub(super) const READ_BYTES_MAX: usize = 17 * 1024;
 
 /// Buffers that all transports of a shard share.
@@ -116,8 +116,8 @@ impl<K: Kernel> Loop<K> {
             let bytes = frames.len() + stored.len();
             let mut output = Output { bytes: &mut self.staged_bytes, scratch };
             if bytes > 0 {
-                // If the transport only puts a header before the frames, the range is sent without a copy. A send has two
-                // buffers, so that is not possible while a tail takes one.
+                // If the transport only puts a header before the frames, the range is sent without a copy. A
+                // send has two buffers, so that is not possible while a tail takes one.
                 if range.is_some() && tail == 0 && transport.encode_start(frames, stored.len(), output.bytes)
                 {
                     uncopied = range;

@@ -1,5 +1,5 @@
-//! Attacks that need many connections, or use other ports than that of clients (P11). Only their effect on others is
-//! checked: by all other oracles.
+//! Attacks that need many connections, or use other ports than that of clients (P11). Only their effect on
+//! others is checked: by all other oracles.
 
 use super::raw::Raw;
 use crate::clients::Shared;

@@ -1,5 +1,5 @@
-//! Floods that aim at the disk (P7, P11): copies for many inboxes, large messages, stored MQTT sessions and groups, and reads. In plans
-//! with tokens, each connection has one of several subjects.
+//! Floods that aim at the disk (P7, P11): copies for many inboxes, large messages, stored MQTT sessions and
+//! groups, and reads. In plans with tokens, each connection has one of several subjects.
 
 use super::raw::Raw;
 use super::token_of;
@@ -21,10 +21,12 @@ const INBOXES: &str = "flood.*";
 /// How long the node keeps a session, and delays its will. That is longer than any run.
 const SESSION_S: u32 = 3_600;
 
-/// Each subject gets seven eighths of what the others have left of a budget, so a few more would leave nothing of the small ones here.
+/// Each subject gets seven eighths of what the others have left of a budget, so a few more would leave
+/// nothing of the small ones here.
 const SUBJECTS: [&str; 2] = ["hostile", "accomplice"];
 
-/// The size of its messages. Ordinary plans have such small buffers that large ones would take most of the time of a run.
+/// The size of its messages. Ordinary plans have such small buffers that large ones would take most of the
+/// time of a run.
 fn body(shared: &Shared) -> Vec<u8> {
     vec![b'x'; if shared.plan.scenario.is_some() { 3_000 } else { 20 }]
 }
@@ -49,8 +51,8 @@ pub(super) async fn fill_inboxes(shared: &Rc<Shared>, random: &mut Random) -> Op
     Some((raw, bytes))
 }
 
-/// Returns a connection, and the frames for it: large messages, each for many inboxes. In an ordinary plan, there is only one for two
-/// inboxes, and none unless the buffers of the plan suit large messages.
+/// Returns a connection, and the frames for it: large messages, each for many inboxes. In an ordinary plan,
+/// there is only one for two inboxes, and none unless the buffers of the plan suit large messages.
 pub(super) async fn send_large(shared: &Rc<Shared>, random: &mut Random) -> Option<(Raw, Vec<u8>)> {
     let plan = &shared.plan;
     let has_large = plan.workload.publishers.iter().any(|publisher| publisher.large_percent > 0);

@@ -53,8 +53,8 @@ async fn garbage(raw: &mut Raw, bytes: &[u8]) {
     raw.wait_for_close().await;
 }
 
-/// Sends the start of a connection with TLS or WebSocket, cut short or followed by garbage. The answer is not made of
-/// frames, so only its end is checked.
+/// Sends the start of a connection with TLS or WebSocket, cut short or followed by garbage. The answer is not
+/// made of frames, so only its end is checked.
 async fn broken_transport(raw: &mut Raw, random: &mut Random) {
     let mut bytes = if random.chance(50) { REQUEST.as_bytes().to_vec() } else { vec![0x16, 3, 1] };
     bytes.truncate(random.pick(&[3, 4, 50, REQUEST.len(), REQUEST.len()]));

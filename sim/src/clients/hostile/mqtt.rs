@@ -1,6 +1,7 @@
 //! Hostile MQTT clients, and the oracles that judge the node for them (P8, P9, P13).
 //!
-//! A fault may close a connection or delay an answer at any time, so a check fails only on an answer that the node must not give.
+//! A fault may close a connection or delay an answer at any time, so a check fails only on an answer that the
+//! node must not give.
 
 use crate::clients::Shared;
 use crate::clients::workload::mqtt::{Link, encode_numbers};
@@ -168,7 +169,8 @@ impl Attacker<'_> {
         None
     }
 
-    /// A publish that is refused for good is never acknowledged as stored, and in MQTT 5.0 does not hold up the next one.
+    /// A publish that is refused for good is never acknowledged as stored, and in MQTT 5.0 does not hold up
+    /// the next one.
     async fn forbidden_publish(&mut self) -> Option<()> {
         let is_persistent = self.random.chance(50);
         let mut link = self.connect(is_persistent).await?;
@@ -280,7 +282,8 @@ impl Attacker<'_> {
         None
     }
 
-    /// Sends a publish and then more pings than the node queues answers for, and closes its half of the connection.
+    /// Sends a publish and then more pings than the node queues answers for, and closes its half of the
+    /// connection.
     async fn flood(&mut self) -> Option<()> {
         let mut link = self.connect(false).await?;
         let mut bytes = Vec::new();

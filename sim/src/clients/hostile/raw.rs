@@ -73,7 +73,8 @@ impl Raw {
         self.end
     }
 
-    /// Listens for as long as the node may take to close a silent connection: three heartbeats, or its time for HELLO.
+    /// Listens for as long as the node may take to close a silent connection: three heartbeats, or its time
+    /// for HELLO.
     pub(super) async fn wait_for_close(&mut self) {
         let knobs = &self.shared.plan.node;
         let timeout = Duration::from_millis(knobs.hello_timeout_ms.max(3 * knobs.heartbeat_ms));
@@ -99,7 +100,8 @@ impl Raw {
         self.client.encode(payload)
     }
 
-    /// HELLO with a window unit of 16 bytes, and with the token of the hostile user. Producers with an even id ask for compact headers.
+    /// HELLO with a window unit of 16 bytes, and with the token of the hostile user. Producers with an even
+    /// id ask for compact headers.
     pub(super) fn hello(&mut self, producer: u64, window: u16) -> Vec<u8> {
         self.hello_with(super::token(&self.shared), producer, window)
     }

@@ -1,7 +1,8 @@
-//! Client that uses a token beyond its rights, its expiry or its revocation, and the oracle that judges the node for it (P13).
+//! Client that uses a token beyond its rights, its expiry or its revocation, and the oracle that judges the
+//! node for it (P13).
 //!
-//! The client sends one request after the other, and an answer shows that the node still serves it. So a fault can only
-//! delay a verdict.
+//! The client sends one request after the other, and an answer shows that the node still serves it. So a
+//! fault can only delay a verdict.
 
 use super::raw::Raw;
 use crate::clients::Shared;
@@ -29,8 +30,8 @@ const ANSWERS_AFTER_REVOCATION_MAX: usize = 10;
 /// How far the clock of an issuer is ahead at most: the allowed skew, less the errors of the nodes' clocks.
 const ISSUER_AHEAD_MAX_S: u64 = 8;
 
-/// Time after which a node refuses a revoked token, once it has the revocation or has been removed from a cluster that has it. A node
-/// without a lease counts as isolated after two seconds of its own clock.
+/// Time after which a node refuses a revoked token, once it has the revocation or has been removed from a
+/// cluster that has it. A node without a lease counts as isolated after two seconds of its own clock.
 const REFUSED_WITHIN_MS: u64 = 3_000;
 
 const WINDOW: u16 = 64;
@@ -136,13 +137,15 @@ pub(super) fn has_revocation(shared: &Shared, node: usize, subject: &str) -> boo
     cluster.as_ref().is_some_and(|cluster| cluster.metadata().revoked().issued_up_to_s(subject).is_some())
 }
 
-/// Presents a revoked token to the nodes while there are faults, above all to those that may lack the revocation.
+/// Presents a revoked token to the nodes while there are faults, above all to those that may lack the
+/// revocation.
 async fn keep_returning(shared: Rc<Shared>, subject: String, token: String, mut random: Random) {
     let revoked_us = shared.time_us();
     let nodes = &shared.world.nodes[..shared.plan.cluster.nodes];
     let now_ms = || shared.time_us() / 1000;
     let processes = |node: usize| nodes[node].incarnations.borrow().len();
-    // For each node, the processes that were started before the revocation, and the time from which they have to refuse the token.
+    // For each node, the processes that were started before the revocation, and the time from which they have
+    // to refuse the token.
     let mut before: Vec<(usize, u64)> = Vec::new();
     while now_ms() < shared.plan.heal_at_ms + REFUSED_WITHIN_MS {
         tokio::time::sleep(STEP / 2).await;

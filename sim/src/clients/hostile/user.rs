@@ -1,5 +1,6 @@
-//! Floods of the hostile user (P11): many connections that keep to the protocols, and take as much as they can of one resource of the
-//! first node. Only their effect on other users and on the memory of the node is checked.
+//! Floods of the hostile user (P11): many connections that keep to the protocols, and take as much as they
+//! can of one resource of the first node. Only their effect on other users and on the memory of the node is
+//! checked.
 
 use super::disk;
 use super::raw::Raw;

@@ -1,7 +1,7 @@
 //! Downloads backups from running nodes, and restores each one to empty disks.
 //!
-//! The restored store has to have every message of the operator that was acknowledged before the backup began, at its offset, if the
-//! backup has that generation of its partition.
+//! The restored store has to have every message of the operator that was acknowledged before the backup
+//! began, at its offset, if the backup has that generation of its partition.
 
 use super::{Operator, Place};
 use crate::platform::SimPlatform;

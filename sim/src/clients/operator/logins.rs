@@ -1,6 +1,7 @@
 //! Logs in over MQTT with passwords that the application's back end checks (P13).
 //!
-//! A client is admitted only if the back end has accepted its password. After the faults, each node has to admit such a client.
+//! A client is admitted only if the back end has accepted its password. After the faults, each node has to
+//! admit such a client.
 
 use super::Operator;
 use crate::plan::CLIENT_PORT;

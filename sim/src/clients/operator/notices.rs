@@ -1,7 +1,7 @@
 //! Sends notices at all nodes, and compares the answers with what a subscriber gets.
 //!
-//! A notice is delivered at the position of its receipt and at no other, and one that was "not published" is never delivered. After
-//! the faults, a notice at each node has to reach the subscriber.
+//! A notice is delivered at the position of its receipt and at no other, and one that was "not published" is
+//! never delivered. After the faults, a notice at each node has to reach the subscriber.
 
 use super::{Operator, Place, receipt};
 

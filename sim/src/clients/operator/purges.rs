@@ -1,7 +1,7 @@
 //! Publishes to a topic, purges it, and deletes the consumer group that reads it.
 //!
-//! A node may lag. But once it has returned the marker of a purge or a later message, it must never return a purged one. After the
-//! faults, the marker is all that is left at each node, and the group can be deleted.
+//! A node may lag. But once it has returned the marker of a purge or a later message, it must never return a
+//! purged one. After the faults, the marker is all that is left at each node, and the group can be deleted.
 
 use super::{Operator, Place, receipt};
 use crate::clients::workload::http::place;
@@ -63,7 +63,8 @@ async fn purge(operator: &Operator) -> Result<Purge, String> {
     Ok(Purge { marker: receipt(&answer), asked_us })
 }
 
-/// Fails the run if a node returns purged messages although it knows of the purge. Returns an error if it does not know of it.
+/// Fails the run if a node returns purged messages although it knows of the purge. Returns an error if it
+/// does not know of it.
 async fn check_history(operator: &Operator, node: usize, purge: Purge) -> Result<(), String> {
     let marker = purge.marker;
     let name = operator.shared().name(node);

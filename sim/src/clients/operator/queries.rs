@@ -1,7 +1,8 @@
 //! Calls the endpoints that only read, and the commands that change nothing.
 //!
-//! Each request has to get its usual status, or one that asks for a retry. A subscriber of the operator stays connected meanwhile. After
-//! the faults, no node may be silent, and the answers have to show that subscriber and its topic.
+//! Each request has to get its usual status, or one that asks for a retry. A subscriber of the operator stays
+//! connected meanwhile. After the faults, no node may be silent, and the answers have to show that subscriber
+//! and its topic.
 
 use super::{HOST, Operator, operator_token, request};
 use crate::history::{Fact, Period};
@@ -148,7 +149,8 @@ async fn check_answers(operator: &Operator, node: usize) -> Result<(), String> {
     Ok(())
 }
 
-/// Runs the commands that have no effect on a healthy cluster. Any of them could have one while there are faults.
+/// Runs the commands that have no effect on a healthy cluster. Any of them could have one while there are
+/// faults.
 async fn repeat_commands(operator: &Operator, node: usize) -> Result<(), String> {
     operator.call(node, "GET /readyz", Value::Null).await?;
     let unknown = json!({ "node": "nowhere:7500" });

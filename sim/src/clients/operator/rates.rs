@@ -1,6 +1,7 @@
 //! Publishes with tokens that allow one message per second (P11).
 //!
-//! A user that has not published yet must never be refused for its rate. After the faults, one of its two simultaneous publishes has to be.
+//! A user that has not published yet must never be refused for its rate. After the faults, one of its two
+//! simultaneous publishes has to be.
 
 use super::{Answer, Operator};
 use crate::plan::tokens::{sign, wall_ms};
@@ -17,7 +18,8 @@ pub(super) async fn run(operator: &Operator) {
     operator.insist(async || publish_twice(operator).await).await;
 }
 
-/// Publishes two messages at the same time as a new user. Succeeds if one is stored and the other one exceeds the rate.
+/// Publishes two messages at the same time as a new user. Succeeds if one is stored and the other one exceeds
+/// the rate.
 async fn publish_twice(operator: &Operator) -> Result<(), String> {
     let now_s = wall_ms() / 1000;
     let token = sign(&Claims {

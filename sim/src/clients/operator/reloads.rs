@@ -1,7 +1,8 @@
-//! Has the nodes reload their settings, which differ each time. A node has to report the change, whatever happens to its cluster.
+//! Has the nodes reload their settings, which differ each time. A node has to report the change, whatever
+//! happens to its cluster.
 //!
-//! If the plan has logins, each version of the settings also has a user of its own. The next version deletes that user or
-//! takes its rights away, and its open connection must then lose its access (P13).
+//! If the plan has logins, each version of the settings also has a user of its own. The next version deletes
+//! that user or takes its rights away, and its open connection must then lose its access (P13).
 
 use super::{Operator, logins};
 use crate::plan::Duty;
@@ -15,7 +16,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 use turmoil::net::TcpStream;
 
-/// Each reload raises this setting by one, so its value is the number of the version. No run is long enough to notice it.
+/// Each reload raises this setting by one, so its value is the number of the version. No run is long enough
+/// to notice it.
 const SETTING: &str = "limits.group_expiry_ms";
 
 const PASSWORD: &str = "secret";
@@ -41,7 +43,8 @@ fn user_of(version: u64) -> String {
     format!("listed-{version}")
 }
 
-/// The previous user keeps either its password or its rights, so that each of the two files is tested by itself.
+/// The previous user keeps either its password or its rights, so that each of the two files is tested by
+/// itself.
 fn users_of(version: u64) -> Users {
     let password = |version| format!("{}:{HASH}\n", user_of(version));
     let rights = |version| format!("user {}\ntopic {TOPIC}\n", user_of(version));

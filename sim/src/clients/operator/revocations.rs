@@ -1,6 +1,7 @@
 //! Revokes tokens over HTTP, as a whole or for one topic (P13).
 //!
-//! The node that has confirmed a revocation must refuse the token from then on. After the faults, all nodes must.
+//! The node that has confirmed a revocation must refuse the token from then on. After the faults, all nodes
+//! must.
 
 use super::Operator;
 use crate::history::Period;

@@ -1,7 +1,8 @@
 //! A back end that gives out cursors with its snapshots, and publishes its changes with idempotency keys.
 //!
-//! A change that is published after a cursor was returned comes after that cursor. A change that is repeated with its key, over HTTP and
-//! with a client, is stored once (P4). After the faults, a reader that begins at the cursor has to get the change or a gap.
+//! A change that is published after a cursor was returned comes after that cursor. A change that is repeated
+//! with its key, over HTTP and with a client, is stored once (P4). After the faults, a reader that begins at
+//! the cursor has to get the change or a gap.
 
 use super::{Operator, operator_token, receipt, request};
 use multibeam_client::{Client, Publish};

@@ -1,7 +1,7 @@
 //! Publishes with one client while users log in and out, without waiting for the results.
 //!
-//! A message has the user who wrote it as its sender, and is stored at most once (P4). One that is reported as not stored is never
-//! delivered. After the faults, each user has to be able to publish.
+//! A message has the user who wrote it as its sender, and is stored at most once (P4). One that is reported
+//! as not stored is never delivered. After the faults, each user has to be able to publish.
 
 use super::Operator;
 use crate::plan::tokens::{sign, wall_ms};

@@ -1,7 +1,8 @@
-//! Aging (P15): users that fill each budget of the nodes before the first fault, and keep it full during the faults.
+//! Aging (P15): users that fill each budget of the nodes before the first fault, and keep it full during the
+//! faults.
 //!
-//! Each of them checks what a full node still promises to its largest user. The other clients of the plan are small users, and the usual
-//! oracles check that they lose nothing at all.
+//! Each of them checks what a full node still promises to its largest user. The other clients of the plan are
+//! small users, and the usual oracles check that they lose nothing at all.
 
 mod invoices;
 mod meters;

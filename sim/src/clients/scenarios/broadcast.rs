@@ -1,4 +1,5 @@
-//! Broadcast (P11): a crowd at the first node gets broadcasts as fast as the node can send, and a neighbour there publishes to itself.
+//! Broadcast (P11): a crowd at the first node gets broadcasts as fast as the node can send, and a neighbour
+//! there publishes to itself.
 //!
 //! The neighbour does not wait for the crowd, and each client of the crowd gets all broadcasts in order.
 

@@ -1,15 +1,17 @@
 //! Devices: MQTT clients with persistent sessions, in ordinary plans and under their faults.
 //!
-//! Each device publishes, subscribes to all that is published, and keeps changing its connection: it disconnects, vanishes, or connects
-//! again while the old connection is still open. Sensors connect once with a will, and never return. Pairs of
-//! clients with clean sessions use the same client id. Workers share a subscription, and a crowd of idle devices waits for faults.
+//! Each device publishes, subscribes to all that is published, and keeps changing its connection: it
+//! disconnects, vanishes, or connects again while the old connection is still open. Sensors connect once with
+//! a will, and never return. Pairs of clients with clean sessions use the same client id. Workers share a
+//! subscription, and a crowd of idle devices waits for faults.
 //!
-//! The clients record their messages in the history, and `oracles/devices.rs` judges those. They check the answers to their own
-//! requests themselves:
+//! The clients record their messages in the history, and `oracles/devices.rs` judges those. They check the
+//! answers to their own requests themselves:
 //!
 //! - A connection that was replaced can't change its session.
 //! - Of a pair, the first client is closed, and the second one stays.
-//! - After the faults, a shared subscription ends with its last session, so that a later member gets no old command.
+//! - After the faults, a shared subscription ends with its last session, so that a later member gets no old
+//!   command.
 //! - A connection gets the messages of a partition in one order, across its subscriptions.
 //! - Each idle device gets back in.
 
@@ -220,7 +222,8 @@ impl Run {
         }
     }
 
-    /// MQTT does not tell the position of a message, so the oracle needs a native subscriber to know what a gap covers.
+    /// MQTT does not tell the position of a message, so the oracle needs a native subscriber to know what a
+    /// gap covers.
     async fn observe_positions(self) {
         let source = || TokenSource::fixed(token(SUBJECT, SESSION_EXPIRY_S.into()).0);
         let client = self.stage.client_with(0, self.shared().plan.node.tokens.is_some().then(source)).0;
@@ -373,7 +376,8 @@ impl Run {
             ..Publish::default()
         };
         let unanswered = device.outgoing.clone();
-        // The application may publish before its library has repeated the earlier packets, as it can with Paho.
+        // The application may publish before its library has repeated the earlier packets, as it can with
+        // Paho.
         if !unanswered.is_empty()
             && self.stage.draw(0..=1) == 0
             && let Some((id, payload)) = self.next_message(device)

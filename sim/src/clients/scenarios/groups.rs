@@ -1,7 +1,8 @@
 //! Groups: members of one group come and go at all nodes while messages of several devices are published.
 //!
-//! Each stored message is handled, the first time in the order of its device. Members that leave by themselves cause no
-//! repeated message, and a killed node only few. In half of the runs the group is unordered, and its members share a single topic.
+//! Each stored message is handled, the first time in the order of its device. Members that leave by
+//! themselves cause no repeated message, and a killed node only few. In half of the runs the group is
+//! unordered, and its members share a single topic.
 
 use super::{Stage, eventually};
 use multibeam_client::Event;
@@ -68,7 +69,8 @@ pub(super) async fn run(stage: Rc<Stage>) -> Result<(), String> {
     Ok(())
 }
 
-/// One member after the other. They are slow enough to have unhandled messages when they leave or lose a partition.
+/// One member after the other. They are slow enough to have unhandled messages when they leave or lose a
+/// partition.
 async fn members(stage: Rc<Stage>, handled: Handled, is_unordered: bool, last_change: Instant) {
     loop {
         stage.pause(0..=500).await;

@@ -1,7 +1,7 @@
 //! The journal: last values, history and a consumer group, in ordinary plans and under their faults.
 //!
-//! One writer sets and deletes values, and publishes other messages in between. It writes down what became of each publish. Readers at
-//! all nodes are checked against that record:
+//! One writer sets and deletes values, and publishes other messages in between. It writes down what became of
+//! each publish. Readers at all nodes are checked against that record:
 //!
 //! - A replay of values has the value that each topic had at its head, unless that has been replaced since.
 //! - A page of history has all messages of its range, or a gap for them.
@@ -149,7 +149,8 @@ impl Journal {
         Ok(())
     }
 
-    /// A page of history has no holes: neither between its messages, nor between the time that it begins at and its last message.
+    /// A page of history has no holes: neither between its messages, nor between the time that it begins at
+    /// and its last message.
     fn check_page(&self, text: &str, since: Option<SystemTime>, received: &Received) -> Result<(), String> {
         for (index, write, place) in self.stored(text) {
             let mut returned = received.messages.iter().filter(|(of, _)| *of == place.0);

@@ -1,12 +1,15 @@
-//! Neighbour (P11): the hostile user floods the first node in several ways at once, and another user works there meanwhile. With
-//! `is_rough` users have tokens, and the hostile one has many addresses.
+//! Neighbour (P11): the hostile user floods the first node in several ways at once, and another user works
+//! there meanwhile. With `is_rough` users have tokens, and the hostile one has many addresses.
 //!
-//! - Latency: the neighbour keeps its connection, and its messages arrive in time. Each turn of a busy shard takes a millisecond.
-//! - Access: it can connect again, use new topics, filters and groups, publish over HTTP, and open an event stream.
+//! - Latency: the neighbour keeps its connection, and its messages arrive in time. Each turn of a busy shard
+//!   takes a millisecond.
+//! - Access: it can connect again, use new topics, filters and groups, publish over HTTP, and open an event
+//!   stream.
 //! - History: its inbox, which is in the class that is flooded and has no subscriber, keeps its messages.
 //!
-//! In half of the seeds the classes are on disk, and the floods aim at that. The neighbour then also stores a last value, and with a
-//! token an MQTT session. Without one, it would share the budget for sessions with the hostile user.
+//! In half of the seeds the classes are on disk, and the floods aim at that. The neighbour then also stores a
+//! last value, and with a token an MQTT session. Without one, it would share the budget for sessions with the
+//! hostile user.
 
 use super::{Attempts, BEGIN_MS, Stage};
 use crate::clients::workload::http;
@@ -44,7 +47,8 @@ const ACCESS_MAX: Duration = Duration::from_millis(2_000);
 const VALUES_BYTES_MAX: usize = 100_000;
 const VALUE_BYTES: usize = 8_000;
 
-/// The budget is far below the lowest setting, and has no reserve for a group. So it is only for the seeds that flood sessions.
+/// The budget is far below the lowest setting, and has no reserve for a group. So it is only for the seeds
+/// that flood sessions.
 pub(super) fn configure(config: &mut NodeConfig) {
     if config.shard.classes.iter().any(|(id, _)| config.shard.classes.is_on_disk(id)) {
         config.shard.values_bytes_max = VALUES_BYTES_MAX;

@@ -1,6 +1,7 @@
 //! Readiness: two members without a vote can't reach each other. Both keep their leases.
 //!
-//! If one of them leads the only partition of the probe, the other one is not ready. All nodes are ready before and after.
+//! If one of them leads the only partition of the probe, the other one is not ready. All nodes are ready
+//! before and after.
 
 use super::{Stage, eventually};
 use crate::clients::workload::get;

@@ -1,6 +1,7 @@
 //! Reload: all limits that can change at run time are changed at each node, again and again.
 //!
-//! The shards use the new values, and no connection ends. The oracles of the workload show that no message is lost.
+//! The shards use the new values, and no connection ends. The oracles of the workload show that no message is
+//! lost.
 
 use super::{Stage, connected, eventually};
 use crate::clients::workload::{get, request};

@@ -1,10 +1,14 @@
-//! Rooms: users with two tabs each enter and leave a room for which they need subscription tokens, while a moderator removes them and
-//! lets them back in. The story runs as a scenario, and in ordinary plans under their faults.
+//! Rooms: users with two tabs each enter and leave a room for which they need subscription tokens, while a
+//! moderator removes them and lets them back in. The story runs as a scenario, and in ordinary plans under
+//! their faults.
 //!
-//! - A user gets no message that was published after its removal was confirmed, or after its last token has expired (P13).
+//! - A user gets no message that was published after its removal was confirmed, or after its last token has
+//!   expired (P13).
 //! - A subscription has no duplicate and no silent gap, however often it is renewed or resumed.
-//! - In the end the users who stay get new messages, and presence and its summary list exactly them, each with its `info`.
-//! - In the scenario, closing one of two tabs is no leave, and the connection events add up to the connections that are open.
+//! - In the end the users who stay get new messages, and presence and its summary list exactly them, each
+//!   with its `info`.
+//! - In the scenario, closing one of two tabs is no leave, and the connection events add up to the
+//!   connections that are open.
 
 use super::{Stage, eventually};
 use crate::history::Period;
@@ -66,7 +70,8 @@ enum Access {
 }
 
 pub(crate) fn configure(config: &mut NodeConfig) {
-    // Without a token nobody may read the room. The clients of the workload get their rights to publish from here.
+    // Without a token nobody may read the room. The clients of the workload get their rights to publish from
+    // here.
     let rights = "subscribe probe.> ledger.* $group.* $connections.>, publish * *.* *.*.* *.*.*.* *.*.*.*.*, manage monitor";
     config.auth.policy.anonymous = rights.parse().ok();
     config.shard.presence = [ROOM.into()].into();
@@ -147,7 +152,8 @@ pub(super) async fn run_scenario(stage: Rc<Stage>) -> Result<(), String> {
     eventually(async || check_events(&events.borrow())).await
 }
 
-/// Each connection has connected before it has disconnected, and those of the last user that are left are its one tab.
+/// Each connection has connected before it has disconnected, and those of the last user that are left are its
+/// one tab.
 fn check_events(events: &[Value]) -> Result<(), String> {
     let mut connected = BTreeSet::new();
     let mut open = BTreeSet::new();
@@ -211,7 +217,8 @@ impl Run {
             std::future::ready(match account.access {
                 Access::Granted => {
                     account.expires_ms = claims.exp * 1000;
-                    // A removal revokes the narrow token as a whole, and only takes the room from the wide one.
+                    // A removal revokes the narrow token as a whole, and only takes the room from the wide
+                    // one.
                     let subscription = Some(if user.is_multiple_of(2) { "room.>" } else { ROOM }.to_owned());
                     Ok(sign(&Claims { subscription, info: None, ..claims }))
                 }

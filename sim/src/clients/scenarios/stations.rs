@@ -1,7 +1,8 @@
-//! Stations: a burst of messages to topics that share partitions, with different numbers of subscribers at all nodes.
+//! Stations: a burst of messages to topics that share partitions, with different numbers of subscribers at
+//! all nodes.
 //!
-//! `why --message` has the stations of each message in a possible order, and the number of its subscribers. The histograms of
-//! the nodes count each publish once.
+//! `why --message` has the stations of each message in a possible order, and the number of its subscribers.
+//! The histograms of the nodes count each publish once.
 
 use super::{Stage, eventually};
 use crate::clients::workload::get;
@@ -38,7 +39,8 @@ pub(super) async fn run(stage: Rc<Stage>) -> Result<(), String> {
         let published = publish.await.map_err(|it| it.to_string())?;
         receipts.push(*published.receipts.first().ok_or("a publish has no receipt")?);
     }
-    // This client gets several messages of a topic in one send, and those of other topics have positions between them.
+    // This client gets several messages of a topic in one send, and those of other topics have positions
+    // between them.
     subscribe(2).await?;
     for (at, receipt) in receipts.into_iter().enumerate() {
         // One message of each topic, of different rounds.

@@ -13,7 +13,8 @@ pub(super) const RATE: u32 = 20;
 
 const CLIENTS: u64 = 420;
 
-/// Later clients, at the rate of all nodes together: without a queue of their own, those that return would be displaced.
+/// Later clients, at the rate of all nodes together: without a queue of their own, those that return would be
+/// displaced.
 const LATER: u64 = 240;
 
 pub(super) async fn run(stage: Rc<Stage>) -> Result<(), String> {

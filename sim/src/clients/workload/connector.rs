@@ -155,7 +155,8 @@ impl SimConnector {
         }
     }
 
-    /// Opens a connection for HTTP, which the monitor of frames does not read. On the port of clients it uses TLS if the client does.
+    /// Opens a connection for HTTP, which the monitor of frames does not read. On the port of clients it uses
+    /// TLS if the client does.
     pub(super) async fn connect_http(&self, host: &str, port: u16) -> io::Result<TransportStream<SimStream>> {
         let (stream, seed) = self.open(host, port).await?;
         let transports = if port == CLIENT_PORT {

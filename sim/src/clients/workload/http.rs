@@ -1,6 +1,7 @@
 //! HTTP client of the workload, and the parts of the API's JSON that publishers and subscribers share.
 //!
-//! Each request has a connection of its own, on which the faults of its client act. After a failure the client uses the next node.
+//! Each request has a connection of its own, on which the faults of its client act. After a failure the
+//! client uses the next node.
 
 mod publishing;
 mod reading;
@@ -24,7 +25,8 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-/// Statuses that a fault explains. Tokens expire, and a node that lags may find a cursor ahead of its partition.
+/// Statuses that a fault explains. Tokens expire, and a node that lags may find a cursor ahead of its
+/// partition.
 const TEMPORARY: &[u16] = &[401, 408, 409, 429, 503];
 
 pub(super) struct HttpClient {

@@ -1,6 +1,7 @@
 //! MQTT client of the workload, and what its publishers and subscribers share.
 //!
-//! It has one connection at a time, on which the faults of its client act. After a failure it uses the next node.
+//! It has one connection at a time, on which the faults of its client act. After a failure it uses the next
+//! node.
 
 mod link;
 mod publishing;
@@ -136,7 +137,8 @@ fn mqtt_name(native: &str) -> String {
     native.replace('.', "/").replace('*', "+").replace('>', "#")
 }
 
-/// Appends the properties with which a publisher of MQTT 5.0 sends a message, and with which subscribers have to get it.
+/// Appends the properties with which a publisher of MQTT 5.0 sends a message, and with which subscribers have
+/// to get it.
 fn encode_properties(publish: PublishId, out: &mut Vec<u8>) {
     match publish.number % 4 {
         0 => {}

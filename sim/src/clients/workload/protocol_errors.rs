@@ -1,5 +1,5 @@
-//! Watches the connections of well-behaved clients: logs to which node they are connected, and records protocol errors.
-//! Neither end may accuse the other of breaking the protocol (P9).
+//! Watches the connections of well-behaved clients: logs to which node they are connected, and records
+//! protocol errors. Neither end may accuse the other of breaking the protocol (P9).
 
 use super::connector::host_of;
 use crate::clients::Shared;

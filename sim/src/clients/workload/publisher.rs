@@ -32,7 +32,8 @@ const FLOOD_PAUSE_MS: u64 = 1;
 /// Unanswered publishes at which a flood pauses, so that it does not dominate the run.
 const FLOOD_OPEN_MAX: usize = 400;
 
-/// Unanswered publishes at which a publisher without a deadline waits, so that each has its result soon after a fault.
+/// Unanswered publishes at which a publisher without a deadline waits, so that each has its result soon after
+/// a fault.
 const OPEN_MAX: usize = 20;
 
 /// How a publisher sends its messages.
@@ -172,14 +173,16 @@ impl Publisher {
         let unit_ms = if plan.client.interface.mqtt().is_some() { 1_000 } else { 1 };
         let ttl_ms = expiring.then(|| self.random.range(1..=plan.ttl_ms).next_multiple_of(unit_ms));
         let (topics, template) = many.map_or((vec![topic], None), |(topics, it)| (topics, Some(it)));
-        // A subscriber with a small window needs many round trips for a large message, and would never catch up with a stream of them.
+        // A subscriber with a small window needs many round trips for a large message, and would never catch
+        // up with a stream of them.
         let may_be_large = plan.large_percent > 0 && self.shared.phase() == Phase::Faults;
         let is_large = may_be_large && self.random.chance(plan.large_percent);
         Some(self.invoke(topics, template, ttl_ms, if is_large { LARGE_BYTES } else { 0..=plan.body_bytes }))
     }
 
-    /// Whether another message now could keep subscribers from catching up. A class may disconnect each subscriber that is slower than
-    /// the publishers, and with the limits of a stress plan any subscriber may be that slow.
+    /// Whether another message now could keep subscribers from catching up. A class may disconnect each
+    /// subscriber that is slower than the publishers, and with the limits of a stress plan any subscriber may
+    /// be that slow.
     fn must_wait(&self, topic: usize) -> bool {
         let now_us = self.shared.time_us();
         let mut calm = self.shared.progress.calm_until_us.borrow_mut();

@@ -23,7 +23,8 @@ const HOLD_MAX: Duration = Duration::from_millis(50);
 /// Until a subscription is requested again that the node refused because it holds too many topics.
 const REFUSED_PAUSE: Duration = Duration::from_millis(500);
 
-/// Prefixes of topics that only hostile clients, the probes for availability, the stories and the operator publish to.
+/// Prefixes of topics that only hostile clients, the probes for availability, the stories and the operator
+/// publish to.
 const FOREIGN: &[&str] = &[
     "operator.",
     "sys.operator",
@@ -132,8 +133,8 @@ impl Subscriber {
         }
     }
 
-    /// Reads the subscription until it ends. Returns whether the node has no memory for it now, as hostile clients use
-    /// much of that.
+    /// Reads the subscription until it ends. Returns whether the node has no memory for it now, as hostile
+    /// clients use much of that.
     async fn read(&mut self) -> bool {
         let Some(mut stream) = self.open().await else { return false };
         let handle_ms = self.shared.plan.workload.subscribers[self.subscriber].handle_ms;
@@ -355,7 +356,8 @@ impl Subscriber {
         if let (Stream::Plain(stream), false) = (stream, self.plan.manual_acks) {
             let mut seen = self.shared.progress.subscriptions.borrow()[subscription].seen.clone();
             let cursor = stream.cursor().map(|cursor| self.places(&cursor));
-            // The cursor leaves out the partitions that do not exist any more, and that of a topic those that it has left.
+            // The cursor leaves out the partitions that do not exist any more, and that of a topic those that
+            // it has left.
             seen.retain(|partition, _| {
                 cursor.as_ref().is_some_and(|cursor| cursor.contains_key(partition))
                     || !self.has_left(*partition)

@@ -1,5 +1,5 @@
-//! Clusters in which most subscribers are connected to a node without a replica, in histories that random plans seldom
-//! have.
+//! Clusters in which most subscribers are connected to a node without a replica, in histories that random
+//! plans seldom have.
 
 use super::{Case, cases};
 use crate::plan::ClusterPlan;
@@ -59,7 +59,8 @@ fn assert_pass(plans: &[Plan]) {
 /// Checks that one of these plans fails with `bug`.
 #[track_caller]
 fn assert_detect(plans: &[Plan], bug: Mutation) {
-    // Whether a run meets the bug depends on its timing, which any change of the code moves. So the plans get several attempts.
+    // Whether a run meets the bug depends on its timing, which any change of the code moves. So the plans get
+    // several attempts.
     let with_other_timing = |attempt: u64| {
         plans.iter().map(move |plan| Plan { seed: plan.seed + 1_000 * attempt, ..plan.clone() })
     };

@@ -1,4 +1,5 @@
-//! Rehearsals of bad configurations. Each has to show its fault and name the remedy, and the remedy has to work.
+//! Rehearsals of bad configurations. Each has to show its fault and name the remedy, and the remedy has to
+//! work.
 
 use super::{Case, cases};
 use crate::rehearsal::{Action, Ending, Event, EventRun, Rehearsal, Row, Settings, Setup};

@@ -53,7 +53,8 @@ fn replaced_machines_lose_no_message() {
     assert_passes(&first_plan_with(|procedure| matches!(procedure, Procedure::ReplaceAll { .. })));
 }
 
-/// Writes go on until too many wait for the flush. With the default size of the journal, the load of a run would never get there.
+/// Writes go on until too many wait for the flush. With the default size of the journal, the load of a run
+/// would never get there.
 fn other_nodes_take_over_from_a_file_of_messages_that_hangs() {
     let is_suitable =
         |plan: &Plan| !plan.routine.is_empty() && plan.node.classes.last().is_some_and(|it| it.is_on_disk);

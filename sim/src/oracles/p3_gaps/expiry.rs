@@ -1,7 +1,8 @@
-//! Part of P3: no message is sent after its time to live. This file also has the tolerances for the ages of messages.
+//! Part of P3: no message is sent after its time to live. This file also has the tolerances for the ages of
+//! messages.
 //!
-//! A node measures ages with its monotonic clock, and tells other nodes the age of each message that it sends to them. The time on the way
-//! is not added. For a message on disk, the node uses its wall clock.
+//! A node measures ages with its monotonic clock, and tells other nodes the age of each message that it sends
+//! to them. The time on the way is not added. For a message on disk, the node uses its wall clock.
 
 use super::known::Known;
 use crate::history::{End, Entry, Period, PublishId, What};
@@ -13,7 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Resolution of the node's clock and of the time to live.
 const COARSE_US: u64 = 5_000;
 
-/// Links that a message can cross after its acknowledgement: to a new replica, and from there to a node without one.
+/// Links that a message can cross after its acknowledgement: to a new replica, and from there to a node
+/// without one.
 const HOPS_MAX: u64 = 2;
 
 /// Time that a message may wait at the ends of a healthy link, for a slow thread and for the bytes before it.
@@ -45,8 +47,9 @@ pub(super) fn check(known: &Known<'_>, history: &[Entry]) -> Option<String> {
     })
 }
 
-/// The publishes that a retry has stored again, each with the time at which its newest copy was first delivered. Each copy has a time to
-/// live of its own, which has begun by then. P4 decides whether it may exist.
+/// The publishes that a retry has stored again, each with the time at which its newest copy was first
+/// delivered. Each copy has a time to live of its own, which has begun by then. P4 decides whether it may
+/// exist.
 fn stored_again(history: &[Entry]) -> BTreeMap<PublishId, u64> {
     let mut copies: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
     let mut stored_again = BTreeMap::new();
@@ -68,7 +71,8 @@ pub(super) fn earliest_us(plan: &Plan, is_on_disk: bool, age_ms: u64) -> u64 {
     shortest_us.saturating_sub(clock_error_us(plan, is_on_disk))
 }
 
-/// How far the clock that stamps a message can be from the one that reads it from a disk, if neither is set wrong.
+/// How far the clock that stamps a message can be from the one that reads it from a disk, if neither is set
+/// wrong.
 fn clock_error_us(plan: &Plan, is_on_disk: bool) -> u64 {
     if is_on_disk && plan.cluster.clocks_differ() { CLOCK_ERROR_MS * 1000 } else { 0 }
 }

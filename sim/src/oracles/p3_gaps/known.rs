@@ -30,7 +30,8 @@ pub(in crate::oracles) struct Known<'a> {
     classes: Arc<ClassSet>,
     pub(in crate::oracles) by_position: BTreeMap<(u32, Position), MessageId>,
     pub(in crate::oracles) position_of: BTreeMap<MessageId, (u32, Position)>,
-    /// Messages of HTTP requests that are stored in more than one generation, and those that an MQTT client has repeated; see P4.
+    /// Messages of HTTP requests that are stored in more than one generation, and those that an MQTT client
+    /// has repeated; see P4.
     pub(in crate::oracles) repeated: BTreeSet<MessageId>,
     /// Acknowledged messages, with the index of the call in the history.
     pub(in crate::oracles) acked: Vec<(MessageId, usize)>,

@@ -1,5 +1,6 @@
-//! Part of P3: an MQTT subscription with a persistent session and a QoS above 0 receives each message, or a gap on `$gap`. It also
-//! receives the retained message of each topic. A client that is told of the loss of its session begins anew.
+//! Part of P3: an MQTT subscription with a persistent session and a QoS above 0 receives each message, or a
+//! gap on `$gap`. It also receives the retained message of each topic. A client that is told of the loss of
+//! its session begins anew.
 
 use super::known::{Known, MessageId};
 use super::{Replays, SubscriptionLog};
@@ -118,8 +119,8 @@ impl Session {
         })
     }
 
-    /// Whether a retained message was stored before the subscription began and was never lost, and the subscription has got neither this
-    /// nor a later one.
+    /// Whether a retained message was stored before the subscription began and was never lost, and the
+    /// subscription has got neither this nor a later one.
     fn lacks_retained(&self, known: &Known<'_>, message: MessageId, retained: &BTreeSet<PublishId>) -> bool {
         let ended = known.publishes.get(&message.0).and_then(|publish| publish.ended);
         let is_earlier = ended.is_some_and(|(at_us, end)| end == End::Stored && at_us < self.began_us);

@@ -35,7 +35,8 @@ impl SubscriptionLog {
             // A replay does not know of the messages that were evicted before it began.
             let is_earlier = replays.may_omit(known, partition, position, message)
                 && !known.is_retained_for_filter(message, now_us);
-            // The HTTP API's pages of history merge gaps in a row, so a message that has expired may be in a gap with any reason.
+            // The HTTP API's pages of history merge gaps in a row, so a message that has expired may be in a
+            // gap with any reason.
             let has_expired = has_pages && not_expired(known, message, now_us).is_none();
             // The subscription has passed this message in the generation before.
             let formerly = (partition, Position { offset: position.offset, ..from });
@@ -63,8 +64,8 @@ impl SubscriptionLog {
         Ok(())
     }
 
-    /// A subscription that starts with the first message misses none that is retained, and one that starts with the last message misses
-    /// the last one of no topic.
+    /// A subscription that starts with the first message misses none that is retained, and one that starts
+    /// with the last message misses the last one of no topic.
     pub(super) fn begins(
         &self,
         known: &Known<'_>,
@@ -98,7 +99,8 @@ impl SubscriptionLog {
     }
 }
 
-/// If a gap makes a subscription repeat messages that two generations have in common, returns the end of those (D21).
+/// If a gap makes a subscription repeat messages that two generations have in common, returns the end of
+/// those (D21).
 fn goes_back_before(known: &Known<'_>, partition: u32, from: Position, to: Position) -> Option<Position> {
     let kept = known.facts.find(|fact| {
         let Fact::LogKept { partition: of, next, kept } = fact else { return None };

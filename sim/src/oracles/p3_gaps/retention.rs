@@ -1,6 +1,8 @@
-//! The reference model of retention: which messages a topic certainly has, by the settings of its class and the publishes to it.
+//! The reference model of retention: which messages a topic certainly has, by the settings of its class and
+//! the publishes to it.
 //!
-//! A publish whose result or position is unknown may have displaced any other message, so it counts as a later one.
+//! A publish whose result or position is unknown may have displaced any other message, so it counts as a
+//! later one.
 
 use super::expiry::earliest_us;
 use super::known::{Known, MessageId, PublishInfo};
@@ -40,7 +42,8 @@ impl Known<'_> {
         fits_limits || (fits_burst && !may_have_age(class.effective_burst_ms()))
     }
 
-    /// Whether a message and the later ones of its topic fit into the bytes of a burst, and into the limits of their class.
+    /// Whether a message and the later ones of its topic fit into the bytes of a burst, and into the limits
+    /// of their class.
     fn fits_burst_and_limits(&self, message: MessageId, own: &PublishInfo, now_us: u64) -> (bool, bool) {
         let class = self.plan.class(message.1);
         let sizes: Vec<usize> = self
@@ -67,8 +70,8 @@ impl Known<'_> {
         own.invoked_us + earliest_us(self.plan, is_on_disk, age_ms) <= now_us + COARSE_US
     }
 
-    /// Whether a topic may have freed a message that no subscriber can expect any more. On disk, that is one that has expired. In memory,
-    /// it is one that is not young any more, and has QoS 0 or has expired.
+    /// Whether a topic may have freed a message that no subscriber can expect any more. On disk, that is one
+    /// that has expired. In memory, it is one that is not young any more, and has QoS 0 or has expired.
     pub(super) fn is_spent(&self, message: MessageId, now_us: u64) -> bool {
         let class = self.plan.class(message.1);
         let Some(own) = self.publishes.get(&message.0) else { return false };
@@ -85,8 +88,8 @@ impl Known<'_> {
         self.plan.mqtt_publisher(message.0.publisher).is_some_and(|knobs| knobs.qos == 0)
     }
 
-    /// Whether the nodes remember that the topic of a message has had it, even if it is evicted. On disk, they forget
-    /// topics that have lost all their messages to the age limit.
+    /// Whether the nodes remember that the topic of a message has had it, even if it is evicted. On disk,
+    /// they forget topics that have lost all their messages to the age limit.
     pub(super) fn is_remembered(&self, message: MessageId, now_us: u64) -> bool {
         let class = self.plan.class(message.1);
         let may_be_forgotten = class.is_on_disk && class.age_ms.is_some();
@@ -95,7 +98,8 @@ impl Known<'_> {
 
     /// Whether the topic of a message has left the partition of that message by that time.
     ///
-    /// A node that lags may store a message in the former partition after the move, so an earlier move counts too.
+    /// A node that lags may store a message in the former partition after the move, so an earlier move counts
+    /// too.
     pub(super) fn has_moved(&self, message: MessageId, now_us: u64) -> bool {
         // A retry across the move is stored in both partitions, and only its last position is known here.
         let position = self.position_of.get(&message).filter(|_| !self.repeated.contains(&message));
@@ -103,8 +107,9 @@ impl Known<'_> {
         Excuse::TopicLeft { topic: message.1, partition, period: Period::until(now_us) }.applies(self.facts)
     }
 
-    /// As [`Known::is_retained`], for a subscription that stays in the partition of the message. A topic that moves to another partition loses its
-    /// messages, and a subscription to that topic gets a gap between two generations for them.
+    /// As [`Known::is_retained`], for a subscription that stays in the partition of the message. A topic that
+    /// moves to another partition loses its messages, and a subscription to that topic gets a gap between two
+    /// generations for them.
     pub(super) fn is_retained_for_filter(&self, message: MessageId, now_us: u64) -> bool {
         self.is_retained(message, now_us) && !self.has_moved(message, now_us)
     }

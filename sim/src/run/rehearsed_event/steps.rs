@@ -3,9 +3,11 @@
 use crate::plan::{ClientFault, Event, NodeFault, REBOOT_MS, Setup};
 use crate::run::routine::{FOR_GOOD_MS, Step};
 
-/// Time from the exit of a node to its next start in a rolling restart, and for which the load balancer is away.
+/// Time from the exit of a node to its next start in a rolling restart, and for which the load balancer is
+/// away.
 const RESTART_MS: u64 = 1_000;
-/// What a slow disk adds to each sync. A much slower disk would be dropped from the in-sync replicas, and so do less harm.
+/// What a slow disk adds to each sync. A much slower disk would be dropped from the in-sync replicas, and so
+/// do less harm.
 const SLOW_SYNC_MS: u64 = 500;
 /// Length of the event in which nothing fails.
 const CALM_MS: u64 = 5_000;

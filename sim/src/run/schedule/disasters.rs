@@ -28,7 +28,8 @@ impl Schedule {
         let all = 0..world.plan.cluster.nodes;
 
         match disaster {
-            // With fewer than three voters no majority can outvote a clock, and there is no minority to recover.
+            // With fewer than three voters no majority can outvote a clock, and there is no minority to
+            // recover.
             Disaster::ClockJump { .. } | Disaster::LoseQuorum { .. } if self.voters().len() < 3 => false,
             Disaster::ClockJump { node, by_s, for_ms } => {
                 world.nodes[node].wall_error_s.set(by_s);

@@ -1,4 +1,5 @@
-//! Tells whether a fault would destroy the last copy of a partition. No guarantee covers that, so production plans skip such a fault.
+//! Tells whether a fault would destroy the last copy of a partition. No guarantee covers that, so production
+//! plans skip such a fault.
 
 use crate::history::{Fact, Period};
 use crate::plan::{Disaster, NodeFault};
@@ -6,13 +7,15 @@ use crate::platform::{Node, World};
 use multibeam_testkit::core::metadata::ClusterMetadata;
 use multibeam_testkit::core::{LIVE_PATTERN, PartitionId, Replica};
 
-/// The classes that hold only what the nodes publish about their present state. They are always in memory, and begin anew with the nodes.
+/// The classes that hold only what the nodes publish about their present state. They are always in memory,
+/// and begin anew with the nodes.
 const TRANSIENT: [&str; 3] = [LIVE_PATTERN, "$presence.>", "$connections.>"];
 
 pub(super) fn is_destroyed_by(world: &World, fault: NodeFault) -> bool {
     let nodes = &world.nodes[..world.plan.cluster.nodes];
     let is_staying = |node: &Node| node.incarnation().is_some_and(|process| !process.exit_expected.get());
-    // Until a node that is about to exit has done so, it may still drop a disturbed node from the in-sync replicas.
+    // Until a node that is about to exit has done so, it may still drop a disturbed node from the in-sync
+    // replicas.
     let is_exit_pending = matches!(fault, NodeFault::Stop { .. } | NodeFault::DiskFails { .. })
         || nodes.iter().any(|node| node.is_up() && !is_staying(node));
     let (ends_processes, loses_disk) = match fault {

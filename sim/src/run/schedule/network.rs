@@ -1,7 +1,7 @@
 //! Faults of the network between pairs of hosts, counted.
 //!
-//! Turmoil keeps one state for each direction of a pair, so the end of one fault would end all others of that pair.
-//! Here a pair recovers only when its last fault is over.
+//! Turmoil keeps one state for each direction of a pair, so the end of one fault would end all others of that
+//! pair. Here a pair recovers only when its last fault is over.
 
 use std::collections::BTreeMap;
 use turmoil::Sim;

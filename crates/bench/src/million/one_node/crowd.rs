@@ -155,7 +155,8 @@ impl Member {
     }
 }
 
-/// See the module's documentation. It fails if a client is closed, is refused, or gets a gap, unless it expects closes.
+/// See the module's documentation. It fails if a client is closed, is refused, or gets a gap, unless it
+/// expects closes.
 pub(super) struct Crowd {
     node: SocketAddr,
     epoll: OwnedFd,

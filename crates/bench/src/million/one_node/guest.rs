@@ -1,7 +1,7 @@
 //! Runs the benchmark in User-mode Linux, a kernel that runs as a process and has limits of its own.
 //!
-//! The guest has one processor, no network device, and reads the files of the host. Its system calls cost several times as much as those of
-//! the host, while other code runs at full speed.
+//! The guest has one processor, no network device, and reads the files of the host. Its system calls cost
+//! several times as much as those of the host, while other code runs at full speed.
 
 use crate::cores::{Cores, Side};
 use crate::million::MillionArgs;

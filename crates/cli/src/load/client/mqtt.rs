@@ -1,4 +1,5 @@
-//! A client of the load that speaks MQTT 3.1.1, which every broker understands. It has a clean session, and no keep-alive.
+//! A client of the load that speaks MQTT 3.1.1, which every broker understands. It has a clean session, and
+//! no keep-alive.
 
 use super::{Client, Context};
 use anyhow::{Result, anyhow, bail};

@@ -28,8 +28,8 @@ use multibeam_wire::{
 /// Size of the unwritten output above which no more requests are added.
 const OUTPUT_BYTES_MAX: usize = 64 * 1024;
 
-/// Longest accepted pause in a REJECT. At 3,000 clients per second, a node can admit ten million in an hour; a longer
-/// pause is probably an error that would keep clients away for weeks.
+/// Longest accepted pause in a REJECT. At 3,000 clients per second, a node can admit ten million in an hour;
+/// a longer pause is probably an error that would keep clients away for weeks.
 const RETRY_AFTER_MS_MAX: u32 = 3_600_000;
 
 #[derive(Debug)]
@@ -371,7 +371,8 @@ impl Exchange {
         let error = RefusalError::from(refusal);
         match request {
             Some(Request::Publish(id)) => {
-                // The message is not repeated, because later ones may have been stored. The next one gets the new rights.
+                // The message is not repeated, because later ones may have been stored. The next one gets the
+                // new rights.
                 if matches!(error.code, Some(ErrorCode::Forbidden | ErrorCode::TokenRevoked)) {
                     state.credentials.refresh_soon(now_ms);
                 }
@@ -506,8 +507,8 @@ impl Exchange {
         self.put_due(now_ms, out, &mut state.random);
     }
 
-    /// Sends UNSUBSCRIBE and SUBSCRIBE frames. UNSUBSCRIBE goes first; their number is bounded by the subscriptions that
-    /// were requested before.
+    /// Sends UNSUBSCRIBE and SUBSCRIBE frames. UNSUBSCRIBE goes first; their number is bounded by the
+    /// subscriptions that were requested before.
     fn put_subscriptions(&mut self, now_ms: u64, out: &mut Vec<u8>, state: &mut SessionState) {
         let SessionState { subscriptions, random, .. } = state;
         while out.len() < OUTPUT_BYTES_MAX && self.requests.has_capacity_for_request() {
@@ -580,7 +581,8 @@ impl Exchange {
         }
     }
 
-    /// Appends a publish with the next number, and before it the pieces of a body that does not fit into its frame.
+    /// Appends a publish with the next number, and before it the pieces of a body that does not fit into its
+    /// frame.
     fn put_publish(
         &mut self,
         mut publish: wire::Publish<'_>,

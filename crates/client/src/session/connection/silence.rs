@@ -5,8 +5,8 @@
 //!     ▲───────────────────────┴─── any received byte ──┴────────────────────────────────┘
 //! ```
 //!
-//! A pause alone never makes a node silent: it may have no messages, the window may be full, or this process may have
-//! stood still. The rules are those of "Silent nodes" in `docs/reference/protocol.md`.
+//! A pause alone never makes a node silent: it may have no messages, the window may be full, or this process
+//! may have stood still. The rules are those of "Silent nodes" in `docs/reference/protocol.md`.
 
 use multibeam_random::Random;
 
@@ -19,8 +19,8 @@ const STEADY_BURSTS: u8 = 3;
 /// Longest time between two bursts of a steady stream: 5 s, and some jitter.
 const STEADY_GAP_MS_MAX: u64 = 5_250;
 
-/// A pause of a steady stream causes a PING after a random time in this range. With the default time-out, almost a
-/// second of the promised ten is left to connect to another node.
+/// A pause of a steady stream causes a PING after a random time in this range. With the default time-out,
+/// almost a second of the promised ten is left to connect to another node.
 const PAUSE_MS_MIN: u64 = 2_000;
 const PAUSE_MS_MAX: u64 = 6_000;
 const _: () = assert!(STEADY_GAP_MS_MAX + BURST_MS < PAUSE_MS_MAX);
@@ -65,7 +65,8 @@ impl Silence {
 
     /// Bytes count rather than frames, because a long frame can take seconds on a slow network.
     ///
-    /// `is_stream_steady` belongs to the session, so that a stream still counts as steady on the next connection.
+    /// `is_stream_steady` belongs to the session, so that a stream still counts as steady on the next
+    /// connection.
     pub(super) fn bytes_received(&mut self, is_stream_steady: &mut bool, now_ms: u64, random: &mut Random) {
         if !self.has_received && *is_stream_steady {
             self.bursts = STEADY_BURSTS;
@@ -92,8 +93,8 @@ impl Silence {
         }
     }
 
-    /// When the node has been quiet for so long that a PING is due. `waits_since_ms`: since when it has answered no
-    /// request, if one is open.
+    /// When the node has been quiet for so long that a PING is due. `waits_since_ms`: since when it has
+    /// answered no request, if one is open.
     pub(super) fn ping_at_ms(&self, interval_ms: u64, waits_since_ms: Option<u64>) -> Option<u64> {
         let of_request = waits_since_ms.map(|ms| ms.max(self.received_ms) + self.answer_timeout_ms * 2 / 3);
         let times = [Some(self.received_ms + interval_ms), self.stream_paused_at_ms(), of_request];

@@ -64,8 +64,8 @@ impl Timers {
         }
     }
 
-    /// When to send a PING: as this side's heartbeat, or because the node is quiet. `waits_since_ms`: since when the
-    /// node has answered no request, if one is open.
+    /// When to send a PING: as this side's heartbeat, or because the node is quiet. `waits_since_ms`: since
+    /// when the node has answered no request, if one is open.
     pub(super) fn ping_at_ms(&self, waits_since_ms: Option<u64>) -> u64 {
         let quiet =
             self.interval_ms.and_then(|interval_ms| self.silence.ping_at_ms(interval_ms, waits_since_ms));

@@ -116,7 +116,8 @@ impl Reading {
         Ok(if page.is_complete() { PageState::Complete } else { PageState::Incomplete })
     }
 
-    /// Takes the queued answers. The first one to the subscription begins the page, and a refusal ends the call.
+    /// Takes the queued answers. The first one to the subscription begins the page, and a refusal ends the
+    /// call.
     fn receive_answers(
         &mut self,
         broker: &mut Broker<'_>,
@@ -164,7 +165,8 @@ fn subscribe(broker: &mut Broker<'_>, id: ConnectionId, request: &HistoryRequest
     };
     let cursor = |(partition, position): (u32, Position)| {
         if let HistoryRange::Before(_) = range {
-            // Reading backwards is a replay from the start of the generation, which ends at the caller's position.
+            // Reading backwards is a replay from the start of the generation, which ends at the caller's
+            // position.
             let replay_to = Some(position.offset).filter(|to| to.0 > 0);
             Cursor { partition, position: Position { offset: Offset(0), ..position }, replay_to }
         } else {

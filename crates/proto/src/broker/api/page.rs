@@ -23,7 +23,8 @@ const fn partition_of(cursor: &CursorView<'_>) -> wire::PartitionId {
 }
 
 impl JsonPage {
-    /// Begins the page for the subscription of a client. Fails if one of its partitions is out of reach, and so has not started.
+    /// Begins the page for the subscription of a client. Fails if one of its partitions is out of reach, and
+    /// so has not started.
     pub(super) fn new(request: &HistoryRequest, out: &Outgoing<'_>) -> Result<Self, ErrorCode> {
         let mut sources = Vec::new();
         for cursor in out.cursors() {
@@ -110,7 +111,8 @@ impl Sink for JsonPage {
     ) -> Result<(), Blocked> {
         let (_, delivery) = message.decode();
         let position = message.position();
-        // The page calls the closure only for a message that it keeps, so no other one is encoded or counted as work.
+        // The page calls the closure only for a message that it keeps, so no other one is encoded or counted
+        // as work.
         let mut json_bytes = 0;
         self.page.add_message(partition_of(source), position, delivery.metadata.time_ms, || {
             let mut out = PageJson::default();

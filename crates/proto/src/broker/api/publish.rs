@@ -33,7 +33,8 @@ pub(super) struct Publishing {
     is_refused: bool,
 }
 
-/// Adapts the results of a call with an idempotency key, which may be a retry. An earlier attempt may have stored any valid message.
+/// Adapts the results of a call with an idempotency key, which may be a retry. An earlier attempt may have
+/// stored any valid message.
 pub(super) fn allow_for_earlier_attempts(results: &mut [PublishResult]) {
     for refusal in results.iter_mut().filter_map(|result| result.as_mut().err()) {
         let is_invalid = matches!(
@@ -50,15 +51,16 @@ pub(super) fn allow_for_earlier_attempts(results: &mut [PublishResult]) {
     }
 }
 
-/// The sequence numbers that the messages before the one at `index` take. Each takes as many as it could have keys, also an invalid one.
-/// So if a caller corrects a message and repeats the request with the same key, the other messages are still recognised.
+/// The sequence numbers that the messages before the one at `index` take. Each takes as many as it could have
+/// keys, also an invalid one. So if a caller corrects a message and repeats the request with the same key,
+/// the other messages are still recognised.
 const fn numbers_before(index: usize, message: &CallMessage) -> u64 {
     ((index + message.invalid_before) * KEYS_MAX) as u64
 }
 
 impl Publishing {
-    /// Takes the sequence numbers after `last_number`. A call that may be retried needs an `order`. The publish rate applies to the call as
-    /// a whole, because every retry counts all of its messages again.
+    /// Takes the sequence numbers after `last_number`. A call that may be retried needs an `order`. The
+    /// publish rate applies to the call as a whole, because every retry counts all of its messages again.
     pub(super) fn new(
         broker: &mut Broker<'_>,
         id: ConnectionId,
@@ -81,8 +83,8 @@ impl Publishing {
         Self { first_request, first_number, sent: Vec::new(), results, order, is_refused: refused.is_some() }
     }
 
-    /// Returns the result once all messages have theirs, or the call can't go on. A client that was closed before its first message
-    /// has none.
+    /// Returns the result once all messages have theirs, or the call can't go on. A client that was closed
+    /// before its first message has none.
     pub(super) fn advance(
         &mut self,
         broker: &mut Broker<'_>,
@@ -98,7 +100,8 @@ impl Publishing {
         }
         let classes = &broker.turn().config.classes;
         let is_outdated = self.order.as_ref().is_some_and(|order| order.is_outdated(classes));
-        // After a change of the classes, a later message could overtake an earlier one in another partition. So the call ends as if it were late, and its caller retries.
+        // After a change of the classes, a later message could overtake an earlier one in another partition.
+        // So the call ends as if it were late, and its caller retries.
         let is_late = is_late || (is_outdated && self.sent.len() < messages.len());
         if !is_late {
             self.send_remaining(broker, id, messages, now);
@@ -107,7 +110,8 @@ impl Publishing {
         let has_ended = if client.accepts_input() {
             is_late || (self.sent.len() == messages.len() && client.are_requests_done())
         } else {
-            // The client was closed, but some of its messages may be stored, and the caller has to learn that.
+            // The client was closed, but some of its messages may be stored, and the caller has to learn
+            // that.
             !self.sent.is_empty()
         };
         has_ended.then(|| CallResult::Published(std::mem::take(&mut self.results)))
@@ -196,7 +200,8 @@ impl Publishing {
         broker.end_output(id, now);
     }
 
-    /// The results of the message with this request, one for each of its topics. The requests of a call are consecutive.
+    /// The results of the message with this request, one for each of its topics. The requests of a call are
+    /// consecutive.
     fn results_of(&mut self, request: RequestNumber) -> &mut [PublishResult] {
         let topics = self.sent[self.first_request.distance(request) as usize].clone();
         &mut self.results[topics]

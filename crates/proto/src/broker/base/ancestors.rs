@@ -1,15 +1,17 @@
 //! [`Ancestors`]: what the log of a partition has in common with its earlier generations (D21).
 //!
-//! A partition begins a new *generation* when it may have lost messages. If that continues with the log of a replica, a cursor from
-//! an earlier generation stays valid as far as the two logs agree.
+//! A partition begins a new *generation* when it may have lost messages. If that continues with the log of a
+//! replica, a cursor from an earlier generation stays valid as far as the two logs agree.
 
 use multibeam_wire::{Generation, Offset, Position};
 
-/// The earlier generations that are remembered. A cursor from before them resumes with the oldest retained message.
+/// The earlier generations that are remembered. A cursor from before them resumes with the oldest retained
+/// message.
 const ANCESTORS_MAX: usize = 8;
 
-/// The generations whose log a partition has continued, the latest first. Each comes with the offset up to which it had the same committed
-/// messages as the present generation. After that offset, the two have used the same offsets for different messages.
+/// The generations whose log a partition has continued, the latest first. Each comes with the offset up to
+/// which it had the same committed messages as the present generation. After that offset, the two have used
+/// the same offsets for different messages.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 #[serde(transparent)]
 pub struct Ancestors {
@@ -17,8 +19,9 @@ pub struct Ancestors {
 }
 
 impl Ancestors {
-    /// The ancestors of a generation that begins with a copy which is committed up to `kept`. `self` holds the ancestors of the generation
-    /// `ended`, which it replaces. The copy may be from an earlier generation than that.
+    /// The ancestors of a generation that begins with a copy which is committed up to `kept`. `self` holds
+    /// the ancestors of the generation `ended`, which it replaces. The copy may be from an earlier generation
+    /// than that.
     #[must_use]
     pub fn continued(&self, ended: Generation, kept: Position) -> Self {
         // The generation that has ended agrees with itself at all offsets.
@@ -33,7 +36,8 @@ impl Ancestors {
         Self { common: std::iter::once(kept).chain(others).take(ANCESTORS_MAX).collect() }
     }
 
-    /// The generation and the commit offset of the copy with which the present generation began. `None` if it began empty.
+    /// The generation and the commit offset of the copy with which the present generation began. `None` if it
+    /// began empty.
     #[must_use]
     pub fn parent(&self) -> Option<Position> {
         self.common.first().copied()

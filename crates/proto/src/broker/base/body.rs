@@ -24,7 +24,8 @@ enum Storage {
     Shared(SharedBody),
 }
 
-/// A body that a connection is writing in pieces. It does not depend on the log, which may evict the message meanwhile.
+/// A body that a connection is writing in pieces. It does not depend on the log, which may evict the message
+/// meanwhile.
 #[derive(Debug)]
 pub(crate) struct UnsentBody {
     body: SharedBody,

@@ -1,15 +1,17 @@
 //! [`Budget`]: the one rule by which users share a limited amount, such as the memory for one purpose.
 //!
-//! The owner of the amount counts what each user has, usually in [`Shares`], and asks its budget what to do. The answer depends on whether
-//! the owner can take something back from a user:
+//! The owner of the amount counts what each user has, usually in [`Shares`], and asks its budget what to do.
+//! The answer depends on whether the owner can take something back from a user:
 //!
-//! * [`Budget::lasting`] refuses a user that would have more than seven times as much as is free. It takes nothing back.
-//! * [`Budget::revocable`] refuses all but smaller users if only the reserve is left. The largest user has to give something up if
-//!   half of the reserve is used.
-//! * [`Budget::evictable`] refuses no user. The largest one has to give something up if the limit is exceeded.
+//! * [`Budget::lasting`] refuses a user that would have more than seven times as much as is free. It takes
+//!   nothing back.
+//! * [`Budget::revocable`] refuses all but smaller users if only the reserve is left. The largest user has to
+//!   give something up if half of the reserve is used.
+//! * [`Budget::evictable`] refuses no user. The largest one has to give something up if the limit is
+//!   exceeded.
 //!
-//! A user is *smaller* if the largest one has more than twice as much, so two users never displace each other in turn.
-//! `docs/internals/memory.md` lists all budgets.
+//! A user is *smaller* if the largest one has more than twice as much, so two users never displace each other
+//! in turn. `docs/internals/memory.md` lists all budgets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -62,15 +64,15 @@ impl Usage {
 }
 
 impl Budget {
-    /// A budget from which nothing can be taken back. One user gets up to seven eighths of it, and as it fills, larger users are refused
-    /// first.
+    /// A budget from which nothing can be taken back. One user gets up to seven eighths of it, and as it
+    /// fills, larger users are refused first.
     #[must_use]
     pub const fn lasting(max: usize) -> Self {
         Self { max, kind: Kind::Lasting, spared: 0 }
     }
 
-    /// A budget from which the owner can take something back, for example by closing a connection. One part in `reserve_part` is kept for
-    /// smaller users.
+    /// A budget from which the owner can take something back, for example by closing a connection. One part
+    /// in `reserve_part` is kept for smaller users.
     #[must_use]
     pub const fn revocable(max: usize, reserve_part: usize) -> Self {
         Self { max, kind: Kind::Revocable { reserve: max / reserve_part }, spared: 0 }
@@ -82,8 +84,9 @@ impl Budget {
         Self { max, kind: Kind::Evictable, spared: 0 }
     }
 
-    /// The same budget, in which a user with at most one part in `part` of it never has to give way. A lasting budget
-    /// keeps its last 32nd for such users, because a few large ones could otherwise leave nothing.
+    /// The same budget, in which a user with at most one part in `part` of it never has to give way. A
+    /// lasting budget keeps its last 32nd for such users, because a few large ones could otherwise leave
+    /// nothing.
     #[must_use]
     pub const fn sparing(self, part: usize) -> Self {
         Self { spared: self.max / part, ..self }
@@ -97,7 +100,8 @@ impl Budget {
             _ if usage.total > self.max => false,
             Kind::Lasting => {
                 let free = self.max - usage.total;
-                // The last part is kept for small users, because a few large ones together could otherwise leave nothing.
+                // The last part is kept for small users, because a few large ones together could otherwise
+                // leave nothing.
                 let takes_from_reserve =
                     self.spared > 0 && self.is_large(usage.own) && free < self.max / SPARED_PART;
                 !takes_from_reserve && usage.own <= free.saturating_mul(KEPT_PER_FREE)
@@ -112,7 +116,8 @@ impl Budget {
         usage.is_smaller() && self.is_large(usage.largest)
     }
 
-    /// Whether so much is used that the largest user has to give something up, if it [is large](Budget::is_large).
+    /// Whether so much is used that the largest user has to give something up, if it [is
+    /// large](Budget::is_large).
     #[must_use]
     pub const fn is_short(self, total: usize) -> bool {
         match self.kind {
@@ -155,12 +160,14 @@ impl<K: Copy + Ord> Default for Shares<K> {
 }
 
 impl<K: Copy + Ord + Debug> Shares<K> {
-    /// Shares in which [`Shares::largest`] finds only a user that is large in this budget. The others then take less memory.
+    /// Shares in which [`Shares::largest`] finds only a user that is large in this budget. The others then
+    /// take less memory.
     pub(crate) const fn of_large_users(budget: Budget) -> Self {
         Self::ranking_from(budget.spared + 1)
     }
 
-    /// As [`Shares::of_large_users`], for a budget whose limit changes. No user with less than `amount_min` is large in it.
+    /// As [`Shares::of_large_users`], for a budget whose limit changes. No user with less than `amount_min`
+    /// is large in it.
     pub(crate) const fn ranking_from(amount_min: usize) -> Self {
         Self { amounts: BTreeMap::new(), ranking: Ranking::new(amount_min), total: 0 }
     }
@@ -173,7 +180,8 @@ impl<K: Copy + Ord + Debug> Shares<K> {
         self.adjust(user, amount, 0);
     }
 
-    /// Releases one amount of a user and charges another one. A user that has nothing left takes no memory here.
+    /// Releases one amount of a user and charges another one. A user that has nothing left takes no memory
+    /// here.
     pub(crate) fn adjust(&mut self, user: K, released: usize, charged: usize) {
         if released == charged {
             return;
@@ -215,8 +223,9 @@ impl<K: Copy + Ord + Debug> Shares<K> {
         Usage { own: self.of(user), total: self.total, largest: self.largest_amount() }
     }
 
-    /// Whether a small user may take `more` from the part of a lasting budget that is [kept for such users](Budget::sparing), however much
-    /// the large users hold. It visits the large users, so ask [`Budget::admits`] first.
+    /// Whether a small user may take `more` from the part of a lasting budget that is [kept for such
+    /// users](Budget::sparing), however much the large users hold. It visits the large users, so ask
+    /// [`Budget::admits`] first.
     pub(crate) fn fits_into_reserve(&self, budget: Budget, user: K, more: usize) -> bool {
         if budget.is_large(self.of(user) + more) {
             return false;
@@ -239,8 +248,8 @@ impl<K: Copy + Ord + Debug> Shares<K> {
     }
 }
 
-/// Keys ordered by an amount that their owner stores. Amounts within an eighth of each other may count as equal, so that a small
-/// change rarely moves a key.
+/// Keys ordered by an amount that their owner stores. Amounts within an eighth of each other may count as
+/// equal, so that a small change rarely moves a key.
 #[derive(Debug)]
 pub(crate) struct Ranking<K> {
     /// Keys with a smaller amount are not listed, and so take no memory here.
@@ -253,7 +262,8 @@ impl<K: Copy + Ord> Ranking<K> {
         Self { amount_min, listed: BTreeSet::new() }
     }
 
-    /// The exponent of an amount and its next three bits, like a tiny floating-point number. `None` if the amount is not listed.
+    /// The exponent of an amount and its next three bits, like a tiny floating-point number. `None` if the
+    /// amount is not listed.
     fn rank(&self, amount: usize) -> Option<u16> {
         let exponent = amount.checked_ilog2().filter(|_| amount >= self.amount_min)?;
         let highest_four_bits = amount << amount.leading_zeros() >> (usize::BITS - 4);

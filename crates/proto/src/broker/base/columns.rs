@@ -23,7 +23,8 @@ const CHUNK: usize = 1024;
 /// The slot of the internal client, which [`Column::iter`] skips.
 pub(crate) const EXTRA_SLOT: u32 = u32::MAX;
 
-/// Slots from this one on are for clients without a socket. They are used from the highest downwards, and are stored outside of the chunks.
+/// Slots from this one on are for clients without a socket. They are used from the highest downwards, and are
+/// stored outside of the chunks.
 const SOCKETLESS_MIN: u32 = 1 << 31;
 
 /// The slot of a client of the HTTP API, from its index among these clients.
@@ -60,10 +61,12 @@ pub struct Column<T> {
     extra: Vec<Option<T>>,
 }
 
-/// A chunk that is not in use is empty, and has no allocation. An `Option` would cost each lookup another check.
+/// A chunk that is not in use is empty, and has no allocation. An `Option` would cost each lookup another
+/// check.
 #[derive(Debug)]
 struct Chunk<T> {
-    /// It has the capacity for all slots, but ends at the highest one that was used. The pages after that take no memory.
+    /// It has the capacity for all slots, but ends at the highest one that was used. The pages after that
+    /// take no memory.
     values: Vec<Option<T>>,
     /// The number of slots in use.
     taken: usize,
@@ -87,7 +90,8 @@ impl<T> Column<T> {
     pub fn at(&self, slot: u32) -> Option<&T> {
         let (chunk, index) = split(slot);
         let Some(chunk) = self.chunks.get(chunk) else {
-            // Slots without a socket are far beyond all chunks, so the lookup of a socket needs no check for them.
+            // Slots without a socket are far beyond all chunks, so the lookup of a socket needs no check for
+            // them.
             return self.extra.get(!slot as usize)?.as_ref();
         };
         chunk.values.get(index)?.as_ref()
@@ -213,7 +217,8 @@ const fn split(slot: u32) -> (usize, usize) {
     (slot as usize / CHUNK, slot as usize % CHUNK)
 }
 
-/// A table that assigns slots. Each use of a slot gets a unique *use number*, so that a stale id finds nothing.
+/// A table that assigns slots. Each use of a slot gets a unique *use number*, so that a stale id finds
+/// nothing.
 #[derive(Debug)]
 pub struct Table<T> {
     /// `NonZeroU32` saves eight bytes per empty slot.

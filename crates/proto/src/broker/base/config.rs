@@ -21,12 +21,13 @@ pub struct ShardConfig {
     /// Memory of this shard for stored messages and their indexes. At the limit, the oldest messages are
     /// evicted.
     pub messages_bytes_max: usize,
-    /// Memory of this shard for last values and their indexes. At the limit, new ones are refused. The progress of groups may take an
-    /// eighth more.
+    /// Memory of this shard for last values and their indexes. At the limit, new ones are refused. The
+    /// progress of groups may take an eighth more.
     pub values_bytes_max: usize,
     /// Memory for the last values, stored sessions and groups of one user together.
     pub values_bytes_per_user_max: usize,
-    /// The longest body that a client may publish. Nothing else depends on it, so the nodes of a cluster may differ.
+    /// The longest body that a client may publish. Nothing else depends on it, so the nodes of a cluster may
+    /// differ.
     pub message_bytes_max: usize,
     /// Each side of a connection sends at least one frame per interval.
     pub heartbeat_interval: Duration,
@@ -38,34 +39,37 @@ pub struct ShardConfig {
     pub publish_deadline: Duration,
     /// Longest period over which an isolated node spreads the retry-after times of its redirected clients.
     pub goaway_spread: Duration,
-    /// Credit for unanswered publishes per client, see [`multibeam_wire::flow::credit`]. At the limit the input
-    /// of the client is not read.
+    /// Credit for unanswered publishes per client, see [`multibeam_wire::flow::credit`]. At the limit the
+    /// input of the client is not read.
     pub publish_window_bytes: u32,
     /// Unanswered requests per session; see
     /// [`multibeam_wire::limits::REQUESTS_IN_FLIGHT_MAX`].
     pub requests_in_flight_max: usize,
-    /// Subscriptions per session, which bounds the work of one request and of a close. The partitions that they cover may exceed
-    /// this limit by the number of all partitions, so that the widest filter always fits.
+    /// Subscriptions per session, which bounds the work of one request and of a close. The partitions that
+    /// they cover may exceed this limit by the number of all partitions, so that the widest filter always
+    /// fits.
     pub subscriptions_max: usize,
-    /// Memory of this shard for topics without subscribers, apart from their messages. At the limit, some are evicted. The topics and
-    /// filters that other nodes follow may take as much again.
+    /// Memory of this shard for topics without subscribers, apart from their messages. At the limit, some are
+    /// evicted. The topics and filters that other nodes follow may take as much again.
     pub topics_bytes_max: usize,
-    /// Memory of this shard for the sequence numbers that deduplication needs. At the limit, producers are evicted.
-    /// Idempotency keys have as much again.
+    /// Memory of this shard for the sequence numbers that deduplication needs. At the limit, producers are
+    /// evicted. Idempotency keys have as much again.
     pub dedup_bytes_max: usize,
     /// An idempotency key is remembered for at least this long.
     pub idempotency_window: Duration,
-    /// Work that the input of one user may cause per iteration of the event loop, in units of about 20 ns. The remaining
-    /// input waits for the next iteration.
+    /// Work that the input of one user may cause per iteration of the event loop, in units of about 20 ns.
+    /// The remaining input waits for the next iteration.
     pub connection_work_max: u64,
     /// Work that the input of all connections may cause per iteration.
     pub turn_work_max: u64,
-    /// Number of topics that are examined in one step of a long task, such as reading a page for a filter. A page has 16 bytes of
-    /// messages for each.
+    /// Number of topics that are examined in one step of a long task, such as reading a page for a filter. A
+    /// page has 16 bytes of messages for each.
     pub scan_step: u32,
-    /// The most messages in a topic log that only caches the latest ones. A subscriber that lags by more reads pages.
+    /// The most messages in a topic log that only caches the latest ones. A subscriber that lags by more
+    /// reads pages.
     pub cache_messages_max: usize,
-    /// A message for more subscribers of this shard is a *broadcast*: they are woken over several turns, and other output goes first.
+    /// A message for more subscribers of this shard is a *broadcast*: they are woken over several turns, and
+    /// other output goes first.
     pub small_fan_out_max: usize,
     /// Unanswered requests to another shard: the reply slots of the ring quota.
     pub ring_replies: usize,
@@ -102,19 +106,22 @@ impl ShardConfig {
         self.publishes_per_second < RATE_UNLIMITED
     }
 
-    /// Maximum number of unanswered requests for pages. They may wait for another node, so they get only an eighth of the reply slots.
+    /// Maximum number of unanswered requests for pages. They may wait for another node, so they get only an
+    /// eighth of the reply slots.
     pub(crate) fn page_requests_max(&self) -> usize {
         (self.ring_replies / 8).max(1)
     }
 
-    /// Memory for pages that are not sent yet, on a shard with this much memory for messages. Beyond it the oldest pages are dropped,
-    /// so that clients that do not read can't keep others from catching up. A dropped page is read again when its client can take it.
+    /// Memory for pages that are not sent yet, on a shard with this much memory for messages. Beyond it the
+    /// oldest pages are dropped, so that clients that do not read can't keep others from catching up. A
+    /// dropped page is read again when its client can take it.
     #[must_use]
     pub fn pages_bytes_max(messages_bytes_max: usize) -> usize {
         (messages_bytes_max / 16).clamp(512 << 10, 32 << 20)
     }
 
-    /// Memory for publishes without a result, on a shard with this much memory for messages. Beyond it none may wait for a leader.
+    /// Memory for publishes without a result, on a shard with this much memory for messages. Beyond it none
+    /// may wait for a leader.
     #[must_use]
     pub fn waiting_bytes_max(messages_bytes_max: usize) -> usize {
         (messages_bytes_max / 4).clamp(4 << 20, 64 << 20)
@@ -127,14 +134,15 @@ impl ShardConfig {
         Budget::evictable(Self::waiting_bytes_max(self.messages_bytes_max)).sparing(SMALL_USER_PART)
     }
 
-    /// The size at which a write to the store is full. The journal is sized by the memory for messages too, so that the writes of all
-    /// shards fill about a quarter of its file.
+    /// The size at which a write to the store is full. The journal is sized by the memory for messages too,
+    /// so that the writes of all shards fill about a quarter of its file.
     pub(crate) fn write_bytes_max(&self) -> usize {
         (self.messages_bytes_max / 64).clamp(64 << 10, 4 << 20)
     }
 
-    /// Memory for the messages from other nodes that wait for the disk, on a shard with this much memory for messages. It holds the
-    /// publishes that two leaders have in progress. Beyond it, each replica takes one message of its leader for each sync.
+    /// Memory for the messages from other nodes that wait for the disk, on a shard with this much memory for
+    /// messages. It holds the publishes that two leaders have in progress. Beyond it, each replica takes one
+    /// message of its leader for each sync.
     #[must_use]
     pub fn unsynced_bytes_max(messages_bytes_max: usize) -> usize {
         2 * Self::waiting_bytes_max(messages_bytes_max)

@@ -24,10 +24,12 @@ const PURGE_HEADER: &str = "$purged";
 /// The header with the QoS of an MQTT message. A message without it has QoS 1.
 pub(crate) const QOS_HEADER: &str = "$qos";
 
-/// The header of a last value that a change of the classes has moved. It is only stored if its topic has no value yet.
+/// The header of a last value that a change of the classes has moved. It is only stored if its topic has no
+/// value yet.
 pub(crate) const MOVED_HEADER: &str = "$moved";
 
-/// Whether a message only restores a last value that a change of the classes has moved. It was delivered before, in its old partition.
+/// Whether a message only restores a last value that a change of the classes has moved. It was delivered
+/// before, in its old partition.
 #[inline]
 pub(crate) fn is_moved_value(metadata: &Metadata<'_>) -> bool {
     metadata.is_last_value && metadata.headers.iter().any(|(name, _)| name == MOVED_HEADER)
@@ -49,8 +51,9 @@ pub(crate) const fn exceeds_frame(headers: &[u8], body: &[u8]) -> bool {
 /// The header of a conditional publish, see [`condition`].
 const CONDITION_HEADER: &str = "$if";
 
-/// The headers of a last value that is only stored if the present value of its topic begins with the eight bytes of `tag`, or if there
-/// is no value and no tag. Repeating such a publish succeeds as long as its body is still the value.
+/// The headers of a last value that is only stored if the present value of its topic begins with the eight
+/// bytes of `tag`, or if there is no value and no tag. Repeating such a publish succeeds as long as its body
+/// is still the value.
 pub(crate) fn condition(tag: Option<NonZeroU64>) -> Vec<u8> {
     // The length is constant, so that a full budget does not refuse a value of the same size.
     let tag = format!("{:016x}", tag.map_or(0, NonZeroU64::get));
@@ -62,7 +65,8 @@ pub(crate) fn condition(tag: Option<NonZeroU64>) -> Vec<u8> {
 /// The header of a publish that depends on other topics, see [`add_absence_condition`].
 pub(crate) const ABSENCE_HEADER: &str = "$unless";
 
-/// Adds the header of a message that is only stored if no topic of its partition that begins with `prefix` has a value.
+/// Adds the header of a message that is only stored if no topic of its partition that begins with `prefix`
+/// has a value.
 pub(crate) fn add_absence_condition(prefix: &str, headers: &mut Vec<u8>) {
     let existing = std::mem::take(headers);
     Headers::encode(Headers::from_encoded(&existing).iter().chain([(ABSENCE_HEADER, prefix)]), headers);
@@ -75,7 +79,8 @@ pub(crate) fn purge_headers() -> Vec<u8> {
     headers
 }
 
-/// A message on its way: from its publisher to the topic log, to other replicas, and to readers on other shards and nodes.
+/// A message on its way: from its publisher to the topic log, to other replicas, and to readers on other
+/// shards and nodes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Entry {
     /// The publisher as deduplication knows it.
@@ -88,7 +93,8 @@ pub struct Entry {
     pub time_ms: u64,
     pub properties: Properties,
     pub body: Body,
-    /// A leader on disk sets this in few entries. Such an entry may lack a message, see [`Entry::is_only_trim`].
+    /// A leader on disk sets this in few entries. Such an entry may lack a message, see
+    /// [`Entry::is_only_trim`].
     pub trim: Option<Box<Trim>>,
 }
 
@@ -104,12 +110,14 @@ pub struct Properties {
     pub headers: Vec<u8>,
     /// The message becomes the last value of its topic, or deletes that if its body is empty.
     pub is_last_value: bool,
-    /// The user whose share of the memory for topics, values and producers it takes, also if the sender is hidden.
+    /// The user whose share of the memory for topics, values and producers it takes, also if the sender is
+    /// hidden.
     pub user: UserId,
 }
 
-/// When the node of its publisher received a message, in microseconds of this node's monotonic clock. It is negative if the message is
-/// older than that clock. Ages and times to live count from here, so that no wall clock can shorten them.
+/// When the node of its publisher received a message, in microseconds of this node's monotonic clock. It is
+/// negative if the message is older than that clock. Ages and times to live count from here, so that no wall
+/// clock can shorten them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 #[serde(transparent)]
 pub struct Ingress {
@@ -151,7 +159,8 @@ pub struct Clock {
 impl Clock {
     /// The arrival of a stored message on the monotonic clock, which has started again since if the node has.
     pub(crate) const fn ingress(self, time_ms: u64) -> Ingress {
-        // A read can find messages that were stored while it waited. A longer lead means that the wall clock was set back.
+        // A read can find messages that were stored while it waited. A longer lead means that the wall clock
+        // was set back.
         const LEAD_MS_MAX: u64 = 2000;
         let age_us = self.wall_ms.saturating_sub(time_ms).saturating_mul(1000);
         let lead_ms = time_ms.saturating_sub(self.wall_ms);
@@ -160,7 +169,8 @@ impl Clock {
     }
 }
 
-/// [`Properties`] that are borrowed from a frame or from a message of another node. Both have the same encoding.
+/// [`Properties`] that are borrowed from a frame or from a message of another node. Both have the same
+/// encoding.
 #[derive(Clone, Copy, Debug, serde::Serialize, serde::Deserialize)]
 pub(crate) struct PropertiesRef<'a> {
     ttl_ms: u64,
@@ -213,7 +223,8 @@ impl<'a> PropertiesRef<'a> {
 }
 
 impl Properties {
-    /// The properties of the marker that purges a topic. The marker has an empty body, so it also deletes the last value.
+    /// The properties of the marker that purges a topic. The marker has an empty body, so it also deletes the
+    /// last value.
     #[must_use]
     pub fn of_purge() -> Self {
         Self { headers: purge_headers(), is_last_value: true, ..Self::default() }
@@ -258,7 +269,8 @@ impl Entry {
         self.content_bytes() - self.large_body().map_or(0, |body| body.len())
     }
 
-    /// Whether it is the marker of a purge, which removes all earlier messages of its topic wherever it is stored.
+    /// Whether it is the marker of a purge, which removes all earlier messages of its topic wherever it is
+    /// stored.
     #[inline]
     pub(crate) fn is_purge(&self) -> bool {
         self.properties.is_last_value && self.properties.borrowed().is_purge()
@@ -328,8 +340,8 @@ impl Entry {
         (&self.topic, &self.body, &self.properties.headers, self.properties.is_last_value)
     }
 
-    /// Takes a body without copying it, and leaves an empty buffer in its place. A body that wastes much of a large buffer is copied,
-    /// because only its length is counted.
+    /// Takes a body without copying it, and leaves an empty buffer in its place. A body that wastes much of a
+    /// large buffer is copied, because only its length is counted.
     pub(crate) fn take_body(&mut self, body: &mut Body) {
         if body.capacity() <= POOLED_BODY_MAX.max(2 * body.len()) {
             std::mem::swap(&mut self.body, body);
@@ -363,7 +375,8 @@ const POOLED_BYTES_MAX: usize = 256 << 10;
 pub(crate) const POOLED_BODY_MAX: usize = 4096;
 
 impl EntryPool {
-    /// An entry that `fill` completes. Its body is empty and it has no trim, but its other fields may be those of an earlier message.
+    /// An entry that `fill` completes. Its body is empty and it has no trim, but its other fields may be
+    /// those of an earlier message.
     pub(crate) fn fill(&mut self, fill: impl FnOnce(&mut Entry)) -> Arc<Entry> {
         let mut entry = self.free.pop().unwrap_or_default();
         self.bytes -= entry.body.capacity();

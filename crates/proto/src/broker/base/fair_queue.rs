@@ -13,7 +13,8 @@ const NONE: u32 = u32::MAX;
 /// [`FairQueue::tidy`] leaves queues with fewer items alone.
 const TIDY_MIN: usize = 1024;
 
-/// Tells users apart in a queue. A client can't choose it. It is usually the account of the user in the ledger of a shard.
+/// Tells users apart in a queue. A client can't choose it. It is usually the account of the user in the
+/// ledger of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct UserKey(pub(crate) u32);
 
@@ -21,7 +22,8 @@ impl UserKey {
     /// The key for work that belongs to no known user.
     pub const NONE: Self = Self(u32::MAX);
 
-    /// The key of a user that may have no account on this shard. Do not use it in one queue with the keys of accounts.
+    /// The key of a user that may have no account on this shard. Do not use it in one queue with the keys of
+    /// accounts.
     pub(crate) const fn of(user: UserId, secret: u64) -> Self {
         Self(mix(secret ^ user.bits()) as u32)
     }
@@ -141,8 +143,8 @@ impl<T> FairQueue<T> {
         self.ring.iter().any(|user| may_go(*user))
     }
 
-    /// As [`FairQueue::pop_and_postpone`], for the first user that `may_go` accepts. It takes a step for each user before that one, so
-    /// only a bounded number may be refused.
+    /// As [`FairQueue::pop_and_postpone`], for the first user that `may_go` accepts. It takes a step for each
+    /// user before that one, so only a bounded number may be refused.
     pub(crate) fn pop_from(&mut self, may_go: impl Fn(UserKey) -> bool) -> Option<(UserKey, T)> {
         let skipped = self.ring.iter().position(|user| may_go(*user))?;
         self.ring.rotate_left(skipped);
@@ -156,7 +158,8 @@ impl<T> FairQueue<T> {
         }
     }
 
-    /// Removes the last item of a user. If that is its only one, the user is searched from the end of the ring.
+    /// Removes the last item of a user. If that is its only one, the user is searched from the end of the
+    /// ring.
     pub(super) fn pop_newest_of(&mut self, user: UserKey) -> Option<T> {
         let mut list = self.lists.find_entry(user.hash(), |list| list.user == user).ok()?;
         let at = list.get().newest;
@@ -172,8 +175,9 @@ impl<T> FairQueue<T> {
         Some(self.release(at))
     }
 
-    /// Removes obsolete items if the queue has doubled in length since the last cleanup, which takes amortised constant time. An owner
-    /// whose items may become obsolete faster than they are served calls this after each push.
+    /// Removes obsolete items if the queue has doubled in length since the last cleanup, which takes
+    /// amortised constant time. An owner whose items may become obsolete faster than they are served calls
+    /// this after each push.
     pub(crate) fn tidy(&mut self, is_needed: impl Fn(&T) -> bool) {
         if self.len < self.tidy_at {
             return;

@@ -15,7 +15,8 @@ const V4: u64 = 0xffff_0000_0000;
 /// Slashes in a [`ClientName`] that are tried as the end of a subject.
 const SLASHES_MAX: usize = 8;
 
-/// An IPv4 address, or the /64 network of an IPv6 address, because a host can choose any address in that network.
+/// An IPv4 address, or the /64 network of an IPv6 address, because a host can choose any address in that
+/// network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ClientAddress {
@@ -69,7 +70,8 @@ impl fmt::Display for User {
     }
 }
 
-/// Stands for the user that has published a message, on all nodes. Subscribers never see it. The default is an unknown user.
+/// Stands for the user that has published a message, on all nodes. Subscribers never see it. The default is
+/// an unknown user.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct UserId {
@@ -77,7 +79,8 @@ pub struct UserId {
 }
 
 impl UserId {
-    /// All clients without a token, where an address would be too cheap an identity. No address has these bits.
+    /// All clients without a token, where an address would be too cheap an identity. No address has these
+    /// bits.
     pub(crate) const ANONYMOUS: Self = Self::new(u64::MAX - 1);
 
     /// `bits` is an address, or a hash that a client can't choose.
@@ -90,11 +93,11 @@ impl UserId {
     }
 }
 
-/// The id under which partitions know a producer. It depends on the subject, so a client can't take the producer of another user or of
-/// a node, whichever id it presents.
+/// The id under which partitions know a producer. It depends on the subject, so a client can't take the
+/// producer of another user or of a node, whichever id it presents.
 ///
-/// Clients without a token share one space. Their addresses are no part of it, because a client whose address changes has to stay the
-/// same producer. Only the secrecy of their 128 random bits separates them.
+/// Clients without a token share one space. Their addresses are no part of it, because a client whose address
+/// changes has to stay the same producer. Only the secrecy of their 128 random bits separates them.
 #[must_use]
 pub fn bound_producer(subject: Option<&str>, presented: ProducerId) -> ProducerId {
     // No subject is empty.
@@ -102,13 +105,15 @@ pub fn bound_producer(subject: Option<&str>, presented: ProducerId) -> ProducerI
     ordinary_producer(with_owner(digest(&[subject]), digest(&[subject, &presented.0.to_be_bytes()])))
 }
 
-/// What an MQTT client presents in place of a producer, so that its public id follows from its client id. Its messages have other producers.
+/// What an MQTT client presents in place of a producer, so that its public id follows from its client id. Its
+/// messages have other producers.
 pub(crate) fn producer_of_mqtt_client(client_id: &str) -> ProducerId {
     ProducerId(digest(&[client_id.as_bytes()]))
 }
 
-/// The producer for an idempotency key. A key belongs to a subject, or without a token to an address. The digest has
-/// one more part than that of [`bound_producer`], so no id that a client presents leads to this producer.
+/// The producer for an idempotency key. A key belongs to a subject, or without a token to an address. The
+/// digest has one more part than that of [`bound_producer`], so no id that a client presents leads to this
+/// producer.
 pub(crate) fn producer_of_key(subject: Option<&str>, address: ClientAddress, key: &[u8]) -> ProducerId {
     let address = address.bits().to_be_bytes();
     let bits = match subject.map(str::as_bytes) {
@@ -118,8 +123,9 @@ pub(crate) fn producer_of_key(subject: Option<&str>, address: ClientAddress, key
     ProducerId(bits & !KIND_MASK | KEY_KIND)
 }
 
-/// The producer for the messages at QoS 2 of one MQTT session. A client may repeat these after newer ones, so they can't be numbered in
-/// order. Their numbers are hashes instead, and a partition only looks for an equal one.
+/// The producer for the messages at QoS 2 of one MQTT session. A client may repeat these after newer ones, so
+/// they can't be numbered in order. Their numbers are hashes instead, and a partition only looks for an equal
+/// one.
 pub(crate) fn unordered_producer(subject: Option<&str>, session: u64) -> ProducerId {
     ProducerId(bound_producer(subject, ProducerId(session.into())).0 | UNORDERED_KIND)
 }
@@ -139,10 +145,12 @@ pub(crate) const fn is_unordered(producer: ProducerId) -> bool {
     producer.0 & KIND_MASK == UNORDERED_KIND
 }
 
-/// A producer id begins with this many bits that stand for its user, so that every replica can tell whose producers fill its table.
+/// A producer id begins with this many bits that stand for its user, so that every replica can tell whose
+/// producers fill its table.
 const OWNER_BITS: u32 = 48;
 
-/// The bit after those tells every replica that a producer is not an ordinary one. The next bit then tells its kind.
+/// The bit after those tells every replica that a producer is not an ordinary one. The next bit then tells
+/// its kind.
 const SPECIAL_BIT: u128 = 1 << (u128::BITS - OWNER_BITS - 1);
 const KIND_MASK: u128 = SPECIAL_BIT | SPECIAL_BIT >> 1;
 const KEY_KIND: u128 = SPECIAL_BIT;
@@ -158,9 +166,10 @@ pub(crate) const fn owner_of(producer: ProducerId) -> u64 {
     (producer.0 >> (u128::BITS - OWNER_BITS)) as u64
 }
 
-/// Public id of a client, which stays the same across reconnects. It is made from the result of [`bound_producer`], so a client can't
-/// choose it, and it does not reveal the id that the client has presented. That of an MQTT client is a hash of its subject and
-/// its client id, so it does not hide a client id that can be guessed.
+/// Public id of a client, which stays the same across reconnects. It is made from the result of
+/// [`bound_producer`], so a client can't choose it, and it does not reveal the id that the client has
+/// presented. That of an MQTT client is a hash of its subject and its client id, so it does not hide a client
+/// id that can be guessed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClientId(pub u64);
 
@@ -186,8 +195,8 @@ pub struct ClientInfo {
     pub address: ClientAddress,
 }
 
-/// How an operator refers to a client: by the subject of its token, by its id, or by its address. An MQTT client can also be named
-/// by its client id, as `SUBJECT/CLIENT-ID` if it has a subject.
+/// How an operator refers to a client: by the subject of its token, by its id, or by its address. An MQTT
+/// client can also be named by its client id, as `SUBJECT/CLIENT-ID` if it has a subject.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ClientName {
     subject: SmolStr,

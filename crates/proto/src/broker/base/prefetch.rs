@@ -1,7 +1,7 @@
 //! Prefetch: asks the processor to load memory that is needed soon.
 //!
-//! The system calls in each iteration of the event loop push a shard's data out of the caches, so the shard loads the data for
-//! the next messages ahead of time. Prefetching affects only speed.
+//! The system calls in each iteration of the event loop push a shard's data out of the caches, so the shard
+//! loads the data for the next messages ahead of time. Prefetching affects only speed.
 
 /// Size of a cache line.
 pub const CACHE_LINE_BYTES: usize = 64;
@@ -17,8 +17,8 @@ pub(crate) fn prefetch<T>(value: &T) {
 /// Loads a range of memory, which does not have to be initialised.
 #[inline]
 pub(crate) fn prefetch_bytes<T>(start: *const T, bytes: usize) {
-    // This crate has no `unsafe` code, and the safe function only takes a slice and an index. So the address is expressed as its
-    // distance from an empty slice.
+    // This crate has no `unsafe` code, and the safe function only takes a slice and an index. So the address
+    // is expressed as its distance from an empty slice.
     let origin: &[u8] = &[];
     let first = start.addr().wrapping_sub(origin.as_ptr().addr());
     // The index may be outside of the slice.

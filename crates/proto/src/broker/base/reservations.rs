@@ -1,9 +1,11 @@
 //! [`Reservations`]: lets one holder in the cluster use a topic that has no last value, without storing anything.
 //!
-//! MQTT reserves the topic of a session that needs no record. A [`Request`] is a conditional publish that would change nothing. Only
-//! the leader of the partition keeps the result, in its memory, so the holders have to repeat their requests to each new leader.
+//! MQTT reserves the topic of a session that needs no record. A [`Request`] is a conditional publish that
+//! would change nothing. Only the leader of the partition keeps the result, in its memory, so the holders
+//! have to repeat their requests to each new leader.
 //!
-//! A holder is *displaced* by a later one, and by the first value of its topic. The leader's shard then has to tell it.
+//! A holder is *displaced* by a later one, and by the first value of its topic. The leader's shard then has
+//! to tell it.
 
 use super::entry::condition;
 use super::identity::UserId;
@@ -21,8 +23,8 @@ pub(crate) const RESERVATION_BYTES: usize = 2 * size_of::<(Key, Holder)>();
 const RESERVE_HEADER: &str = "$reserve";
 const RELEASE_HEADER: &str = "$release";
 
-/// A node that has left the cluster releases nothing. Each new reservation examines this many others for that reason, so the table
-/// is cleaned faster than it can grow.
+/// A node that has left the cluster releases nothing. Each new reservation examines this many others for that
+/// reason, so the table is cleaned faster than it can grow.
 const EXAMINED_EACH: usize = 2;
 
 /// A cryptographic hash of a topic.
@@ -69,7 +71,8 @@ pub(crate) enum Reserved {
     Refused,
 }
 
-/// The reservations in one partition, for one leadership. Each belongs to a connection, which is charged for it on its own node.
+/// The reservations in one partition, for one leadership. Each belongs to a connection, which is charged for
+/// it on its own node.
 #[derive(Debug, Default)]
 pub(crate) struct Reservations {
     holders: BTreeMap<Key, Holder>,

@@ -27,11 +27,13 @@ pub struct PartitionInfo {
     pub absent: Vec<Replica>,
     /// The replicas in `in_sync` whose nodes are stopping, and are expected back.
     pub stopping: Vec<Replica>,
-    /// The replicas that the partition should have, with the preferred leader first. All are members of the cluster.
+    /// The replicas that the partition should have, with the preferred leader first. All are members of the
+    /// cluster.
     pub placed: Vec<Replica>,
     /// No publish is acknowledged while the in-sync set is smaller than this.
     pub min_in_sync: usize,
-    /// Whether `min_in_sync` would be higher if the record were written now. The leader then proposes the same set again.
+    /// Whether `min_in_sync` would be higher if the record were written now. The leader then proposes the
+    /// same set again.
     pub is_outdated: bool,
     /// Whether the partition has had an earlier generation, whose messages are lost.
     pub is_renewed: bool,
@@ -107,7 +109,8 @@ pub struct Routes {
     pub joined: BTreeMap<NodeId, u64>,
     /// Former members, each with the epoch in which it was removed.
     pub removed: BTreeMap<Replica, u64>,
-    /// The time that the voters agree on minus the monotonic clock of this node, in milliseconds. It is accurate to about a second.
+    /// The time that the voters agree on minus the monotonic clock of this node, in milliseconds. It is
+    /// accurate to about a second.
     pub agreed_offset_ms: Option<i64>,
     partitions: BTreeMap<PartitionId, PartitionInfo>,
     /// Client addresses of other nodes.
@@ -190,11 +193,13 @@ impl Routes {
         self.partitions.get(&id)
     }
 
-    /// Moves a position from an earlier generation to the present one, as far as their logs agree (D21). Other positions stay as they are.
+    /// Moves a position from an earlier generation to the present one, as far as their logs agree (D21).
+    /// Other positions stay as they are.
     pub(crate) fn continued(&self, id: PartitionId, position: Position) -> Position {
         let Some(record) = self.record(id) else { return position };
         let offset = record.ancestors.common_offset(position.generation).min(position.offset);
-        // Without a common part the position keeps its generation, so that its subscriber is told of the change by a gap.
+        // Without a common part the position keeps its generation, so that its subscriber is told of the
+        // change by a gap.
         if offset.0 > 0 { Position { generation: record.generation, offset } } else { position }
     }
 

@@ -1,15 +1,17 @@
 //! Scheduler: the order in which the event loop reads from connections, or sends to them.
 //!
-//! Connections are served in the order of their arrival while that costs less than one *share* in a round, which needs no lookup of
-//! their users. Beyond that they are served round-robin by user: in a round, each user gets one share, which its connections use one
-//! after the other. So a user gets no more by opening more connections.
+//! Connections are served in the order of their arrival while that costs less than one *share* in a round,
+//! which needs no lookup of their users. Beyond that they are served round-robin by user: in a round, each
+//! user gets one share, which its connections use one after the other. So a user gets no more by opening more
+//! connections.
 
 use super::ClientSlot;
 use super::fair_queue::{FairQueue, UserKey};
 use std::collections::VecDeque;
 
-/// Maximum number of users that wait, and of connections that are sorted by user in one round. Further connections stay in the order of
-/// their arrival, so that a broadcast needs neither much memory nor a long round.
+/// Maximum number of users that wait, and of connections that are sorted by user in one round. Further
+/// connections stay in the order of their arrival, so that a broadcast needs neither much memory nor a long
+/// round.
 const SORTED_MAX: usize = 4096;
 
 /// A queue of the slots of connections; see the module's documentation.
@@ -66,10 +68,11 @@ impl Scheduler {
         self.len == 0
     }
 
-    /// Begins a round over the connections that are queued now, also if the last round is not over. `spent` is a total cost in the unit
-    /// of `share`, which does not decrease during a round.
+    /// Begins a round over the connections that are queued now, also if the last round is not over. `spent`
+    /// is a total cost in the unit of `share`, which does not decrease during a round.
     pub fn begin_round(&mut self, spent: u64, share: u64) {
-        // The user whose share was cut short goes to the end, or it would be first in every round that ends early.
+        // The user whose share was cut short goes to the end, or it would be first in every round that ends
+        // early.
         if let Step::ByUser { serving: Some(Serving { user, .. }), .. } = self.step {
             self.by_user.postpone(user);
         }
@@ -93,8 +96,8 @@ impl Scheduler {
         self.next_by_user(spent).inspect(|_| self.len -= 1)
     }
 
-    /// Serves the rest of this round by user. A caller that ends a round early for lack of time calls this, since the cost of a share
-    /// may never be reached.
+    /// Serves the rest of this round by user. A caller that ends a round early for lack of time calls this,
+    /// since the cost of a share may never be reached.
     pub fn sort_by_user(&mut self, user_of: impl Fn(ClientSlot) -> UserKey) {
         if let Step::ByArrival { left, .. } = self.step {
             let count = left.min(SORTED_MAX.saturating_sub(self.by_user.users()));

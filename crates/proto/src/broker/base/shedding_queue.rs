@@ -32,7 +32,8 @@ impl<T> SheddingQueue<T> {
         Some(item)
     }
 
-    /// Removes the newest item of the user with the most items. If each user has one, that is the item that would be served last.
+    /// Removes the newest item of the user with the most items. If each user has one, that is the item that
+    /// would be served last.
     pub fn shed(&mut self) -> Option<T> {
         let user =
             if self.most_of_one_user() > 1 { self.counts.largest()? } else { self.queue.last_user()? };

@@ -1,8 +1,8 @@
 //! Hash index of slots that grows in small steps.
 //!
-//! A single hash table moves all its entries when it grows, which blocks other work for a third of a second with a million names.
-//! So the entries are spread over many tables that grow and shrink independently. A small index uses a single table, which takes
-//! fewer cache lines.
+//! A single hash table moves all its entries when it grows, which blocks other work for a third of a second
+//! with a million names. So the entries are spread over many tables that grow and shrink independently. A
+//! small index uses a single table, which takes fewer cache lines.
 
 use hashbrown::HashTable;
 
@@ -26,7 +26,8 @@ impl Default for SlotIndex {
 }
 
 impl SlotIndex {
-    /// Selects the table for a hash. It uses the middle bits, because the table itself uses the highest and lowest ones.
+    /// Selects the table for a hash. It uses the middle bits, because the table itself uses the highest and
+    /// lowest ones.
     fn part(&self, hash: u64) -> usize {
         (hash >> 40) as usize & (self.parts.len() - 1)
     }

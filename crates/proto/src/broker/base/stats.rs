@@ -59,8 +59,8 @@ stats! {
     UsersBytesMax "users_bytes_max" Gauge,
     /// Topics and filters that are held in memory.
     Topics "topics" Gauge,
-    /// Memory in bytes for topics that have no subscribers or that other nodes read, excluding their messages. The
-    /// setting topics_bytes_max limits it.
+    /// Memory in bytes for topics that have no subscribers or that other nodes read, excluding their
+    /// messages. The setting topics_bytes_max limits it.
     TopicBytes "topic_bytes" Gauge,
     /// Active subscriptions.
     Subscriptions "subscriptions" Gauge,
@@ -68,18 +68,21 @@ stats! {
     Messages "messages" Gauge,
     /// Memory in bytes for retained messages and their indexes. The setting messages_bytes_max limits it.
     MessageBytes "message_bytes" Gauge,
-    /// The part of `message_bytes` for topics that have only messages which a stored session or a group still needs. It is only
-    /// measured while more than a quarter of the memory for messages or topics is in use.
+    /// The part of `message_bytes` for topics that have only messages which a stored session or a group still
+    /// needs. It is only measured while more than a quarter of the memory for messages or topics is in use.
     OwedBytes "owed_bytes" Gauge,
     /// Stored last values of topics. The saved progress of consumer groups is included.
     Values "values" Gauge,
     /// Memory in bytes for last values and their indexes. The setting values_bytes_max limits it.
     ValueBytes "value_bytes" Gauge,
-    /// Last values that wait to be stored again, because a change of the topic classes has moved their topics.
+    /// Last values that wait to be stored again, because a change of the topic classes has moved their
+    /// topics.
     ValuesMoving "values_moving" Gauge,
-    /// Replicas on other nodes that cannot catch up with a partition that this node leads, because they copy too slowly.
+    /// Replicas on other nodes that cannot catch up with a partition that this node leads, because they copy
+    /// too slowly.
     ReplicasFallingBehind "replicas_falling_behind" Gauge,
-    /// Subscriptions to partitions on disk that were refused because their cursor is past the end of the partition.
+    /// Subscriptions to partitions on disk that were refused because their cursor is past the end of the
+    /// partition.
     CursorsAhead "cursors_ahead" Count,
     /// Memory in bytes for the sequence numbers that are kept to detect duplicate publishes. The setting
     /// dedup_bytes_per_shard_max limits it.
@@ -106,7 +109,8 @@ stats! {
     TurnWorkMax "turn_work_max" Gauge,
     /// Memory in bytes for frames that have been received only in part.
     PartialFrameBytes "partial_frame_bytes" Gauge,
-    /// Maximum number of client connections that the shard accepts. The sum over all shards is the limit of the node.
+    /// Maximum number of client connections that the shard accepts. The sum over all shards is the limit of
+    /// the node.
     ConnectionsMax "connections_max" Gauge,
     /// The shard's share of admissions_per_second, the number of new clients that the node admits per second.
     AdmissionsMax "admissions_max" Gauge,
@@ -116,13 +120,14 @@ stats! {
     Groups "groups" Gauge,
     /// New clients that were admitted under the limit admissions_per_second.
     Admitted "admitted" Count,
-    /// New clients that could not be admitted at once, because clients connected faster than admissions_per_second
-    /// allows.
+    /// New clients that could not be admitted at once, because clients connected faster than
+    /// admissions_per_second allows.
     AdmissionsDelayed "admissions_delayed" Count,
-    /// Clients that were told to retry later, because too many were connecting or a connection limit was reached.
+    /// Clients that were told to retry later, because too many were connecting or a connection limit was
+    /// reached.
     Rejected "rejected" Count,
-    /// Connections that were closed to free memory or connection slots for other users. They belong to the user that
-    /// was using the most.
+    /// Connections that were closed to free memory or connection slots for other users. They belong to the
+    /// user that was using the most.
     Displaced "displaced" Count,
     /// Times that the lanes of a consumer group were assigned to its members.
     GroupAssignments "group_assignments" Count,
@@ -140,7 +145,8 @@ stats! {
     MqttSessionWrites "mqtt_session_writes" Count,
     /// Wills of MQTT clients that were published.
     MqttWills "mqtt_wills" Count,
-    /// Wills that were not published, because the token was revoked or no space for the message became free in time.
+    /// Wills that were not published, because the token was revoked or no space for the message became free
+    /// in time.
     MqttWillsDropped "mqtt_wills_dropped" Count,
     /// Passwords and cookies that the node has checked, by auth.password_file or by auth.url.
     Logins "logins" Count,
@@ -178,10 +184,11 @@ stats! {
     BytesIn "received_bytes" Count,
     /// Bytes sent to clients.
     BytesOut "sent_bytes" Count,
-    /// Messages that publishers have sent to this node and that were stored. Unlike `stored`, it does not count replicas.
+    /// Messages that publishers have sent to this node and that were stored. Unlike `stored`, it does not
+    /// count replicas.
     Published "published" Count,
-    /// Messages stored on this node as leader or replica. In a cluster, each replica counts the message. Internal
-    /// messages are not counted.
+    /// Messages stored on this node as leader or replica. In a cluster, each replica counts the message.
+    /// Internal messages are not counted.
     Stored "stored" Count,
     /// Retried publishes that were recognised as duplicates and not stored again.
     Duplicates "duplicates" Count,
@@ -195,25 +202,31 @@ stats! {
     TopicsEvicted "topics_evicted" Count,
     /// Messages that were evicted together with their topics because topics_bytes_max was reached.
     EvictedWithTopics "evicted_with_topics" Count,
-    /// The part of `evicted_with_topics` that was younger than burst_seconds, or too new for the node to know who waits for it.
+    /// The part of `evicted_with_topics` that was younger than burst_seconds, or too new for the node to know
+    /// who waits for it.
     YoungEvictedWithTopics "young_evicted_with_topics" Count,
     /// The same part of `evicted_by_budget`.
     YoungEvictedByBudget "young_evicted_by_budget" Count,
-    /// Messages that subscribers have missed, counted once for each subscriber. The number is an estimate if the node no longer
-    /// knows how many messages a gap stands for. Expired and conflated messages are not counted, and neither are uncertain gaps.
+    /// Messages that subscribers have missed, counted once for each subscriber. The number is an estimate if
+    /// the node no longer knows how many messages a gap stands for. Expired and conflated messages are not
+    /// counted, and neither are uncertain gaps.
     MessagesLost "messages_lost" Count,
-    /// Gaps with the reason `uncertain`. The node has evicted whole topics, and does not know whether the subscriber has missed anything.
+    /// Gaps with the reason `uncertain`. The node has evicted whole topics, and does not know whether the
+    /// subscriber has missed anything.
     UncertainGaps "uncertain_gaps" Count,
-    /// Times that a shard has read all stored sessions and groups, to learn which of its messages in memory they still need.
+    /// Times that a shard has read all stored sessions and groups, to learn which of its messages in memory
+    /// they still need.
     Censuses "censuses" Count,
-    /// Times that messages which a stored session or a group still needs were treated as mere history, because such messages take
-    /// more than half of messages_bytes_max or topics_bytes_max.
+    /// Times that messages which a stored session or a group still needs were treated as mere history,
+    /// because such messages take more than half of messages_bytes_max or topics_bytes_max.
     BacklogsUnprotected "backlogs_unprotected" Count,
     /// Time that the shard has spent working instead of waiting.
     BusyMicroseconds "busy_microseconds" Count,
-    /// The part of `stored` that belongs to topic classes with a single partition, which one shard has to order.
+    /// The part of `stored` that belongs to topic classes with a single partition, which one shard has to
+    /// order.
     StoredUnpartitioned "stored_unpartitioned" Count,
-    /// Times that a shard found that the node's lease had expired. Without a lease, a node cannot lead partitions.
+    /// Times that a shard found that the node's lease had expired. Without a lease, a node cannot lead
+    /// partitions.
     LeasesLost "leases_lost" Count,
     /// Event loop iterations that ended with messages still waiting for the link to another node.
     LinkBusy "link_busy" Count,
@@ -247,10 +260,11 @@ stats! {
     PartialWrites "partial_writes" Rare,
     /// Internal commands that were delayed because the queue to another thread was full.
     RingFull "ring_full" Rare,
-    /// Times that a client's input was postponed because an iteration of the event loop reached its work limit.
+    /// Times that a client's input was postponed because an iteration of the event loop reached its work
+    /// limit.
     TurnFull "turn_full" Rare,
-    /// Deliveries that were delayed because the client's flow-control window was full, until it acknowledged earlier
-    /// messages.
+    /// Deliveries that were delayed because the client's flow-control window was full, until it acknowledged
+    /// earlier messages.
     WindowFull "window_full" Rare,
     /// Gaps reported to subscribers. A gap tells a subscriber that it has missed messages.
     Gaps "gaps" Rare,

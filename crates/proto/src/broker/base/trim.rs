@@ -1,14 +1,16 @@
 //! Trims: the part of a log on disk that says which of its messages are still retained (D22).
 //!
-//! A replica on disk removes no message by its own classes or its own clock. It applies only the trims that the leader has appended
-//! and that are committed, so all replicas retain the same messages at the same commit offset.
+//! A replica on disk removes no message by its own classes or its own clock. It applies only the trims that
+//! the leader has appended and that are committed, so all replicas retain the same messages at the same
+//! commit offset.
 
 use crate::class::{Class, Overflow, Retention};
 use multibeam_wire::Offset;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// The former limits that a replica remembers. Each change begins a sweep, so older ones have long had their effect.
+/// The former limits that a replica remembers. Each change begins a sweep, so older ones have long had their
+/// effect.
 const FORMER_MAX: usize = 16;
 
 /// The settings of a class that decide what its topics retain.
@@ -34,19 +36,23 @@ impl Default for Limits {
     }
 }
 
-/// A leader's statement of what its partition retains. A field that is zero leaves the one of an earlier trim in force.
+/// A leader's statement of what its partition retains. A field that is zero leaves the one of an earlier trim
+/// in force.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Trim {
     pub limits: Limits,
-    /// A time that has passed, in milliseconds since 1970. Messages whose time to live has ended by then may be deleted.
+    /// A time that has passed, in milliseconds since 1970. Messages whose time to live has ended by then may
+    /// be deleted.
     pub time_ms: u64,
     /// The messages up to here are too old.
     pub aged_to: Offset,
-    /// The messages up to here are older than the time of a burst, so the limits for the number and the bytes apply to them.
+    /// The messages up to here are older than the time of a burst, so the limits for the number and the bytes
+    /// apply to them.
     pub burst_to: Offset,
 }
 
-/// Limits that a later trim has replaced. What they had displaced by then stays gone, even if no sweep has removed it yet.
+/// Limits that a later trim has replaced. What they had displaced by then stays gone, even if no sweep has
+/// removed it yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct FormerLimits {
     pub(crate) limits: Limits,
@@ -106,19 +112,23 @@ impl Trims {
         self.apply_age(trim, offset);
     }
 
-    /// Applies only the time of a trim, to the messages up to `end`. That is safe for any trim that is committed later in the log too.
+    /// Applies only the time of a trim, to the messages up to `end`. That is safe for any trim that is
+    /// committed later in the log too.
     pub(crate) fn apply_age(&mut self, trim: &Trim, end: Offset) {
         let aged_to = self.present.aged_to.max(trim.aged_to.min(end));
         self.present.aged_to = aged_to;
-        // The time may go back, so that a wrong clock that was corrected does not shorten the life of later messages.
+        // The time may go back, so that a wrong clock that was corrected does not shorten the life of later
+        // messages.
         if trim.time_ms > 0 {
             self.present.time_ms = trim.time_ms;
         }
-        // Former limits only concern the messages before the entry that has replaced them. They are dropped once all those are too old.
+        // Former limits only concern the messages before the entry that has replaced them. They are dropped
+        // once all those are too old.
         self.former.retain(|former| former.replaced_at.0 > aged_to.0 + 1);
     }
 
-    /// The trims for a copy of this log that ends earlier, at `end`. They have the limits that were in force there.
+    /// The trims for a copy of this log that ends earlier, at `end`. They have the limits that were in force
+    /// there.
     #[must_use]
     pub(crate) fn up_to(&self, end: Offset) -> Self {
         let Self { mut present, mut former, last_run } = self.clone();

@@ -1,8 +1,8 @@
 //! Units of work: an estimate of the processor time that clients cause, since the core cannot read a clock.
 //!
-//! One unit is about 20 ns on current machines. An iteration of the event loop handles input up to a limit, and the rest waits
-//! for the next iteration; see [`crate::shard::ShardConfig::turn_work_max`]. So a client that causes expensive work delays others by a
-//! few iterations at most, and mainly delays its own input.
+//! One unit is about 20 ns on current machines. An iteration of the event loop handles input up to a limit,
+//! and the rest waits for the next iteration; see [`crate::shard::ShardConfig::turn_work_max`]. So a client
+//! that causes expensive work delays others by a few iterations at most, and mainly delays its own input.
 
 use std::time::Duration;
 
@@ -61,7 +61,8 @@ pub(crate) const fn of_bytes(bytes: usize) -> u64 {
     bytes as u64 / 256
 }
 
-/// How many recent messages in the rings are searched for an existing copy of a body. Beyond that, copying it again is cheaper.
+/// How many recent messages in the rings are searched for an existing copy of a body. Beyond that, copying it
+/// again is cheaper.
 pub(crate) const fn look_back(bytes: usize) -> usize {
     1 + bytes / 1024
 }

@@ -1,7 +1,7 @@
 //! Access: verifies the tokens of clients, and checks their rights.
 //!
-//! A revocation names a subject or a key, not a connection. So after each one the shard checks all its clients, some in each turn.
-//! It does the same when the policy changes, since that gives rights too.
+//! A revocation names a subject or a key, not a connection. So after each one the shard checks all its
+//! clients, some in each turn. It does the same when the policy changes, since that gives rights too.
 
 use super::subscription_tokens::{INDEX_BYTES, PUBLISH_FILTERS_BYTES_MAX, TOKENS_PER_CLIENT_MAX};
 use super::{Clients, ClientsState, CloseDetail, Phase};
@@ -74,14 +74,16 @@ pub(super) struct AccessChecks {
     due: Affected,
     /// The clients that the present check has not looked at.
     unchecked: Affected,
-    /// The epoch of the metadata when the present check began, and the same for the last one that is complete.
+    /// The epoch of the metadata when the present check began, and the same for the last one that is
+    /// complete.
     began_in: u64,
     checked_in: u64,
     /// For each client: its first missing right, its close, and each message that is too large.
     denials: VecDeque<Denial>,
 }
 
-/// A topic or filter in the form in which it may be logged: without the secret of the console, and no longer than a valid name.
+/// A topic or filter in the form in which it may be logged: without the secret of the console, and no longer
+/// than a valid name.
 pub(crate) fn topic_for_log(text: &str) -> &str {
     if text.contains(CONSOLE_PREFIX) {
         CONSOLE_PREFIX
@@ -90,7 +92,8 @@ pub(crate) fn topic_for_log(text: &str) -> &str {
     }
 }
 
-/// Whether a topic or filter needs no right. Every client can ask for the notices when it connects, so it may also subscribe to them.
+/// Whether a topic or filter needs no right. Every client can ask for the notices when it connects, so it may
+/// also subscribe to them.
 fn needs_no_right(text: &str) -> bool {
     NOTICE_PATTERN.strip_suffix('>').is_some_and(|prefix| text.starts_with(prefix))
 }
@@ -149,7 +152,8 @@ impl ClientsState {
         !self.checks.has_backlog() || self.checks.checked_in >= epoch
     }
 
-    /// Whether a client has the right to subscribe to a topic, by itself or through the token of a subscription.
+    /// Whether a client has the right to subscribe to a topic, by itself or through the token of a
+    /// subscription.
     pub(crate) fn may_subscribe(&self, slot: ClientSlot, policy: &Policy, topic: &str) -> bool {
         let allows = |token| policy.has_right(token, Action::Subscribe, topic);
         needs_no_right(topic)
@@ -180,7 +184,8 @@ impl ClientsState {
         self.subscription_tokens.first_expiry().map(|(_, slot, subscription)| (self.id(slot), subscription))
     }
 
-    /// Begins the check if one is due. A check in progress is completed first, so that frequent revocations reach all slots.
+    /// Begins the check if one is due. A check in progress is completed first, so that frequent revocations
+    /// reach all slots.
     pub(crate) fn begin_revocation_check(&mut self, epoch: u64) {
         if self.checks.unchecked.is_empty() && !self.checks.due.is_empty() {
             debug!(
@@ -197,7 +202,8 @@ impl ClientsState {
 
     /// The next open client that the check has not looked at.
     pub(crate) fn poll_unchecked(&mut self) -> Option<ConnectionId> {
-        // A client that is not open has no subscriptions. One that connects later is checked by its handshake.
+        // A client that is not open has no subscriptions. One that connects later is checked by its
+        // handshake.
         while let Some(id) = self.checks.unchecked.listed.pop() {
             if self.get(id).is_some_and(|client| client.phase == Phase::Open) {
                 return Some(id);
@@ -214,7 +220,8 @@ impl ClientsState {
 }
 
 impl Clients<'_> {
-    /// Schedules a check of the clients whose subjects have new revocations. It is called before the routes are replaced.
+    /// Schedules a check of the clients whose subjects have new revocations. It is called before the routes
+    /// are replaced.
     pub(crate) fn handle_revocations(&mut self, after: &Revocations, now: Time) {
         let before = &self.turn.routes().revoked;
         let state = &mut *self.state;
@@ -222,7 +229,8 @@ impl Clients<'_> {
         let slots = after.changed_subjects(before).flat_map(|id| state.ledger.connections_of_subject(id));
         let ids = slots.filter(|slot| has_socket(*slot)).map(|slot| state.id(slot));
         let affected: Vec<ConnectionId> = ids.take(AFFECTED_MAX).collect();
-        // A forgotten revocation applies to all subjects. Its tokens have expired, unless a merge or a node with other settings forgot it.
+        // A forgotten revocation applies to all subjects. Its tokens have expired, unless a merge or a node
+        // with other settings forgot it.
         let access = &self.turn.config.access;
         let expired_s = (access.wall_ms(now) / 1000).saturating_sub(access.policy.lifetime_max.as_secs());
         let concerns_all = after.all_subjects_s() > before.all_subjects_s().max(Some(expired_s));
@@ -240,7 +248,8 @@ impl Clients<'_> {
         self.turn.config.access = access;
     }
 
-    /// Parses and verifies a token, and counts the work. `subscriber` is set for the token of a subscription, and `None` for that of a connection.
+    /// Parses and verifies a token, and counts the work. `subscriber` is set for the token of a subscription,
+    /// and `None` for that of a connection.
     pub(super) fn verify(
         &mut self,
         token: &str,
@@ -283,7 +292,8 @@ impl Clients<'_> {
                 "its sub differs from that of the current token; reconnect to change the user".to_owned(),
             ));
         };
-        // A token with the same rights needs a check too if it is older, because a removal from a topic may cover it.
+        // A token with the same rights needs a check too if it is older, because a removal from a topic may
+        // cover it.
         let has_changed = !present.has_same_rights(&renewed)
             || present.info != renewed.info
             || renewed.issued_s() < present.issued_s();
@@ -334,7 +344,8 @@ impl Clients<'_> {
             filters_bytes += other.rights.publish.bytes();
         }
         self.turn.work += work::of_subscribers(others);
-        // A publish may be compared with the filters of all these tokens, so their number and size bound its work.
+        // A publish may be compared with the filters of all these tokens, so their number and size bound its
+        // work.
         if others >= TOKENS_PER_CLIENT_MAX || filters_bytes > PUBLISH_FILTERS_BYTES_MAX {
             return Err(SubscriptionTokenError::Refused(ErrorCode::SubscriptionsMax));
         }
@@ -380,7 +391,8 @@ impl Clients<'_> {
         let policy = &self.turn.config.access.policy;
         let own = self.state[id.slot].authorization();
         let is_monitor = || policy.may_manage(own, Manage::Monitor);
-        // On a node without keys, everybody has that right for the sake of the local admin server. It must not widen an access list.
+        // On a node without keys, everybody has that right for the sake of the local admin server. It must
+        // not widen an access list.
         let reads_all = || {
             policy.has_right(own, Action::Subscribe, ">")
                 && !own.is_some_and(|own| policy.is_on_access_list(own))
@@ -417,7 +429,8 @@ impl Clients<'_> {
         }
     }
 
-    /// Checks whether the token of any subscription allows a publish that the token of the connection has failed with `code`.
+    /// Checks whether the token of any subscription allows a publish that the token of the connection has
+    /// failed with `code`.
     fn check_publish_with_subscription_tokens(
         &mut self,
         id: ConnectionId,
@@ -447,8 +460,8 @@ impl Clients<'_> {
             .or_else(|code| self.forbid(id, Action::Subscribe, text, code))
     }
 
-    /// Whether a client may publish to the classes that are closed to clients. On a node without keys, anybody has all rights on the
-    /// admin server, but not on the client port.
+    /// Whether a client may publish to the classes that are closed to clients. On a node without keys,
+    /// anybody has all rights on the admin server, but not on the client port.
     pub(crate) fn is_backend(&self, id: ConnectionId) -> bool {
         let policy: &Policy = &self.turn.config.access.policy;
         let token = self.state[id.slot].authorization();
@@ -509,7 +522,8 @@ impl Clients<'_> {
         });
     }
 
-    /// Logs the first request of a client that is refused, and no later one, so that a client can't flood the log. Returns `code`.
+    /// Logs the first request of a client that is refused, and no later one, so that a client can't flood the
+    /// log. Returns `code`.
     pub(crate) fn report_once(
         &mut self,
         id: ConnectionId,

@@ -8,16 +8,18 @@
 //!                              └─► refused, with another node that has capacity, or a retry-after time
 //! ```
 //!
-//! In this file, a *token* is one of the token bucket, and allows one admission. A *returning* client was refused before, and has waited for its retry-after time.
+//! In this file, a *token* is one of the token bucket, and allows one admission. A *returning* client was
+//! refused before, and has waited for its retry-after time.
 //!
-//! Retry-after times are handed out at seven eighths of the rate, and the queue of returning clients gets at least that share of the
-//! tokens. So a client that returns on time is admitted, however many new ones arrive. Within a queue, addresses are served
-//! round-robin, and the address with the most clients is refused first. A client may falsely claim to return, so
-//! new clients of other addresses keep their share while most returning clients come from a few addresses.
+//! Retry-after times are handed out at seven eighths of the rate, and the queue of returning clients gets at
+//! least that share of the tokens. So a client that returns on time is admitted, however many new ones
+//! arrive. Within a queue, addresses are served round-robin, and the address with the most clients is refused
+//! first. A client may falsely claim to return, so new clients of other addresses keep their share while most
+//! returning clients come from a few addresses.
 //!
-//! The operating system chooses the shard of a connection, so a client may return at another shard than the one that refused it.
-//! Only the node as a whole gets returning clients at the planned pace. A shard that gets more than its share borrows tokens from the
-//! others, which would spend them on new clients.
+//! The operating system chooses the shard of a connection, so a client may return at another shard than the
+//! one that refused it. Only the node as a whole gets returning clients at the planned pace. A shard that
+//! gets more than its share borrows tokens from the others, which would spend them on new clients.
 
 use super::client::Gate;
 use super::requests::Answer;
@@ -49,7 +51,8 @@ const RETRY_AFTER_MAX: Duration = Duration::from_secs(600);
 /// A client that is refused at a limit of connections returns after one to two times this.
 const LIMIT_PAUSE: Duration = Duration::from_secs(5);
 
-/// At this interval, a shard compares the retry-after times that were due with the clients that have returned.
+/// At this interval, a shard compares the retry-after times that were due with the clients that have
+/// returned.
 const RETURNS_PERIOD: Duration = Duration::from_secs(3);
 
 /// If fewer than one in this many have returned, the later times count as free.
@@ -97,7 +100,8 @@ pub(super) struct Admission {
     returning: Queue,
     /// Number of clients that were admitted from the queues. It decides when a new client comes next.
     admitted: u64,
-    /// Tokens of other shards, by the time from which each may be used. At most one for each returning client.
+    /// Tokens of other shards, by the time from which each may be used. At most one for each returning
+    /// client.
     borrowed: BinaryHeap<Reverse<Time>>,
     /// Number of requests for such tokens, which go to the other shards round-robin.
     borrow_requests: u64,
@@ -123,7 +127,8 @@ struct OtherNode {
 /// Until a client is admitted, its user is its address.
 type Queue = SheddingQueue<ConnectionId>;
 
-/// Token bucket that holds the tokens of one second, or one token. It stores only the time at which it is full again, so it needs no refill. `interval_ns` is the time between two tokens.
+/// Token bucket that holds the tokens of one second, or one token. It stores only the time at which it is
+/// full again, so it needs no refill. `interval_ns` is the time between two tokens.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Bucket {
     full_at_ns: u64,
@@ -161,8 +166,8 @@ impl Admission {
         self.new.iter().chain(self.returning.iter()).copied()
     }
 
-    /// Gives the retry-after times out again if their clients do not return. Otherwise such clients could delay all
-    /// others by ten minutes.
+    /// Gives the retry-after times out again if their clients do not return. Otherwise such clients could
+    /// delay all others by ten minutes.
     fn release_unused_times(&mut self, interval_ns: u64, now: Time) {
         let period = now.since(self.counted_since);
         if period >= RETURNS_PERIOD {
@@ -187,7 +192,8 @@ impl Admission {
 
     /// The next waiting client, for a token that is due.
     fn pop(&mut self, interval_ns: u64, now: Time) -> Option<ConnectionId> {
-        // New clients lose their share while returning ones lag. Those come as fast as their own share serves them, so chance alone would otherwise fill their queue.
+        // New clients lose their share while returning ones lag. Those come as fast as their own share serves
+        // them, so chance alone would otherwise fill their queue.
         let is_lagging = self.is_lagging(interval_ns) || self.has_borrowed(now);
         let is_for_new = self.admitted.is_multiple_of(NEW_EACH)
             && (!is_lagging || self.are_returning_from_few_addresses());
@@ -243,7 +249,8 @@ impl ClientsState {
 
     /// Another shard has lent a token that may be used from this time on, or has none to lend.
     pub(crate) fn handle_lent_admission(&mut self, at: Option<Time>) {
-        // The client for which it was borrowed may have been served meanwhile, and a spare token would add to the next burst.
+        // The client for which it was borrowed may have been served meanwhile, and a spare token would add to
+        // the next burst.
         if self.admission.borrowed.len() < self.admission.returning.len() {
             self.admission.borrowed.extend(at.map(Reverse));
         }
@@ -281,7 +288,8 @@ impl Clients<'_> {
         {
             self.state[id.slot].gate = Gate::New;
         }
-        // A client beyond the limit may get the slot of a silent connection or of a larger user, but there is no slot in which it could wait.
+        // A client beyond the limit may get the slot of a silent connection or of a larger user, but there is
+        // no slot in which it could wait.
         let is_surplus = self.state[id.slot].gate == Gate::Full;
         let silent = is_surplus.then(|| self.state.silent_with_slot()).flatten();
         if is_surplus {
@@ -292,7 +300,8 @@ impl Clients<'_> {
         } else if !self.take_token(id, now) {
             return self.queue(id, credentials.is_returning, now);
         }
-        // Credentials are checked only after the surge control, because that is the expensive part of a handshake.
+        // Credentials are checked only after the surge control, because that is the expensive part of a
+        // handshake.
         if self.begin_login(id, credentials.token, now) {
             return Admitted::Later(Stall::Login);
         }
@@ -304,7 +313,8 @@ impl Clients<'_> {
                 return Admitted::No;
             }
         };
-        // The producer is bound to the subject, so that no user can have the messages of another one dropped as duplicates.
+        // The producer is bound to the subject, so that no user can have the messages of another one dropped
+        // as duplicates.
         let subject = authorization.as_ref().map(|authorization| authorization.subject.as_str());
         self.state[id.slot].set_producer(bound_producer(subject, credentials.producer));
         let address = self.state[id.slot].address;
@@ -320,7 +330,8 @@ impl Clients<'_> {
         if let Err(limit) = admitted {
             return self.refuse_at_limit(id, limit.close_code(), now);
         }
-        // The silent connection is the one beyond the limit now. It is touched because that shortens its time for the handshake.
+        // The silent connection is the one beyond the limit now. It is touched because that shortens its time
+        // for the handshake.
         if let Some(slot) = silent {
             self.state[slot].gate = Gate::Full;
             self.state.touch(slot);
@@ -351,8 +362,9 @@ impl Clients<'_> {
         Admitted::Yes
     }
 
-    /// Opens a client of the node itself. Operators have to be served during a surge too, and the admin server limits their requests.
-    /// Like the internal client, it counts as no connection in metrics and queries.
+    /// Opens a client of the node itself. Operators have to be served during a surge too, and the admin
+    /// server limits their requests. Like the internal client, it counts as no connection in metrics and
+    /// queries.
     pub(crate) fn admit_trusted(&mut self, id: ConnectionId) {
         let client = &mut self.state.rows[id.slot];
         client.phase = Phase::Open;
@@ -367,7 +379,8 @@ impl Clients<'_> {
     /// Whether the surge control lets a client pass now. If so, the client has used a token.
     fn take_token(&mut self, id: ConnectionId, now: Time) -> bool {
         let interval_ns = self.interval_ns();
-        // A client that was resumed from a queue has its token already. Any other must not overtake those that wait.
+        // A client that was resumed from a queue has its token already. Any other must not overtake those
+        // that wait.
         let has_token = self.state[id.slot].gate == Gate::Admitted
             || (self.state.admission.waiting() == 0 && self.state.admission.bucket.take(interval_ns, now))
             || mutations::on(Mutation::BucketIgnored);
@@ -375,7 +388,8 @@ impl Clients<'_> {
         has_token
     }
 
-    /// Lets a client wait for a token. If the queue is full, its last client is refused, which may be this one.
+    /// Lets a client wait for a token. If the queue is full, its last client is refused, which may be this
+    /// one.
     fn queue(&mut self, id: ConnectionId, is_returning: bool, now: Time) -> Admitted {
         debug!(
             client = ?id,
@@ -387,7 +401,8 @@ impl Clients<'_> {
         let interval_ns = self.interval_ns();
         let address = self.state.ledger.user_key(id.slot);
         let admission = &mut self.state.admission;
-        // A queue holds the clients of one second. That of returning clients holds two, because chance decides their shards.
+        // A queue holds the clients of one second. That of returning clients holds two, because chance
+        // decides their shards.
         let (queue, seconds, borrowed) = if is_returning {
             (&mut admission.returning, 2, admission.borrowed.len())
         } else {
@@ -411,7 +426,8 @@ impl Clients<'_> {
         }
     }
 
-    /// Asks another shard for a token. If that shard has none or its ring is full, the next returning client asks the next one.
+    /// Asks another shard for a token. If that shard has none or its ring is full, the next returning client
+    /// asks the next one.
     fn borrow_admission(&mut self) {
         let shards = u64::from(self.turn.setup.shards);
         // A node with only one shard has no other one to ask.
@@ -494,7 +510,8 @@ impl Clients<'_> {
         Admitted::No
     }
 
-    /// A load balancer may send clients here until its health check has noticed the drain. They try again after their own delay.
+    /// A load balancer may send clients here until its health check has noticed the drain. They try again
+    /// after their own delay.
     fn refuse_while_draining(&mut self, id: ConnectionId) -> Admitted {
         let addresses = self.turn.routes().others().into_iter().map(SmolStr::new).collect();
         self.state.begin_close(id.slot, CloseCode::Shutdown);
@@ -510,7 +527,8 @@ impl Clients<'_> {
         self.state.report_close(id, code);
     }
 
-    /// Addresses for a client that is refused. It tries the first one, so it counts against the capacity of that node.
+    /// Addresses for a client that is refused. It tries the first one, so it counts against the capacity of
+    /// that node.
     fn other_nodes(&mut self, now: Time) -> Vec<SmolStr> {
         let nodes = &mut self.state.admission.other_nodes;
         let takes_client = |node: &mut OtherNode| node.bucket.take(interval_ns(self.turn, node.rate), now);

@@ -1,7 +1,7 @@
 //! [`Busiest`]: the users whose requests have recently caused the most work, for `multibeam top`.
 //!
-//! Work is sampled, and counted in a table of fixed size with the algorithm of Misra and Gries. So it costs little for each request,
-//! and a user that causes a large part of the work is always listed.
+//! Work is sampled, and counted in a table of fixed size with the algorithm of Misra and Gries. So it costs
+//! little for each request, and a user that causes a large part of the work is always listed.
 
 use super::ClientsState;
 use crate::broker::base::identity::User;
@@ -46,7 +46,8 @@ impl Busiest {
         match self.users.iter().position(|(listed, _)| listed == user) {
             Some(at) => self.users[at].1 += work,
             None if self.users.len() < USERS_MAX => self.users.push((user.clone(), work)),
-            // The table is full, so all counters shrink instead. Those of small users reach 0 and free their entries.
+            // The table is full, so all counters shrink instead. Those of small users reach 0 and free their
+            // entries.
             None => self.users.iter_mut().for_each(|(_, counted)| *counted = counted.saturating_sub(work)),
         }
         self.users.retain(|(_, work)| *work > 0);

@@ -29,7 +29,8 @@ const QUEUED_MAX: Duration = Duration::from_secs(3);
 /// Time for the handshake of a client that will be refused. Few sockets are kept for those.
 const FULL_HANDSHAKE_MAX: Duration = Duration::from_secs(1);
 
-/// So many requests may be queued before an acknowledgement. Without a limit, a client could avoid its time-out by publishing.
+/// So many requests may be queued before an acknowledgement. Without a limit, a client could avoid its
+/// time-out by publishing.
 const REQUESTS_BEFORE_ACK_MAX: u32 = 1024;
 
 /// Why the input of a client is not read.
@@ -39,13 +40,15 @@ pub enum Stall {
     RingFull(ShardId),
     /// The limit of unanswered requests is reached. The client is resumed by the next answer.
     Requests,
-    /// Its user's window for classes with this storage is full. The client is resumed by the result of one of the user's publishes.
+    /// Its user's window for classes with this storage is full. The client is resumed by the result of one of
+    /// the user's publishes.
     UserWindow(Storage),
     /// Its input has used its share of this turn. The client is resumed in the next turn.
     Turn,
     /// Its handshake waits for the surge control. The client is resumed by a token of the bucket.
     Admission,
-    /// Its handshake waits for the back end, which checks its credentials. The client is resumed by the answer.
+    /// Its handshake waits for the back end, which checks its credentials. The client is resumed by the
+    /// answer.
     Login,
     /// Its protocol has to finish earlier requests first, and resumes the client itself.
     Protocol,
@@ -96,7 +99,8 @@ pub(crate) struct Client {
     /// The next delivery does not fit into its window. The next acknowledgement clears this.
     pub(crate) is_blocked: bool,
     pub(crate) is_in_group: bool,
-    /// False if its protocol has no acknowledgements, so that a delivery leaves the window as soon as it is sent.
+    /// False if its protocol has no acknowledgements, so that a delivery leaves the window as soon as it is
+    /// sent.
     pub(crate) acknowledges: bool,
     /// What its latency sample waits for. This saves other deliveries a look at the samples.
     pub(crate) tracing: Tracing,
@@ -240,7 +244,8 @@ impl Client {
         }
     }
 
-    /// How long after the connection was accepted the handshake has to be complete, and the close code if it is not.
+    /// How long after the connection was accepted the handshake has to be complete, and the close code if it
+    /// is not.
     pub(crate) fn handshake_timeout(&self, config: &ShardConfig) -> (Duration, CloseCode) {
         match self.gate {
             Gate::New => (config.hello_timeout, CloseCode::HelloTimeout),
@@ -256,7 +261,9 @@ impl Client {
         self.window.waits_since().map(|since| since + config.ack_timeout)
     }
 
-    /// Called while a request of the client holds up its input. Returns whether an awaited acknowledgement may be part of that input. The first call after each acknowledgement begins to count the requests that come without a further one.
+    /// Called while a request of the client holds up its input. Returns whether an awaited acknowledgement
+    /// may be part of that input. The first call after each acknowledgement begins to count the requests that
+    /// come without a further one.
     pub(crate) fn may_have_unread_ack(&mut self) -> bool {
         self.window.waits_since().is_some()
             && self.requests.count_without_ack(self.window.acked()) <= REQUESTS_BEFORE_ACK_MAX

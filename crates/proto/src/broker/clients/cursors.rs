@@ -1,10 +1,11 @@
-//! The subscriptions of a client: one cursor into a topic log for each, and a round-robin queue of those that have something to
-//! deliver.
+//! The subscriptions of a client: one cursor into a topic log for each, and a round-robin queue of those that
+//! have something to deliver.
 //!
-//! A subscription to a filter has one [`Sub`] for each partition, all with the same id. A `Sub` keeps its index, because its topic
-//! log refers to it.
+//! A subscription to a filter has one [`Sub`] for each partition, all with the same id. A `Sub` keeps its
+//! index, because its topic log refers to it.
 //!
-//! A `Sub` in that queue is *pending*. The queue is a linked list through the entries themselves, so it needs no memory of its own.
+//! A `Sub` in that queue is *pending*. The queue is a linked list through the entries themselves, so it needs
+//! no memory of its own.
 
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::{LogSlot, SubIndex};
@@ -62,7 +63,8 @@ pub(crate) struct Waiting {
     pub(crate) request: Option<RequestNumber>,
     /// The request was answered without this partition, which starts later.
     pub(crate) is_answered: bool,
-    /// A member of a group does not learn of this partition before it has started, unless it turns out to be out of reach.
+    /// A member of a group does not learn of this partition before it has started, unless it turns out to be
+    /// out of reach.
     pub(crate) is_hidden: bool,
     /// Replies of the home shard that have to arrive before the state is newer than the subscription.
     pub(crate) replies_needed: u8,
@@ -210,8 +212,8 @@ impl Cursors {
         at
     }
 
-    /// The channels for waiting subscriptions to different topic logs. Each gets the channel of its log, so that stored frames can be
-    /// sent to it unchanged, unless another subscription has that channel.
+    /// The channels for waiting subscriptions to different topic logs. Each gets the channel of its log, so
+    /// that stored frames can be sent to it unchanged, unless another subscription has that channel.
     pub(crate) fn free_channels(&self, waiting: &[SubIndex]) -> Vec<ChannelId> {
         let shared = |index: SubIndex| ChannelId(self[index].log);
         let mut free: BTreeSet<ChannelId> = waiting.iter().map(|index| shared(*index)).collect();
@@ -240,7 +242,8 @@ impl Cursors {
         self.remove_pending(index);
         let sub = self[index];
         self[index].log = NONE;
-        // Other entries can't move, because topic logs refer to their indexes. Only free ones at the end are dropped.
+        // Other entries can't move, because topic logs refer to their indexes. Only free ones at the end are
+        // dropped.
         while self.entries.last().is_some_and(Sub::is_free) {
             self.entries.pop();
         }

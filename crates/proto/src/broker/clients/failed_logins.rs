@@ -1,8 +1,8 @@
 //! [`FailedLogins`]: counts wrong passwords, and says how long the next login has to wait.
 //!
-//! The wait comes before the password is checked, so a guesser learns nothing by leaving early. A login is never
-//! refused for earlier failures, and failures count only for the address that they come from. A stranger therefore
-//! cannot lock a user out.
+//! The wait comes before the password is checked, so a guesser learns nothing by leaving early. A login is
+//! never refused for earlier failures, and failures count only for the address that they come from. A
+//! stranger therefore cannot lock a user out.
 
 use crate::broker::base::identity::UserId;
 use crate::time::Time;
@@ -16,7 +16,8 @@ const FREE_FAILURES: u32 = 3;
 /// Names with wrong passwords before all logins of their address wait. Many devices may share an address.
 const FREE_NAMES: u32 = 20;
 
-/// The wait doubles with each failure. The longest one leaves time to check the password within the handshake.
+/// The wait doubles with each failure. The longest one leaves time to check the password within the
+/// handshake.
 const DELAY_MIN: Duration = Duration::from_millis(250);
 const DELAY_MAX: Duration = Duration::from_secs(2);
 

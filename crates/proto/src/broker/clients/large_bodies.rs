@@ -1,7 +1,8 @@
 //! [`LargeBodies`]: the bodies that connections are receiving or sending in pieces, and who is charged for them.
 //!
-//! An upload is charged to its connection from its first piece until its publish has a result. A body that is being sent is shared, so
-//! it is charged to only one of the connections that hold it. When that one has finished, the charge passes to the next.
+//! An upload is charged to its connection from its first piece until its publish has a result. A body that is
+//! being sent is shared, so it is charged to only one of the connections that hold it. When that one has
+//! finished, the charge passes to the next.
 
 use super::ledger::Ledger;
 use crate::broker::base::ClientSlot;
@@ -38,7 +39,8 @@ impl Upload {
     fn push(&mut self, piece: &[u8], bytes_max: usize) {
         self.length = self.length.saturating_add(piece.len());
         if self.length > bytes_max {
-            // The message will be refused, but only after its last piece. Until then its length is counted, and its bytes are dropped.
+            // The message will be refused, but only after its last piece. Until then its length is counted,
+            // and its bytes are dropped.
             self.bytes = Vec::new();
             return;
         }
@@ -68,7 +70,8 @@ impl LargeBodies {
         (before, upload.bytes.capacity())
     }
 
-    /// Removes an upload, which stays charged. It has to be passed to [`LargeBodies::put_back`] or [`LargeBodies::finish`].
+    /// Removes an upload, which stays charged. It has to be passed to [`LargeBodies::put_back`] or
+    /// [`LargeBodies::finish`].
     #[inline]
     pub(crate) fn take(&mut self, slot: ClientSlot) -> Option<Upload> {
         self.uploads.remove(&slot)
@@ -78,7 +81,8 @@ impl LargeBodies {
         self.uploads.insert(slot, upload);
     }
 
-    /// An upload has become a publish, or was refused. Of the earlier ones, at most `window_bytes` can still be without a result.
+    /// An upload has become a publish, or was refused. Of the earlier ones, at most `window_bytes` can still
+    /// be without a result.
     pub(crate) fn finish(
         &mut self,
         slot: ClientSlot,
@@ -87,7 +91,8 @@ impl LargeBodies {
         ledger: &mut Ledger,
     ) {
         let charge = self.published.entry(slot).or_default();
-        // The charge is only released when all requests are done. The bound keeps it from growing for a client that never pauses.
+        // The charge is only released when all requests are done. The bound keeps it from growing for a
+        // client that never pauses.
         let earlier = *charge;
         *charge = earlier.min(window_bytes) + upload.bytes.len();
         ledger.adjust(slot, earlier + upload.bytes.capacity(), *charge);
@@ -101,8 +106,8 @@ impl LargeBodies {
         }
     }
 
-    /// Records which body a connection is sending now. Returns whether it is the first to hold the body, so that the
-    /// memory in use has grown.
+    /// Records which body a connection is sending now. Returns whether it is the first to hold the body, so
+    /// that the memory in use has grown.
     #[inline]
     pub(crate) fn set_sending(
         &mut self,

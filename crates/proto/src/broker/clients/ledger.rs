@@ -8,12 +8,14 @@
 //!                                                  └─ the largest user loses connections
 //! ```
 //!
-//! A user with less than a 64th of the budget is spared, so that a shard full of small users does not close the few connections of a back end.
+//! A user with less than a 64th of the budget is spared, so that a shard full of small users does not close
+//! the few connections of a back end.
 //!
-//! The same rule divides the part of the budget that groups may take. When the shard has no slot for another connection, a smaller user gets
-//! the slot of the user with the most connections.
+//! The same rule divides the part of the budget that groups may take. When the shard has no slot for another
+//! connection, a smaller user gets the slot of the user with the most connections.
 //!
-//! Every charge but that for a group belongs to a connection, and ends with it at the latest. The internal client has no account.
+//! Every charge but that for a group belongs to a connection, and ends with it at the latest. The internal
+//! client has no account.
 
 use super::ClientsState;
 use crate::broker::base::ClientSlot;
@@ -35,10 +37,12 @@ pub const RESERVE_PART: usize = 16;
 /// A user with less than one part in this many of a budget never has to give way.
 const LARGE_PART: usize = 64;
 
-/// The charge for a connection before it is admitted. It is small, so that unknown clients can't displace admitted ones.
+/// The charge for a connection before it is admitted. It is small, so that unknown clients can't displace
+/// admitted ones.
 const PENDING_BYTES: usize = 512;
 
-/// A user with fewer bytes never has to give way. This keeps users with one idle connection out of the ranking.
+/// A user with fewer bytes never has to give way. This keeps users with one idle connection out of the
+/// ranking.
 const RANKED_BYTES_MIN: usize = 16 << 10;
 
 /// The same for connections.
@@ -89,7 +93,8 @@ pub(crate) struct AccountId(u32);
 pub(crate) struct Account {
     pub(crate) user: User,
     pub(crate) bytes: usize,
-    /// Connections that are not closing. The clients of the HTTP API are in the list, but have no socket and do not count.
+    /// Connections that are not closing. The clients of the HTTP API are in the list, but have no socket and
+    /// do not count.
     pub(crate) connections: u32,
     /// The head of the list of these connections.
     newest: ClientSlot,
@@ -112,13 +117,16 @@ pub(crate) struct Link {
     account: AccountId,
     /// All that is charged for this connection.
     bytes: NonZeroU32,
-    /// Its neighbours in the list. A connection that is closing has left the list, and the two fields then say how far it has come, which saves a flag for each connection. See [`Link::is_closing`] and [`Link::is_freed_at_once`].
+    /// Its neighbours in the list. A connection that is closing has left the list, and the two fields then
+    /// say how far it has come, which saves a flag for each connection. See [`Link::is_closing`] and
+    /// [`Link::is_freed_at_once`].
     newer: ClientSlot,
     older: ClientSlot,
 }
 
 impl Link {
-    /// Whether the connection in `slot`, to which this link belongs, is closing. It is then its own older neighbour.
+    /// Whether the connection in `slot`, to which this link belongs, is closing. It is then its own older
+    /// neighbour.
     const fn is_closing(&self, slot: ClientSlot) -> bool {
         self.older == slot
     }
@@ -146,14 +154,16 @@ pub(crate) struct Ledger {
     group_bytes: usize,
     /// The part of `bytes` in [`KeptCharge`]s.
     kept_bytes: usize,
-    /// The part of each account that is for large messages on their way to the user. Few accounts have an entry.
+    /// The part of each account that is for large messages on their way to the user. Few accounts have an
+    /// entry.
     delivery_bytes: BTreeMap<AccountId, usize>,
     /// What is charged for the unacknowledged deliveries of each member of groups.
     members: BTreeMap<ClientSlot, usize>,
     by_bytes: Ranking<AccountId>,
     by_connections: Ranking<AccountId>,
     by_group_bytes: Ranking<AccountId>,
-    /// A smaller user has got something beyond this limit, for which the largest user has yet to give up a connection.
+    /// A smaller user has got something beyond this limit, for which the largest user has yet to give up a
+    /// connection.
     owed: Option<Exceeded>,
 }
 
@@ -264,7 +274,8 @@ impl Ledger {
         self.accounts.at_mut(id.0).expect("the account exists")
     }
 
-    /// Gives a connection to a user, with all that is charged for it. A connection that is closing stays where it is.
+    /// Gives a connection to a user, with all that is charged for it. A connection that is closing stays
+    /// where it is.
     pub(super) fn assign(&mut self, slot: ClientSlot, user: User) {
         let link = self.links.at(slot);
         if link.is_some_and(|link| link.is_closing(slot) || self.account(link.account).user == user) {
@@ -282,7 +293,8 @@ impl Ledger {
         self.book(account, 0, bytes);
     }
 
-    /// Finds or creates the account of a user. The caller has to charge something to a new one, because only a release removes it.
+    /// Finds or creates the account of a user. The caller has to charge something to a new one, because only
+    /// a release removes it.
     fn open_account(&mut self, user: User) -> AccountId {
         let hash = user_hash(self.secret, &user);
         let existing = self.index.find(widen(hash), |slot| self.account(AccountId(*slot)).user == user);
@@ -317,7 +329,8 @@ impl Ledger {
         self.count_connection(account, -i32::from(has_socket(slot)));
     }
 
-    /// A closing connection stays open until its client has read its output, so its bytes will not be free at once.
+    /// A closing connection stays open until its client has read its output, so its bytes will not be free at
+    /// once.
     pub(crate) fn begin_linger(&mut self, slot: ClientSlot) {
         if let Some(link) = self.links.at_mut(slot).filter(|link| link.is_freed_at_once(slot)) {
             link.newer = NONE;
@@ -361,7 +374,8 @@ impl Ledger {
         }
     }
 
-    /// Charges bytes that are in use already, or releases bytes. If that exceeds the budget, the largest user loses connections.
+    /// Charges bytes that are in use already, or releases bytes. If that exceeds the budget, the largest user
+    /// loses connections.
     pub(crate) fn adjust(&mut self, slot: ClientSlot, released: usize, charged: usize) {
         // The internal client has no account, and is charged nothing.
         let Some(link) = self.links.at_mut(slot).filter(|_| released != charged) else { return };
@@ -382,8 +396,9 @@ impl Ledger {
         self.adjust(slot, bytes, 0);
     }
 
-    /// As [`Ledger::adjust`], for the body of a large message that is being sent. Its publisher has chosen the size, so it counts
-    /// against the budget of the shard, but not against the limit in the reader's token.
+    /// As [`Ledger::adjust`], for the body of a large message that is being sent. Its publisher has chosen
+    /// the size, so it counts against the budget of the shard, but not against the limit in the reader's
+    /// token.
     pub(super) fn adjust_delivery(&mut self, slot: ClientSlot, released: usize, charged: usize) {
         let Some(account) = self.account_of(slot) else { return };
         let bytes = self.delivery_bytes.remove(&account).unwrap_or(0) + charged - released;
@@ -393,7 +408,8 @@ impl Ledger {
         self.adjust(slot, released, charged);
     }
 
-    /// Charges the user of a closing connection for bytes that are in use already, and stay so after the connection has gone.
+    /// Charges the user of a closing connection for bytes that are in use already, and stay so after the
+    /// connection has gone.
     pub(crate) fn keep(&mut self, slot: ClientSlot, bytes: usize) -> Option<KeptCharge> {
         let account = self.account_of(slot)?;
         self.kept_bytes += bytes;
@@ -447,7 +463,8 @@ impl Ledger {
         budget(config.users_bytes_max).is_short(self.bytes)
     }
 
-    /// Whether more than the whole budget is taken. That can happen because buffers are charged only after they have grown.
+    /// Whether more than the whole budget is taken. That can happen because buffers are charged only after
+    /// they have grown.
     pub(crate) const fn is_exceeded(&self, config: &ShardConfig) -> bool {
         self.bytes > config.users_bytes_max
     }
@@ -474,8 +491,8 @@ impl Ledger {
         token.and_then(|token| token.limits.connections).is_some_and(|max| own > max.get())
     }
 
-    /// Gives a connection to the user that its handshake has shown, and charges for it. `is_surplus` means that the shard has no
-    /// slot for it.
+    /// Gives a connection to the user that its handshake has shown, and charges for it. `is_surplus` means
+    /// that the shard has no slot for it.
     pub(super) fn admit(
         &mut self,
         slot: ClientSlot,
@@ -583,8 +600,9 @@ impl ClientsState {
         Ok(())
     }
 
-    /// Whether a connection may keep buffers that were just charged to it. It may not if its user has exceeded the limit of its token,
-    /// or is among the largest while the budget is short. The connection that grows is a better one to close than the newest.
+    /// Whether a connection may keep buffers that were just charged to it. It may not if its user has
+    /// exceeded the limit of its token, or is among the largest while the budget is short. The connection
+    /// that grows is a better one to close than the newest.
     pub(crate) fn check_buffers(&self, slot: ClientSlot, config: &ShardConfig) -> Result<(), Exceeded> {
         let ledger = &self.ledger;
         let token = self.rows[slot].authorization();
@@ -593,7 +611,8 @@ impl ClientsState {
             let usage = ledger.usage(id);
             usage.own < RANKED_BYTES_MIN || !ledger.stays_short(config) || usage.is_smaller()
         };
-        // The buffers are charged already. Only the limit of the token is taken from this check, because `is_spared` decides about the budget.
+        // The buffers are charged already. Only the limit of the token is taken from this check, because
+        // `is_spared` decides about the budget.
         let further_bytes = 0;
         if ledger.check(id, further_bytes, token, config) == Err(Exceeded::Token) {
             return Err(Exceeded::Token);
@@ -601,8 +620,8 @@ impl ClientsState {
         if is_spared() { Ok(()) } else { Err(Exceeded::Bytes) }
     }
 
-    /// Charges for a group that a client opens on this shard. The group may outlive the client, so the charge stays with the
-    /// returned account.
+    /// Charges for a group that a client opens on this shard. The group may outlive the client, so the charge
+    /// stays with the returned account.
     pub(crate) fn charge_group(
         &mut self,
         slot: ClientSlot,
@@ -624,7 +643,8 @@ impl ClientsState {
         Ok(id)
     }
 
-    /// The next connection that has to be closed, because its user is the largest and others need what it holds.
+    /// The next connection that has to be closed, because its user is the largest and others need what it
+    /// holds.
     pub(crate) fn poll_displaced(&mut self, config: &ShardConfig) -> Option<(ClientSlot, Exceeded)> {
         let is_short = self.ledger.stays_short(config);
         let limit = self.ledger.owed.take().or(is_short.then_some(Exceeded::Bytes))?;
@@ -640,7 +660,8 @@ impl ClientsState {
         {
             return None;
         }
-        // The newest connection is chosen whose close frees what is short: a slot needs one with a socket, and a group needs one of its members.
+        // The newest connection is chosen whose close frees what is short: a slot needs one with a socket,
+        // and a group needs one of its members.
         let slot = self
             .ledger
             .connections(largest)

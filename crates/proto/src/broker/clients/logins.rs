@@ -1,9 +1,9 @@
 //! [`Logins`]: the queue of passwords and cookies for the runtime thread, which checks them against the password file or
 //! asks the application's back end.
 //!
-//! A client is stalled while it waits for the answer. Addresses are served round-robin, and each has a window of logins in progress. As in
-//! the slow start of TCP, it grows with each success and is halved by each failure. So an address that guesses passwords keeps the back end
-//! busy with one call at a time.
+//! A client is stalled while it waits for the answer. Addresses are served round-robin, and each has a window
+//! of logins in progress. As in the slow start of TCP, it grows with each success and is halved by each
+//! failure. So an address that guesses passwords keeps the back end busy with one call at a time.
 
 use super::client::Gate;
 use super::failed_logins::{FailedLogins, LoginSource};
@@ -26,11 +26,13 @@ const LOGINS_MAX: usize = 32;
 #[derive(Debug, Default)]
 pub(super) struct Logins {
     failed: FailedLogins,
-    /// The logins that wait because of earlier failures, by the end of the wait. A client that leaves stays until then.
+    /// The logins that wait because of earlier failures, by the end of the wait. A client that leaves stays
+    /// until then.
     delayed: BTreeSet<(Time, ConnectionId)>,
     /// A client that leaves stays in the queue.
     unsent: FairQueue<ConnectionId>,
-    /// The logins that were sent. A cookie has no source, because a browser sends an old one without any guessing.
+    /// The logins that were sent. A cookie has no source, because a browser sends an old one without any
+    /// guessing.
     unanswered: BTreeMap<ConnectionId, Option<LoginSource>>,
     /// The windows of the addresses that have logins in progress.
     windows: BTreeMap<UserId, Window>,
@@ -95,7 +97,8 @@ impl ClientsState {
         }
         debug!(client = ?id, is_accepted, "login answered");
         self.release_login(id, if is_accepted { LoginEnd::Accepted } else { LoginEnd::Failed });
-        // The result is kept for the handshake, which the client repeats. It may have left or timed out meanwhile.
+        // The result is kept for the handshake, which the client repeats. It may have left or timed out
+        // meanwhile.
         if self.resume(id, Stall::Login)
             && let Some(LoginStep::Sent { name }) = self.take_login_step(id.slot)
         {
@@ -143,7 +146,8 @@ impl ClientsState {
 }
 
 impl Clients<'_> {
-    /// Queues the login of a client without a token, if it has offered one. Returns whether the client has to wait for the answer.
+    /// Queues the login of a client without a token, if it has offered one. Returns whether the client has to
+    /// wait for the answer.
     pub(super) fn begin_login(&mut self, id: ConnectionId, token: &str, now: Time) -> bool {
         let presented = self.state.presented.get(&id.slot).filter(|_| token.is_empty());
         let Some(Presented { required, certificate, login: Some(LoginStep::Offered(login)) }) = presented
@@ -167,7 +171,8 @@ impl Clients<'_> {
             self.state.logins.delayed.insert((now + delay, id));
             self.turn.stats.add(Stat::LoginsDelayed, 1);
         }
-        // The client has passed the surge control, and need not pass it again when it repeats its handshake. One beyond the limit of connections still has to find a slot then.
+        // The client has passed the surge control, and need not pass it again when it repeats its handshake.
+        // One beyond the limit of connections still has to find a slot then.
         let gate = &mut self.state[id.slot].gate;
         if *gate != Gate::Full {
             *gate = Gate::Admitted;

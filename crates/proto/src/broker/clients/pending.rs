@@ -1,8 +1,9 @@
 //! Pending connections: those that are accepted, but have not been admitted. They are counted by address.
 //!
-//! Anybody can open one, so they have to give way when the slots of a shard run short: the address with the most pending connections
-//! loses its oldest one. A connection that was refused counts until its socket is closed, and is the first of its address to go.
-//! A client that is admitted takes the slot of a pending connection, however young that is.
+//! Anybody can open one, so they have to give way when the slots of a shard run short: the address with the
+//! most pending connections loses its oldest one. A connection that was refused counts until its socket is
+//! closed, and is the first of its address to go. A client that is admitted takes the slot of a pending
+//! connection, however young that is.
 
 use super::ClientsState;
 use super::client::Gate;
@@ -19,8 +20,8 @@ use tracing::debug;
 /// Time for a handshake while the shard has no free slot.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// Time for a handshake while the shard has no free socket. It is shorter because new connections wait in the kernel's queue until a
-/// pending one is closed.
+/// Time for a handshake while the shard has no free socket. It is shorter because new connections wait in the
+/// kernel's queue until a pending one is closed.
 const GRACE_WITHOUT_SOCKET: Duration = Duration::from_millis(250);
 
 /// An address with more pending connections does not get this time.
@@ -108,14 +109,16 @@ impl Pending {
 }
 
 impl ClientsState {
-    /// Whether the shard has a free slot although it has this many connections, because some of them were accepted without one.
+    /// Whether the shard has a free slot although it has this many connections, because some of them were
+    /// accepted without one.
     pub(super) fn has_free_slot(&self, connections: usize) -> bool {
         let slots = self.pending.by_slot.keys().take(SEARCHED_MAX);
         let without_slot = slots.filter(|slot| self[**slot].gate == Gate::Full).count();
         connections - without_slot < self.pending.connections_max
     }
 
-    /// A connection that has a slot and has not sent its handshake yet, from the address with the most pending connections.
+    /// A connection that has a slot and has not sent its handshake yet, from the address with the most
+    /// pending connections.
     pub(super) fn silent_with_slot(&self) -> Option<ClientSlot> {
         let Pending { by_slot, by_address, ranks, .. } = &self.pending;
         let of_rank = |rank: &Rank| {
@@ -127,8 +130,9 @@ impl ClientsState {
         slots.find(|slot| self[*slot].gate == Gate::New)
     }
 
-    /// Chooses a pending connection that has to be closed, with its close code. `new_address` is the address of a new connection that needs
-    /// a slot, or `None` if only a socket is needed. The code is [`CloseCode::HandshakesMax`] if the chosen connection has a slot.
+    /// Chooses a pending connection that has to be closed, with its close code. `new_address` is the address
+    /// of a new connection that needs a slot, or `None` if only a socket is needed. The code is
+    /// [`CloseCode::HandshakesMax`] if the chosen connection has a slot.
     pub(crate) fn displace_pending(
         &mut self,
         new_address: Option<ClientAddress>,
@@ -138,7 +142,8 @@ impl ClientsState {
         let has_slot = self[slot].gate != Gate::Full;
         let is_refused = self[slot].close_code().is_some();
         let grace = if new_address.is_some() { GRACE } else { GRACE_WITHOUT_SOCKET };
-        // An address with many pending connections loses its grace only to other addresses. Its own new connections would otherwise displace the older ones before any handshake is complete.
+        // An address with many pending connections loses its grace only to other addresses. Its own new
+        // connections would otherwise displace the older ones before any handshake is complete.
         let is_crowding_others = count > FEW && new_address != Some(self[slot].address);
         let is_due = is_refused || now >= accepted_at + grace || is_crowding_others;
         if !is_due {

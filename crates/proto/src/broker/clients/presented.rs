@@ -1,9 +1,10 @@
 //! [`Presented`]: the credentials of a client that is not admitted yet, and the authorization that they give it.
 //!
-//! A client may have a certificate, and besides that either a token or a login. The token or login names the user. The
-//! certificate does so only if the client has neither.
+//! A client may have a certificate, and besides that either a token or a login. The token or login names the
+//! user. The certificate does so only if the client has neither.
 //!
-//! A *login* is a password or a cookie, which another thread has to check. A *proof* is a kind of credential that a listener can require.
+//! A *login* is a password or a cookie, which another thread has to check. A *proof* is a kind of credential
+//! that a listener can require.
 
 use super::admission::Credentials;
 use super::{Clients, ClientsState, Phase};
@@ -101,8 +102,8 @@ impl Clients<'_> {
         needs_token || (!policy.keys.is_empty() && Token::parse(password).is_ok())
     }
 
-    /// Keeps a password or a cookie, if the node can check it and the listener asks for it. A cookie that was offered
-    /// before stays.
+    /// Keeps a password or a cookie, if the node can check it and the listener asks for it. A cookie that was
+    /// offered before stays.
     pub(crate) fn offer_login(&mut self, id: ConnectionId, mut login: Login) {
         let policy = &self.turn.config.access.policy;
         let can_check = if login.name().is_some() { policy.takes_passwords() } else { policy.asks_backend };
@@ -111,7 +112,8 @@ impl Clients<'_> {
         }
         let Some(presented) = self.state.presented_mut(id) else { return };
         let is_wanted = presented.required.is_empty() || presented.required.has(Proof::Password);
-        // A handshake that is repeated after a stall offers its login again, which must not restart the check.
+        // A handshake that is repeated after a stall offers its login again, which must not restart the
+        // check.
         if !is_wanted || matches!(presented.login, Some(LoginStep::Sent { .. } | LoginStep::Answered { .. }))
         {
             return;

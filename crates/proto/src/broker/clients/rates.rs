@@ -1,10 +1,11 @@
 //! Publish rates: a token bucket for each user that has a limit and has published lately.
 //!
-//! A bucket holds the messages of one second. It is not part of the user's account, because it has to outlast the connections of the
-//! user. Each shard has its own buckets, and allows the whole rate: a user usually has only one connection.
+//! A bucket holds the messages of one second. It is not part of the user's account, because it has to outlast
+//! the connections of the user. Each shard has its own buckets, and allows the whole rate: a user usually has
+//! only one connection.
 //!
-//! The writes of stored MQTT sessions have the same rate, in buckets of their own. Otherwise the CONNECT of a client with a low rate
-//! would use up its first publish.
+//! The writes of stored MQTT sessions have the same rate, in buckets of their own. Otherwise the CONNECT of a
+//! client with a low rate would use up its first publish.
 
 use super::Clients;
 use crate::broker::base::config::RATE_UNLIMITED;
@@ -41,7 +42,8 @@ impl Rates {
             *full_at_ns = now_ns.max(*full_at_ns) + cost_ns(rate, count);
             return *full_at_ns;
         }
-        // A full bucket is the same as none. Removing them only when the table has doubled keeps the cost per publish constant.
+        // A full bucket is the same as none. Removing them only when the table has doubled keeps the cost per
+        // publish constant.
         if self.full_at_ns.len() >= self.tidy_at {
             self.full_at_ns.retain(|_, full_at_ns| *full_at_ns > now_ns);
             self.tidy_at = TIDY_MIN.max(2 * self.full_at_ns.len());
@@ -79,7 +81,8 @@ impl Clients<'_> {
         })
     }
 
-    /// Fails with [`ErrorCode::PublishRate`] if the user of a client may not publish `count` more messages now.
+    /// Fails with [`ErrorCode::PublishRate`] if the user of a client may not publish `count` more messages
+    /// now.
     pub(crate) fn check_rate(
         &mut self,
         id: ConnectionId,
@@ -94,7 +97,8 @@ impl Clients<'_> {
         Err(ErrorCode::PublishRate)
     }
 
-    /// Counts the first write of a stored session. Fails with [`ErrorCode::PublishRate`] if its user has to wait for that.
+    /// Counts the first write of a stored session. Fails with [`ErrorCode::PublishRate`] if its user has to
+    /// wait for that.
     pub(crate) fn admit_session(&mut self, id: ConnectionId) -> Result<(), ErrorCode> {
         let Some((rate, account)) = self.publish_rate(id).zip(self.state.ledger.account_of(id.slot)) else {
             return Ok(());
@@ -109,7 +113,8 @@ impl Clients<'_> {
         Ok(())
     }
 
-    /// Counts a later write of a stored session, and returns when it may begin. A client has at most one that waits.
+    /// Counts a later write of a stored session, and returns when it may begin. A client has at most one that
+    /// waits.
     pub(crate) fn schedule_save(&mut self, id: ConnectionId, now: Time) -> Time {
         let Some((rate, account)) = self.publish_rate(id).zip(self.state.ledger.account_of(id.slot)) else {
             return now;

@@ -1,9 +1,10 @@
-//! Redirects ask clients to use another node: all of them while the node is isolated or about to stop, and some of them if it has
-//! more than its share.
+//! Redirects ask clients to use another node: all of them while the node is isolated or about to stop, and
+//! some of them if it has more than its share.
 //!
-//! Each change that concerns all clients has a number, and each client remembers the last number that it was told. So nothing is
-//! queued, and a slow client only gets the latest change. An *announcement* goes over all clients after such a change, or when the node
-//! stops. It visits only as many in each turn as the event loop can send to.
+//! Each change that concerns all clients has a number, and each client remembers the last number that it was
+//! told. So nothing is queued, and a slow client only gets the latest change. An *announcement* goes over all
+//! clients after such a change, or when the node stops. It visits only as many in each turn as the event loop
+//! can send to.
 
 use super::admission::returning_interval_ns;
 use super::{Client, ClientsState, Phase};
@@ -30,15 +31,15 @@ const BALANCED: u8 = u8::MAX;
 
 /// Clients that move for the sake of balance do so within this time, after which others are asked.
 const BALANCE_SPREAD: Duration = Duration::from_secs(1);
-/// A client that waits for an answer leaves an isolated node within this time. The node has had no lease for 2 s by then, and
-/// a publish fails after 4 s.
+/// A client that waits for an answer leaves an isolated node within this time. The node has had no lease for
+/// 2 s by then, and a publish fails after 4 s.
 const WAITING_SPREAD_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(crate) struct Redirects {
     all: Redirect,
-    /// Number of the latest change of `all`, or 0 if there was none. It wraps around, so a client that accepts no output during 254
-    /// changes misses the next one.
+    /// Number of the latest change of `all`, or 0 if there was none. It wraps around, so a client that
+    /// accepts no output during 254 changes misses the next one.
     number: u8,
 
     /// The announcement has not visited the slots below this.
@@ -54,7 +55,8 @@ pub(crate) struct Advice<'a> {
     pub(crate) reason: GoAwayReason,
     /// The node serves the client for at most this long.
     pub(crate) deadline: Duration,
-    /// The client should not connect elsewhere any earlier. These times are evenly distributed among the clients.
+    /// The client should not connect elsewhere any earlier. These times are evenly distributed among the
+    /// clients.
     pub(crate) retry_after_ms: u32,
     pub(crate) addresses: SmallVec<[&'a str; ADDRESSES_MAX]>,
 }
@@ -108,7 +110,8 @@ impl Redirects {
             }
             Redirect::None => (GoAwayReason::Withdrawn, Duration::ZERO, Duration::ZERO, SmallVec::new()),
         };
-        // A hash instead of a random draw gives a client the same time whenever the advice is staged again. The product scales it to the spread.
+        // A hash instead of a random draw gives a client the same time whenever the advice is staged again.
+        // The product scales it to the spread.
         let key = u64::from(id.slot) << 32 ^ u64::from(id.generation) ^ turn.setup.seed;
         let retry_after_ms =
             u32::try_from((u128::from(mix(key)) * spread.as_millis()) >> 64).unwrap_or(u32::MAX);
@@ -118,7 +121,8 @@ impl Redirects {
 
 /// The period within which a client should leave an isolated node.
 ///
-/// The node serves no client meanwhile, so the period is only as long as another node needs to admit them all.
+/// The node serves no client meanwhile, so the period is only as long as another node needs to admit them
+/// all.
 fn isolated_spread(client: &Client, turn: &Turn) -> Duration {
     let admission = Duration::from_nanos(returning_interval_ns(turn) * turn.stats.load(Stat::Connections));
     let spread = admission.min(turn.config.goaway_spread);
@@ -156,8 +160,8 @@ impl ClientsState {
         self.is_stopping.then_some(CloseCode::Shutdown).or(excluded)
     }
 
-    /// Asks this many clients to use one of the nodes at these addresses, or without addresses any node that their load balancer
-    /// chooses. Clients are chosen round-robin.
+    /// Asks this many clients to use one of the nodes at these addresses, or without addresses any node that
+    /// their load balancer chooses. Clients are chosen round-robin.
     pub(crate) fn balance(&mut self, clients: u32, to: Arc<[SmolStr]>) {
         // All clients are being asked to leave anyway.
         if self.redirects.all != Redirect::None {

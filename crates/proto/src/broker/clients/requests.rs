@@ -1,8 +1,11 @@
-//! The requests of a client: open requests, unsent answers and receipts, and the number up to which all requests are done.
+//! The requests of a client: open requests, unsent answers and receipts, and the number up to which all
+//! requests are done.
 //!
-//! The tables are allocated on demand, and freed when they are empty. A client that publishes keeps them until it is idle.
+//! The tables are allocated on demand, and freed when they are empty. A client that publishes keeps them
+//! until it is idle.
 //!
-//! A request is *done* when it has succeeded without needing an answer, or when its answer was sent. A *receipt* tells a publisher where its message is stored.
+//! A request is *done* when it has succeeded without needing an answer, or when its answer was sent. A
+//! *receipt* tells a publisher where its message is stored.
 
 use crate::broker::base::config::ShardConfig;
 use crate::broker::base::numbers::{DeliveryNumber, RequestNumber};
@@ -80,7 +83,8 @@ impl Answer {
     }
 }
 
-/// A client's requests after the last one that is done. A stored publish needs no answer other than being marked as done.
+/// A client's requests after the last one that is done. A stored publish needs no answer other than being
+/// marked as done.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
     /// All requests up to this one are done.
@@ -101,7 +105,8 @@ struct Tables {
     keys: usize,
     answers: VecDeque<Answer>,
     receipts: VecDeque<Receipt>,
-    /// The last acknowledged delivery and the last request when [`Requests::count_without_ack`] began to count.
+    /// The last acknowledged delivery and the last request when [`Requests::count_without_ack`] began to
+    /// count.
     counted_from: Option<(DeliveryNumber, RequestNumber)>,
 }
 
@@ -262,8 +267,8 @@ impl Requests {
         }
     }
 
-    /// Stores the results from one home shard, each with the index of its key. If no other shard is outstanding, answers the
-    /// publish and returns true.
+    /// Stores the results from one home shard, each with the index of its key. If no other shard is
+    /// outstanding, answers the publish and returns true.
     pub(super) fn end_keys(
         &mut self,
         request: RequestNumber,
@@ -320,7 +325,8 @@ impl Requests {
         }
     }
 
-    /// Returns the number up to which all requests are done once `answered` is, given that all up to `done` are.
+    /// Returns the number up to which all requests are done once `answered` is, given that all up to `done`
+    /// are.
     pub(crate) fn done_with(&self, done: RequestNumber, answered: RequestNumber) -> RequestNumber {
         // An earlier request is still open, so the acknowledgement can't move.
         if done.plus(1) != answered {
@@ -382,7 +388,8 @@ impl Requests {
         }
     }
 
-    /// Removes the unsent [`Answer::Subscribed`] of a subscription that has ended. Its content is built from the cursors when it is sent, and those are gone. Its request is done.
+    /// Removes the unsent [`Answer::Subscribed`] of a subscription that has ended. Its content is built from
+    /// the cursors when it is sent, and those are gone. Its request is done.
     pub(crate) fn withdraw_subscribed(&mut self, ended: SubscriptionId) {
         self.withdraw_where(|answer| answer.started() == Some(ended));
     }
@@ -419,7 +426,8 @@ impl Requests {
         }
     }
 
-    /// Queues the receipt of a publish. It extends the last receipt if both the request and the offset follow that one directly.
+    /// Queues the receipt of a publish. It extends the last receipt if both the request and the offset follow
+    /// that one directly.
     fn add_receipt(&mut self, request: RequestNumber, mut stored: Stored) {
         stored.position.offset.0 += u64::from(mutations::on(Mutation::ReceiptOffByOne));
         let receipts = &mut self.tables_mut().receipts;
@@ -447,7 +455,8 @@ impl Requests {
         }
     }
 
-    /// As [`Requests::release_memory`], but a client that publishes keeps its tables, so that its next publish does not allocate.
+    /// As [`Requests::release_memory`], but a client that publishes keeps its tables, so that its next
+    /// publish does not allocate.
     #[inline]
     pub(crate) fn release_memory_unless_publishing(&mut self, acked: DeliveryNumber) {
         if !self.publishes {
@@ -455,7 +464,8 @@ impl Requests {
         }
     }
 
-    /// Frees the tables if they are empty. They stay while they count the requests since the acknowledgement `acked`.
+    /// Frees the tables if they are empty. They stay while they count the requests since the acknowledgement
+    /// `acked`.
     pub(crate) fn release_memory(&mut self, acked: DeliveryNumber) {
         let is_unused = |tables: &Tables| {
             tables.is_idle() && tables.counted_from.is_none_or(|(earlier, _)| earlier != acked)

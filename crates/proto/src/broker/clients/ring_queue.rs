@@ -1,7 +1,7 @@
 //! Clients that wait for a slot in the ring to one other thread, and for the slot of its reply.
 //!
-//! They are resumed round-robin by user. A client that is resumed still has to be read, and one that is read before it could take all
-//! free slots. So the users that were resumed divide these slots equally.
+//! They are resumed round-robin by user. A client that is resumed still has to be read, and one that is read
+//! before it could take all free slots. So the users that were resumed divide these slots equally.
 
 use crate::broker::base::fair_queue::{FairQueue, UserKey};
 use crate::ids::ConnectionId;
@@ -49,7 +49,8 @@ impl RingQueue {
         Some((user, id))
     }
 
-    /// Notes that a client from [`RingQueue::pop`] was resumed, so that its user gets a share of the free slots.
+    /// Notes that a client from [`RingQueue::pop`] was resumed, so that its user gets a share of the free
+    /// slots.
     pub(super) fn keep_slot_for(&mut self, user: UserKey) {
         self.resumed += 1;
         self.taking = None;
@@ -64,7 +65,8 @@ impl RingQueue {
         !self.expected.is_empty()
     }
 
-    /// Whether a user may take one of the `free` slots. The first call of a user also fixes how many slots it has to leave to the others, and ends its own claim.
+    /// Whether a user may take one of the `free` slots. The first call of a user also fixes how many slots it
+    /// has to leave to the others, and ends its own claim.
     pub(super) fn may_take(&mut self, user: UserKey, free: usize) -> bool {
         // The share is not computed again for each slot, or the user could take a part of the rest each time.
         if let Some((_, kept)) = self.taking.filter(|(taking, _)| *taking == user) {

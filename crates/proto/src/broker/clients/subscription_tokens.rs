@@ -1,7 +1,8 @@
 //! [`SubscriptionTokens`]: the tokens that clients have presented for single subscriptions.
 //!
-//! Such a token allows its own subscription, and lets the connection publish within its rights. It lasts until the subscription ends or
-//! the token expires. No other subscription can depend on it, so its end concerns only one.
+//! Such a token allows its own subscription, and lets the connection publish within its rights. It lasts
+//! until the subscription ends or the token expires. No other subscription can depend on it, so its end
+//! concerns only one.
 
 use crate::broker::base::ClientSlot;
 use multibeam_token::Authorization;

@@ -1,15 +1,18 @@
 //! [`UserWindows`]: the bytes of each user's publishes that have no result yet.
 //!
-//! The window of a connection does not bound them, because a user can open many connections, and a publish is copied for each of its
-//! keys. A user whose window is full is not read until one of its publishes has a result. The charge outlasts the connection.
+//! The window of a connection does not bound them, because a user can open many connections, and a publish is
+//! copied for each of its keys. A user whose window is full is not read until one of its publishes has a
+//! result. The charge outlasts the connection.
 //!
-//! A shard has one set of windows for publishes to classes on disk, and another for large publishes and those with keys to classes in
-//! memory. A stalled disk therefore does not block classes in memory. Other publishes are not charged.
+//! A shard has one set of windows for publishes to classes on disk, and another for large publishes and those
+//! with keys to classes in memory. A stalled disk therefore does not block classes in memory. Other publishes
+//! are not charged.
 //!
-//! The windows also shrink to what the partitions complete in about a second. So with a slow disk, publishes wait in their sockets, and
-//! not in queues in which they would pass their deadlines.
+//! The windows also shrink to what the partitions complete in about a second. So with a slow disk, publishes
+//! wait in their sockets, and not in queues in which they would pass their deadlines.
 //!
-//! The windows do not decide the order. The intake of the home shard decides which user is served next, see `partition/intake.rs`.
+//! The windows do not decide the order. The intake of the home shard decides which user is served next, see
+//! `partition/intake.rs`.
 
 use crate::broker::base::budget::{Budget, Shares};
 use crate::broker::base::identity::UserId;
@@ -25,8 +28,8 @@ const WINDOW_PART: usize = 8;
 /// When a full window has had no result for this long, the publishes of its user are refused.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// All users together may have this much in flight beyond what has got a result in the last period. As in the slow start of TCP, that
-/// doubles with each round trip until the disk is the limit.
+/// All users together may have this much in flight beyond what has got a result in the last period. As in the
+/// slow start of TCP, that doubles with each round trip until the disk is the limit.
 const PACED_BYTES_MIN: usize = 2 << 20;
 const PACE_PERIOD: Duration = Duration::from_secs(1);
 
@@ -65,7 +68,8 @@ struct Waiting {
 }
 
 impl UserWindows {
-    /// Whether a user may publish once more. While the budget of all users is short, each may have one publish in flight.
+    /// Whether a user may publish once more. While the budget of all users is short, each may have one
+    /// publish in flight.
     pub(super) fn is_open(&self, user: UserId, budget: Budget) -> bool {
         let own = self.bytes.of(user);
         let paced_bytes = PACED_BYTES_MIN + self.completed.present.max(self.completed.before);
@@ -96,7 +100,8 @@ impl UserWindows {
         self.waiting.values().map(|waiting| waiting.until).min()
     }
 
-    /// Returns the clients that have waited for too long. They have to be resumed, so that their publishes are refused.
+    /// Returns the clients that have waited for too long. They have to be resumed, so that their publishes
+    /// are refused.
     pub(super) fn take_overdue(&mut self, now: Time) -> Vec<ConnectionId> {
         if self.waiting.is_empty() {
             return Vec::new();
@@ -115,8 +120,9 @@ impl UserWindows {
             .collect()
     }
 
-    /// Releases a charge, and passes waiting clients to `resume`, which returns whether the client was still waiting. They are served
-    /// round-robin, one for each result. After the last result all are resumed, because no other would wake them.
+    /// Releases a charge, and passes waiting clients to `resume`, which returns whether the client was still
+    /// waiting. They are served round-robin, one for each result. After the last result all are resumed,
+    /// because no other would wake them.
     pub(super) fn release(
         &mut self,
         user: UserId,

@@ -109,7 +109,8 @@ impl<'a> ClientView<'a> {
 
 /// Its deadlines. The protocol has to call the broker when one has passed.
 impl ClientView<'_> {
-    /// How long after the connection was accepted the handshake has to be complete, and the close code if it is not.
+    /// How long after the connection was accepted the handshake has to be complete, and the close code if it
+    /// is not.
     pub(crate) fn handshake_timeout(self) -> (Duration, CloseCode) {
         self.row.handshake_timeout(self.config)
     }

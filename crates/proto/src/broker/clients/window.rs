@@ -1,9 +1,10 @@
-//! Flow control towards a client: the deliveries that it has not acknowledged, and the window that it has granted.
+//! Flow control towards a client: the deliveries that it has not acknowledged, and the window that it has
+//! granted.
 //!
-//! Each delivery uses *credit* of the window; the protocol defines how much. Deliveries in flight are stored as *runs* of equal
-//! credit (run-length encoding). All clients of a shard share one pool of runs, so that idle clients need no memory. If a client
-//! has too many runs, further deliveries share one mixed run, whose credit counts until all of them are acknowledged. So the
-//! credit in flight is never underestimated.
+//! Each delivery uses *credit* of the window; the protocol defines how much. Deliveries in flight are stored
+//! as *runs* of equal credit (run-length encoding). All clients of a shard share one pool of runs, so that
+//! idle clients need no memory. If a client has too many runs, further deliveries share one mixed run, whose
+//! credit counts until all of them are acknowledged. So the credit in flight is never underestimated.
 
 use crate::broker::base::numbers::DeliveryNumber;
 use crate::time::Time;
@@ -29,7 +30,8 @@ pub(crate) struct Run {
     is_mixed: bool,
 }
 
-/// Runs in a chunk of the pool. A broadcast needs a run for each subscriber, and one large vector would stall a turn when it grows.
+/// Runs in a chunk of the pool. A broadcast needs a run for each subscriber, and one large vector would stall
+/// a turn when it grows.
 const CHUNK: u32 = 4096;
 
 /// Pool of the runs of all clients of a shard.
@@ -96,7 +98,8 @@ impl Runs {
     fn free_run(&mut self, at: u32) {
         self.used -= 1;
         self[at].next = self.free;
-        // An empty pool drops its free list and starts again at index 0. `shrink` relies on that when it frees the chunks.
+        // An empty pool drops its free list and starts again at index 0. `shrink` relies on that when it
+        // frees the chunks.
         if self.used == 0 {
             self.free = NONE;
             self.end = 0;
@@ -160,7 +163,8 @@ impl Window {
         self.window
     }
 
-    /// Applies an acknowledgement of `count` more deliveries, which must be in flight, and sets the size of the window.
+    /// Applies an acknowledgement of `count` more deliveries, which must be in flight, and sets the size of
+    /// the window.
     #[inline]
     pub(super) fn acknowledge(&mut self, runs: &mut Runs, count: u32, window: u32, now: Time) {
         self.release(runs, count);
@@ -187,7 +191,8 @@ impl Window {
                     self.last = NONE;
                 }
             } else {
-                // The credits within a mixed run are unknown, so they are only released with its last delivery.
+                // The credits within a mixed run are unknown, so they are only released with its last
+                // delivery.
                 if !run.is_mixed {
                     let bytes = run.bytes / run.deliveries * left;
                     run.bytes -= bytes;
@@ -205,7 +210,8 @@ impl Window {
         self.release(runs, self.deliveries);
     }
 
-    /// Records that the socket has accepted this many deliveries of equal credit, the last one at least in part.
+    /// Records that the socket has accepted this many deliveries of equal credit, the last one at least in
+    /// part.
     #[inline]
     pub(crate) fn add(&mut self, runs: &mut Runs, deliveries: u32, credit_each: u32, now: Time) {
         if self.deliveries == 0 {
@@ -247,7 +253,8 @@ impl Window {
         self.since = now;
     }
 
-    /// Number of runs, in constant time: it is needed for each delivery whose size differs from that of the last one.
+    /// Number of runs, in constant time: it is needed for each delivery whose size differs from that of the
+    /// last one.
     fn run_count(&self, runs: &Runs) -> u16 {
         let number = |at: u32| runs.at(at).map(|run| run.number);
         number(self.first).zip(number(self.last)).map_or(0, |(first, last)| last.wrapping_sub(first) + 1)

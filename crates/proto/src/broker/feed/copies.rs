@@ -1,7 +1,8 @@
 //! Copies: asks home shards to send their topic logs, and applies what they send.
 //!
-//! Requests wait in a queue for each thread until the ring has a free slot, so that a subscribe never blocks its connection. They
-//! come before publishes, but leave a quarter of the reply slots to them, and half of the ring while publishes wait.
+//! Requests wait in a queue for each thread until the ring has a free slot, so that a subscribe never blocks
+//! its connection. They come before publishes, but leave a quarter of the reply slots to them, and half of
+//! the ring while publishes wait.
 
 use super::pages::Requester;
 use super::scans::Task;
@@ -39,8 +40,8 @@ enum Attempt {
 }
 
 impl FeedsState {
-    /// Whether the state of a topic log is unknown because no node with its partition can be reached. Subscriptions do not wait
-    /// for such a log.
+    /// Whether the state of a topic log is unknown because no node with its partition can be reached.
+    /// Subscriptions do not wait for such a log.
     pub(crate) fn is_out_of_reach(&self, slot: LogSlot, logs: &Logs, turn: &Turn) -> bool {
         let log = &logs[slot];
         if log.has_state() {
@@ -54,9 +55,10 @@ impl FeedsState {
 }
 
 impl Feeds<'_> {
-    /// Follows a topic log unless that is done already. `cursor` is where a new subscription resumes. If it is past the head
-    /// here, the state is requested again, because the client may have got further on another shard. Returns the number of replies
-    /// that have to arrive before the subscription can rely on the state.
+    /// Follows a topic log unless that is done already. `cursor` is where a new subscription resumes. If it
+    /// is past the head here, the state is requested again, because the client may have got further on
+    /// another shard. Returns the number of replies that have to arrive before the subscription can rely on
+    /// the state.
     pub(crate) fn follow(&mut self, slot: LogSlot, cursor: Option<Position>) -> u8 {
         let log = &self.logs[slot];
         // The log of a replica is the original, and follows nothing.
@@ -74,8 +76,8 @@ impl Feeds<'_> {
             return 0;
         }
         if is_requested {
-            // The reply that is on its way may be older than the cursor. When it arrives, `subscription/start.rs` sends one more
-            // request for all subscriptions that wait.
+            // The reply that is on its way may be older than the cursor. When it arrives,
+            // `subscription/start.rs` sends one more request for all subscriptions that wait.
             return 2;
         }
         self.request_state(slot);
@@ -95,8 +97,8 @@ impl Feeds<'_> {
         self.queue_request(home, request);
     }
 
-    /// Asks the home shard of a partition for a page. The answer has the same `number`. It comes as a command, or from
-    /// [`FeedsState::poll_page`] if this is the home shard.
+    /// Asks the home shard of a partition for a page. The answer has the same `number`. It comes as a
+    /// command, or from [`FeedsState::poll_page`] if this is the home shard.
     pub(crate) fn request_page(&mut self, number: u64, request: Box<PageRequest>) {
         let home = request.name.partition.home(self.turn.setup.shards);
         if home == self.turn.setup.id {
@@ -118,8 +120,8 @@ impl Feeds<'_> {
         self.state.unreachable.remove(&(name.partition, id));
         self.state.large_openers.remove(&slot);
         self.logs.remove(slot);
-        // A request to follow a topic that has moved keeps its reply slot until the unfollow arrives. So the unfollow must not wait
-        // behind other requests, which may need that slot.
+        // A request to follow a topic that has moved keeps its reply slot until the unfollow arrives. So the
+        // unfollow must not wait behind other requests, which may need that slot.
         self.state.requests[usize::from(home.0)].push_front(Request::Unfollow(id, name));
         self.send_requests(home);
     }
@@ -142,12 +144,13 @@ impl Feeds<'_> {
     /// Whether requests wait for a free slot in the ring to `to`.
     pub(crate) fn has_requests(&self, to: ShardId) -> bool {
         let first = self.state.requests[usize::from(to.0)].front();
-        // A request to follow that waits for earlier ones needs no free slot yet. Their answers resume the queue.
+        // A request to follow that waits for earlier ones needs no free slot yet. Their answers resume the
+        // queue.
         first.is_some_and(|request| !matches!(request, Request::Follow(..)) || self.may_follow(to))
     }
 
-    /// Whether one more request to follow may be open. An answer can take long, for example while a partition has no record, so
-    /// these requests leave a quarter of the reply slots to publishes.
+    /// Whether one more request to follow may be open. An answer can take long, for example while a partition
+    /// has no record, so these requests leave a quarter of the reply slots to publishes.
     fn may_follow(&self, to: ShardId) -> bool {
         let replies = self.turn.config.ring_replies;
         self.state.unanswered_follows[usize::from(to.0)] < replies - replies / 4
@@ -190,7 +193,8 @@ impl Feeds<'_> {
         Attempt::Sent
     }
 
-    /// The slot of the copy that a command or a message of another node is for. If the copy was removed since, the command is counted as stale.
+    /// The slot of the copy that a command or a message of another node is for. If the copy was removed
+    /// since, the command is counted as stale.
     pub(crate) fn find_copy(&mut self, id: TopicLogId) -> Option<LogSlot> {
         let slot = self.logs.slot(id);
         if slot.is_none() {
@@ -212,8 +216,8 @@ impl Feeds<'_> {
         self.state.scans.begin(partition, Task::Reachable);
     }
 
-    /// Appends the next message to a copy, with its position and the offset before it in the log that the copy follows. Returns false
-    /// if the copy has passed that position already, and so ignores the message.
+    /// Appends the next message to a copy, with its position and the offset before it in the log that the
+    /// copy follows. Returns false if the copy has passed that position already, and so ignores the message.
     pub(crate) fn append(&mut self, slot: LogSlot, position: Position, prev: Offset, entry: &Entry) -> bool {
         let log = &self.logs[slot];
         let mut last = log.last();
@@ -223,15 +227,16 @@ impl Feeds<'_> {
             return false;
         }
         if log.is_proxied() && position.generation > last.generation {
-            // Another node should have announced the generation, but its messages must never make this node panic.
+            // Another node should have announced the generation, but its messages must never make this node
+            // panic.
             last = Position { generation: position.generation, offset: Offset(0) };
             self.logs.restart(slot, last.generation);
         }
         if prev > last.offset {
             log_missed(&self.logs[slot], prev);
         }
-        // A `prev` beyond the last message is kept, because it gives the subscribers their gap. An earlier one is corrected: the
-        // copy may have got further by a loss, or from another replica.
+        // A `prev` beyond the last message is kept, because it gives the subscribers their gap. An earlier
+        // one is corrected: the copy may have got further by a loss, or from another replica.
         let prev = prev.max(last.offset);
         self.logs.append(slot, &Arrival { position, prev, entry });
         self.turn.work += work::of_bytes(entry.copied_bytes());
@@ -243,7 +248,8 @@ impl Feeds<'_> {
         if self.logs[slot].generation() < to.generation {
             self.logs.restart(slot, to.generation);
         }
-        // The offset 0 only announces a generation. A loss that the copy has passed must not discard its later messages.
+        // The offset 0 only announces a generation. A loss that the copy has passed must not discard its
+        // later messages.
         if to.offset > Offset(0) && to > self.logs[slot].last() {
             self.logs.lose(slot, to.offset);
         }
@@ -253,7 +259,8 @@ impl Feeds<'_> {
     pub(crate) fn use_share_of(&mut self, slot: LogSlot, share: UserKey) {
         let topic_log = self.logs.id(slot);
         let log = &self.logs[slot];
-        // If the ring is full the request is dropped, because the next message that has to wait causes another one.
+        // If the ring is full the request is dropped, because the next message that has to wait causes
+        // another one.
         if self.outbox.quotas_mut().take_first(log.home) {
             self.outbox
                 .send_to_shard(log.home, ShardCommand::UseShareOf { topic_log, name: log.name(), share });

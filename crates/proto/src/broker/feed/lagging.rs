@@ -1,11 +1,11 @@
 //! Queue of the topic logs whose messages wait for a free slot in the ring to another shard.
 //!
-//! One publish can queue thousands of logs, if a user has that many matching filters. So only the head of the queue is in the
-//! order of arrival, and the rest is served round-robin by user (P11).
+//! One publish can queue thousands of logs, if a user has that many matching filters. So only the head of the
+//! queue is in the order of arrival, and the rest is served round-robin by user (P11).
 //!
-//! A log first uses the share of the user that has opened it if that is large, and otherwise one that all small users have together. Once
-//! it has had to wait, the reader's shard chooses the smallest user among its subscribers. So a user can't slow a topic down for others by
-//! subscribing to it.
+//! A log first uses the share of the user that has opened it if that is large, and otherwise one that all
+//! small users have together. Once it has had to wait, the reader's shard chooses the smallest user among its
+//! subscribers. So a user can't slow a topic down for others by subscribing to it.
 
 use crate::broker::base::LogSlot;
 use crate::broker::base::fair_queue::{FairQueue, UserKey};
@@ -14,7 +14,8 @@ use crate::broker::log::topic_log::{Reader, ReaderCursor};
 use crate::ids::TopicLogId;
 use std::collections::VecDeque;
 
-/// Length of the head, which needs no allocations. A ring of the default size takes this many commands at once.
+/// Length of the head, which needs no allocations. A ring of the default size takes this many commands at
+/// once.
 pub(crate) const HEAD_MAX: usize = 256;
 
 /// A reader that has not got all messages of a topic log.
@@ -51,7 +52,8 @@ impl LaggingQueue {
             self.head.push_back(lagging);
         } else {
             self.rest.push(cursor.share, Lagging { waits_for: Some(cursor.share), ..lagging });
-            // Readers can come and go faster than a full ring takes commands, and would leave their entries behind.
+            // Readers can come and go faster than a full ring takes commands, and would leave their entries
+            // behind.
             self.rest.tidy(|lagging| lagging.find(logs).is_some());
         }
     }

@@ -1,7 +1,8 @@
-//! Readers on other nodes, which follow topic logs of this home shard because they have no replica of the partition.
+//! Readers on other nodes, which follow topic logs of this home shard because they have no replica of the
+//! partition.
 //!
-//! Each node has a queue of the logs with messages for it, ordered by the offset of the next message. So it gets the messages of
-//! a partition in order, and each of them once, however many of its copies need it.
+//! Each node has a queue of the logs with messages for it, ordered by the offset of the next message. So it
+//! gets the messages of a partition in order, and each of them once, however many of its copies need it.
 
 use super::readers::Follow;
 use super::scans::Task;
@@ -20,7 +21,8 @@ use std::collections::BTreeSet;
 use std::ops::Bound;
 use tracing::debug;
 
-/// A loss or a progress is queued with this offset, which no message has, so that it is sent before any message.
+/// A loss or a progress is queued with this offset, which no message has, so that it is sent before any
+/// message.
 const BEFORE_MESSAGES: Offset = Offset(0);
 
 /// The nodes that have followed topic logs on their present links, and those whose links have ended.
@@ -31,7 +33,8 @@ pub(super) struct NodeReaders {
     ended: Vec<EndedReader>,
 }
 
-/// A reader whose link has ended. A shard may have a million logs, so it is removed from them over several turns.
+/// A reader whose link has ended. A shard may have a million logs, so it is removed from them over several
+/// turns.
 #[derive(Clone, Copy, Debug)]
 struct EndedReader {
     /// Its number in [`Reader::Node`].
@@ -106,8 +109,8 @@ impl NodeReader {
         self.waiting.insert(WaitingLog { partition: log.partition, offset, log: logs.id(slot) });
     }
 
-    /// Records what a log has next for this node as sent, and queues the log again if there is more. Returns `None` if nothing is to
-    /// be sent for this entry of the queue.
+    /// Records what a log has next for this node as sent, and queues the log again if there is more. Returns
+    /// `None` if nothing is to be sent for this entry of the queue.
     fn take_next(&mut self, logs: &mut Logs, waiting: WaitingLog) -> Option<Outgoing> {
         // Entries stay in the queue when their log is removed, or when the node stops following it.
         let slot = logs.slot(waiting.log)?;
@@ -122,8 +125,9 @@ impl NodeReader {
             NextSent::Message(index) => logs[slot].offset(index) == Some(waiting.offset),
         };
         if !is_as_queued {
-            // The log has changed since it was queued, for example by an eviction. Sending its present next message here would break
-            // the order of the partition, or pass it off as the one that other logs have at this offset.
+            // The log has changed since it was queued, for example by an eviction. Sending its present next
+            // message here would break the order of the partition, or pass it off as the one that other logs
+            // have at this offset.
             self.queue(logs, slot, &cursor);
             return None;
         }
@@ -140,10 +144,12 @@ impl NodeReaders {
         self.linked.iter().position(|reader| reader.node == node)
     }
 
-    /// The reader that a node is on its present link. It is added if the node has followed nothing on that link yet.
+    /// The reader that a node is on its present link. It is added if the node has followed nothing on that
+    /// link yet.
     fn open(&mut self, node: NodeId) -> Reader {
         let at = self.find(node).unwrap_or_else(|| {
-            // The number of an ended link is not reused while logs may still have it, or the new reader would inherit their cursors.
+            // The number of an ended link is not reused while logs may still have it, or the new reader would
+            // inherit their cursors.
             let number = (0..=u16::MAX)
                 .find(|number| !self.is_in_use(Reader::Node(*number)))
                 .expect("there are fewer links than numbers");
@@ -203,7 +209,8 @@ impl FeedsState {
 }
 
 impl Feeds<'_> {
-    /// Takes the next message, loss or progress for the copies that a node has. It counts as sent from then on.
+    /// Takes the next message, loss or progress for the copies that a node has. It counts as sent from then
+    /// on.
     pub(crate) fn poll_delivery(&mut self, node: NodeId) -> Option<(PartitionId, PeerMessage)> {
         let at = self.state.nodes.find(node)?;
         let reader = &mut self.state.nodes.linked[at];
@@ -229,7 +236,8 @@ impl Feeds<'_> {
             let mut to = vec![(copy, delivery.prev)];
             let entry = copy_entry(log, stored, &delivery, self.outbox.entries());
             self.turn.work += work::READER;
-            // The message crosses the link once, with a list of all copies that get it. Each log has its own `prev` for it.
+            // The message crosses the link once, with a list of all copies that get it. Each log has its own
+            // `prev` for it.
             while let Some(other) = reader.pop_same(partition, waiting.offset) {
                 if let Some(Outgoing { copy, next: NextSent::Message(index) }) =
                     reader.take_next(self.logs, other)
@@ -315,7 +323,8 @@ impl Feeds<'_> {
         }
     }
 
-    /// Removes a node from the log in a slot, if there is a log. Also releases a log that was opened for a node but has no reader yet.
+    /// Removes a node from the log in a slot, if there is a log. Also releases a log that was opened for a
+    /// node but has no reader yet.
     pub(super) fn remove_reader(&mut self, slot: LogSlot, reader: Reader) {
         let Some(log) = self.logs.at(slot) else { return };
         match log.find_reader(reader) {

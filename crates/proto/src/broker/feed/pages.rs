@@ -1,7 +1,8 @@
 //! Requests for pages: passes them on to a replica of their partition, and answers them there.
 //!
-//! A request goes to the home shard, and from a proxy on to its upstream node. Each one is answered: with a page, or with `None` if no
-//! replica can serve it at the moment. A shard has only a few requests open at a time, which bounds all queues here.
+//! A request goes to the home shard, and from a proxy on to its upstream node. Each one is answered: with a
+//! page, or with `None` if no replica can serve it at the moment. A shard has only a few requests open at a
+//! time, which bounds all queues here.
 
 use super::shared_entries::copy_entry;
 use super::{Feeds, FeedsState};
@@ -22,7 +23,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use tracing::debug;
 
-/// While writes are stalled, a read that takes this long is given up. Other reads go on, because a slow sync does not delay them.
+/// While writes are stalled, a read that takes this long is given up. Other reads go on, because a slow sync
+/// does not delay them.
 const STALLED_READ_MAX: Duration = Duration::from_millis(500);
 
 /// The sender of a request for a page.
@@ -46,7 +48,8 @@ struct ReturnAddress {
 enum Refusal {
     /// The sender has newer or older classes, in which the topic or filter is in this partition.
     OtherClasses,
-    /// This node has no replica. It does not forward the request of another node, so that none can go round in a circle.
+    /// This node has no replica. It does not forward the request of another node, so that none can go round
+    /// in a circle.
     NoReplica,
     /// This node has no replica, and no link to a node that has one.
     NoUpstream,
@@ -68,7 +71,8 @@ pub(super) struct PageRequests {
     queued: VecDeque<(ReturnAddress, Box<PageRequest>)>,
     /// Requests that were passed on to a node, by the number that they have got for that.
     forwarded: BTreeMap<u64, (NodeId, ReturnAddress)>,
-    /// Requests that the store works on, each with the time at which it began. They share the numbers with the forwarded ones.
+    /// Requests that the store works on, each with the time at which it began. They share the numbers with
+    /// the forwarded ones.
     reading: BTreeMap<u64, (Time, ReturnAddress)>,
     /// Reads that were given up because the disk hangs, until the store answers them.
     overdue: BTreeSet<u64>,
@@ -94,7 +98,8 @@ impl PageRequests {
 }
 
 impl FeedsState {
-    /// Takes a request for a page of a partition of this home shard. It is handled by [`Feeds::answer_page_requests`].
+    /// Takes a request for a page of a partition of this home shard. It is handled by
+    /// [`Feeds::answer_page_requests`].
     pub(crate) fn queue_page_request(&mut self, from: Requester, number: u64, request: Box<PageRequest>) {
         let address = ReturnAddress { to: from, number, partition: request.name.partition };
         self.pages.queued.push_back((address, request));
@@ -154,17 +159,20 @@ impl Feeds<'_> {
         if end.generation != request.after.generation {
             return self.refuse_page(address, Refusal::OtherGeneration);
         }
-        // A search needs all messages of the replay. So do values, because a later page would not tell of one that is deleted meanwhile.
+        // A search needs all messages of the replay. So do values, because a later page would not tell of one
+        // that is deleted meanwhile.
         let is_too_early = request.replay.is_some_and(|replay| {
             matches!(replay.kind, ReplayKind::Seek(_) | ReplayKind::Values) && replay.to > end.offset
         });
-        // A replay of all values only ends with a page that reaches the end of the partition, so it needs one even if that is empty.
+        // A replay of all values only ends with a page that reaches the end of the partition, so it needs one
+        // even if that is empty.
         let may_be_empty = request.replay.is_some_and(|replay| replay.kind == ReplayKind::AllValues);
         if is_too_early || (end <= request.after && !may_be_empty) {
             return self.refuse_page(address, Refusal::ReplicaBehind);
         }
         if let Some(Replay { to, kind: ReplayKind::Seek(Seek::Since(time_ms)), .. }) = request.replay {
-            // The partition knows an offset up to which all messages are older, so the search need not go back beyond that.
+            // The partition knows an offset up to which all messages are older, so the search need not go
+            // back beyond that.
             let older_to = self.partitions.offset_before(partition, time_ms).min(to);
             request.after.offset = request.after.offset.max(older_to);
         }
@@ -200,8 +208,8 @@ impl Feeds<'_> {
         }
     }
 
-    /// Answers the requests that wait for a disk that hangs with `None`. They are then repeated, perhaps at another replica, and do not hold
-    /// up the other requests of their shards meanwhile.
+    /// Answers the requests that wait for a disk that hangs with `None`. They are then repeated, perhaps at
+    /// another replica, and do not hold up the other requests of their shards meanwhile.
     fn fail_overdue_reads(&mut self) {
         while self.state.stalled_read_deadline(self.partitions).is_some_and(|at| at <= self.turn.now)
             && let Some((number, (_, address))) = self.state.pages.reading.pop_first()
@@ -241,8 +249,8 @@ impl Feeds<'_> {
                 self.state.pages.answers.push_back((number, page))
             }
             Requester::Shard(shard) => {
-                // A page overtakes the messages that wait for the ring, so its subscriber may have to wait for a watermark. A proxy may
-                // have none that covers the page, so any will do.
+                // A page overtakes the messages that wait for the ring, so its subscriber may have to wait
+                // for a watermark. A proxy may have none that covers the page, so any will do.
                 if page.as_ref().is_some_and(|page| !page.messages.is_empty()) {
                     self.state.watermarks.owe(shard, partition, Position::default());
                 }

@@ -1,11 +1,11 @@
 //! Proxy: the home shard of a partition on a node that has no in-sync replica of it.
 //!
-//! Its *proxied* topic logs follow those of an upstream node, and its subscribers and readers use them like the logs of a replica.
-//! Positions are the same on all nodes, so they can switch between the two logs at any time: when this node gets a replica, and
-//! when it loses it.
+//! Its *proxied* topic logs follow those of an upstream node, and its subscribers and readers use them like
+//! the logs of a replica. Positions are the same on all nodes, so they can switch between the two logs at any
+//! time: when this node gets a replica, and when it loses it.
 //!
-//! During such a switch, the log that is left is *superseded*. It is the *predecessor* of the other one until its subscribers and
-//! readers have moved.
+//! During such a switch, the log that is left is *superseded*. It is the *predecessor* of the other one until
+//! its subscribers and readers have moved.
 
 use super::scans::Task;
 use super::upstream::Interest;
@@ -28,7 +28,8 @@ const CHANGES_MAX: usize = 64;
 /// Why a message of another node is ignored.
 #[derive(Clone, Copy, Debug)]
 enum Ignored {
-    /// The sender is not the upstream node of the partition. That is normal for a while after the upstream node has changed.
+    /// The sender is not the upstream node of the partition. That is normal for a while after the upstream
+    /// node has changed.
     NotUpstream,
     /// The message names a log that is not a proxied log of its partition.
     NotProxiedLog,
@@ -64,7 +65,8 @@ impl FeedsState {
         self.scans.begin(partition, Task::Switch);
     }
 
-    /// The log in `slot` still has subscribers that have to move, so the switch of its partition continues there.
+    /// The log in `slot` still has subscribers that have to move, so the switch of its partition continues
+    /// there.
     pub(crate) fn repeat_switch(&mut self, partition: PartitionId, slot: LogSlot) {
         self.note_rerouted(partition);
         self.scans.revisit(partition, Task::Switch, slot);
@@ -82,7 +84,8 @@ impl Feeds<'_> {
         }
         let slot = self.open_copy(name, Source::Upstream, opener);
         self.choose_upstream(name.partition);
-        // Without an upstream node the request only counts as pending. It is sent once a node has been chosen.
+        // Without an upstream node the request only counts as pending. It is sent once a node has been
+        // chosen.
         if self.logs[slot].pending_replies == 0 {
             self.request_from_upstream(slot);
         }
@@ -99,8 +102,8 @@ impl Feeds<'_> {
         false
     }
 
-    /// A message must not name other logs or contradict itself, because the code that applies it asserts these things, and nothing that
-    /// another node sends may make this one panic.
+    /// A message must not name other logs or contradict itself, because the code that applies it asserts
+    /// these things, and nothing that another node sends may make this one panic.
     fn check_message(
         &self,
         partition: PartitionId,
@@ -142,8 +145,8 @@ impl Feeds<'_> {
                 require(damage.partition == partition, Ignored::OtherPartition)?;
                 return require(damage.from < damage.to, Ignored::ImpossibleOffsets);
             }
-            // Any replica can answer a request for a page, also one that is not the upstream node any more. The other messages do
-            // not change proxied logs.
+            // Any replica can answer a request for a page, also one that is not the upstream node any more.
+            // The other messages do not change proxied logs.
             PeerMessage::Page(..)
             | PeerMessage::Replica(_)
             | PeerMessage::Publish(_)
@@ -152,8 +155,8 @@ impl Feeds<'_> {
             | PeerMessage::UnfollowAll
             | PeerMessage::Unfollowed => return Ok(()),
         }
-        // The remaining messages change proxied logs. Those of a former upstream node would mix with those of the present one, and
-        // its answers would count for requests that it has never got.
+        // The remaining messages change proxied logs. Those of a former upstream node would mix with those of
+        // the present one, and its answers would count for requests that it has never got.
         require(self.state.upstream_node(partition) == Some(from), Ignored::NotUpstream)
     }
 
@@ -188,7 +191,8 @@ impl Feeds<'_> {
         }
     }
 
-    /// Passes a refusal of the upstream node on to the shards that wait for a proxied log. That may remove the log.
+    /// Passes a refusal of the upstream node on to the shards that wait for a proxied log. That may remove
+    /// the log.
     pub(crate) fn refuse_readers(&mut self, slot: LogSlot, code: ErrorCode) {
         let name = self.logs[slot].name();
         debug!(
@@ -218,7 +222,8 @@ impl Feeds<'_> {
         self.wake_peers(partition);
     }
 
-    /// Requests a proxied log from a new upstream node, unless a new subscription has done that since the change.
+    /// Requests a proxied log from a new upstream node, unless a new subscription has done that since the
+    /// change.
     pub(super) fn follow_unless_requested(&mut self, slot: LogSlot) {
         let upstream = self.state.upstreams.get(&self.logs[slot].partition);
         if upstream.is_some_and(|upstream| !upstream.is_requested(self.logs.id(slot))) {
@@ -261,8 +266,8 @@ impl Feeds<'_> {
         self.follow_again(partition);
     }
 
-    /// Nothing more will arrive that a node has sent for the proxied logs of a partition: it has confirmed that, or its link has
-    /// ended. With a `new_link`, it does not know what this node follows.
+    /// Nothing more will arrive that a node has sent for the proxied logs of a partition: it has confirmed
+    /// that, or its link has ended. With a `new_link`, it does not know what this node follows.
     pub(crate) fn handle_upstream_ended(&mut self, partition: PartitionId, node: NodeId, new_link: bool) {
         if let Some(upstream) = self.state.upstreams.get_mut(&partition) {
             upstream.note_ended(node);
@@ -285,7 +290,8 @@ impl Feeds<'_> {
         }
     }
 
-    /// Takes the next changes in what this node follows, if `to` is the upstream node and does not know them yet.
+    /// Takes the next changes in what this node follows, if `to` is the upstream node and does not know them
+    /// yet.
     pub(crate) fn poll_follow_changes(&mut self, partition: PartitionId, to: NodeId) -> Option<PeerMessage> {
         let mut changes = Vec::new();
         while changes.len() < CHANGES_MAX
@@ -298,8 +304,8 @@ impl Feeds<'_> {
                 Interest::Follow(id) => {
                     let slot = self.logs.slot(id).expect("a log that is removed is not requested any more");
                     let log = &self.logs[slot];
-                    // If subscribers will move here, this node has followed the topic before, and must not be refused. A position with a
-                    // generation tells the upstream node so, see `Feeds::serve`.
+                    // If subscribers will move here, this node has followed the topic before, and must not be
+                    // refused. A position with a generation tells the upstream node so, see `Feeds::serve`.
                     let begin =
                         self.predecessor(slot).map_or(Position::default(), |log| log.position(Offset(0)));
                     let after = log.last().max(begin);
@@ -323,7 +329,8 @@ impl Feeds<'_> {
         (!changes.is_empty()).then_some(PeerMessage::Follow(changes))
     }
 
-    /// Ends the node readers of a superseded log, and opens its replacement. Returns the name if subscribers have to move.
+    /// Ends the node readers of a superseded log, and opens its replacement. Returns the name if subscribers
+    /// have to move.
     pub(super) fn switch(&mut self, slot: LogSlot) -> Option<TopicLogName> {
         self.end_node_readers(slot);
         if self.logs[slot].is_idle() {
@@ -348,7 +355,8 @@ impl Feeds<'_> {
         self.other_log(log).map(|slot| &self.logs[slot]).filter(|other| !other.is_idle())
     }
 
-    /// Whether it is a proxied log although this node has a replica, or the log of a replica that this node has lost.
+    /// Whether it is a proxied log although this node has a replica, or the log of a replica that this node
+    /// has lost.
     pub(super) fn is_superseded(&self, log: &TopicLog) -> bool {
         log.source != Source::HomeShard && self.partitions.is_proxy(log.partition) != log.is_proxied()
     }
@@ -358,8 +366,8 @@ impl Feeds<'_> {
         if log.is_proxied() { self.logs.find_name(&log.name()) } else { self.logs.find_proxied(&log.name()) }
     }
 
-    /// If a name has two logs and the state of the one to use is known, moves the readers there. Returns both slots, so that the
-    /// caller can move the subscribers too.
+    /// If a name has two logs and the state of the one to use is known, moves the readers there. Returns both
+    /// slots, so that the caller can move the subscribers too.
     pub(crate) fn move_readers(&mut self, name: &TopicLogName) -> Option<(LogSlot, LogSlot)> {
         // Readers must not be moved to a log that still has the state of an earlier generation.
         self.logs.reset_outdated_by_name(name);
@@ -375,13 +383,15 @@ impl Feeds<'_> {
             from_last = %self.logs[from].last(), to_last = %self.logs[to].last(),
             "moving the readers of a topic log to its other source"
         );
-        // Other nodes may only follow the log of a replica, so they have to ask again, and only shards are moved.
+        // Other nodes may only follow the log of a replica, so they have to ask again, and only shards are
+        // moved.
         self.end_node_readers(from);
         for cursor in self.logs[from].take_readers() {
             let log = &mut self.logs[to];
             let next_index = log.index_after(cursor.sent);
-            // A shard that has repeated its request follows this log already. It continues from the earlier of its two cursors,
-            // because it ignores a message that it gets twice, but would miss one that is skipped.
+            // A shard that has repeated its request follows this log already. It continues from the earlier
+            // of its two cursors, because it ignores a message that it gets twice, but would miss one that is
+            // skipped.
             if let Some(at) = log.find_reader(cursor.reader) {
                 let existing = &mut log.readers_mut()[at];
                 existing.sent = existing.sent.min(cursor.sent);

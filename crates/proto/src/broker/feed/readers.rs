@@ -1,4 +1,5 @@
-//! Readers: answers requests to follow the topic logs of this home shard, and sends their messages to other shards.
+//! Readers: answers requests to follow the topic logs of this home shard, and sends their messages to other
+//! shards.
 //!
 //! No message is queued for a reader. It has a cursor in the log, which waits while the ring is full.
 
@@ -27,14 +28,16 @@ pub(super) struct Follow {
     pub(super) name: TopicLogName,
     /// As in [`ReaderCursor`]. Not used for other nodes.
     pub(super) share: UserKey,
-    /// The reader has everything up to here. The generation is 0 for a shard, and for a node whose copy is new.
+    /// The reader has everything up to here. The generation is 0 for a shard, and for a node whose copy is
+    /// new.
     pub(super) after: Position,
     /// As in [`ShardCommand::Follow`].
     pub(super) user_bytes: u32,
 }
 
 impl Follow {
-    /// Whether the reader is a node that has followed the log before, and wants the messages after those that it has.
+    /// Whether the reader is a node that has followed the log before, and wants the messages after those that
+    /// it has.
     fn continues(&self) -> bool {
         self.after.generation > Generation(0)
     }
@@ -69,16 +72,19 @@ impl Feeds<'_> {
         std::mem::take(&mut self.state.unanswered).into_iter().for_each(|follow| self.serve(follow));
     }
 
-    /// Adds a reader to a topic log and answers with the state of the log, or keeps the request until that is known.
+    /// Adds a reader to a topic log and answers with the state of the log, or keeps the request until that is
+    /// known.
     fn serve(&mut self, follow: Follow) {
         let name = &follow.name;
-        // In these cases the reader has other classes or other routes than this shard. The request waits until this shard has caught
-        // up, or the reader has and withdraws it. A proxy serves no other node, because that has to follow an in-sync replica.
+        // In these cases the reader has other classes or other routes than this shard. The request waits
+        // until this shard has caught up, or the reader has and withdraws it. A proxy serves no other node,
+        // because that has to follow an in-sync replica.
         let lacks_replica = follow.is_of_node() && self.partitions.is_proxy(name.partition);
         if !name.is_placed(&self.turn.config.classes) || lacks_replica {
             return self.state.unanswered.push(follow);
         }
-        // Subscriptions do not wait for a partition that cannot be reached, so the shard gets an answer now, and a notice later.
+        // Subscriptions do not wait for a partition that cannot be reached, so the shard gets an answer now,
+        // and a notice later.
         if let Reader::Shard(shard) = follow.reader
             && self.try_reach(name) == Reach::Unreachable
         {
@@ -89,8 +95,8 @@ impl Feeds<'_> {
             }
             return self.answer(&follow, Err(ErrorCode::Offline));
         }
-        // A node that has followed the log elsewhere may continue here, also beyond the limit. Otherwise a failover could cut off
-        // running subscriptions.
+        // A node that has followed the log elsewhere may continue here, also beyond the limit. Otherwise a
+        // failover could cut off running subscriptions.
         let user_bytes = follow.user_bytes as usize;
         if follow.is_of_node() && !follow.continues() && !self.logs.has_capacity_for_node(name, user_bytes) {
             return self.answer(&follow, Err(ErrorCode::TopicsMax));
@@ -99,8 +105,9 @@ impl Feeds<'_> {
         if follow.is_of_node() {
             self.logs.keep_for_nodes(slot);
         }
-        // The reader starts its subscriptions at the head in the answer, so that has to be known. A replica that has just started
-        // may still have to commit old messages from its disk, which would then look like new ones.
+        // The reader starts its subscriptions at the head in the answer, so that has to be known. A replica
+        // that has just started may still have to commit old messages from its disk, which would then look
+        // like new ones.
         if !self.logs[slot].has_state() || self.partitions.awaits_restored_tail(&self.logs[slot]) {
             return self.state.unanswered.push(follow);
         }
@@ -135,8 +142,9 @@ impl Feeds<'_> {
         }
     }
 
-    /// Adds the cursor of a reader, and queues it if the log has something for it. A new copy gets the messages after `start`. With
-    /// `wants_latest`, the reader gets no more of the stored messages than a cache holds.
+    /// Adds the cursor of a reader, and queues it if the log has something for it. A new copy gets the
+    /// messages after `start`. With `wants_latest`, the reader gets no more of the stored messages than a
+    /// cache holds.
     fn add_reader(&mut self, slot: LogSlot, follow: &Follow, start: Position, wants_latest: bool) {
         let Follow { reader, copy, share, .. } = *follow;
         let is_new = !follow.continues();
@@ -147,7 +155,8 @@ impl Feeds<'_> {
                 // It only asks for a newer state, and its cursor stays where it is.
                 return;
             }
-            // Commands arrive in order, and a shard unfollows before it follows with another copy. Another node may not.
+            // Commands arrive in order, and a shard unfollows before it follows with another copy. Another
+            // node may not.
             debug_assert!(follow.is_of_node(), "{reader:?} follows {} twice", follow.name.text);
             log.remove_reader(at);
         }
@@ -175,7 +184,8 @@ impl Feeds<'_> {
 
     /// A reader stops following a topic log.
     pub(crate) fn handle_unfollow(&mut self, reader: Reader, copy: TopicLogId, name: &TopicLogName) {
-        // Requests that still wait have reserved reply slots, so they are answered. There are several if one was repeated.
+        // Requests that still wait have reserved reply slots, so they are answered. There are several if one
+        // was repeated.
         let ended =
             self.state.unanswered.extract_if(.., |follow| (follow.reader, follow.copy) == (reader, copy));
         for follow in ended.collect::<Vec<_>>() {
@@ -184,7 +194,8 @@ impl Feeds<'_> {
         for slot in self.logs.find_both(name) {
             // Releasing the first of them may have removed the second.
             let Some(log) = self.logs.at(slot) else { continue };
-            // The log lacks this reader if the request was never served, or if the reader follows the other log of this name.
+            // The log lacks this reader if the request was never served, or if the reader follows the other
+            // log of this name.
             if let Some(at) = log.find_copy(reader, copy) {
                 debug!(
                     partition = %name.partition, topic = %name.text, ?reader, ?copy,
@@ -213,7 +224,8 @@ impl Feeds<'_> {
         }
     }
 
-    /// Sends the newest message of a topic log, which is `entry`, to the readers that had all earlier ones. The others are queued already.
+    /// Sends the newest message of a topic log, which is `entry`, to the readers that had all earlier ones.
+    /// The others are queued already.
     #[inline]
     pub(crate) fn send_appended(&mut self, slot: LogSlot, entry: &Arc<Entry>) {
         for at in 0..self.logs[slot].readers().len() {
@@ -235,7 +247,8 @@ impl Feeds<'_> {
         self.state.shared.release(self.outbox.entries());
     }
 
-    /// Tells all readers of a topic log of a change other than a new message: a loss, a new generation or a progress.
+    /// Tells all readers of a topic log of a change other than a new message: a loss, a new generation or a
+    /// progress.
     pub(crate) fn send_change(&mut self, slot: LogSlot) {
         for at in 0..self.logs[slot].readers().len() {
             let reader = self.queue(slot, at);
@@ -263,8 +276,8 @@ impl Feeds<'_> {
         }
     }
 
-    /// Sends the messages of queued topic logs to a shard, round-robin, while the ring has free slots. Once the turn has done its
-    /// work, it only sends one.
+    /// Sends the messages of queued topic logs to a shard, round-robin, while the ring has free slots. Once
+    /// the turn has done its work, it only sends one.
     pub(crate) fn send_messages(&mut self, to: ShardId) {
         let queue = &mut self.state.lagging[usize::from(to.0)];
         let mut has_sent = false;
@@ -303,7 +316,8 @@ impl Feeds<'_> {
                 }
                 NextSent::Message(index) => {
                     if has_more {
-                        // The log goes to the end of the queue, so that one with many messages does not hold up the others.
+                        // The log goes to the end of the queue, so that one with many messages does not hold
+                        // up the others.
                         queue.push(self.logs, slot, &cursor);
                     }
                     let log = &self.logs[slot];
@@ -313,8 +327,9 @@ impl Feeds<'_> {
                     let position = delivery.position;
                     let prev = delivery.prev;
                     let sent_at = self.turn.now;
-                    // The message can serve as a watermark only if no earlier one can still come: no log waits for this ring, and this
-                    // shard has itself got all up to here. Otherwise the shard is sent a watermark later.
+                    // The message can serve as a watermark only if no earlier one can still come: no log
+                    // waits for this ring, and this shard has itself got all up to here. Otherwise the shard
+                    // is sent a watermark later.
                     let is_watermark = queue.is_empty()
                         && position <= self.state.watermarks.of(log.partition, self.partitions);
                     if !is_watermark {

@@ -17,11 +17,13 @@ pub(crate) const SCANS_SHARE: u64 = 64;
 /// What a scan does with each log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Task {
-    /// This node has got a replica or has lost it, so subscribers and readers move between the replica's log and the proxied one.
+    /// This node has got a replica or has lost it, so subscribers and readers move between the replica's log
+    /// and the proxied one.
     Switch,
     /// The upstream node or the link to it has changed, so proxied logs are requested anew.
     FollowAgain,
-    /// The home shard can reach the partition again, so the copies that have waited for that follow their logs.
+    /// The home shard can reach the partition again, so the copies that have waited for that follow their
+    /// logs.
     Reachable,
     /// Removes the node with this number in [`Reader::Node`] from each log, and then sends it `Unfollowed`.
     Unfollow(u16),
@@ -49,7 +51,8 @@ struct Scan {
 pub(crate) enum Visited {
     /// The new log of this name is open, so the subscribers can move there.
     Switched(TopicLogName),
-    /// The subscriptions to this log can start, because the log is ready or no node that has the log can be reached.
+    /// The subscriptions to this log can start, because the log is ready or no node that has the log can be
+    /// reached.
     WaitEnded(LogSlot),
     /// An outdated log was reset, which has to be announced.
     Reset,
@@ -102,14 +105,17 @@ impl FeedsState {
 }
 
 impl Feeds<'_> {
-    /// Continues the scans as far as the turn allows, and at least until its work has reached `work_min`. It pauses at each log whose subscribers the caller has to attend to, and returns `None` when it has no more for this turn.
+    /// Continues the scans as far as the turn allows, and at least until its work has reached `work_min`. It
+    /// pauses at each log whose subscribers the caller has to attend to, and returns `None` when it has no
+    /// more for this turn.
     pub(crate) fn poll_scan(&mut self, work_min: u64) -> Option<Visited> {
         while self.turn.work < work_min || !self.turn.is_work_done() {
             let Scan { partition, task, next } = *self.state.scans.queue.front()?;
             let Some(slot) = self.next_to_visit(partition, task, next) else {
                 debug!(%partition, ?task, "finished a scan of the topic logs");
                 self.state.scans.queue.pop_front();
-                // The node may choose this one as its upstream again once it has the confirmation, so that has to come last.
+                // The node may choose this one as its upstream again once it has the confirmation, so that
+                // has to come last.
                 if let Task::Unfollow(number) = task {
                     self.answer_node(number, partition, PeerMessage::Unfollowed);
                 }
@@ -147,7 +153,8 @@ impl Feeds<'_> {
 
     /// The first log from the slot `from` on that a scan has to visit.
     fn next_to_visit(&self, partition: PartitionId, task: Task, from: LogSlot) -> Option<LogSlot> {
-        // Outdated logs are listed apart from the others of the replica, but they have subscribers and readers too.
+        // Outdated logs are listed apart from the others of the replica, but they have subscribers and
+        // readers too.
         let next_of_replica = || {
             let current = self.logs.next_stored(partition, from);
             current.into_iter().chain(self.logs.next_outdated(partition, from)).min()

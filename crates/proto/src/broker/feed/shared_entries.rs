@@ -16,10 +16,12 @@ const SHARED_MAX: usize = 1024;
 /// The memory of those entries. No budget pays for them once their messages are evicted.
 const SHARED_BYTES_MAX: usize = 256 << 10;
 
-/// Readers release entries in order. If the entry this many places after the oldest one is unused, the oldest one has another owner.
+/// Readers release entries in order. If the entry this many places after the oldest one is unused, the oldest
+/// one has another owner.
 const OVERTAKEN_BY: usize = 16;
 
-/// Recently sent entries. All readers of a message get the same entry, and its memory is reused once they have dropped it.
+/// Recently sent entries. All readers of a message get the same entry, and its memory is reused once they
+/// have dropped it.
 #[derive(Debug, Default)]
 pub(crate) struct SharedEntries {
     recent: VecDeque<(PartitionId, Position, Arc<Entry>)>,
@@ -55,8 +57,8 @@ impl SharedEntries {
         }
     }
 
-    /// Whether the oldest entry is unused, or is given up although it is not. An entry can stay in use for long, for example as a last
-    /// value, and must not keep the later ones alive.
+    /// Whether the oldest entry is unused, or is given up although it is not. An entry can stay in use for
+    /// long, for example as a last value, and must not keep the later ones alive.
     fn may_release_oldest(&self) -> bool {
         let is_unused = |at| self.recent.get(at).is_some_and(|(.., entry)| Arc::strong_count(entry) == 1);
         is_unused(0)
@@ -73,8 +75,8 @@ impl SharedEntries {
         delivery: &Delivery<'_>,
         pool: &mut EntryPool,
     ) -> Arc<Entry> {
-        // Filters that lag are at different messages, so the newest entry may not be the one. The larger the body, the longer a search
-        // is cheaper than another copy.
+        // Filters that lag are at different messages, so the newest entry may not be the one. The larger the
+        // body, the longer a search is cheaper than another copy.
         let mut recent = self.recent.iter().rev().take(work::look_back(delivery.body.len()));
         if let Some((.., entry)) = recent
             .find(|(partition, position, _)| (*partition, *position) == (log.partition, delivery.position))

@@ -21,7 +21,8 @@ pub(super) enum Interest {
 pub(super) struct Upstream {
     /// The node that is followed.
     node: Option<NodeId>,
-    /// Previously followed nodes that may still send messages. Such a node is not chosen again until those have arrived.
+    /// Previously followed nodes that may still send messages. Such a node is not chosen again until those
+    /// have arrived.
     former: Vec<NodeId>,
     /// Topic logs that still have to be requested. The set is bounded by the number of logs on this shard.
     to_follow: BTreeSet<TopicLogId>,
@@ -40,8 +41,8 @@ impl Upstream {
         self.node
     }
 
-    /// Keeps the current node while it has an in-sync replica and a link. Otherwise chooses another one, preferably the leader.
-    /// There may be none.
+    /// Keeps the current node while it has an in-sync replica and a link. Otherwise chooses another one,
+    /// preferably the leader. There may be none.
     pub(super) fn choose(&mut self, record: &PartitionInfo, is_linked: impl Fn(NodeId) -> bool) {
         // A replica that is not in sync may lack messages, so it is never followed.
         let leader = record.in_sync.iter().filter(|replica| Some(replica.node) == record.leader);
@@ -72,8 +73,8 @@ impl Upstream {
         self.unanswered = 0;
     }
 
-    /// Queues a request for a topic log. Returns false if one is already waiting to be sent. Without an upstream node nothing is
-    /// queued, because all logs are requested from the next one.
+    /// Queues a request for a topic log. Returns false if one is already waiting to be sent. Without an
+    /// upstream node nothing is queued, because all logs are requested from the next one.
     pub(super) fn follow(&mut self, id: TopicLogId) -> bool {
         self.node.is_none() || self.to_follow.insert(id)
     }
@@ -97,7 +98,8 @@ impl Upstream {
         self.unanswered = self.unanswered.saturating_sub(1);
     }
 
-    /// Takes the next request to send. Unfollows come first, so that the upstream node never has two readers of one log from this node.
+    /// Takes the next request to send. Unfollows come first, so that the upstream node never has two readers
+    /// of one log from this node.
     pub(super) fn pop(&mut self) -> Option<Interest> {
         if let Some((id, name)) = self.to_unfollow.pop_front() {
             return Some(Interest::Unfollow(id, name));
@@ -105,7 +107,8 @@ impl Upstream {
         if self.unanswered >= FOLLOWS_MAX {
             return None;
         }
-        // Logs are requested round-robin, so that new ones in low slots cannot keep those in high slots waiting.
+        // Logs are requested round-robin, so that new ones in low slots cannot keep those in high slots
+        // waiting.
         let after = (Bound::Excluded(self.last_requested), Bound::Unbounded);
         let id = self.to_follow.range(after).next().or_else(|| self.to_follow.first()).copied()?;
         self.to_follow.remove(&id);

@@ -1,14 +1,17 @@
 //! [`Watermarks`]: for each partition, the position before which the topic logs of this shard have received all their messages.
 //!
-//! Each copy of a topic log is fed separately, so one copy can get a message while an earlier message for another copy still waits for a
-//! ring or a link. A client that reads several logs in one order may therefore only go as far as the watermark.
+//! Each copy of a topic log is fed separately, so one copy can get a message while an earlier message for
+//! another copy still waits for a ring or a link. A client that reads several logs in one order may therefore
+//! only go as far as the watermark.
 //!
 //! * On the home shard of a replica, the watermark is the last committed message.
 //! * On the home shard of a proxy, it comes with the last message that the upstream node had to send.
-//! * On any other shard, it is a message that the home shard has marked, or a command that follows the unmarked ones.
+//! * On any other shard, it is a message that the home shard has marked, or a command that follows the
+//!   unmarked ones.
 //!
-//! A watermark stands still for as long as any log lags, and another user can cause that. A client that has waited for some time
-//! therefore requests the progress of its own logs instead, see `subscription/order_waits.rs`.
+//! A watermark stands still for as long as any log lags, and another user can cause that. A client that has
+//! waited for some time therefore requests the progress of its own logs instead, see
+//! `subscription/order_waits.rs`.
 
 use super::{Feeds, FeedsState};
 use crate::broker::base::LogSlot;
@@ -28,22 +31,25 @@ const QUEUED_FOR_LINK_MAX: usize = 4096;
 pub(super) struct Watermarks {
     /// The watermarks that other shards and nodes have sent.
     received: BTreeMap<PartitionId, Position>,
-    /// The partitions whose logs are moving to another source one after the other. Their watermarks stand still meanwhile.
+    /// The partitions whose logs are moving to another source one after the other. Their watermarks stand
+    /// still meanwhile.
     rerouted: BTreeSet<PartitionId>,
-    /// The last message that each shard has got without a watermark, sorted by shard and partition. Unlike a tree, the list keeps its
-    /// memory between bursts.
+    /// The last message that each shard has got without a watermark, sorted by shard and partition. Unlike a
+    /// tree, the list keeps its memory between bursts.
     owed: Vec<((ShardId, PartitionId), Position)>,
 }
 
 impl Watermarks {
     #[inline]
     pub(super) fn of(&self, partition: PartitionId, partitions: &PartitionsState) -> Position {
-        // While logs are rerouted, some still follow the former source, so the end of the replica says nothing about them.
+        // While logs are rerouted, some still follow the former source, so the end of the replica says
+        // nothing about them.
         let committed = partitions.end_of_replica(partition).filter(|_| !self.rerouted.contains(&partition));
         committed.or_else(|| self.received.get(&partition).copied()).unwrap_or_default()
     }
 
-    /// Notes that a shard has got a message that may have overtaken others, and so needs a watermark of at least `position`.
+    /// Notes that a shard has got a message that may have overtaken others, and so needs a watermark of at
+    /// least `position`.
     pub(super) fn owe(&mut self, to: ShardId, partition: PartitionId, position: Position) {
         match self.owed.binary_search_by_key(&(to, partition), |(key, _)| *key) {
             Ok(index) => self.owed[index].1 = position.max(self.owed[index].1),
@@ -59,7 +65,8 @@ impl Watermarks {
 }
 
 impl FeedsState {
-    /// No topic log of this shard will receive a further message of the partition that lies before the result.
+    /// No topic log of this shard will receive a further message of the partition that lies before the
+    /// result.
     #[inline]
     pub(crate) fn watermark(&self, partition: PartitionId, partitions: &PartitionsState) -> Position {
         self.watermarks.of(partition, partitions)
@@ -89,14 +96,16 @@ impl FeedsState {
 }
 
 impl Feeds<'_> {
-    /// Sends the watermarks that are owed to the shards that have got all their messages. Called once per turn.
+    /// Sends the watermarks that are owed to the shards that have got all their messages. Called once per
+    /// turn.
     pub(crate) fn send_watermarks(&mut self) {
         self.end_finished_reroutes();
         let FeedsState { watermarks, lagging, .. } = &mut *self.state;
         let mut owed = std::mem::take(&mut watermarks.owed);
         owed.retain(|&((shard, partition), needed)| {
             let to = watermarks.of(partition, self.partitions);
-            // A watermark must not overtake the messages that wait for the same ring. The slot is only taken if all else holds.
+            // A watermark must not overtake the messages that wait for the same ring. The slot is only taken
+            // if all else holds.
             let is_sent = needed <= to
                 && lagging[usize::from(shard.0)].is_empty()
                 && self.outbox.quotas_mut().take(shard);
@@ -122,7 +131,9 @@ impl Feeds<'_> {
         });
     }
 
-    /// Asks the source of a copy for its progress. Returns false if the ring has no free slot, so that the caller has to try again. A request for another node is dropped if it cannot be sent, because its client repeats it.
+    /// Asks the source of a copy for its progress. Returns false if the ring has no free slot, so that the
+    /// caller has to try again. A request for another node is dropped if it cannot be sent, because its
+    /// client repeats it.
     pub(crate) fn request_progress(&mut self, slot: LogSlot) -> bool {
         let log = &self.logs[slot];
         if log.is_proxied() {

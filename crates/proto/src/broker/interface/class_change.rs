@@ -1,7 +1,8 @@
 //! [`ClassChange`]: removes what a change of the classes has moved to other partitions, over several turns.
 //!
-//! A moved topic begins anew in a later generation, so its subscribers are *dismissed*: they lose their subscriptions, are closed soon after, reconnect, resume, and get a gap for what
-//! they have missed. The new classes apply at once. The shard then checks all its clients, and at last removes the topic logs that have
+//! A moved topic begins anew in a later generation, so its subscribers are *dismissed*: they lose their
+//! subscriptions, are closed soon after, reconnect, resume, and get a gap for what they have missed. The new
+//! classes apply at once. The shard then checks all its clients, and at last removes the topic logs that have
 //! moved. Meanwhile these logs get neither messages nor subscribers.
 
 use super::Broker;
@@ -21,11 +22,13 @@ pub(crate) enum ClassChange {
 }
 
 impl Broker<'_> {
-    /// Called when the shard has got new classes. It closes the affected members of groups and clients without a socket at once, because
-    /// they use their subscriptions for decisions. Their number is limited by budgets of their own.
+    /// Called when the shard has got new classes. It closes the affected members of groups and clients
+    /// without a socket at once, because they use their subscriptions for decisions. Their number is limited
+    /// by budgets of their own.
     pub(crate) fn begin_class_change(&mut self, before: &ClassSet) -> ClassChange {
         let after = &self.services.turn.config.classes;
-        // A member has to join anew if its group has other lanes now, because the assignment refers to the old ones.
+        // A member has to join anew if its group has other lanes now, because the assignment refers to the
+        // old ones.
         let members = self.services.state.members();
         let affected =
             members.filter(|(_, text, order)| before.lanes_of(text, *order) != after.lanes_of(text, *order));

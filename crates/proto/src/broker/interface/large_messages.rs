@@ -1,4 +1,5 @@
-//! Messages that a protocol receives or sends in pieces. See [`LargeBodies`](crate::broker::clients::large_bodies::LargeBodies).
+//! Messages that a protocol receives or sends in pieces. See
+//! [`LargeBodies`](crate::broker::clients::large_bodies::LargeBodies).
 //!
 //! An *upload* is the part of a large message that a client has sent so far.
 
@@ -16,13 +17,14 @@ impl Broker<'_> {
         self.services.clients.large_bodies.upload(id.slot)
     }
 
-    /// Appends a piece to the upload of a client, and discards an upload that exceeds `bytes_max`. Closes the client if its user has no
-    /// memory for the piece.
+    /// Appends a piece to the upload of a client, and discards an upload that exceeds `bytes_max`. Closes the
+    /// client if its user has no memory for the piece.
     pub(crate) fn add_to_upload(&mut self, id: ConnectionId, piece: &[u8], bytes_max: usize, now: Time) {
         self.services.turn.work += work::of_bytes(piece.len());
         let (before, after) = self.services.clients.large_bodies.push(id.slot, piece, bytes_max);
         self.charge_buffers(id, before, after);
-        // The acknowledgements of the client may come only after the whole message. It gets more time for each full piece.
+        // The acknowledgements of the client may come only after the whole message. It gets more time for
+        // each full piece.
         let upload = self.services.clients.large_bodies.upload(id.slot);
         // Small pieces do not count on their own, or a client could put off its timeout with single bytes.
         let has_completed_piece =
@@ -32,7 +34,8 @@ impl Broker<'_> {
         }
     }
 
-    /// Removes the upload of a client. It has to be passed to [`Broker::put_upload_back`] or [`Broker::finish_upload`].
+    /// Removes the upload of a client. It has to be passed to [`Broker::put_upload_back`] or
+    /// [`Broker::finish_upload`].
     #[inline]
     pub(crate) fn take_upload(&mut self, id: ConnectionId) -> Option<Upload> {
         self.services.clients.large_bodies.take(id.slot)
@@ -56,8 +59,8 @@ impl Broker<'_> {
         self.services.clients().report_too_large(id, topic, bytes);
     }
 
-    /// A client can't acknowledge a large message before its end, so each piece restarts the timeout. That does not apply
-    /// while earlier deliveries are unacknowledged.
+    /// A client can't acknowledge a large message before its end, so each piece restarts the timeout. That
+    /// does not apply while earlier deliveries are unacknowledged.
     pub(crate) fn note_piece_sent(&mut self, id: ConnectionId, now: Time) {
         let window = &mut self.services.clients[id.slot].window;
         if window.acked().distance(window.sent()) == 1 {
@@ -65,7 +68,8 @@ impl Broker<'_> {
         }
     }
 
-    /// Records which body a client has been sent in part, if any. Called after output. Closes the client if its user has no memory for it.
+    /// Records which body a client has been sent in part, if any. Called after output. Closes the client if
+    /// its user has no memory for it.
     #[inline]
     pub(crate) fn set_unsent_body(&mut self, id: ConnectionId, body: Option<&SharedBody>) {
         let clients = &mut *self.services.clients;

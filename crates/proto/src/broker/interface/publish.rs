@@ -1,6 +1,8 @@
 //! Publishes of clients: checks them, and passes them to the home shards of their topics.
 //!
-//! The *home shard* of a topic is the shard of this node that handles its partition. A publish with *keys* has a template for its topic, and stands for one message for each key. Each user also has *windows*, which limit the bytes of its publishes that have no result yet.
+//! The *home shard* of a topic is the shard of this node that handles its partition. A publish with *keys*
+//! has a template for its topic, and stands for one message for each key. Each user also has *windows*, which
+//! limit the bytes of its publishes that have no result yet.
 
 use super::{Broker, Halted, Ordered};
 use crate::broker::base::entry::{MOVED_HEADER, PropertiesRef, exceeds_frame};
@@ -92,8 +94,9 @@ struct Terms<'a> {
 }
 
 impl Broker<'_> {
-    /// Takes the next request of a client. It is done once the message is stored, and is answered if it is refused or has keys. Until
-    /// then it uses `credit` of the client's window for publishes. Stalls the client if the ring to a home shard is full.
+    /// Takes the next request of a client. It is done once the message is stored, and is answered if it is
+    /// refused or has keys. Until then it uses `credit` of the client's window for publishes. Stalls the
+    /// client if the ring to a home shard is full.
     pub(crate) fn publish(
         &mut self,
         id: ConnectionId,
@@ -109,7 +112,8 @@ impl Broker<'_> {
         }
     }
 
-    /// Gives the message the producer and the sequence number that it would have in an HTTP request with the same idempotency key.
+    /// Gives the message the producer and the sequence number that it would have in an HTTP request with the
+    /// same idempotency key.
     #[cold]
     fn publish_with_key(
         &mut self,
@@ -128,8 +132,8 @@ impl Broker<'_> {
         self.take_or_refuse(id, &publish, are_headers_valid(&publish), Terms { author, ..terms }, now)
     }
 
-    /// As [`Broker::publish`], for a protocol that makes the headers itself, so that they may have reserved names. The message may have
-    /// another author than its client.
+    /// As [`Broker::publish`], for a protocol that makes the headers itself, so that they may have reserved
+    /// names. The message may have another author than its client.
     pub(crate) fn publish_as(
         &mut self,
         id: ConnectionId,
@@ -160,7 +164,8 @@ impl Broker<'_> {
         clients.publish_rate(id).is_none_or(|rate| clients.allows_rate(id, rate, 1, now))
     }
 
-    /// Counts a batch against the publish rate of its user, all messages or none. Each is then passed to [`Broker::publish_in_batch`].
+    /// Counts a batch against the publish rate of its user, all messages or none. Each is then passed to
+    /// [`Broker::publish_in_batch`].
     pub(crate) fn count_batch(&mut self, id: ConnectionId, count: usize, now: Time) -> Result<(), ErrorCode> {
         let Some(rate) = self.services.clients().publish_rate(id) else { return Ok(()) };
         let checked = self.services.clients().check_rate(id, rate, count, now);
@@ -171,7 +176,8 @@ impl Broker<'_> {
         checked
     }
 
-    /// As [`Broker::publish`], for a message of a batch that [`Broker::count_batch`] has accepted. A batch that may be retried needs an `order`.
+    /// As [`Broker::publish`], for a message of a batch that [`Broker::count_batch`] has accepted. A batch
+    /// that may be retried needs an `order`.
     pub(crate) fn publish_in_batch(
         &mut self,
         id: ConnectionId,
@@ -186,7 +192,8 @@ impl Broker<'_> {
         self.take_or_refuse(id, publish, are_headers_valid, terms, now)
     }
 
-    /// Takes the next request of a client, and either passes its publish on or queues a refusal. With [`Halted`], no request was taken.
+    /// Takes the next request of a client, and either passes its publish on or queues a refusal. With
+    /// [`Halted`], no request was taken.
     #[inline]
     fn take_or_refuse(
         &mut self,
@@ -210,7 +217,8 @@ impl Broker<'_> {
             Err(NotTaken::Stalled) => return Err(Halted),
             Err(NotTaken::Refused(code)) => code,
         };
-        // A retry must not be told "not stored" for a reason that can change over time. Its first attempt may have had the right, or have been within the rate and the window.
+        // A retry must not be told "not stored" for a reason that can change over time. Its first attempt may
+        // have had the right, or have been within the rate and the window.
         let may_be_stored = matches!(
             code,
             ErrorCode::Forbidden
@@ -252,7 +260,8 @@ impl Broker<'_> {
         )
     }
 
-    /// Takes the next request of a client, and answers it with a refusal. The request is needed because requests are numbered in order.
+    /// Takes the next request of a client, and answers it with a refusal. The request is needed because
+    /// requests are numbered in order.
     fn refuse(&mut self, id: ConnectionId, credit: u32, refusal: PublishRefusal, now: Time) -> RequestNumber {
         let request = self.open_publish(id, credit, now);
         self.services.turn.stats.add(Stat::Refused, 1);
@@ -338,7 +347,8 @@ impl Broker<'_> {
         Ok(parts)
     }
 
-    /// Checks that a client may publish to a topic. Topics that begin with `$` are reserved for the nodes, except for notices, and a class may be reserved for back ends.
+    /// Checks that a client may publish to a topic. Topics that begin with `$` are reserved for the nodes,
+    /// except for notices, and a class may be reserved for back ends.
     #[inline]
     fn check_right(
         &mut self,
@@ -374,7 +384,8 @@ impl Broker<'_> {
         let home = target.home;
         let is_local = target.home == self.services.turn.setup.id;
         let window = self.window_of_one(publish, &target);
-        // The slot is taken before anything else changes, so that a stalled publish can simply be passed again.
+        // The slot is taken before anything else changes, so that a stalled publish can simply be passed
+        // again.
         if !is_local && !self.services.clients().take_ring_slot(id, home) {
             return Err(self.stall(id, Stall::RingFull(home)));
         }
@@ -382,7 +393,8 @@ impl Broker<'_> {
         let producer = author.producer(&self.services.clients[id.slot]);
         let predecessor =
             order.and_then(|mut order| order.push(target.partition, number, producer, publish.number));
-        // The common local case needs no `PublishRequest`, which saves a copy of the body. The charge to a window travels in that request, so a charged publish needs one.
+        // The common local case needs no `PublishRequest`, which saves a copy of the body. The charge to a
+        // window travels in that request, so a charged publish needs one.
         if is_local && window.is_none() {
             let Services { partitions: state, turn, trace, logs, outbox, clients, .. } = &mut self.services;
             let origin = Origin::Client(id, number);
@@ -462,7 +474,8 @@ impl Broker<'_> {
         Ok(number)
     }
 
-    /// The window that a publish without keys is charged to. A small message in memory is cheap enough to need none.
+    /// The window that a publish without keys is charged to. A small message in memory is cheap enough to
+    /// need none.
     #[inline]
     fn window_of_one(&self, publish: &Publish<'_>, target: &Target) -> Option<Storage> {
         if self.services.turn.is_on_disk(target.partition.class) {
@@ -472,7 +485,8 @@ impl Broker<'_> {
         }
     }
 
-    /// The window that a publish with keys is charged to. If any of its topics is on disk, its result depends on the disk.
+    /// The window that a publish with keys is charged to. If any of its topics is on disk, its result depends
+    /// on the disk.
     fn window_for(&self, parts: &[KeysOfShard]) -> Storage {
         let mut keys = parts.iter().flat_map(|part| &part.keys);
         let has_disk = keys.any(|key| self.services.turn.is_on_disk(key.partition.class));

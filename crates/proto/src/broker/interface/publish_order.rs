@@ -1,7 +1,8 @@
 //! [`PublishOrder`]: keeps the messages of a publisher from overtaking one that will be retried.
 //!
-//! If a partition refused a message and stored the next, the retry would be stored out of order, or not at all if it has the same
-//! sequence number. So each message names the one before it in its partition, and the leader refuses it unless that one is stored.
+//! If a partition refused a message and stored the next, the retry would be stored out of order, or not at
+//! all if it has the same sequence number. So each message names the one before it in its partition, and the
+//! leader refuses it unless that one is stored.
 
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::mail::command::Predecessor;
@@ -45,7 +46,8 @@ impl PublishOrder {
         Self { classes: Arc::clone(classes), last_messages: Vec::new() }
     }
 
-    /// Whether the classes have changed. The next message could then go to another partition than its predecessor, and overtake it.
+    /// Whether the classes have changed. The next message could then go to another partition than its
+    /// predecessor, and overtake it.
     pub(crate) fn is_outdated(&self, classes: &Arc<ClassSet>) -> bool {
         !Arc::ptr_eq(&self.classes, classes)
     }

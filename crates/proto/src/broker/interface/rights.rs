@@ -11,7 +11,8 @@ use multibeam_wire::{CloseCode, ErrorCode, Outcome, SubscriptionId};
 use smol_str::SmolStr;
 
 impl Broker<'_> {
-    /// Whether a password is to be passed to [`Broker::connect`] as a token, instead of being offered as a login.
+    /// Whether a password is to be passed to [`Broker::connect`] as a token, instead of being offered as a
+    /// login.
     pub(crate) fn is_token(&mut self, id: ConnectionId, password: &str) -> bool {
         self.services.clients().is_token(id, password)
     }
@@ -36,10 +37,11 @@ impl Broker<'_> {
         self.services.clients().may_subscribe(id, subscription, topic).is_ok()
     }
 
-    /// Replaces the token of a client, and ends the subscriptions that the new one does not allow. The client is closed if the token is
-    /// invalid, or does not allow the connections of its user.
+    /// Replaces the token of a client, and ends the subscriptions that the new one does not allow. The client
+    /// is closed if the token is invalid, or does not allow the connections of its user.
     pub(crate) fn renew(&mut self, id: ConnectionId, token: &str, now: Time) {
-        // A dismissed client has lost its subscriptions without being told, so a new token must not keep it connected.
+        // A dismissed client has lost its subscriptions without being told, so a new token must not keep it
+        // connected.
         if self.check_dismissal(id).is_err() {
             return;
         }
@@ -56,8 +58,8 @@ impl Broker<'_> {
         }
     }
 
-    /// Takes the next request of a client, which sets or replaces the token of a subscription. It is answered with
-    /// [`Answer::SubscriptionAuthorized`] or [`Answer::Refused`].
+    /// Takes the next request of a client, which sets or replaces the token of a subscription. It is answered
+    /// with [`Answer::SubscriptionAuthorized`] or [`Answer::Refused`].
     pub(crate) fn authorize_subscription(
         &mut self,
         id: ConnectionId,
@@ -83,7 +85,8 @@ impl Broker<'_> {
         self.displace();
     }
 
-    /// Checks all subscriptions of an open client against its present rights and the present settings. Returns whether any has ended.
+    /// Checks all subscriptions of an open client against its present rights and the present settings.
+    /// Returns whether any has ended.
     pub(super) fn check_subscriptions(&mut self, id: ConnectionId) -> bool {
         let revoked = self.services.clients().revoked_subscription_tokens(id);
         revoked.iter().for_each(|subscription| self.withdraw(id, *subscription, ErrorCode::TokenRevoked));
@@ -95,7 +98,8 @@ impl Broker<'_> {
 
     /// Ends one subscription, or all of them, if the rights do not allow it. Returns whether any has ended.
     fn end_forbidden(&mut self, id: ConnectionId, only: Option<SubscriptionId>) -> bool {
-        // The system subscription needs no right. It ends with a change of its class, like the subscriptions of topics that move.
+        // The system subscription needs no right. It ends with a change of its class, like the subscriptions
+        // of topics that move.
         let is_checked = |subscription: SubscriptionId| {
             subscription != SubscriptionId::SYSTEM && only.is_none_or(|only| only == subscription)
         };
@@ -125,7 +129,8 @@ impl Broker<'_> {
         self.services.clients.remove_subscription_token(id.slot, subscription);
         self.services.turn.work +=
             work::FRAME + work::of_subscribers(self.services.clients[id.slot].cursors.end() as usize);
-        // A token can exist without its subscription, and the subscription may have been withdrawn for another of its rights.
+        // A token can exist without its subscription, and the subscription may have been withdrawn for
+        // another of its rights.
         if !self.has_subscription(id, subscription) {
             return;
         }

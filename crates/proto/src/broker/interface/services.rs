@@ -17,12 +17,14 @@ impl Broker<'_> {
         self.services.context()
     }
 
-    /// The next holder that has lost its reservation, such as that of an MQTT client id, in a partition that this shard leads.
+    /// The next holder that has lost its reservation, such as that of an MQTT client id, in a partition that
+    /// this shard leads.
     pub(crate) fn poll_displaced(&mut self) -> Option<Displaced> {
         self.services.partitions.poll_displaced()
     }
 
-    /// The user of a client, for its stored session. That outlasts any address, so all clients without a token count as one user.
+    /// The user of a client, for its stored session. That outlasts any address, so all clients without a
+    /// token count as one user.
     pub(crate) fn payer(&self, id: ConnectionId) -> Payer {
         let payer = self.services.payer(id);
         if self.services.clients[id.slot].subject().is_some() {
@@ -32,7 +34,8 @@ impl Broker<'_> {
         }
     }
 
-    /// Charges the user of a closing connection for state that outlives it. Returns `None` if the connection has no user.
+    /// Charges the user of a closing connection for state that outlives it. Returns `None` if the connection
+    /// has no user.
     pub(crate) fn keep_charge(&mut self, id: ConnectionId, bytes: usize) -> Option<KeptCharge> {
         self.services.clients.ledger.keep(id.slot, bytes)
     }
@@ -51,7 +54,8 @@ impl Broker<'_> {
         self.services.clients().schedule_save(id, now)
     }
 
-    /// Prepares to make the unordered group `name` begin at the cursors of an ordinary subscription to the same topic or filter.
+    /// Prepares to make the unordered group `name` begin at the cursors of an ordinary subscription to the
+    /// same topic or filter.
     pub(crate) fn restart_of_group(
         &mut self,
         id: ConnectionId,

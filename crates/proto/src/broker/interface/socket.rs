@@ -1,14 +1,15 @@
 //! What a protocol with sockets implements, so that the shard can pass it the events of the event loop.
 //!
-//! Its output is not part of these traits, because the native protocol sends in two steps. See [`crate::shard::Shard::stage`].
+//! Its output is not part of these traits, because the native protocol sends in two steps. See
+//! [`crate::shard::Shard::stage`].
 
 use crate::broker::clients::ClientView;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use std::time::Duration;
 
-/// A client whose socket may have unread input does not count as silent for this much longer. It gets no new period, because the socket
-/// may turn out to be empty.
+/// A client whose socket may have unread input does not count as silent for this much longer. It gets no new
+/// period, because the socket may turn out to be empty.
 pub(crate) const UNREAD_GRACE: Duration = Duration::from_millis(250);
 
 /// Result of [`crate::shard::Shard::received`].
@@ -16,7 +17,8 @@ pub(crate) const UNREAD_GRACE: Duration = Duration::from_millis(250);
 pub struct Received {
     /// Bytes of handled frames. The rest must be passed again.
     pub used: usize,
-    /// Bytes needed from `used` on for the next frame, or 0 if that is unknown because the session has stalled.
+    /// Bytes needed from `used` on for the next frame, or 0 if that is unknown because the session has
+    /// stalled.
     pub needed: usize,
 }
 
@@ -35,7 +37,8 @@ pub struct Needs {
 
 /// What a protocol keeps for one connection.
 pub(crate) trait SocketState {
-    /// Whether there is output that may be sent now. It may be wrong about deliveries, because it does not look at topic logs.
+    /// Whether there is output that may be sent now. It may be wrong about deliveries, because it does not
+    /// look at topic logs.
     fn wants_to_send(&self, client: ClientView<'_>) -> bool;
 
     /// Whether it has to send something that is not a delivery.
@@ -63,7 +66,8 @@ pub(crate) trait SocketState {
     }
 }
 
-/// The connections of one protocol on a shard. The functions panic if the connection is gone, or has another protocol.
+/// The connections of one protocol on a shard. The functions panic if the connection is gone, or has another
+/// protocol.
 pub(crate) trait SocketProtocol {
     /// See [`crate::shard::Shard::received`].
     fn handle_input(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received;
@@ -71,7 +75,9 @@ pub(crate) trait SocketProtocol {
     /// See [`crate::shard::Shard::peer_ended`].
     fn handle_end_of_input(&mut self, id: ConnectionId, now: Time);
 
-    /// Handles the deadlines that have passed. `is_unread` means that the socket may have unread input. Returns true if the connection can be dropped, because its client has ended its input and the time for answers is over.
+    /// Handles the deadlines that have passed. `is_unread` means that the socket may have unread input.
+    /// Returns true if the connection can be dropped, because its client has ended its input and the time for
+    /// answers is over.
     fn handle_timeout(&mut self, id: ConnectionId, is_unread: bool, now: Time) -> bool;
 
     /// See [`crate::shard::Shard::restart_timeouts`].

@@ -1,7 +1,8 @@
-//! Events that concern all clients: a revocation, a redirect, the stop of the node, or many tokens that expire together. Their work is
-//! spread over turns, so that the other clients do not wait for it.
+//! Events that concern all clients: a revocation, a redirect, the stop of the node, or many tokens that
+//! expire together. Their work is spread over turns, so that the other clients do not wait for it.
 //!
-//! To *dismiss* a client is to end its subscriptions at once, and to close it later, no faster than admission can take it back.
+//! To *dismiss* a client is to end its subscriptions at once, and to close it later, no faster than admission
+//! can take it back.
 
 use super::{Broker, Halted};
 use crate::broker::base::work;
@@ -11,8 +12,8 @@ use crate::time::Time;
 use multibeam_wire::{CloseCode, ErrorCode};
 
 impl Broker<'_> {
-    /// Continues to end the subscriptions whose tokens have expired, and to check clients after a revocation or a change of the
-    /// policy. This takes at most half of the output of a turn.
+    /// Continues to end the subscriptions whose tokens have expired, and to check clients after a revocation
+    /// or a change of the policy. This takes at most half of the output of a turn.
     pub(crate) fn check_revocations(&mut self) {
         self.services.clients.begin_revocation_check(self.services.turn.routes().epoch);
         let work_max = self.services.turn.end_of_share();
@@ -31,8 +32,8 @@ impl Broker<'_> {
         }
     }
 
-    /// Dismisses an open client if its token was revoked, and ends the subscriptions that it may not keep. Returns whether any has
-    /// ended in the second way.
+    /// Dismisses an open client if its token was revoked, and ends the subscriptions that it may not keep.
+    /// Returns whether any has ended in the second way.
     pub(crate) fn check_rights(&mut self, id: ConnectionId) -> bool {
         self.services.turn.work += work::SUBSCRIPTION;
         let Err(error) = self.services.clients().check_revocation(id) else {
@@ -42,7 +43,8 @@ impl Broker<'_> {
         false
     }
 
-    /// Called when a timer of a client expires. Dismisses the client if its token has expired, and fails if that has closed it.
+    /// Called when a timer of a client expires. Dismisses the client if its token has expired, and fails if
+    /// that has closed it.
     pub(crate) fn dismiss_if_expired(&mut self, id: ConnectionId, now: Time) -> Result<(), Halted> {
         let Err(error) = self.services.clients[id.slot].check_expiry(&self.services.turn.config, now) else {
             return Ok(());
@@ -67,7 +69,9 @@ impl Broker<'_> {
         Err(Halted)
     }
 
-    /// Closes a client that was dismissed. If its token is the reason, the client is told what is wrong with it. The token is checked once more for that, so that no error text has to be kept for each client that waits.
+    /// Closes a client that was dismissed. If its token is the reason, the client is told what is wrong with
+    /// it. The token is checked once more for that, so that no error text has to be kept for each client that
+    /// waits.
     #[cold]
     fn close_dismissed(&mut self, id: ConnectionId, code: CloseCode) {
         let expiry =
@@ -78,8 +82,8 @@ impl Broker<'_> {
         }
     }
 
-    /// Continues to tell clients about a redirect or the stop, and closes dismissed clients as fast as their rate allows. This
-    /// takes at most half of the output of a turn.
+    /// Continues to tell clients about a redirect or the stop, and closes dismissed clients as fast as their
+    /// rate allows. This takes at most half of the output of a turn.
     pub(crate) fn notify_clients(&mut self) {
         let work_max = self.services.turn.end_of_share();
         for _ in 0..self.services.turn.output_capacity.div_ceil(2) {
@@ -97,12 +101,14 @@ impl Broker<'_> {
         }
     }
 
-    /// Tells the clients of the HTTP API about a redirect or the stop. There are few of them, and they need no system call.
+    /// Tells the clients of the HTTP API about a redirect or the stop. There are few of them, and they need
+    /// no system call.
     pub(crate) fn announce_to_api(&mut self) {
         self.services.clients.socketless_ids().into_iter().for_each(|id| self.announce(id));
     }
 
-    /// Closes a client if all have to be closed. Otherwise it is touched, so that its protocol finds the redirect that it owes.
+    /// Closes a client if all have to be closed. Otherwise it is touched, so that its protocol finds the
+    /// redirect that it owes.
     fn announce(&mut self, id: ConnectionId) {
         match self.services.clients.close_code_for_all() {
             Some(code) => self.close(id, code),

@@ -1,15 +1,16 @@
 //! [`Ages`]: decides when a message in memory stops being young, by its age or by the traffic after it (K1).
 //!
-//! A full node evicts old messages before young ones. A message is *young* for the burst time of its class, and until a
-//! *census* has seen it. A census reads all stored sessions and groups, and marks the messages that they still need.
+//! A full node evicts old messages before young ones. A message is *young* for the burst time of its class,
+//! and until a *census* has seen it. A census reads all stored sessions and groups, and marks the messages
+//! that they still need.
 
 use crate::class::{ClassId, ClassSet};
 use crate::time::Time;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A subscription that is owed a message is stored at most this long after it, because a SUBSCRIBE has a shorter deadline. This is
-/// also the least time for which a message is young.
+/// A subscription that is owed a message is stored at most this long after it, because a SUBSCRIBE has a
+/// shorter deadline. This is also the least time for which a message is young.
 const SAVED_WITHIN: Duration = Duration::from_secs(10);
 
 /// A young message is *superseded* once later ones of its class have taken this part of the budget.
@@ -28,7 +29,8 @@ pub(super) struct Ages {
     stored_bytes: u64,
 }
 
-/// The traffic of a class is divided into periods, each of which has enough bytes to supersede all earlier messages.
+/// The traffic of a class is divided into periods, each of which has enough bytes to supersede all earlier
+/// messages.
 #[derive(Debug, Default)]
 struct Traffic {
     /// The start of the last complete period. All messages before it are superseded.
@@ -84,7 +86,8 @@ impl Ages {
     pub(super) fn old_before(&self, class: ClassId, classes: &ClassSet) -> Time {
         let before = |time: Time, span: Duration| Time(time.0.saturating_sub(span.as_micros() as u64));
         let past_burst_before = before(self.now, classes.class(class).retain.burst);
-        // A later message may be owed to a subscription that was not stored yet when the last census read the sessions.
+        // A later message may be owed to a subscription that was not stored yet when the last census read the
+        // sessions.
         let seen_by_census_before = before(self.census_began_at, SAVED_WITHIN);
         past_burst_before.min(seen_by_census_before)
     }

@@ -1,7 +1,9 @@
-//! Index of a partition by offset: for each block of offsets, the topics that have a message or their head in it.
+//! Index of a partition by offset: for each block of offsets, the topics that have a message or their head in
+//! it.
 //!
-//! Snapshots, and filters that match very many topics, read the partition through this index, block by block. Evictions do not update it.
-//! Instead, once it has doubled in length, outdated entries are removed in place, a few with each append:
+//! Snapshots, and filters that match very many topics, read the partition through this index, block by block.
+//! Evictions do not update it. Instead, once it has doubled in length, outdated entries are removed in place,
+//! a few with each append:
 //!
 //! ```text
 //!  │ checked, kept │ free │ not checked yet │
@@ -14,10 +16,12 @@ use multibeam_wire::Offset;
 /// Offsets in a block. A busy topic has one entry for this many messages.
 const BLOCK_OFFSETS: u64 = 64;
 
-/// Outdated entries are removed after this many appends. In a batch, the cache misses for their topic logs overlap.
+/// Outdated entries are removed after this many appends. In a batch, the cache misses for their topic logs
+/// overlap.
 const BATCH: usize = 16;
 
-/// Entries that are checked for each one that is appended. It has to exceed 1, or the check would never reach the end.
+/// Entries that are checked for each one that is appended. It has to exceed 1, or the check would never reach
+/// the end.
 const CHECKS_PER_APPEND: usize = 8;
 
 /// A range of [`BLOCK_OFFSETS`] offsets.
@@ -42,8 +46,8 @@ impl Block {
     }
 }
 
-/// Says that a log has a message, or its head, in a block. It is packed, so expressions copy its fields with braces instead of
-/// borrowing them.
+/// Says that a log has a message, or its head, in a block. It is packed, so expressions copy its fields with
+/// braces instead of borrowing them.
 #[derive(Clone, Copy, Debug)]
 #[repr(Rust, packed(4))]
 struct Entry {
@@ -68,7 +72,8 @@ pub(super) struct BlockIndex {
 }
 
 impl BlockIndex {
-    /// Records that a topic has a message in the latest block. `is_needed` says whether a log still has to be listed for a block.
+    /// Records that a topic has a message in the latest block. `is_needed` says whether a log still has to be
+    /// listed for a block.
     pub(super) fn push(&mut self, block: Block, log: LogSlot, is_needed: impl Fn(Block, LogSlot) -> bool) {
         let entries = &mut self.entries;
         debug_assert!(entries.last().is_none_or(|last| { last.block } <= block));
@@ -84,13 +89,15 @@ impl BlockIndex {
         let end = entries.len().min(self.next + BATCH * CHECKS_PER_APPEND);
         for at in self.next..end {
             let entry = entries[at];
-            // Each entry is copied. An outdated one is then overwritten by the next, because `kept` does not advance.
+            // Each entry is copied. An outdated one is then overwritten by the next, because `kept` does not
+            // advance.
             entries[self.kept] = entry;
             self.kept += usize::from(is_needed(entry.block, entry.log));
         }
         self.next = end;
         if end == entries.len() {
-            // The check is complete. Waiting until the index has doubled keeps the cost of an append constant on average.
+            // The check is complete. Waiting until the index has doubled keeps the cost of an append constant
+            // on average.
             entries.truncate(self.kept);
             self.check_at = 2 * self.kept;
             self.kept = 0;
@@ -101,7 +108,8 @@ impl BlockIndex {
         }
     }
 
-    /// All entries from a block on, in the order of their blocks. Some are outdated, and a log may be listed twice for a block.
+    /// All entries from a block on, in the order of their blocks. Some are outdated, and a log may be listed
+    /// twice for a block.
     pub(super) fn from(&self, first: Block) -> impl Iterator<Item = (Block, LogSlot)> {
         [&self.entries[..self.kept], &self.entries[self.next..]]
             .into_iter()

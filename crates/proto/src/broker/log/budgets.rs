@@ -1,8 +1,9 @@
 //! [`StoredBytes`]: the budgets for messages, topics and last values, and how the shards of a node share them.
 //!
-//! All topics of a partition are on one shard, so equal parts would leave a class with one partition only a fraction of the node's
-//! memory. A shard therefore owns half of its part. The other halves form a reserve, from which any shard borrows as it grows. A loan is
-//! recalled only as far as it is unused, because last values can't be evicted.
+//! All topics of a partition are on one shard, so equal parts would leave a class with one partition only a
+//! fraction of the node's memory. A shard therefore owns half of its part. The other halves form a reserve,
+//! from which any shard borrows as it grows. A loan is recalled only as far as it is unused, because last
+//! values can't be evicted.
 
 use super::Logs;
 use super::memory::PoolKind;
@@ -21,8 +22,8 @@ pub struct StoredBytes {
     pub messages: usize,
     pub topics: usize,
     pub values: usize,
-    /// The last values that are MQTT sessions or the progress of groups. They have the same limit as other values, but a loan of their
-    /// own, because they are on other shards.
+    /// The last values that are MQTT sessions or the progress of groups. They have the same limit as other
+    /// values, but a loan of their own, because they are on other shards.
     pub sessions: usize,
 }
 
@@ -78,8 +79,8 @@ impl StoredBytes {
         let owned = part - Self::lent(part);
         let needed = (used + headroom).saturating_sub(owned);
         let step = (part / 8).clamp(1, STEP_BYTES);
-        // A loan with up to two steps to spare stays as it is, so that a use near a step does not change it in each turn. A shard
-        // that needs no loan returns all of it.
+        // A loan with up to two steps to spare stays as it is, so that a use near a step does not change it
+        // in each turn. A shard that needs no loan returns all of it.
         let is_fitting = (needed..needed + 2 * step).contains(&loan) && (needed > 0 || loan == 0);
         if is_fitting { loan } else { needed.next_multiple_of(step) }
     }

@@ -1,6 +1,8 @@
-//! Finds the content of a snapshot chunk through the index of blocks, so that the leader does not visit all topics for each chunk.
+//! Finds the content of a snapshot chunk through the index of blocks, so that the leader does not visit all
+//! topics for each chunk.
 //!
-//! A *snapshot* brings a replica the committed state that it lacks. Each *chunk* of it covers a range of offsets.
+//! A *snapshot* brings a replica the committed state that it lacks. Each *chunk* of it covers a range of
+//! offsets.
 
 use super::Logs;
 use super::blocks::Block;
@@ -18,14 +20,16 @@ pub(crate) struct ChunkContent {
     pub(crate) to: Offset,
     /// The offset, the log and the index of each message, in no particular order.
     pub(crate) messages: Vec<(Offset, LogSlot, u64)>,
-    /// The logs that have lost messages, each with the offset of its first message, or with its head if it has none.
+    /// The logs that have lost messages, each with the offset of its first message, or with its head if it
+    /// has none.
     pub(crate) starts: Vec<(Offset, LogSlot)>,
     /// The number of entries that were read in the index.
     pub(crate) examined: usize,
 }
 
 impl Logs {
-    /// Searches the offsets after `from` and up to `to`, or a first part of them with about `count_max` entries and messages.
+    /// Searches the offsets after `from` and up to `to`, or a first part of them with about `count_max`
+    /// entries and messages.
     pub(crate) fn find_chunk(
         &self,
         partition: PartitionId,
@@ -40,7 +44,8 @@ impl Logs {
         let mut topics = Vec::new();
         while let Some((block, _)) = entries.peek().copied() {
             let after = block.after().max(from);
-            // The search only stops between blocks, because the topics of one block are in no order of offsets.
+            // The search only stops between blocks, because the topics of one block are in no order of
+            // offsets.
             if content.examined + content.messages.len() >= count_max {
                 content.to = to.min(after);
                 break;
@@ -53,9 +58,11 @@ impl Logs {
                 let message = |index| Some((log.offset(index).filter(is_in_block)?, *slot, index));
                 content.messages.extend(indexes.map_while(message));
 
-                // A topic may be listed for many blocks. Its start is reported only in the one with its first message.
+                // A topic may be listed for many blocks. Its start is reported only in the one with its first
+                // message.
                 let listed_at = log.first().map_or(log.head().offset, |first| first.offset);
-                // An empty log whose head is uncertain is left out, because the partition's `evicted_to` says as much.
+                // An empty log whose head is uncertain is left out, because the partition's `evicted_to` says
+                // as much.
                 let has_history = log.len() > 0 || log.head() > log.lost();
                 if is_in_block(&listed_at) && has_history && log.first_prev().offset > Offset(0) {
                     content.starts.push((listed_at, *slot));
@@ -65,8 +72,8 @@ impl Logs {
         content
     }
 
-    /// For each topic of a partition that retains a message up to `to`, the offset of the last such message. The result is sorted. Of
-    /// more than `count_max` topics, it prefers those with owed messages.
+    /// For each topic of a partition that retains a message up to `to`, the offset of the last such message.
+    /// The result is sorted. Of more than `count_max` topics, it prefers those with owed messages.
     pub(crate) fn last_offsets_up_to(
         &self,
         partition: PartitionId,
@@ -100,17 +107,19 @@ impl Logs {
         self.partitions.entry(partition).or_default().copy_times.finish(self.last_copy_finished_at);
     }
 
-    /// Lets the log of a topic begin where it does on the leader. `listed_at` must not be before any message of the partition.
-    /// Returns whether the log has changed.
+    /// Lets the log of a topic begin where it does on the leader. `listed_at` must not be before any message
+    /// of the partition. Returns whether the log has changed.
     ///
-    /// A log with messages changes only if this replica has missed later ones that the leader has evicted. The leader has then evicted
-    /// these messages too. Keeping them would leave a hole in the log, and a hole gives all filters of the partition an uncertain gap.
+    /// A log with messages changes only if this replica has missed later ones that the leader has evicted.
+    /// The leader has then evicted these messages too. Keeping them would leave a hole in the log, and a hole
+    /// gives all filters of the partition an uncertain gap.
     pub(crate) fn adopt_start(&mut self, slot: LogSlot, listed_at: Offset, losses: &Losses) -> bool {
         let head = self[slot].head().offset;
         let is_adopted = if self[slot].len() == 0 {
             head <= losses.to
         } else {
-            // Only messages that are known to have existed are a reason to discard the ones that this replica has.
+            // Only messages that are known to have existed are a reason to discard the ones that this replica
+            // has.
             head < losses.known_to.min(losses.to)
         };
         if is_adopted {
@@ -123,7 +132,8 @@ impl Logs {
             self.index_block(slot, Block::of(listed_at));
             self.clear(slot, |log| log.adopt(losses));
         }
-        // The caller may have opened the log only for this call, and nothing else would charge it to a budget.
+        // The caller may have opened the log only for this call, and nothing else would charge it to a
+        // budget.
         self.charge_if_idle(slot);
         is_adopted
     }

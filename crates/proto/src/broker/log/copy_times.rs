@@ -1,7 +1,8 @@
 //! [`CopyTimes`]: remembers when the messages of a partition have arrived in snapshot chunks.
 //!
-//! A copied message may be days old and still be owed to a session, without a mark. So it counts as young from the time of its copy.
-//! Chunks arrive in the order of offsets, so these times also keep the order in which the messages were stored.
+//! A copied message may be days old and still be owed to a session, without a mark. So it counts as young
+//! from the time of its copy. Chunks arrive in the order of offsets, so these times also keep the order in
+//! which the messages were stored.
 
 use crate::time::Time;
 use multibeam_wire::Offset;
@@ -10,7 +11,8 @@ use std::collections::VecDeque;
 /// Consecutive chunks share one range until that has this part of the budget for messages.
 const RANGE_PART: usize = 256;
 
-/// The ranges that are kept. Messages of earlier ones count from their own time, which leaves them first in the order of eviction.
+/// The ranges that are kept. Messages of earlier ones count from their own time, which leaves them first in
+/// the order of eviction.
 const RANGES_MAX: usize = 2 * RANGE_PART;
 
 #[derive(Debug, Default)]
@@ -34,9 +36,11 @@ impl CopyTimes {
     /// Adds the range of a chunk. `bytes_max` is the budget for messages.
     pub(super) fn push(&mut self, mut range: CopiedRange, bytes_max: usize) {
         self.finished_at = None;
-        // The offsets start again in a new generation. Ranges that reach beyond the start of this one would break the order.
+        // The offsets start again in a new generation. Ranges that reach beyond the start of this one would
+        // break the order.
         self.ranges.truncate(self.ranges.partition_point(|earlier| earlier.to <= range.from));
-        // Small chunks are merged, so that a bounded number of ranges covers all messages that fit into the budget.
+        // Small chunks are merged, so that a bounded number of ranges covers all messages that fit into the
+        // budget.
         let is_open = |last: &mut CopiedRange| last.to == range.from && last.bytes < bytes_max / RANGE_PART;
         if let Some(last) = self.ranges.pop_back_if(is_open) {
             range.from = last.from;

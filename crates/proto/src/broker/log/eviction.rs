@@ -1,10 +1,11 @@
-//! Eviction: keeps the messages and the idle topics within their budgets, in the order that [`super::memory`] gives.
+//! Eviction: keeps the messages and the idle topics within their budgets, in the order that [`super::memory`]
+//! gives.
 //!
-//! An append does not update the time with which a log is listed, because that would cost several operations on trees for each message.
-//! So the time may be too early, and is corrected when the log comes first.
+//! An append does not update the time with which a log is listed, because that would cost several operations
+//! on trees for each message. So the time may be too early, and is corrected when the log comes first.
 //!
-//! The debug log has a line for each topic that is evicted or emptied. Other evictions of messages are the normal state of a full
-//! node, so they only get a line with the totals now and then.
+//! The debug log has a line for each topic that is evicted or emptied. Other evictions of messages are the
+//! normal state of a full node, so they only get a line with the totals now and then.
 
 use super::Logs;
 use super::copy_times::CopyTimes;
@@ -16,7 +17,8 @@ use crate::broker::base::LogSlot;
 use crate::time::Time;
 use tracing::debug;
 
-/// The logs whose times are corrected in one call, which bounds its time. The next call goes on with the eviction.
+/// The logs whose times are corrected in one call, which bounds its time. The next call goes on with the
+/// eviction.
 const CORRECTIONS_MAX: usize = 256;
 
 /// Until then, a budget may be exceeded by one part in this many.
@@ -81,7 +83,8 @@ impl Logs {
         }
     }
 
-    /// The time from which a message of this log counts as young: when it was received, or when this replica has copied it.
+    /// The time from which a message of this log counts as young: when it was received, or when this replica
+    /// has copied it.
     pub(super) fn stored_at(&self, slot: LogSlot, message: &IndexEntry) -> Time {
         let copied_at = self.copy_times(slot).and_then(|times| times.copied_at(message.offset));
         message.received_at().max(copied_at.unwrap_or_default())
@@ -97,13 +100,15 @@ impl Logs {
         if time < old_before { PoolKind::Old } else { PoolKind::Young }
     }
 
-    /// The log that has to give way in a budget that is exceeded. `None` if that takes long to find, and can wait.
+    /// The log that has to give way in a budget that is exceeded. `None` if that takes long to find, and can
+    /// wait.
     fn next_victim(&mut self, charged: Charged) -> Option<LogSlot> {
         let (pools, bytes_max) = match charged {
             Charged::Messages => (&self.pools, self.budgets.messages),
             Charged::IdleTopics => (&self.idle, self.budgets.topics),
         };
-        // A budget that is exceeded by too much cannot wait for a later call, however many times have to be corrected.
+        // A budget that is exceeded by too much cannot wait for a later call, however many times have to be
+        // corrected.
         let is_urgent = pools.exceeds(bytes_max + bytes_max / OVERRUN_PART);
         let corrections_max = if is_urgent { usize::MAX } else { CORRECTIONS_MAX };
         for _ in 0..corrections_max {
@@ -162,8 +167,8 @@ impl Logs {
             // Without its mark the log is in another pool, where it competes with all others.
             PoolKind::Owed => return self.revoke_mark(slot),
         };
-        // The first message goes in any case. Further ones go with it only if they would come first by their own age too, and
-        // a message from a snapshot has the age of its copy.
+        // The first message goes in any case. Further ones go with it only if they would come first by their
+        // own age too, and a message from a snapshot has the age of its copy.
         let copied_later_after =
             self.copy_times(slot).and_then(|times| times.last_copied_before(evicts_before));
         let is_due = |message: &IndexEntry| {
@@ -199,7 +204,8 @@ impl Logs {
         }
     }
 
-    /// Takes a topic out of the budget for idle ones. An owed topic only loses its mark, and goes when it comes first again.
+    /// Takes a topic out of the budget for idle ones. An owed topic only loses its mark, and goes when it
+    /// comes first again.
     fn evict_idle_topic(&mut self, slot: LogSlot) {
         let log = &self[slot];
         // The log has got a subscriber or a reader since it was charged as idle.

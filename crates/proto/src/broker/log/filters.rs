@@ -1,7 +1,7 @@
 //! Index of filters: finds all filters that match a topic without comparing it with each of them.
 //!
-//! It is a trie with one root for each partition. All nodes are in one table and are found by a hash of their parent and their
-//! segment, so a segment takes the same small amount of memory however the trie branches.
+//! It is a trie with one root for each partition. All nodes are in one table and are found by a hash of their
+//! parent and their segment, so a segment takes the same small amount of memory however the trie branches.
 //!
 //! ```text
 //!   alarm.*, alarm.>, *.fire        root ─┬─ alarm ─┬─ *     [alarm.*]
@@ -17,7 +17,8 @@ use crate::class::PartitionId;
 use smallvec::SmallVec;
 use smol_str::SmolStr;
 
-/// No filter has an empty segment, so a root is never taken for the child of a node whose slot equals the number of the partition.
+/// No filter has an empty segment, so a root is never taken for the child of a node whose slot equals the
+/// number of the partition.
 const ROOT_SEGMENT: &str = "";
 
 /// The topic logs of filters, by text and partition.
@@ -101,7 +102,8 @@ impl FilterIndex {
         self.nodes.is_empty()
     }
 
-    /// Appends the logs of all filters that match `topic` in its partition. Returns the number of nodes that it has visited.
+    /// Appends the logs of all filters that match `topic` in its partition. Returns the number of nodes that
+    /// it has visited.
     #[inline]
     pub(crate) fn find(&self, topic: &str, partition: PartitionId, found: &mut Vec<LogSlot>) -> u32 {
         // The root only exists while the partition has a filter.
@@ -111,7 +113,8 @@ impl FilterIndex {
         self.find_below(root, topic, with_wildcards, found)
     }
 
-    /// As [`FilterIndex::find`], for the filters below a node and the segments of the topic that are not matched yet.
+    /// As [`FilterIndex::find`], for the filters below a node and the segments of the topic that are not
+    /// matched yet.
     fn find_below(
         &self,
         parent: u32,

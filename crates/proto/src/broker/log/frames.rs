@@ -5,8 +5,8 @@
 //!  ░░░░│ m │ m │   │ m │ m │ m │   │ m │ m │      │
 //! ```
 //!
-//! Most logs fit into their open segment. A longer log seals it and begins another one, so that its messages are never moved, and its
-//! memory is freed as they are evicted.
+//! Most logs fit into their open segment. A longer log seals it and begins another one, so that its messages
+//! are never moved, and its memory is freed as they are evicted.
 
 pub(crate) use super::segment::{ENTRY_BYTES, IndexEntry};
 
@@ -31,11 +31,12 @@ pub(crate) struct Frames {
     sealed: Option<Box<Sealed>>,
     /// The last [moved value](is_moved_value). Only the messages up to here have to be examined for that.
     moved_to: Offset,
-    /// The time by which the log is ordered for eviction, and its marks. They are here so that a log without messages needs no space for
-    /// them. The time is never before the log got its first message.
+    /// The time by which the log is ordered for eviction, and its marks. They are here so that a log without
+    /// messages needs no space for them. The time is never before the log got its first message.
     pub(super) listed_at: Time,
     pub(super) marks: Marks,
-    /// The user who owns the log. Copies get it with each message, so that its copied and its new topics count together there.
+    /// The user who owns the log. Copies get it with each message, so that its copied and its new topics
+    /// count together there.
     pub(super) user: UserId,
     /// The number of messages with QoS 0. The topic log counts them, because it decodes the frames.
     pub(super) at_most_once: usize,
@@ -46,7 +47,8 @@ pub(crate) struct Frames {
 struct Sealed {
     /// Each comes with the number of messages up to its end, including the evicted ones.
     segments: VecDeque<(usize, Segment)>,
-    /// Messages that were removed from the front. Counting them avoids an update of all segments for each one.
+    /// Messages that were removed from the front. Counting them avoids an update of all segments for each
+    /// one.
     evicted: usize,
     /// The sums of the segments.
     len: usize,
@@ -68,7 +70,8 @@ impl Sealed {
         (segment, end - self.evicted - segment.len())
     }
 
-    /// As [`Frames::locate`]. Most logs have no sealed segment, and this search would keep that function from being inlined.
+    /// As [`Frames::locate`]. Most logs have no sealed segment, and this search would keep that function from
+    /// being inlined.
     #[inline(never)]
     fn locate(&self, at: usize) -> (&Segment, usize) {
         let index = self.segments.partition_point(|(end, _)| *end <= self.evicted + at);
@@ -177,8 +180,8 @@ impl Frames {
         bytes
     }
 
-    /// Lengths of the frames from `at` on, up to the first gap or expired message, or to the end of their segment. It has only
-    /// one frame if a moved value may follow, because most subscriptions skip those.
+    /// Lengths of the frames from `at` on, up to the first gap or expired message, or to the end of their
+    /// segment. It has only one frame if a moved value may follow, because most subscriptions skip those.
     #[inline]
     pub(crate) fn chain(&self, at: usize, now: Time) -> impl Iterator<Item = usize> {
         let count_max = if self.may_be_moved_value(at) { 1 } else { usize::MAX };
@@ -226,7 +229,8 @@ impl Frames {
             // A large message has its segment to itself, because a segment can refer to only one body.
             self.replace_open(Segment::default());
         } else if self.open.occupied_bytes() + frame_bytes_max > SEGMENT_BYTES && !self.open.is_empty() {
-            // The next messages are probably like the last ones, so the new segment gets its full size at once.
+            // The next messages are probably like the last ones, so the new segment gets its full size at
+            // once.
             self.replace_open(Segment::with_capacity(SEGMENT_BYTES, self.open.len() + self.open.len() / 16));
         }
         self.note_moved_value(delivery);
@@ -259,7 +263,8 @@ impl Frames {
         if full.is_empty() {
             return;
         }
-        // A sealed segment never grows again. It is only copied if that frees more than an eighth of its memory.
+        // A sealed segment never grows again. It is only copied if that frees more than an eighth of its
+        // memory.
         if 8 * full.memory_used() < 7 * full.memory() {
             full.shrink();
         }
@@ -302,7 +307,8 @@ impl<'a> StoredFrame<'a> {
     }
 }
 
-/// Length of the variable-length integer at the start of `bytes`. Each of its bytes but the last has the high bit set.
+/// Length of the variable-length integer at the start of `bytes`. Each of its bytes but the last has the high
+/// bit set.
 fn varint_len(bytes: &[u8]) -> usize {
     bytes.iter().take_while(|byte| **byte & 0x80 != 0).count() + 1
 }

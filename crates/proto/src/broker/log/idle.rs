@@ -1,12 +1,14 @@
 //! Charges each topic log to a budget.
 //!
-//! * A log with subscribers, or with readers on other shards, is charged to the user of the first subscriber on each shard, in
-//!   the ledger.
-//! * A log with readers on other nodes is charged to a budget as large as `topics_bytes_max`, in which larger users are refused
-//!   first.
-//! * An *idle* log, which has no subscribers and no readers, is charged to `topics_bytes_max`, see [`super::memory`].
+//! * A log with subscribers, or with readers on other shards, is charged to the user of the first subscriber
+//!   on each shard, in the ledger.
+//! * A log with readers on other nodes is charged to a budget as large as `topics_bytes_max`, in which larger
+//!   users are refused first.
+//! * An *idle* log, which has no subscribers and no readers, is charged to `topics_bytes_max`, see
+//!   [`super::memory`].
 //!
-//! So a subscription can't take the space of stored topics, and a publish never has to be refused for lack of it.
+//! So a subscription can't take the space of stored topics, and a publish never has to be refused for lack of
+//! it.
 
 use super::Logs;
 use super::eviction::Relisted;
@@ -138,7 +140,8 @@ impl Logs {
     pub(crate) fn has_capacity_for_node(&self, name: &super::TopicLogName, user_bytes: usize) -> bool {
         let bytes = home_log_bytes(&name.text, name.filter);
         let total = self.bytes_for_nodes;
-        // This node has no account for the user, so it takes what the user holds on its own node as its part of this budget.
+        // This node has no account for the user, so it takes what the user holds on its own node as its part
+        // of this budget.
         let usage = Usage { own: user_bytes.min(total), total, ..Usage::default() }.with(bytes);
         // A log that is charged already needs no further memory for one more node.
         self.find_name(name).is_some_and(|slot| self[slot].is_kept_for_nodes())
@@ -159,7 +162,8 @@ impl Logs {
             return;
         }
         let kind = log.idle_pool(PoolKind::Young);
-        // This total decides when the next census is due, and a cache has nothing that a census could protect.
+        // This total decides when the next census is due, and a cache has nothing that a census could
+        // protect.
         if kind != PoolKind::Cache {
             self.idle_bytes_added += log.home_bytes();
         }
@@ -174,7 +178,8 @@ impl Logs {
     #[inline]
     pub(super) fn update_idle(&mut self, slot: LogSlot) {
         let Kept::Idle(before) = self[slot].kept else { return };
-        // The age is not computed here, on the path of a message. `relist_idle` corrects it before the topic is evicted.
+        // The age is not computed here, on the path of a message. `relist_idle` corrects it before the topic
+        // is evicted.
         let by_age = if before == PoolKind::Old { PoolKind::Old } else { PoolKind::Young };
         let after = self[slot].idle_pool(by_age);
         if after != before {
@@ -198,8 +203,8 @@ impl Logs {
         Relisted::Moved
     }
 
-    /// Evicts the log of a session record on disk after a write, unless it has a reader. The record is only ever read as a last value, so
-    /// the log would be a second copy for each session.
+    /// Evicts the log of a session record on disk after a write, unless it has a reader. The record is only
+    /// ever read as a last value, so the log would be a second copy for each session.
     #[inline]
     pub(crate) fn evict_if_unneeded(&mut self, slot: LogSlot, written: &Entry) {
         if written.properties.is_last_value

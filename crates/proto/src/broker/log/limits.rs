@@ -1,8 +1,9 @@
 //! [`Limits`]: which messages one topic log keeps.
 //!
-//! Only the log of a topic in a replica in memory has history. Other logs are *caches* of the latest messages: the copies on other
-//! shards and nodes, the logs of filters, and the logs of topics on disk. A subscriber that is behind a cache reads pages. The caches of
-//! a topic that conflates have the limits of its history, so that conflation needs no page while memory is plentiful.
+//! Only the log of a topic in a replica in memory has history. Other logs are *caches* of the latest
+//! messages: the copies on other shards and nodes, the logs of filters, and the logs of topics on disk. A
+//! subscriber that is behind a cache reads pages. The caches of a topic that conflates have the limits of its
+//! history, so that conflation needs no page while memory is plentiful.
 
 use super::frames::IndexEntry;
 use super::topic_log::{Source, TopicLog};
@@ -17,8 +18,8 @@ const CACHE_BYTES_MAX: u32 = 4 << 20;
 /// The oldest message in a cache.
 const CACHE_AGE_MAX: Duration = Duration::from_secs(300);
 
-/// The log of a filter retains at least this many messages. A topic may retain a single one, while the filter covers many topics, and
-/// its subscribers should not need a page for each burst.
+/// The log of a filter retains at least this many messages. A topic may retain a single one, while the filter
+/// covers many topics, and its subscribers should not need a page for each burst.
 const FILTER_MESSAGES_MIN: u32 = 256;
 
 /// A number of messages, and the bytes of their frames.
@@ -31,13 +32,14 @@ struct Size {
 }
 
 impl Size {
-    /// Whether a log is larger, after `added` further messages that do not have QoS 0. A single message is never too large.
+    /// Whether a log is larger, after `added` further messages that do not have QoS 0. A single message is
+    /// never too large.
     #[inline]
     fn is_exceeded(self, log: &TopicLog, added: usize) -> bool {
         let Some(frames) = log.frames() else { return added > self.messages };
         let len = frames.len();
-        // Messages with QoS 0 must not displace a message that was promised to arrive. The last condition may decode a frame, so
-        // this is only evaluated for a log that is too long.
+        // Messages with QoS 0 must not displace a message that was promised to arrive. The last condition may
+        // decode a frame, so this is only evaluated for a log that is too long.
         let is_spared = || {
             self.spares_reliable
                 && len - log.at_most_once() + added <= self.messages
@@ -70,8 +72,8 @@ impl TopicLog {
     /// Whether the messages that are missing in this log are retained nowhere else.
     #[inline]
     pub(crate) fn has_whole_history(&self, class: &Class) -> bool {
-        // The cache of a topic that conflates has the limits of the original log. Once it is full, it has all that the original
-        // has, unless that keeps further messages for a burst.
+        // The cache of a topic that conflates has the limits of the original log. Once it is full, it has all
+        // that the original has, unless that keeps further messages for a burst.
         let is_full_copy = || {
             class.overflow == Overflow::Conflate
                 && !self.filter
@@ -103,7 +105,8 @@ impl Limits {
         if mutations::on(Mutation::BurstEvicted) {
             burst = Duration::ZERO;
         }
-        // A cache of a class that conflates keeps the limits of the history, so that conflation needs no pages.
+        // A cache of a class that conflates keeps the limits of the history, so that conflation needs no
+        // pages.
         if !is_cache || class.overflow == Overflow::Conflate {
             return Self {
                 is_cache,
@@ -146,7 +149,8 @@ impl Limits {
         self.age.is_some_and(|age| message.ingress.at_age(age) <= now)
     }
 
-    /// When the first message of a log is *spent*, if ever: it is not young any more, and has QoS 0 or has outlived its time to live.
+    /// When the first message of a log is *spent*, if ever: it is not young any more, and has QoS 0 or has
+    /// outlived its time to live.
     fn first_spent_at(&self, log: &TopicLog) -> Option<Time> {
         let first = log.first().filter(|_| self.frees_spent)?;
         let old_at = first.ingress.at_age(self.burst);
@@ -159,7 +163,8 @@ impl Limits {
         self.frees_spent && !self.is_young(log, now) && self.first_spent_at(log).is_some_and(|at| at <= now)
     }
 
-    /// When the first message of a log gets too old, or is spent. If the log [has a surplus](Limits::has_surplus), also when that message stops being young.
+    /// When the first message of a log gets too old, or is spent. If the log [has a
+    /// surplus](Limits::has_surplus), also when that message stops being young.
     pub(super) fn next_change(&self, log: &TopicLog, has_surplus: bool) -> Option<Time> {
         let first = log.first()?;
         let ages = self.age.into_iter().chain(has_surplus.then_some(self.burst));

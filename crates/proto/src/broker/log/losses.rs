@@ -1,7 +1,8 @@
 //! Losses of a filter: up to which offsets the topics that it matches have evicted messages.
 //!
-//! A page carries them, so that its subscriber can be given a gap with the right reason. A *replay* is the part of a subscription
-//! that reads what was stored before it began. It only counts what was evicted after its [`Baseline`] as lost.
+//! A page carries them, so that its subscriber can be given a gap with the right reason. A *replay* is the
+//! part of a subscription that reads what was stored before it began. It only counts what was evicted after
+//! its [`Baseline`] as lost.
 
 use crate::broker::log::topic_log::TopicLog;
 use multibeam_wire::{Offset, Position};
@@ -29,14 +30,16 @@ pub struct Losses {
 }
 
 impl Losses {
-    /// What a topic has lost before its first message. Only the topics of a filter together have uncertain losses.
+    /// What a topic has lost before its first message. Only the topics of a filter together have uncertain
+    /// losses.
     pub(super) fn of_topic(topic: &TopicLog) -> Self {
         Self { uncertain_to: Offset(0), ..Self::of_topic_after(topic, topic.position(Offset(0))) }
     }
 
     /// What a topic has lost before its first message after a position.
     pub(crate) fn of_topic_after(topic: &TopicLog, after: Position) -> Self {
-        // The next message names the one before it. If there is no next message, all up to the log start offset are gone.
+        // The next message names the one before it. If there is no next message, all up to the log start
+        // offset are gone.
         let prev_of_next = topic.prev(topic.index_after(after));
         let to = prev_of_next.unwrap_or_else(|| topic.first_prev().offset);
         Self {
@@ -50,7 +53,8 @@ impl Losses {
         }
     }
 
-    /// An unknown number of messages of a matching topic were evicted up to an offset. `is_replaced` says whether the topic has a later message.
+    /// An unknown number of messages of a matching topic were evicted up to an offset. `is_replaced` says
+    /// whether the topic has a later message.
     pub(crate) const fn known(to: Offset, is_replaced: bool) -> Self {
         Self {
             to,
@@ -98,8 +102,8 @@ impl Losses {
         }
     }
 
-    /// The *opening gap* that stands for these losses, and ends at an offset. It tells a new subscription that earlier messages are
-    /// gone. The subscription has not lost those messages, so they are not counted.
+    /// The *opening gap* that stands for these losses, and ends at an offset. It tells a new subscription
+    /// that earlier messages are gone. The subscription has not lost those messages, so they are not counted.
     pub(super) fn into_opening_gap(self, end: Offset) -> Self {
         let moved = |to: Offset| if to > Offset(0) { end } else { to };
         Self {
@@ -118,11 +122,13 @@ impl Losses {
 pub(crate) enum Baseline {
     /// A period in the life of one [`LossTracker`].
     Memory { tracker: u64, period: u64 },
-    /// The store has no trackers. Every replica understands a time in milliseconds since 1970, and the offsets of the last trim.
+    /// The store has no trackers. Every replica understands a time in milliseconds since 1970, and the
+    /// offsets of the last trim.
     Disk { time_ms: u64, aged_to: Offset, burst_to: Offset },
 }
 
-/// Follows the evictions of the topics of a filter, so that they do not have to be examined again for each page.
+/// Follows the evictions of the topics of a filter, so that they do not have to be examined again for each
+/// page.
 #[derive(Debug)]
 pub(super) struct LossTracker {
     /// A random number, so that no other node and no later tracker accepts its baselines.
@@ -161,8 +167,8 @@ impl LossTracker {
             self.periods.push((period, Losses::default()));
         }
         if self.periods.len() > PERIODS_MAX {
-            // The merged period keeps the older number. A baseline in either one then gets the losses of both, which may add a gap
-            // but never hides one.
+            // The merged period keeps the older number. A baseline in either one then gets the losses of
+            // both, which may add a gap but never hides one.
             let (_, second) = self.periods.remove(1);
             self.periods[0].1 = self.periods[0].1.including(second);
         }

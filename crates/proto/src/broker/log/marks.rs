@@ -1,8 +1,8 @@
 //! Marks: the first offset of a topic log that a stored session or a group has not acknowledged (K2).
 //!
-//! The messages from the mark on are *owed*, and are evicted last. A *census* sets the marks: it reads all stored sessions and
-//! groups, and *admits* their backlogs as far as half of each budget allows, see `services/census.rs`. Marks only change the order
-//! of eviction, so a gap never depends on one.
+//! The messages from the mark on are *owed*, and are evicted last. A *census* sets the marks: it reads all
+//! stored sessions and groups, and *admits* their backlogs as far as half of each budget allows, see
+//! `services/census.rs`. Marks only change the order of eviction, so a gap never depends on one.
 
 use super::Logs;
 use super::budgets::StoredBytes;
@@ -62,7 +62,8 @@ impl TopicLog {
         self.is_owed() && self.first().is_some_and(|first| self.is_owed_at(first.offset))
     }
 
-    /// The memory that the messages after `cursor` and before `mark` need. Without a mark, that includes the log itself.
+    /// The memory that the messages after `cursor` and before `mark` need. Without a mark, that includes the
+    /// log itself.
     fn bytes_before_mark(&self, cursor: Position, mark: Offset) -> StoredBytes {
         let Some(frames) = self.frames() else { return StoredBytes::default() };
         let start = self.relative_index(self.index_after(cursor));
@@ -84,8 +85,8 @@ impl TopicLog {
 }
 
 impl Logs {
-    /// Examines up to `step` topics of this node's replica from the name `from` on, and adds the logs of those that `name` selects to
-    /// `found`.
+    /// Examines up to `step` topics of this node's replica from the name `from` on, and adds the logs of
+    /// those that `name` selects to `found`.
     pub(crate) fn find_topics(
         &self,
         name: &TopicLogName,
@@ -105,13 +106,14 @@ impl Logs {
         TopicSearch { examined, rest: topics.next().map(|(topic, _)| topic.clone()) }
     }
 
-    /// The memory that the messages of a log after `cursor` need, without what the running census has admitted already.
+    /// The memory that the messages of a log after `cursor` need, without what the running census has
+    /// admitted already.
     pub(crate) fn unadmitted_after(&self, slot: LogSlot, cursor: Position) -> StoredBytes {
         self[slot].bytes_before_mark(cursor, self[slot].marks().next)
     }
 
-    /// Records that the running census has admitted the messages of a log after `cursor`. They get their mark from
-    /// [`Logs::mark_early`] or [`Logs::settle_mark`].
+    /// Records that the running census has admitted the messages of a log after `cursor`. They get their mark
+    /// from [`Logs::mark_early`] or [`Logs::settle_mark`].
     pub(crate) fn admit_after(&mut self, slot: LogSlot, cursor: Position) {
         let log = &self[slot];
         // The log needs no mark if the cursor has passed all its messages.
@@ -120,8 +122,8 @@ impl Logs {
         self.set_marks(slot, Marks { next: marks.next.min(first), ..marks });
     }
 
-    /// Marks the admitted messages of a log after `cursor` before the census has ended, if that adds no more than `free` to what is owed.
-    /// Returns what it has added.
+    /// Marks the admitted messages of a log after `cursor` before the census has ended, if that adds no more
+    /// than `free` to what is owed. Returns what it has added.
     pub(crate) fn mark_early(
         &mut self,
         slot: LogSlot,
@@ -144,28 +146,33 @@ impl Logs {
     fn mark_from(&mut self, slot: LogSlot, first: Offset) {
         let marks = self[slot].marks();
         self.set_marks(slot, Marks { present: marks.present.min(first), ..marks });
-        // The census has only counted the memory that is in use. Unused memory would let the owed logs exceed their share.
+        // The census has only counted the memory that is in use. Unused memory would let the owed logs exceed
+        // their share.
         if self[slot].pool == PoolKind::Owed && self[slot].has_slack() {
             self.shrink(slot);
         }
     }
 
-    /// Marks a message as owed because the replica from which it was copied has. A census still has to measure its backlog.
+    /// Marks a message as owed because the replica from which it was copied has. A census still has to
+    /// measure its backlog.
     pub(crate) fn mark_copied(&mut self, slot: LogSlot, offset: Offset) {
         let marks = self[slot].marks();
         self.set_marks(slot, Marks { present: marks.present.min(offset), ..marks });
     }
 
-    /// Takes the mark off the messages in this slot that a complete census has not admitted. The slot may be empty.
+    /// Takes the mark off the messages in this slot that a complete census has not admitted. The slot may be
+    /// empty.
     pub(crate) fn release_mark(&mut self, slot: LogSlot, census_began_at: Time) {
         let Some(Marks { present, next }) = self.at(slot).map(TopicLog::marks) else { return };
-        // A census releases before it sets new marks, because the marks of two censuses together could exceed their share.
+        // A census releases before it sets new marks, because the marks of two censuses together could exceed
+        // their share.
         if present < next && self.is_copy_finished(slot, census_began_at) {
             self.set_marks(slot, Marks { present: next, next });
         }
     }
 
-    /// Ends a census for the log in this slot, if there is one. Returns false if admitted messages stay unmarked, because of a copy.
+    /// Ends a census for the log in this slot, if there is one. Returns false if admitted messages stay
+    /// unmarked, because of a copy.
     #[must_use]
     pub(crate) fn settle_mark(&mut self, slot: LogSlot, census_began_at: Time) -> bool {
         let marks = self.at(slot).map(TopicLog::marks).unwrap_or_default();
@@ -181,8 +188,8 @@ impl Logs {
         is_copy_finished || is_covered_by_leaders_mark
     }
 
-    /// Whether a census has seen the whole partition of a log. During a copy, it misses the backlogs that arrive later, and takes large ones
-    /// for small. So the marks of the leader stay in force.
+    /// Whether a census has seen the whole partition of a log. During a copy, it misses the backlogs that
+    /// arrive later, and takes large ones for small. So the marks of the leader stay in force.
     fn is_copy_finished(&self, slot: LogSlot, census_began_at: Time) -> bool {
         self.copy_times(slot).is_none_or(|times| times.is_finished_before(census_began_at))
     }

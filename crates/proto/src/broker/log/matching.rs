@@ -1,7 +1,8 @@
-//! Finds the topics that a filter matches in an ordered index of names, and seeks past those that can't match.
+//! Finds the topics that a filter matches in an ordered index of names, and seeks past those that can't
+//! match.
 //!
-//! This is the *skip scan* of databases. It costs the matches of the filter, and about two steps for each distinct segment under its
-//! wildcards.
+//! This is the *skip scan* of databases. It costs the matches of the filter, and about two steps for each
+//! distinct segment under its wildcards.
 
 use multibeam_wire::TopicFilter;
 use smol_str::SmolStr;
@@ -21,13 +22,15 @@ enum Next {
 
 /// The result of [`list_matches`].
 pub(super) struct Listing<T> {
-    /// `None` if the filter is *wide*: it has so many matches that a scan by offset finds its messages sooner.
+    /// `None` if the filter is *wide*: it has so many matches that a scan by offset finds its messages
+    /// sooner.
     pub(super) matches: Option<Vec<T>>,
     /// The number of entries that were read in the index.
     pub(super) examined: usize,
 }
 
-/// The entries of an index that have to be compared with a topic or filter, in order from the name `from` on. They include all matches.
+/// The entries of an index that have to be compared with a topic or filter, in order from the name `from` on.
+/// They include all matches.
 pub(crate) fn candidates<'a, T>(
     topics: &'a BTreeMap<SmolStr, T>,
     filter: &'a str,
@@ -41,7 +44,8 @@ pub(super) fn seek_in<'a, T>(topics: &'a BTreeMap<SmolStr, T>) -> impl Fn(&str) 
     move |name| topics.range::<str, _>((Bound::Included(name), Bound::Unbounded))
 }
 
-/// As [`candidates`], for any index. `seek` returns its entries in order, from the first whose name is not before the given one.
+/// As [`candidates`], for any index. `seek` returns its entries in order, from the first whose name is not
+/// before the given one.
 fn scan<'a, Entries, Seek, Name, T>(
     seek: Seek,
     filter: &'a str,
@@ -61,12 +65,14 @@ where
             Next::From(start) => range = Some(seek(&start)),
             Next::End => range = None,
         }
-        // A name after which the scan seeks is no match. It is returned all the same, so that the caller counts its cost.
+        // A name after which the scan seeks is no match. It is returned all the same, so that the caller
+        // counts its cost.
         range.is_some().then_some((name, value))
     })
 }
 
-/// A name that is not before `name`, and not after any match of the filter from there on. `None` if there can be no such match.
+/// A name that is not before `name`, and not after any match of the filter from there on. `None` if there can
+/// be no such match.
 pub(crate) fn next_candidate<'a>(name: &'a str, filter: &'a str) -> Option<Cow<'a, str>> {
     let name = name.max(literal_of(filter));
     match next_after(name, filter) {
@@ -76,7 +82,8 @@ pub(crate) fn next_candidate<'a>(name: &'a str, filter: &'a str) -> Option<Cow<'
     }
 }
 
-/// Lists the values of the topics that a filter matches. It examines about `step` entries at most. `seek` is as for [`scan`].
+/// Lists the values of the topics that a filter matches. It examines about `step` entries at most. `seek` is
+/// as for [`scan`].
 ///
 /// A filter is taken to be wide once it has a sixteenth of `step` more matches than it has skipped ranges.
 pub(super) fn list_matches<Name: AsRef<str>, T, Entries: Iterator<Item = (Name, T)>>(
@@ -109,7 +116,8 @@ fn literal_of(filter: &str) -> &str {
     filter.split(['*', '>']).next().unwrap_or_default()
 }
 
-/// Compares a name with the literals between the wildcards of a filter. The name must not be before the first literal.
+/// Compares a name with the literals between the wildcards of a filter. The name must not be before the first
+/// literal.
 fn next_after(name: &str, mut filter: &str) -> Next {
     // The end of the segment that the last wildcard has matched.
     let mut matched = 0;

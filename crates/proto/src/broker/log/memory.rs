@@ -1,10 +1,12 @@
 //! [`Pools`]: the order of eviction, which decides which topic log has to free memory when a budget is used up.
 //!
-//! There is one budget for messages, and one for the topics that only stay for their messages. Both have the same order:
+//! There is one budget for messages, and one for the topics that only stay for their messages. Both have the
+//! same order:
 //!
-//! 1. Caches go first, down to a sixteenth of the budget.
-//!    A single log of young messages follows, down to a quarter, so that one busy topic does not erase the history of all others.
-//! 2. Then the class with the most bytes that are not owed gives way. If one user has over half of those, only its logs do.
+//! 1. Caches go first, down to a sixteenth of the budget. A single log of young messages follows, down to a
+//!    quarter, so that one busy topic does not erase the history of all others.
+//! 2. Then the class with the most bytes that are not owed gives way. If one user has over half of those,
+//!    only its logs do.
 //! 3. Old messages go first, from the largest log of the largest user. Young ones follow, the oldest first.
 //! 4. Owed messages go last, unless they have grown to five eighths of the budget.
 //!
@@ -28,10 +30,12 @@ const CACHES_SHARE: usize = 16;
 /// A single log of young messages keeps one part in this many.
 const LOG_SHARE: usize = 4;
 
-/// A census marks at most half of a budget as owed. Later messages of the same logs may raise that to this many eighths.
+/// A census marks at most half of a budget as owed. Later messages of the same logs may raise that to this
+/// many eighths.
 const OWED_EIGHTHS_MAX: usize = 5;
 
-/// The place of a log in the order of eviction. For its messages, the first one decides, and for an idle topic the last one.
+/// The place of a log in the order of eviction. For its messages, the first one decides, and for an idle
+/// topic the last one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum PoolKind {
     /// It only repeats what is retained elsewhere, or is an idle topic without messages.
@@ -58,8 +62,8 @@ impl PoolId {
     }
 }
 
-/// The user that a topic log belongs to. It is shorter than a [`UserId`], and depends on a secret, so that no user can choose to
-/// share it with another one.
+/// The user that a topic log belongs to. It is shorter than a [`UserId`], and depends on a secret, so that no
+/// user can choose to share it with another one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Owner(u32);
 
@@ -73,10 +77,12 @@ impl Owner {
     }
 }
 
-/// Whether the publisher of a message of `bytes` becomes the owner of a log that now has `log_bytes`. Clients cannot predict `random`.
+/// Whether the publisher of a message of `bytes` becomes the owner of a log that now has `log_bytes`. Clients
+/// cannot predict `random`.
 ///
-/// This is reservoir sampling by size, with twice the usual probability so that the larger of two messages always wins. On average a user
-/// is charged at most twice what it has published, however many other users try to make it pay for their messages.
+/// This is reservoir sampling by size, with twice the usual probability so that the larger of two messages
+/// always wins. On average a user is charged at most twice what it has published, however many other users
+/// try to make it pay for their messages.
 pub(super) fn takes_over(bytes: usize, log_bytes: usize, random: u64) -> bool {
     random % (log_bytes.max(1) as u64) < 2 * bytes as u64
 }
@@ -92,7 +98,8 @@ pub(super) struct Item {
 }
 
 impl Item {
-    /// The rank that lets larger logs go first. Sizes within a factor of two share one, so that an append rarely changes it.
+    /// The rank that lets larger logs go first. Sizes within a factor of two share one, so that an append
+    /// rarely changes it.
     pub(super) fn rank_by_size(bytes: usize) -> u64 {
         (usize::BITS - bytes.leading_zeros()).into()
     }
@@ -140,7 +147,8 @@ struct LogSize {
 pub(super) struct Pools {
     pools: BTreeMap<PoolId, Pool>,
     bytes: usize,
-    /// The largest young log that has grown lately. Young logs are ordered by age, so their sets cannot tell the largest one.
+    /// The largest young log that has grown lately. Young logs are ordered by age, so their sets cannot tell
+    /// the largest one.
     largest_young: LogSize,
 }
 
@@ -190,7 +198,8 @@ impl Pools {
                 }
             }
         }
-        // The recorded log is also updated when it shrinks, or it would go on being evicted for its former size.
+        // The recorded log is also updated when it shrinks, or it would go on being evicted for its former
+        // size.
         if is_young && (slot == self.largest_young.slot || after.bytes > self.largest_young.bytes) {
             self.largest_young = LogSize { slot, bytes: after.bytes };
         }
@@ -215,9 +224,11 @@ impl Pools {
         self.of_kind(kind).map(|pool| pool.owners.total()).sum()
     }
 
-    /// The log that has to give way first in a budget of `bytes_max` that is exceeded. See the module's documentation.
+    /// The log that has to give way first in a budget of `bytes_max` that is exceeded. See the module's
+    /// documentation.
     ///
-    /// `superseded_before` is, for a class, the time before which its young messages have so much traffic after them that they may go.
+    /// `superseded_before` is, for a class, the time before which its young messages have so much traffic
+    /// after them that they may go.
     #[inline]
     pub(super) fn next_victim(
         &self,
@@ -248,8 +259,8 @@ impl Pools {
         }
         let total = self.unowed_bytes(class);
         let bytes_of = |owner: Owner| self.unowed(class).map(|pool| pool.owners.of(owner)).sum::<usize>();
-        // An owner with over half of the class gives way alone, even with young messages. It has over half of at least one of the
-        // two pools, so only the largest owner of each has to be examined.
+        // An owner with over half of the class gives way alone, even with young messages. It has over half of
+        // at least one of the two pools, so only the largest owner of each has to be examined.
         let mut largest = self.unowed(class).filter_map(|pool| pool.owners.largest());
         if let Some(owner) = largest.find(|owner| bytes_of(*owner) > total / 2) {
             return self.unowed(class).find_map(|pool| pool.first_of(owner)).map(|(_, slot)| slot);

@@ -1,10 +1,12 @@
-//! Outdated logs: the topic logs that still have the state from before their partition began a new generation.
+//! Outdated logs: the topic logs that still have the state from before their partition began a new
+//! generation.
 //!
-//! A partition may have a million logs, which is too many to reset in one turn. So they are only set aside, and a scan resets them one
-//! by one. A log that gets a message, a subscriber or a reader before that is reset first.
+//! A partition may have a million logs, which is too many to reset in one turn. So they are only set aside,
+//! and a scan resets them one by one. A log that gets a message, a subscriber or a reader before that is
+//! reset first.
 //!
-//! Pages and snapshots do not see an outdated log, and treat its topic like one without a log. To its subscribers it is like a copy
-//! that has not yet learnt of the generation.
+//! Pages and snapshots do not see an outdated log, and treat its topic like one without a log. To its
+//! subscribers it is like a copy that has not yet learnt of the generation.
 //!
 //! If the new generation keeps the messages in memory, [`Logs::relabel`] updates all logs at once instead.
 
@@ -80,7 +82,8 @@ impl OutdatedLogs {
 }
 
 impl Logs {
-    /// Makes all logs of a partition's replica outdated, and empties its indexes. The caller has to begin the scan that resets them.
+    /// Makes all logs of a partition's replica outdated, and empties its indexes. The caller has to begin the
+    /// scan that resets them.
     pub(crate) fn begin_generation(&mut self, id: PartitionId, start: Position) {
         self.remove_trackers(id);
         let partition = self.partitions.entry(id).or_default();
@@ -98,18 +101,21 @@ impl Logs {
         }
     }
 
-    /// Ends the tracking of losses in a partition, because the offsets of one generation mean nothing in the next.
+    /// Ends the tracking of losses in a partition, because the offsets of one generation mean nothing in the
+    /// next.
     fn remove_trackers(&mut self, id: PartitionId) {
         self.trackers.retain(|slot, _| self.table.at(*slot).is_some_and(|log| log.partition != id));
     }
 
-    /// Moves the messages of a replica in memory to the generation of `end`, which is the position of its last message (D19).
+    /// Moves the messages of a replica in memory to the generation of `end`, which is the position of its
+    /// last message (D19).
     ///
-    /// Unlike a reset, this is not spread over turns, because pages and snapshots have to see all topics. It happens only after a
-    /// recovery from a lost quorum, before the partition accepts publishes again.
+    /// Unlike a reset, this is not spread over turns, because pages and snapshots have to see all topics. It
+    /// happens only after a recovery from a lost quorum, before the partition accepts publishes again.
     pub(crate) fn relabel(&mut self, id: PartitionId, end: Position) {
         debug!(partition = %id, %end, "moving the messages of all topic logs to a new generation");
-        // An outdated log has messages that the replica has given up, and these must not reach the new generation.
+        // An outdated log has messages that the replica has given up, and these must not reach the new
+        // generation.
         while let Some(slot) = self.next_outdated(id, LogSlot::MIN) {
             self.reset_outdated(slot);
         }
@@ -183,7 +189,8 @@ impl Logs {
         self.restart(slot, start.generation);
         let lost = if is_filter { start.filters_lost_to } else { start.topics_lost_to };
         if lost > Offset(0) {
-            // `Logs::lose` would report it as a new loss, but pages already know it from the partition's `evicted_to`.
+            // `Logs::lose` would report it as a new loss, but pages already know it from the partition's
+            // `evicted_to`.
             self.clear(slot, |log| log.lose(lost));
         }
     }
@@ -197,7 +204,8 @@ impl Logs {
         }
     }
 
-    /// As [`Logs::reset_outdated`], for all logs that would get a message of this topic. Returns the work it took.
+    /// As [`Logs::reset_outdated`], for all logs that would get a message of this topic. Returns the work it
+    /// took.
     #[cold]
     pub(crate) fn reset_outdated_matching(&mut self, topic: &SmolStr, partition: PartitionId) -> u64 {
         if !self.outdated.partitions.contains_key(&partition) {
@@ -206,12 +214,14 @@ impl Logs {
         self.reset_outdated_by_name(&TopicLogName::of_topic(topic.clone(), partition));
         let mut filters = Vec::new();
         let work = self.find_filters(topic, partition, &mut filters);
-        // The index of filters still has the outdated ones, which would otherwise get the message in their old generation.
+        // The index of filters still has the outdated ones, which would otherwise get the message in their
+        // old generation.
         filters.into_iter().for_each(|slot| self.reset_outdated(slot));
         work
     }
 
-    /// Resets some outdated logs if memory is short, so that their messages do not displace new ones. Returns the work it took.
+    /// Resets some outdated logs if memory is short, so that their messages do not displace new ones. Returns
+    /// the work it took.
     #[cold]
     pub(crate) fn reset_outdated_for_memory(&mut self) -> u64 {
         let budget = self.budgets.messages;

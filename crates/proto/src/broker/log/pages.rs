@@ -1,12 +1,14 @@
-//! Pages: the retained messages of all topics that a filter matches in a partition, in order of their offsets.
+//! Pages: the retained messages of all topics that a filter matches in a partition, in order of their
+//! offsets.
 //!
-//! A filter has no history of its own (R14). A subscription that starts before the filter's log, or falls behind it, reads what the
-//! topics retain, one page at a time. A request contains all that is needed to answer it, so any replica can, and each answer takes a
-//! limited amount of work. A subscription to a topic reads pages too if it is behind a cache, begins with the last value, or has to seek
-//! its start.
+//! A filter has no history of its own (R14). A subscription that starts before the filter's log, or falls
+//! behind it, reads what the topics retain, one page at a time. A request contains all that is needed to
+//! answer it, so any replica can, and each answer takes a limited amount of work. A subscription to a topic
+//! reads pages too if it is behind a cache, begins with the last value, or has to seek its start.
 //!
-//! The matching topics are found in one of two ways. If they are few, the ordered index of names
-//! lists them. Otherwise the filter is *wide*, and the index of blocks lists the topics that have messages after the cursor.
+//! The matching topics are found in one of two ways. If they are few, the ordered index of names lists them.
+//! Otherwise the filter is *wide*, and the index of blocks lists the topics that have messages after the
+//! cursor.
 
 use super::Logs;
 use super::blocks::{Block, BlockIndex};
@@ -46,7 +48,8 @@ pub(crate) struct Replay {
     /// The last offset of the replay.
     pub(crate) to: Offset,
     pub(crate) kind: ReplayKind,
-    /// Set until the subscription has got its *opening gap*, which tells that earlier messages are gone, or is known to need none.
+    /// Set until the subscription has got its *opening gap*, which tells that earlier messages are gone, or
+    /// is known to need none.
     pub(crate) wants_opening_gap: bool,
 }
 
@@ -54,7 +57,8 @@ pub(crate) struct Replay {
 pub(crate) enum ReplayKind {
     /// The last message of each topic. Nothing counts as lost.
     Last,
-    /// All messages. Only those that are evicted after the first page count as lost, so later requests have the baseline of that page.
+    /// All messages. Only those that are evicted after the first page count as lost, so later requests have
+    /// the baseline of that page.
     All(Option<Baseline>),
     /// The last value of each topic.
     Values,
@@ -62,8 +66,9 @@ pub(crate) enum ReplayKind {
     Seek(Seek),
     /// The search is over, and the subscription skips all messages up to the end of the replay.
     Skip,
-    /// The last values up to the end of the partition, wherever that is by the time of each page. Unlike [`ReplayKind::Values`], it misses
-    /// no topic whose value is replaced meanwhile. The last page has no replay.
+    /// The last values up to the end of the partition, wherever that is by the time of each page. Unlike
+    /// [`ReplayKind::Values`], it misses no topic whose value is replaced meanwhile. The last page has no
+    /// replay.
     AllValues,
 }
 
@@ -101,7 +106,8 @@ impl Replay {
 /// The answer to a [`PageRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Page<E = Arc<Entry>> {
-    /// The page has all retained messages up to here. It is the requested offset if the request has to be repeated.
+    /// The page has all retained messages up to here. It is the requested offset if the request has to be
+    /// repeated.
     pub(crate) to: Offset,
     pub(crate) messages: Vec<(Offset, E)>,
     pub(crate) losses: Losses,
@@ -123,14 +129,16 @@ impl<E> Page<E> {
         Page { to: self.to, messages, losses: self.losses, replay: self.replay }
     }
 
-    /// Lets the page end with the opening gap if its replay wants one, and if `gone` has messages that are known to have existed. The
-    /// gap takes the first offsets without a message. It is left for a later page if this one has no such offsets.
+    /// Lets the page end with the opening gap if its replay wants one, and if `gone` has messages that are
+    /// known to have existed. The gap takes the first offsets without a message. It is left for a later page
+    /// if this one has no such offsets.
     pub(crate) fn end_with_opening_gap(&mut self, after: Offset, gone: Losses) {
         let Some(replay) = self.replay.as_mut().filter(|replay| replay.wants_opening_gap) else { return };
         if gone.known_to == Offset(0) {
             return;
         }
-        // A gap needs at least one offset of its own, so the messages that directly follow the cursor come before it.
+        // A gap needs at least one offset of its own, so the messages that directly follow the cursor come
+        // before it.
         let expected_offsets = (after.0 + 1..).map(Offset);
         let before_gap = self
             .messages
@@ -141,8 +149,8 @@ impl<E> Page<E> {
         let gap_after = Offset(after.0 + before_gap as u64);
         let end = self.messages.get(before_gap).map_or(self.to, |(offset, _)| Offset(offset.0 - 1));
         if end > gap_after {
-            // The page ends with the gap, because its losses would otherwise apply to the later offsets too. The next page has the
-            // messages that are cut off here.
+            // The page ends with the gap, because its losses would otherwise apply to the later offsets too.
+            // The next page has the messages that are cut off here.
             replay.wants_opening_gap = false;
             self.messages.truncate(before_gap);
             self.to = end;
@@ -160,8 +168,9 @@ pub(super) struct TopicIndex {
     pub(super) missed_to: Offset,
 }
 
-/// The last of the messages of a topic after a position that follow each other, unless that is the last one of the log. It looks at
-/// `step` messages at most. A page for the topic has to end there, because it can only report losses before its first message.
+/// The last of the messages of a topic after a position that follow each other, unless that is the last one
+/// of the log. It looks at `step` messages at most. A page for the topic has to end there, because it can
+/// only report losses before its first message.
 fn end_of_chain(log: &TopicLog, after: Position, step: usize) -> Option<Offset> {
     let first = log.index_after(after);
     let ends_chain = |index: &u64| *index >= first + step as u64 || log.prev(index + 1) != log.offset(*index);
@@ -212,7 +221,8 @@ impl Collector<'_> {
         let first_entry = |slot: &LogSlot| {
             let index_after = |offset| logs[*slot].index_after(logs[*slot].position(offset));
             let index = match only_last_at {
-                // Any later message of the topic is beyond the end of the replay, so the page gets only this one.
+                // Any later message of the topic is beyond the end of the replay, so the page gets only this
+                // one.
                 Some(replay_end) => index_after(replay_end).checked_sub(1)?,
                 None => index_after(from),
             };
@@ -224,7 +234,8 @@ impl Collector<'_> {
             if self.bytes_left == 0 {
                 return Merged::PageFull;
             }
-            // A message of another lane is left out, but it counts a little, so that the work for a page stays bounded.
+            // A message of another lane is left out, but it counts a little, so that the work for a page
+            // stays bounded.
             let mut bytes = PAGE_BYTES_PER_STEP;
             if self.request.name.lane.has_offset(offset) {
                 bytes = size_of::<Entry>() + logs[slot].text.len() + logs[slot].frame_len(index);
@@ -238,7 +249,8 @@ impl Collector<'_> {
         Merged::Complete
     }
 
-    /// Adds the messages of the blocks up to an offset, and stops after about `step` entries. Returns how many it has examined.
+    /// Adds the messages of the blocks up to an offset, and stops after about `step` entries. Returns how
+    /// many it has examined.
     fn scan(&mut self, index: &TopicIndex, to: Offset, step: usize) -> usize {
         let mut entries = index.blocks.from(Block::of(Offset(self.page.to.0 + 1))).peekable();
         let mut examined = 0;
@@ -255,11 +267,13 @@ impl Collector<'_> {
 }
 
 impl Logs {
-    /// Reads a page from this node's replica, whose last message is at `end`. It examines about `step` topics at most, and the page
-    /// has about 16 bytes for each of them. It may begin to track the losses of the filter.
+    /// Reads a page from this node's replica, whose last message is at `end`. It examines about `step` topics
+    /// at most, and the page has about 16 bytes for each of them. It may begin to track the losses of the
+    /// filter.
     ///
-    /// Returns `None` if this replica cannot answer: the losses of the filter have to be tracked and it has no log here, or a search
-    /// begins after `end`. A request for values has to go to [`Logs::read_values`] instead.
+    /// Returns `None` if this replica cannot answer: the losses of the filter have to be tracked and it has
+    /// no log here, or a search begins after `end`. A request for values has to go to [`Logs::read_values`]
+    /// instead.
     pub(crate) fn read_page(
         &mut self,
         request: &PageRequest,
@@ -279,7 +293,8 @@ impl Logs {
         let mut page =
             Page { to: after.offset, messages: Vec::new(), losses: Losses::default(), replay: *replay };
         let mut to = replay.map_or(end, |replay| replay.to.min(end));
-        // A replay has only lost what was evicted after its first page. Without this value, all losses of the topics count.
+        // A replay has only lost what was evicted after its first page. Without this value, all losses of the
+        // topics count.
         let lost_since_start = match replay.map(|replay| replay.kind) {
             Some(ReplayKind::Seek(seek)) => {
                 // A search goes backwards from the end of the replay, so this replica must have reached that.
@@ -299,7 +314,8 @@ impl Logs {
             Some(ReplayKind::Values | ReplayKind::AllValues) => {
                 unreachable!("values are read by read_values")
             }
-            // A topic evicts its oldest messages first, so it only has to say where it begins. Any later loss is a new one.
+            // A topic evicts its oldest messages first, so it only has to say where it begins. Any later loss
+            // is a new one.
             Some(ReplayKind::All(_)) if has_one_topic => {
                 let gone = match only_topic {
                     Some(slot) => Losses::of_topic(&self[slot]),
@@ -320,7 +336,8 @@ impl Logs {
             }
             None => None,
         };
-        // The log may have holes up to `missed_to`, and a page can only report the one before its first message.
+        // The log may have holes up to `missed_to`, and a page can only report the one before its first
+        // message.
         if let Some(slot) = only_topic.filter(|_| after.offset < missed_to) {
             to = to.min(end_of_chain(&self[slot], *after, step).unwrap_or(to));
         }
@@ -345,8 +362,8 @@ impl Logs {
         Some(PageRead { page, examined: examined + collected })
     }
 
-    /// Finds what the topics of a request have lost. `only_topic` is the log of a request without a wildcard, if there is one.
-    /// `topics` is `None` for a wide filter, of which each call examines `step` more topics.
+    /// Finds what the topics of a request have lost. `only_topic` is the log of a request without a wildcard,
+    /// if there is one. `topics` is `None` for a wide filter, of which each call examines `step` more topics.
     fn find_losses(
         &mut self,
         request: &PageRequest,
@@ -363,7 +380,8 @@ impl Logs {
                 None => Losses::uncertain(evicted_to),
             });
         }
-        // The names of evicted topics, and of those with missed messages, are not recorded. So any of them may have matched.
+        // The names of evicted topics, and of those with missed messages, are not recorded. So any of them
+        // may have matched.
         let missed_to = self.partitions[&name.partition].topics.missed_to;
         let uncertain = Losses::uncertain(evicted_to.max(missed_to));
         if let Some(topics) = topics {
@@ -402,14 +420,16 @@ impl Logs {
             Some(topics) => _ = collector.merge(topics, to),
             None => examined += collector.scan(&self.partitions[&name.partition].topics, to, step),
         }
-        // The caller only counts the work for the messages in the page, so those of other lanes have to be counted here.
+        // The caller only counts the work for the messages in the page, so those of other lanes have to be
+        // counted here.
         if !name.lane.is_whole() {
             examined += step - collector.bytes_left / PAGE_BYTES_PER_STEP;
         }
         PageRead { page: collector.page, examined }
     }
 
-    /// Updates the replay of a page for the next request. Returns `None` if its losses have to be tracked, and it has no log here.
+    /// Updates the replay of a page for the next request. Returns `None` if its losses have to be tracked,
+    /// and it has no log here.
     fn prepare_next_request(
         &mut self,
         name: &TopicLogName,
@@ -417,7 +437,8 @@ impl Logs {
         gone: Losses,
     ) -> Option<()> {
         let Some(replay) = &mut page.replay else { return Some(()) };
-        // If nothing is gone now, the subscription needs no opening gap. Later losses are reported where they are.
+        // If nothing is gone now, the subscription needs no opening gap. Later losses are reported where they
+        // are.
         replay.wants_opening_gap &= gone.known_to > Offset(0);
         // The replay needs further pages, which have to report what is evicted from now on.
         if replay.kind == ReplayKind::All(None) && page.to < replay.to {
@@ -444,8 +465,8 @@ impl Logs {
         Some(PageRead { page: Page { to, messages, losses: Losses::default(), replay }, examined })
     }
 
-    /// Takes the next entries of the index of blocks as far as they belong to `block`, and puts their topics into `topics`. Returns the
-    /// number of entries.
+    /// Takes the next entries of the index of blocks as far as they belong to `block`, and puts their topics
+    /// into `topics`. Returns the number of entries.
     pub(super) fn take_block(
         &self,
         partition: PartitionId,
@@ -456,7 +477,8 @@ impl Logs {
         topics.clear();
         topics.extend(std::iter::from_fn(|| entries.next_if(|(of, _)| *of == block)).map(|(_, slot)| slot));
         let count = topics.len();
-        // The index is not updated when a log is removed, so a slot may be empty or have another log, and may be listed twice.
+        // The index is not updated when a log is removed, so a slot may be empty or have another log, and may
+        // be listed twice.
         topics.retain(|slot| self.at(*slot).is_some_and(|log| log.is_indexed && log.partition == partition));
         topics.sort_unstable();
         topics.dedup();
@@ -476,7 +498,8 @@ impl Logs {
         count
     }
 
-    /// Begins to track the losses of a filter unless that is done already, and returns the slot of its log. It ends with that log.
+    /// Begins to track the losses of a filter unless that is done already, and returns the slot of its log.
+    /// It ends with that log.
     fn open_tracker(&mut self, name: &TopicLogName) -> Option<LogSlot> {
         let slot = self.find_name(name)?;
         self.trackers_opened += 1;
@@ -489,7 +512,8 @@ impl Logs {
         Some(slot)
     }
 
-    /// Examines the next topics of a filter for what they have lost before it was tracked. Returns `None` if the filter has no log here.
+    /// Examines the next topics of a filter for what they have lost before it was tracked. Returns `None` if
+    /// the filter has no log here.
     fn examine_topics(&mut self, name: &TopicLogName, step: usize) -> Option<&LossTracker> {
         let slot = self.open_tracker(name)?;
         let tracker = self.trackers.get_mut(&slot)?;
@@ -542,7 +566,8 @@ impl Logs {
         self.index_block(slot, Block::of(offset));
     }
 
-    /// Records that this replica has missed messages of a topic, between the last one of its log and the offset `missed_to`.
+    /// Records that this replica has missed messages of a topic, between the last one of its log and the
+    /// offset `missed_to`.
     #[cold]
     fn note_hole(&mut self, slot: LogSlot, missed_to: Offset) {
         let log = &self[slot];
@@ -562,7 +587,8 @@ impl Logs {
         let is_needed = |block: Block, listed: LogSlot| {
             let needs_block =
                 |log: &TopicLog| log.is_indexed && log.partition == partition && log.needs_block(block);
-            // The message for the latest block is only appended after this call, so its log does not show that it needs the block.
+            // The message for the latest block is only appended after this call, so its log does not show
+            // that it needs the block.
             block == latest || self.table.at(listed).is_some_and(needs_block)
         };
         self.partitions.entry(partition).or_default().topics.blocks.push(latest, slot, is_needed);

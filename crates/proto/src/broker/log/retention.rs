@@ -1,4 +1,5 @@
-//! Retention: evicts messages by the limits of their topic and by age, and keeps the charge for each log up to date.
+//! Retention: evicts messages by the limits of their topic and by age, and keeps the charge for each log up
+//! to date.
 
 use super::frames::ENTRY_BYTES;
 use super::idle::Kept;
@@ -63,8 +64,8 @@ impl Logs {
         if log.pool != PoolKind::Cache {
             self.ages.add_stored(log.partition.class, bytes, self.budgets.messages);
         }
-        // A log is charged to one of its publishers, which is drawn by the size of its messages. The secret keeps clients from
-        // predicting the draw, and so from making another user pay.
+        // A log is charged to one of its publishers, which is drawn by the size of its messages. The secret
+        // keeps clients from predicting the draw, and so from making another user pay.
         let random = || mix(mix(self.secret ^ position.offset.0) ^ u64::from(slot));
         let is_taken_over = publisher != log.owner && takes_over(bytes, log.memory_used(), random());
         // An `Owner` is only a hash, and copies of the log need the user itself.
@@ -76,8 +77,9 @@ impl Logs {
         }
     }
 
-    /// Applies `change` to a log, and returns its result. Every change of the messages or marks of a log has to go through here,
-    /// because this updates what depends on them: the totals, the pools, the loss trackers, the owner and the timer.
+    /// Applies `change` to a log, and returns its result. Every change of the messages or marks of a log has
+    /// to go through here, because this updates what depends on them: the totals, the pools, the loss
+    /// trackers, the owner and the timer.
     pub(super) fn change<T>(&mut self, slot: LogSlot, change: impl FnOnce(&mut TopicLog, &Limits) -> T) -> T {
         let limits = self.limits_of(slot);
         let topic_log = self.table.at_mut(slot).expect("the slot has a topic log");
@@ -105,8 +107,8 @@ impl Logs {
             PoolKind::Cache | PoolKind::Old | PoolKind::Young | PoolKind::Owed => PoolKind::Young,
         };
         let is_idle = matches!(topic_log.kept, Kept::Idle(_));
-        // A running timer is left alone, because one that fires too early only sets the next. But a new surplus has to go when
-        // the burst time is over, which may be long before that timer.
+        // A running timer is left alone, because one that fires too early only sets the next. But a new
+        // surplus has to go when the burst time is over, which may be long before that timer.
         let needs_timer = topic_log.expiry_tick == 0 || (has_surplus && !had_surplus);
         let after = Self::messages_of(topic_log);
         self.pools.update(slot, before, after);
@@ -129,15 +131,16 @@ impl Logs {
 
     /// Lets [`Logs::expire`] look at a log at this time, instead of any other.
     fn schedule_expiry(&mut self, slot: LogSlot, at: Time) {
-        // Rounding up makes sure that the message is due when the timer fires. The tick 0 means that there is no timer.
+        // Rounding up makes sure that the message is due when the timer fires. The tick 0 means that there is
+        // no timer.
         let tick = u32::try_from(at.0.div_ceil(TICK_US)).unwrap_or(u32::MAX).max(1);
         let before = std::mem::replace(&mut self[slot].expiry_tick, tick);
         self.expiry.remove(&(before, slot));
         self.expiry.insert((tick, slot));
     }
 
-    /// Evicts messages that exceed the age limit of their class or are spent, surplus that is not young any more, and values whose time to
-    /// live is over.
+    /// Evicts messages that exceed the age limit of their class or are spent, surplus that is not young any
+    /// more, and values whose time to live is over.
     pub(crate) fn expire(&mut self, now: Time) {
         self.values.expire(now);
         self.advance_ages();
@@ -187,7 +190,8 @@ impl Logs {
 fn add(topic_log: &mut TopicLog, limits: &Limits, arrival: &Arrival<'_>) {
     // The message was received a moment ago. If it is older, a timer evicts what this leaves.
     let now = arrival.entry.ingress.at_age(Duration::ZERO);
-    // The log of a filter may have copies of the purged messages. Its subscribers read those of other topics by pages.
+    // The log of a filter may have copies of the purged messages. Its subscribers read those of other topics
+    // by pages.
     if arrival.entry.is_purge() {
         topic_log.evict_while(|_| true);
     }
@@ -196,7 +200,8 @@ fn add(topic_log: &mut TopicLog, limits: &Limits, arrival: &Arrival<'_>) {
         !is_at_most_once(&arrival.entry.properties.headers) || topic_log.at_most_once() == topic_log.len();
     // Evict first, because one message above the limit would double the memory of the index.
     make_room(topic_log, limits, usize::from(displaces_others), now);
-    // Messages are missing before this one. Nothing says that they had expired, so subscribers have to be told of a loss.
+    // Messages are missing before this one. Nothing says that they had expired, so subscribers have to be
+    // told of a loss.
     if arrival.prev > topic_log.last().offset {
         topic_log.note_overflow(arrival.prev);
     }
@@ -205,7 +210,8 @@ fn add(topic_log: &mut TopicLog, limits: &Limits, arrival: &Arrival<'_>) {
     evict_surplus(topic_log, limits, now);
 }
 
-/// Evicts all messages whose time is over, and frees unused memory. Returns the number of those that exceeded the age limit.
+/// Evicts all messages whose time is over, and frees unused memory. Returns the number of those that exceeded
+/// the age limit.
 fn evict_by_time(topic_log: &mut TopicLog, limits: &Limits, now: Time) -> usize {
     evict_surplus(topic_log, limits, now);
     while limits.is_first_spent(topic_log, now) && topic_log.evict_spent() {}
@@ -227,7 +233,8 @@ fn make_room(topic_log: &mut TopicLog, limits: &Limits, added: usize, now: Time)
     while limits.is_first_displaced(topic_log, added, now) && evict_first(topic_log, limits, now) {}
 }
 
-/// Evicts the oldest message. Returns false if the log is empty. It is not inlined, so that the check before it stays cheap.
+/// Evicts the oldest message. Returns false if the log is empty. It is not inlined, so that the check before
+/// it stays cheap.
 #[inline(never)]
 fn evict_first(topic_log: &mut TopicLog, limits: &Limits, now: Time) -> bool {
     if limits.is_first_spent(topic_log, now) { topic_log.evict_spent() } else { topic_log.evict() }

@@ -1,7 +1,8 @@
-//! Seeking: finds where a subscription begins that asks for the messages since a time, or for a number of recent ones.
+//! Seeking: finds where a subscription begins that asks for the messages since a time, or for a number of
+//! recent ones.
 //!
-//! The search goes backwards through the messages of the matching topics. It takes a limited amount of work for each page, and its
-//! state is the [`Replay`] of the next request.
+//! The search goes backwards through the messages of the matching topics. It takes a limited amount of work
+//! for each page, and its state is the [`Replay`] of the next request.
 
 use super::Logs;
 use super::blocks::Block;
@@ -23,8 +24,9 @@ pub(crate) enum Seek {
 }
 
 impl Replay {
-    /// How a replay goes on once the search for recent messages is over. The oldest one comes after `start`, and `missing` more were
-    /// asked for. In that case the subscription begins with the oldest retained message, and has to learn whether earlier ones are gone.
+    /// How a replay goes on once the search for recent messages is over. The oldest one comes after `start`,
+    /// and `missing` more were asked for. In that case the subscription begins with the oldest retained
+    /// message, and has to learn whether earlier ones are gone.
     pub(crate) const fn after_recent(missing: u32, start: Offset) -> Self {
         if missing > 0 { Self::from_beginning(start) } else { Self::new(ReplayKind::Skip, start) }
     }
@@ -68,7 +70,8 @@ impl Search<'_> {
             Some((logs[slot].offset(index).filter(|offset| *offset > after)?, slot, index))
         };
         let last = |slot: &LogSlot| before(*slot, logs[*slot].index_after(logs[*slot].position(self.to)));
-        // The heap has the newest message of each topic that is not examined yet, with the highest offset on top.
+        // The heap has the newest message of each topic that is not examined yet, with the highest offset on
+        // top.
         let mut heap: BinaryHeap<_> = topics.iter().filter_map(last).collect();
         while let Some((offset, slot, index)) = heap.pop() {
             self.examined += 1;
@@ -112,7 +115,8 @@ impl Search<'_> {
             if self.walk(&topics, block.after().max(after)) == Walked::Stopped {
                 return;
             }
-            // The entries are counted after the walk, so that a block with many of them cannot use up the step before its messages.
+            // The entries are counted after the walk, so that a block with many of them cannot use up the
+            // step before its messages.
             self.examined += listed;
             if self.examined >= self.step {
                 return;
@@ -123,8 +127,8 @@ impl Search<'_> {
 }
 
 impl Logs {
-    /// Continues a search between the position of a request and `to` for about `step` messages. `topics` are the matching topics, or
-    /// `None` for a wide filter.
+    /// Continues a search between the position of a request and `to` for about `step` messages. `topics` are
+    /// the matching topics, or `None` for a wide filter.
     pub(super) fn seek(
         &self,
         request: &PageRequest,
@@ -135,7 +139,8 @@ impl Logs {
         now: Time,
     ) -> Sought {
         let after = request.after.offset;
-        // A resuming client has already passed the start. A new search would skip messages evicted since then without reporting a gap.
+        // A resuming client has already passed the start. A new search would skip messages evicted since then
+        // without reporting a gap.
         if matches!(seek, Seek::Recent { .. }) && after > Offset(0) {
             return Sought { replay: Replay::new(ReplayKind::Skip, after), examined: 0 };
         }

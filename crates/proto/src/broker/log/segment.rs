@@ -8,10 +8,11 @@
 //!
 //! Each frame is a delivery with a compact header that only contains its length, so it is the same for all
 //! subscribers, and several frames can be sent as one slice. When the buffer is full and evicted frames take
-//! a third of it, the others are moved to its start. So a log with one segment does not allocate after warm-up.
+//! a third of it, the others are moved to its start. So a log with one segment does not allocate after
+//! warm-up.
 //!
-//! A *large* message, which does not fit into a frame, has a segment of its own. Its frame has no body, and the segment refers to the
-//! shared one instead.
+//! A *large* message, which does not fit into a frame, has a segment of its own. Its frame has no body, and
+//! the segment refers to the shared one instead.
 
 use crate::broker::base::body::SharedBody;
 use crate::broker::base::entry::Ingress;
@@ -32,7 +33,8 @@ pub(crate) struct IndexEntry {
     pub(crate) prev: Offset,
     /// Start of the event loop iteration that received it from the publisher.
     pub(crate) ingress: Ingress,
-    /// [`IndexEntry::ttl_ms`] and [`IndexEntry::frame_start`] share one word, so that two entries fit into a cache line.
+    /// [`IndexEntry::ttl_ms`] and [`IndexEntry::frame_start`] share one word, so that two entries fit into a
+    /// cache line.
     ttl_and_start: u64,
 }
 
@@ -173,8 +175,8 @@ impl Segment {
             + (self.len() - at) * ENTRY_BYTES
     }
 
-    /// Converts the start of a frame to an index in `bytes`. Entries do not store that index, because all of them would have to
-    /// be updated when the frames are moved.
+    /// Converts the start of a frame to an index in `bytes`. Entries do not store that index, because all of
+    /// them would have to be updated when the frames are moved.
     fn byte_index(&self, frame_start: u32) -> usize {
         (frame_start.wrapping_sub(self.base) & START_MASK) as usize
     }
@@ -191,7 +193,8 @@ impl Segment {
         std::iter::from_fn(move || {
             let current = entry?;
             let next = later.next();
-            // A subscriber has to be told of a gap or an expired message, so the frames cannot be sent as one slice across it.
+            // A subscriber has to be told of a gap or an expired message, so the frames cannot be sent as one
+            // slice across it.
             entry = next.filter(|next| {
                 next.prev == current.offset
                     && (!next.expired(now) || mutations::on(Mutation::ExpiredDelivered))
@@ -250,7 +253,8 @@ impl Segment {
         let Position { offset, .. } = delivery.position;
         let evicted_bytes = self.byte_index(self.start);
         let retained_bytes = self.bytes.len() - evicted_bytes;
-        // Reusing the space of evicted frames instead of growing is what keeps a log from allocating after warm-up.
+        // Reusing the space of evicted frames instead of growing is what keeps a log from allocating after
+        // warm-up.
         if self.bytes.len() + frame_bytes_max > self.bytes.capacity() && self.is_worth_compacting() {
             self.bytes.copy_within(evicted_bytes.., 0);
             self.bytes.truncate(retained_bytes);

@@ -1,8 +1,8 @@
 //! Topic log: recent messages of one topic, or of one filter in one partition, on one shard.
 //!
-//! The home shard of the partition has the original log. Other shards are *readers* of it: they keep a copy of the latest
-//! messages for their own subscribers. If a reader or subscriber is too slow, messages are evicted before it gets them, which
-//! the `prev` of the next message shows.
+//! The home shard of the partition has the original log. Other shards are *readers* of it: they keep a copy
+//! of the latest messages for their own subscribers. If a reader or subscriber is too slow, messages are
+//! evicted before it gets them, which the `prev` of the next message shows.
 //!
 //! ```text
 //!        start        first_index              next_index
@@ -11,11 +11,13 @@
 //!                         ▲cursor of a session
 //! ```
 //!
-//! The original log of a topic in memory has its history. Other logs only have copies of the latest messages, which all their
-//! subscribers share, see [`super::limits`]. They read earlier ones from the topics, see [`super::pages`].
+//! The original log of a topic in memory has its history. Other logs only have copies of the latest messages,
+//! which all their subscribers share, see [`super::limits`]. They read earlier ones from the topics, see
+//! [`super::pages`].
 //!
-//! A message has an *offset* in its partition, which is the same on all nodes, and an *index*, which counts the messages of this
-//! log on this shard. The offsets of a topic are not consecutive, so each message has a `prev`: the offset of the one before it.
+//! A message has an *offset* in its partition, which is the same on all nodes, and an *index*, which counts
+//! the messages of this log on this shard. The offsets of a topic are not consecutive, so each message has a
+//! `prev`: the offset of the one before it.
 
 mod name;
 mod reader;
@@ -56,7 +58,8 @@ pub struct TopicLogState {
     pub head_prev: Offset,
     /// Up to here whole topics were evicted, so that it is unknown whether there were messages.
     pub uncertain_to: Offset,
-    /// No message after this position was ever delivered. `None` if the home shard cannot know, because another node leads.
+    /// No message after this position was ever delivered. `None` if the home shard cannot know, because
+    /// another node leads.
     pub newest: Option<Position>,
 }
 
@@ -74,7 +77,8 @@ pub(crate) enum Source {
     Replica,
     /// This is a copy on another shard of the node.
     HomeShard,
-    /// This is a *proxied* log: a copy on the home shard of a node without a replica, which follows another node.
+    /// This is a *proxied* log: a copy on the home shard of a node without a replica, which follows another
+    /// node.
     Upstream,
 }
 
@@ -94,7 +98,8 @@ pub(crate) enum Waking {
 /// Logs with up to this much memory keep it when messages expire.
 const KEPT_BYTES: usize = 1024;
 
-/// A large log gives memory back in steps of this size, so that it does not lose more messages than the budget requires.
+/// A large log gives memory back in steps of this size, so that it does not lose more messages than the
+/// budget requires.
 const GIVEN_BACK_BYTES_MAX: usize = 1 << 20;
 
 /// One topic, or one filter in one partition, on this shard.
@@ -134,7 +139,8 @@ pub(crate) struct TopicLog {
     start: Offset,
     /// Whole topics were evicted up to here, so a reported gap may not contain any message.
     uncertain_to: Offset,
-    /// The messages that are gone after this offset had expired, or were promised only for a short time. No subscriber has lost them.
+    /// The messages that are gone after this offset had expired, or were promised only for a short time. No
+    /// subscriber has lost them.
     overflow_to: Offset,
     /// The newest message that the log is known to have had. A copy may not have received it yet.
     head: Offset,
@@ -239,7 +245,8 @@ impl TopicLog {
             self.overflow_to = state.start;
             self.uncertain_to = state.uncertain_to;
         }
-        // A reply must not take the head back. It may come from another replica that is behind the former one.
+        // A reply must not take the head back. It may come from another replica that is behind the former
+        // one.
         if state.head > self.head || self.head == Offset(0) {
             self.head = state.head;
             self.head_prev = state.head_prev;
@@ -255,8 +262,8 @@ impl TopicLog {
         self.begin_after(Offset(0));
     }
 
-    /// Begins a new generation that has the same messages at the same offsets. They get new indexes, so that all readers
-    /// continue with the first of them.
+    /// Begins a new generation that has the same messages at the same offsets. They get new indexes, so that
+    /// all readers continue with the first of them.
     pub(super) fn relabel(&mut self, generation: Generation) {
         self.generation = generation;
         // The stored frames contain their generation, so each has to be encoded again.
@@ -281,8 +288,8 @@ impl TopicLog {
         self.shrink();
     }
 
-    /// The log has no message between its last one and this position. The log of a lane sets it when messages have gone to the
-    /// other lanes, and any other log on request.
+    /// The log has no message between its last one and this position. The log of a lane sets it when messages
+    /// have gone to the other lanes, and any other log on request.
     #[inline]
     pub(crate) fn passed(&self) -> Position {
         self.position(self.passed_to)
@@ -338,7 +345,8 @@ impl TopicLog {
         self.invariants();
     }
 
-    /// Adds the next message. Callers have to drop or correct what a peer sends in another generation or out of order.
+    /// Adds the next message. Callers have to drop or correct what a peer sends in another generation or out
+    /// of order.
     pub(crate) fn append(&mut self, arrival: &Arrival<'_>) {
         let Arrival { position, prev, entry } = *arrival;
         assert_eq!(position.generation, self.generation, "{position} in another generation");
@@ -391,13 +399,15 @@ impl TopicLog {
     pub(crate) fn evict(&mut self) -> bool {
         let has_evicted = self.evict_spent();
         if has_evicted {
-            // Unlike a spent message, this one was still expected, so a subscriber that has not got it has lost it.
+            // Unlike a spent message, this one was still expected, so a subscriber that has not got it has
+            // lost it.
             self.overflow_to = self.overflow_to.max(self.start);
         }
         has_evicted
     }
 
-    /// As [`TopicLog::evict`], for a message that no subscriber can expect any more. Its gap has the reason `Expired`.
+    /// As [`TopicLog::evict`], for a message that no subscriber can expect any more. Its gap has the reason
+    /// `Expired`.
     pub(super) fn evict_spent(&mut self) -> bool {
         let was_at_most_once = self.is_first_at_most_once();
         let Some(frames) = &mut self.frames else { return false };
@@ -447,12 +457,14 @@ impl TopicLog {
         self.frames().map_or(0, |frames| frames.at_most_once)
     }
 
-    /// Evicts the oldest message, and further ones while `may_evict` holds, but no more than half of the log or [`GIVEN_BACK_BYTES_MAX`].
-    /// It then frees the unused memory, and returns the number of evicted messages.
+    /// Evicts the oldest message, and further ones while `may_evict` holds, but no more than half of the log
+    /// or [`GIVEN_BACK_BYTES_MAX`]. It then frees the unused memory, and returns the number of evicted
+    /// messages.
     pub(super) fn give_back(&mut self, may_evict: impl Fn(&Self) -> bool) -> usize {
         let used = self.memory_used();
         let kept = used - used.div_ceil(2).min(GIVEN_BACK_BYTES_MAX);
-        // One message goes in any case. Freeing memory alone would not last, because the next message makes the log grow again.
+        // One message goes in any case. Freeing memory alone would not last, because the next message makes
+        // the log grow again.
         let mut evicted = usize::from(self.evict());
         evicted += self.evict_while(|log| log.memory_used() > kept && may_evict(log));
         self.shrink();
@@ -522,7 +534,8 @@ impl TopicLog {
         self.frames().map_or(0, Frames::len)
     }
 
-    /// Whether the log may have a message in a block, or has its head there. It does not read the messages, which saves a cache miss.
+    /// Whether the log may have a message in a block, or has its head there. It does not read the messages,
+    /// which saves a cache miss.
     pub(super) fn needs_block(&self, block: Block) -> bool {
         self.start < block.end().min(self.head) || Block::of(self.head) == block
     }
@@ -540,8 +553,9 @@ impl TopicLog {
         self.position(if self.head > self.start { self.head_prev } else { self.head })
     }
 
-    /// The position after which a new cache of this log begins. Its subscribers read earlier messages by pages. The cache of a topic
-    /// gets the last message, so that a subscription that starts with that one needs no page.
+    /// The position after which a new cache of this log begins. Its subscribers read earlier messages by
+    /// pages. The cache of a topic gets the last message, so that a subscription that starts with that one
+    /// needs no page.
     pub(crate) fn start_of_cache(&self) -> Position {
         let last_index = self.next_index().checked_sub(1).filter(|_| !self.filter);
         match last_index.and_then(|index| self.prev(index)) {
@@ -564,7 +578,8 @@ impl TopicLog {
         self.first_index + self.frames().map_or(0, |frames| frames.count_up_to(cursor.offset)) as u64
     }
 
-    /// Converts an index to one relative to the oldest retained message. The result is 0 for an evicted message.
+    /// Converts an index to one relative to the oldest retained message. The result is 0 for an evicted
+    /// message.
     pub(crate) fn relative_index(&self, index: u64) -> usize {
         (index.max(self.first_index) - self.first_index) as usize
     }
@@ -661,7 +676,8 @@ impl TopicLog {
         self.subscribers.is_empty() && self.readers().is_empty()
     }
 
-    /// Next output for a subscription at `cursor`, whose next message has `index`. `None` if it has caught up.
+    /// Next output for a subscription at `cursor`, whose next message has `index`. `None` if it has caught
+    /// up.
     #[inline]
     pub(crate) fn next_step(&self, cursor: Position, index: u64, now: Time) -> Option<NextStep> {
         let entry = |at| self.frames()?.entry(at);
@@ -676,10 +692,12 @@ impl TopicLog {
         if next.is_none() && cursor >= self.last() {
             return None;
         }
-        // The `prev` of the next message shows whether anything is missing after the cursor. If the log is empty, its start does.
+        // The `prev` of the next message shows whether anything is missing after the cursor. If the log is
+        // empty, its start does.
         let missing_to = next.map_or_else(|| self.first_prev(), |next| self.position(next.prev));
         let gap = (cursor < missing_to).then(|| (missing_to, self.gap_reason(cursor, missing_to)));
-        // Consecutive expired messages are skipped together. The run ends at a hole, whose gap needs a reason of its own.
+        // Consecutive expired messages are skipped together. The run ends at a hole, whose gap needs a reason
+        // of its own.
         let mut expired = None;
         while let Some(skipped) = next
             && skipped.expired(now)

@@ -1,8 +1,9 @@
 //! Last values: for each topic, the latest message that was published as its value.
 //!
-//! Values are part of the committed state of a partition, like its topic logs, but retention does not apply to them. A value ends when
-//! it is replaced or deleted, when its time to live is over, or with its generation. To keep their memory within a budget, the leader
-//! refuses new ones, first those of the users that have most.
+//! Values are part of the committed state of a partition, like its topic logs, but retention does not apply
+//! to them. A value ends when it is replaced or deleted, when its time to live is over, or with its
+//! generation. To keep their memory within a budget, the leader refuses new ones, first those of the users
+//! that have most.
 
 mod value;
 
@@ -36,7 +37,8 @@ const GROUPS_PART: usize = 8;
 /// A user with at most this part of a budget may use its reserve. It takes 64 such users to fill that.
 const SMALL_USER_PART: usize = 2048;
 
-/// A user with this many bytes is small in any budget. In the smallest ones, a single value would otherwise be too much.
+/// A user with this many bytes is small in any budget. In the smallest ones, a single value would otherwise
+/// be too much.
 const SMALL_USER_BYTES_MIN: usize = 1024;
 
 /// Values that expire, or are freed, in one step.
@@ -83,8 +85,8 @@ struct PartitionValues {
     by_topic: BTreeSet<ByTopic>,
     /// Only the values that have a time to live.
     by_expiry: BTreeSet<ByExpiry>,
-    /// The highest offset of a deletion or of an expired value. A replica that has not reached it may still have values
-    /// that are gone here.
+    /// The highest offset of a deletion or of an expired value. A replica that has not reached it may still
+    /// have values that are gone here.
     removed_to: Offset,
 }
 
@@ -160,10 +162,11 @@ impl Default for Values {
 }
 
 impl Values {
-    /// Whether a leader may accept this message as a value. It may always delete a value, or replace it by one that is not larger.
+    /// Whether a leader may accept this message as a value. It may always delete a value, or replace it by
+    /// one that is not larger.
     ///
-    /// `identifies_clients` says whether clients have a way to identify themselves. If they have none, all sessions belong to one user, and so
-    /// nothing has to be kept free for others.
+    /// `identifies_clients` says whether clients have a way to identify themselves. If they have none, all
+    /// sessions belong to one user, and so nothing has to be kept free for others.
     pub(crate) fn has_capacity(
         &self,
         partition: PartitionId,
@@ -187,30 +190,32 @@ impl Values {
         if user == UserId::ANONYMOUS && kind == Kind::Session && !identifies_clients {
             return shares.total() + charge <= bytes_max;
         }
-        // In a small budget the part is larger, so that a user with `SMALL_USER_BYTES_MIN` still counts as small.
+        // In a small budget the part is larger, so that a user with `SMALL_USER_BYTES_MIN` still counts as
+        // small.
         let small_part = (bytes_max / SMALL_USER_BYTES_MIN).clamp(1, SMALL_USER_PART);
         let budget = Budget::lasting(bytes_max).sparing(small_part);
-        // A replica takes values from its disk and its leader whatever its limit is, so large users can hold more than the whole budget.
-        // Small users still get their reserve then.
+        // A replica takes values from its disk and its leader whatever its limit is, so large users can hold
+        // more than the whole budget. Small users still get their reserve then.
         budget.admits(shares.usage(user).with(charge)) || shares.fits_into_reserve(budget, user, charge)
     }
 
     /// Whether a user whose values take `user_bytes` may add one to a partition.
     fn has_slot(&self, partition: PartitionId, user_bytes: usize) -> bool {
         let total = self.partitions.get(&partition).map_or(0, |values| values.by_offset.len());
-        // An upper bound of the user's values is good enough for a limit that few nodes reach, and needs no further table of users.
+        // An upper bound of the user's values is good enough for a limit that few nodes reach, and needs no
+        // further table of users.
         let own = total.min(user_bytes / VALUE_OVERHEAD_BYTES);
         let usage = Usage { own, total, ..Usage::default() };
         Budget::lasting(PARTITION_VALUES_MAX).sparing(SMALL_USER_PART).admits(usage.with(1))
     }
 
-    /// Whether the user of this value stays within a quota, in all budgets together. A user that is above it may still
-    /// delete values, and replace them without growing.
+    /// Whether the user of this value stays within a quota, in all budgets together. A user that is above it
+    /// may still delete values, and replace them without growing.
     pub(crate) fn is_within_quota(&self, partition: PartitionId, entry: &Entry, quota: usize) -> bool {
         let user = entry.properties.user;
         let held = self.held_by(user);
-        // Replacing the value of another user counts in full, or two users together could exceed any quota. Groups are
-        // the exception, because each member must be able to save the progress.
+        // Replacing the value of another user counts in full, or two users together could exceed any quota.
+        // Groups are the exception, because each member must be able to save the progress.
         let is_own = |value: &&Value| value.user() == user || is_internal(&entry.topic);
         let replaced = self.get(partition, &entry.topic).filter(is_own);
         let growth = Value::memory_for(entry).saturating_sub(replaced.map_or(0, Value::memory_bytes));
@@ -312,7 +317,8 @@ impl Values {
         shares.release(value.user(), if is_last { held } else { value.memory_bytes() });
     }
 
-    /// Removes the values of a partition that `is_gone` selects, and reports them as expired. It visits them in the order of their offsets.
+    /// Removes the values of a partition that `is_gone` selects, and reports them as expired. It visits them
+    /// in the order of their offsets.
     fn remove_if(&mut self, partition: PartitionId, mut is_gone: impl FnMut(&Value) -> bool) {
         let gone: Vec<Value> =
             self.after(partition, Offset(0)).filter(|value| is_gone(value)).cloned().collect();
@@ -328,7 +334,8 @@ impl Values {
         }
     }
 
-    /// Removes the values of a partition that begins a new generation. Their memory is freed over several turns.
+    /// Removes the values of a partition that begins a new generation. Their memory is freed over several
+    /// turns.
     pub(crate) fn clear(&mut self, partition: PartitionId) {
         if let Some(values) = self.partitions.remove(&partition) {
             if let Some(at) = values.next_expiry() {
@@ -340,7 +347,8 @@ impl Values {
         }
     }
 
-    /// Frees a bounded number of the values that were cleared, because millions at once would stall the shard.
+    /// Frees a bounded number of the values that were cleared, because millions at once would stall the
+    /// shard.
     fn free_cleared(&mut self) {
         let Some(mut values) = self.cleared.pop() else { return };
         for _ in 0..REMOVED_MAX {
@@ -356,8 +364,8 @@ impl Values {
         !self.cleared.is_empty()
     }
 
-    /// Removes the values whose topics belong to another partition after a change of the classes. Returns them with the partitions that
-    /// they were in. Only the values of the `losing` classes are examined.
+    /// Removes the values whose topics belong to another partition after a change of the classes. Returns
+    /// them with the partitions that they were in. Only the values of the `losing` classes are examined.
     pub(super) fn remove_moved(
         &mut self,
         losing: &[ClassId],
@@ -401,8 +409,8 @@ impl Values {
             .map(|listed| &listed.value)
     }
 
-    /// The values whose topics begin with `prefix`, by partition and then by topic. They begin after the topic `after` of the
-    /// partition `first`.
+    /// The values whose topics begin with `prefix`, by partition and then by topic. They begin after the
+    /// topic `after` of the partition `first`.
     pub(crate) fn with_prefix<'a>(
         &'a self,
         prefix: &str,
@@ -427,8 +435,8 @@ impl Values {
         })
     }
 
-    /// Reads the values that match a topic or filter, after one offset and up to another. It examines at most `step` values, and reads
-    /// about 16 bytes for each. Expired values are left out.
+    /// Reads the values that match a topic or filter, after one offset and up to another. It examines at most
+    /// `step` values, and reads about 16 bytes for each. Expired values are left out.
     pub(super) fn read(
         &self,
         text: &str,
@@ -443,7 +451,8 @@ impl Values {
         };
         let seek = |name: &str| values.topics_from(Included(name)).map(|value| (value.topic(), value));
         let Listing { matches, examined: listed } = list_matches(seek, text, step);
-        // A filter with few matches finds them by name and sorts them. A wide one goes through all values by offset.
+        // A filter with few matches finds them by name and sorts them. A wide one goes through all values by
+        // offset.
         let is_wide = matches.is_none();
         let mut by_name = matches.unwrap_or_default();
         by_name.retain(|value| value.offset() > after);
@@ -472,8 +481,8 @@ impl Values {
         ValuesRead { messages, to, examined: listed + examined }
     }
 
-    /// For the snapshot chunk from one offset to another: the offsets of all values up to its end, each as the distance from the one
-    /// before. `None` if a replica at its start can't have a value that is gone.
+    /// For the snapshot chunk from one offset to another: the offsets of all values up to its end, each as
+    /// the distance from the one before. `None` if a replica at its start can't have a value that is gone.
     pub(crate) fn kept(&self, partition: PartitionId, from: Offset, to: Offset) -> Option<Vec<u64>> {
         let values = self.partitions.get(&partition).filter(|values| values.removed_to > from)?;
         let offsets = values.by_offset.range(..=to).map(|listed| listed.value.offset().0);
@@ -488,7 +497,8 @@ impl Values {
         values.map_or(0, |values| values.by_offset.len())
     }
 
-    /// Removes the values that are not in a list of [`Values::kept`], which has come with the chunk that ends at `to`.
+    /// Removes the values that are not in a list of [`Values::kept`], which has come with the chunk that ends
+    /// at `to`.
     pub(crate) fn keep_only(&mut self, partition: PartitionId, kept: &[u64], to: Offset) {
         let mut last = Offset(0);
         let to_offset = |distance: &u64| {
@@ -503,8 +513,8 @@ impl Values {
             while kept_offsets.next_if(|kept| *kept < offset).is_some() {}
             kept_offsets.peek() != Some(&offset)
         });
-        // This replica does not know at which offsets the values were deleted. If it leads later, it has to send the list to any
-        // replica that is before the end of this chunk.
+        // This replica does not know at which offsets the values were deleted. If it leads later, it has to
+        // send the list to any replica that is before the end of this chunk.
         self.note_removal(partition, to);
     }
 
@@ -635,7 +645,8 @@ mod tests {
     }
 
     proptest! {
-        /// A replica misses the second part of the messages, and then gets the leader's values as a snapshot would bring them.
+        /// A replica misses the second part of the messages, and then gets the leader's values as a snapshot
+        /// would bring them.
         #[test]
         fn lagging_replica_and_pages_have_the_values_of_a_map(
             messages in proptest::collection::vec(("[ab]\\.[0-9]", 0usize..3, 0u32..2), 0..60),

@@ -1,4 +1,5 @@
-//! Calls: requests of the HTTP API, of operators and of the console that an HTTP thread passes to a shard, and their results. `api/` runs them.
+//! Calls: requests of the HTTP API, of operators and of the console that an HTTP thread passes to a shard,
+//! and their results. `api/` runs them.
 
 use super::command::{PublishRefusal, Stored};
 use super::json_page::PageJson;
@@ -8,7 +9,8 @@ use multibeam_wire::{CloseCode, ErrorCode, SavedCursor};
 use smol_str::SmolStr;
 use std::time::Duration;
 
-/// A shard answers each call within this time. It includes the failover of a partition, which takes up to 4 s.
+/// A shard answers each call within this time. It includes the failover of a partition, which takes up to 4
+/// s.
 pub const CALL_MAX: Duration = Duration::from_secs(8);
 
 /// A page of history takes no further message once its messages have this many bytes of JSON.
@@ -28,8 +30,8 @@ pub struct Call {
 pub enum CallSender {
     /// A caller of the HTTP API, with the subject of its token.
     Caller { subject: Option<SmolStr>, address: ClientAddress },
-    /// The node itself, for the console or for an operator whose right the admin server has checked. It needs no admission and no
-    /// token, has no publish rate, and may use reserved topics and headers.
+    /// The node itself, for the console or for an operator whose right the admin server has checked. It needs
+    /// no admission and no token, has no publish rate, and may use reserved topics and headers.
     Node,
 }
 
@@ -54,7 +56,8 @@ impl CallSender {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum CallRequest {
     Publish {
-        /// With an idempotency key, the messages have the same producer and sequence numbers whenever the user repeats the call.
+        /// With an idempotency key, the messages have the same producer and sequence numbers whenever the
+        /// user repeats the call.
         key: Option<Vec<u8>>,
         /// They go to at most [`multibeam_wire::limits::DEDUP_WINDOW`] topics together.
         messages: Vec<CallMessage>,
@@ -65,7 +68,8 @@ pub enum CallRequest {
 /// A valid message of a request, with the fields of a [`multibeam_wire::Publish`] that a caller chooses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct CallMessage {
-    /// Number of invalid messages before it in the request. They are not part of the call, but they keep their sequence numbers.
+    /// Number of invalid messages before it in the request. They are not part of the call, but they keep
+    /// their sequence numbers.
     pub invalid_before: usize,
     pub topic: String,
     /// At most [`multibeam_wire::limits::KEYS_MAX`].
@@ -84,7 +88,8 @@ impl CallMessage {
         Self { topic, is_last_value: true, ..Self::default() }
     }
 
-    /// The marker that purges a topic, which also deletes its last value. Only [`CallSender::Node`] may publish it.
+    /// The marker that purges a topic, which also deletes its last value. Only [`CallSender::Node`] may
+    /// publish it.
     #[must_use]
     pub fn purge(topic: String) -> Self {
         Self { headers: purge_headers(), ..Self::deletion(topic) }

@@ -3,26 +3,30 @@
 //! Commands travel in *rings*, which are queues of fixed size between two threads. The *home shard* of a
 //! partition is the one shard of a node that has its replica.
 //!
-//! Each kind of thread has an enum of the commands that it receives. Only shards send to the other kinds of thread.
+//! Each kind of thread has an enum of the commands that it receives. Only shards send to the other kinds of
+//! thread.
 //!
 //! Each command belongs to one of three kinds of flow, so that threads cannot deadlock:
 //!
 //! * *request with a reserved reply slot*: [`ShardCommand::Publish`], [`ShardCommand::Follow`],
-//!   [`ShardCommand::ReadPage`], [`ShardCommand::Probe`], [`LinksCommand::SendToPeer`], [`ShardCommand::FromPeer`],
-//!   [`ShardCommand::Routes`], [`ShardCommand::BorrowAdmission`], [`StoreCommand::ToStore`]. The sender has reserved
-//!   the slot for the reply. For [`ShardCommand::Call`], whose result may take seconds, it has reserved memory instead,
-//!   and the shard keeps the [`AdminCommand::CallResult`] until the ring has capacity. [`RuntimeCommand::Login`] works
-//!   in the same way.
+//!   [`ShardCommand::ReadPage`], [`ShardCommand::Probe`], [`LinksCommand::SendToPeer`],
+//!   [`ShardCommand::FromPeer`], [`ShardCommand::Routes`], [`ShardCommand::BorrowAdmission`],
+//!   [`StoreCommand::ToStore`]. The sender has reserved the slot for the reply. For [`ShardCommand::Call`],
+//!   whose result may take seconds, it has reserved memory instead, and the shard keeps the
+//!   [`AdminCommand::CallResult`] until the ring has capacity. [`RuntimeCommand::Login`] works in the same
+//!   way.
 //! * *cursor with credit*: [`ShardCommand::Append`], [`ShardCommand::Lost`], [`ShardCommand::Progress`].
-//!   These are sent while the ring has capacity. Otherwise the reader's cursor stays where it is in the home shard's
-//!   log. If messages are evicted meanwhile, the reader detects the gap from the `prev` of the next message.
-//! * *latest value*: [`ShardCommand::Unfollow`], [`ShardCommand::Reachable`], [`ShardCommand::PublishedLate`],
-//!   [`ShardCommand::PeerLink`], [`RuntimeCommand::Propose`], [`ShardCommand::Redirect`], [`ShardCommand::Balance`],
-//!   [`ShardCommand::SpareCapacity`], [`ShardCommand::SettingsChanged`], [`ShardCommand::Query`],
-//!   [`RuntimeCommand::QueryResult`], [`ShardCommand::StoreStatus`], [`ShardCommand::Counters`],
-//!   [`ShardCommand::Watermark`], [`ShardCommand::RequestProgress`], [`ShardCommand::Stop`]. The sender keeps these
-//!   until the ring has capacity. [`ShardCommand::UseShareOf`] is not kept, because the next [`ShardCommand::Append`]
-//!   shows that it still has to be sent.
+//!   These are sent while the ring has capacity. Otherwise the reader's cursor stays where it is in the home
+//!   shard's log. If messages are evicted meanwhile, the reader detects the gap from the `prev` of the next
+//!   message.
+//! * *latest value*: [`ShardCommand::Unfollow`], [`ShardCommand::Reachable`],
+//!   [`ShardCommand::PublishedLate`], [`ShardCommand::PeerLink`], [`RuntimeCommand::Propose`],
+//!   [`ShardCommand::Redirect`], [`ShardCommand::Balance`], [`ShardCommand::SpareCapacity`],
+//!   [`ShardCommand::SettingsChanged`], [`ShardCommand::Query`], [`RuntimeCommand::QueryResult`],
+//!   [`ShardCommand::StoreStatus`], [`ShardCommand::Counters`], [`ShardCommand::Watermark`],
+//!   [`ShardCommand::RequestProgress`], [`ShardCommand::Stop`]. The sender keeps these until the ring has
+//!   capacity. [`ShardCommand::UseShareOf`] is not kept, because the next [`ShardCommand::Append`] shows that
+//!   it still has to be sent.
 
 use super::call::{Call, CallResult};
 use super::login::{Login, LoginResult};
@@ -47,8 +51,8 @@ use smol_str::SmolStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A command in a ring. The rings of all threads have this one type of slot, so senders and receivers use the enum of the
-/// receiving thread, and convert at the mailbox.
+/// A command in a ring. The rings of all threads have this one type of slot, so senders and receivers use the
+/// enum of the receiving thread, and convert at the mailbox.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Command {
     Shard(ShardCommand),
@@ -58,7 +62,8 @@ pub enum Command {
     Store(StoreCommand),
 }
 
-// Commands between shards are by far the most frequent ones, so the other kinds must not make a slot of the ring larger.
+// Commands between shards are by far the most frequent ones, so the other kinds must not make a slot of the
+// ring larger.
 const _: () = assert!(size_of::<Command>() == size_of::<ShardCommand>());
 
 /// A command for a shard.
@@ -69,18 +74,20 @@ pub enum ShardCommand {
     /// Home shard → shard: result of a publish. The request is returned with its results, so that its memory
     /// can be reused.
     Published(Box<PublishRequest>),
-    /// Home shard → shard: no leader can accept the publish at the moment. This frees its reply slot for publishes to other
-    /// partitions. The result follows as [`ShardCommand::PublishedLate`].
+    /// Home shard → shard: no leader can accept the publish at the moment. This frees its reply slot for
+    /// publishes to other partitions. The result follows as [`ShardCommand::PublishedLate`].
     PublishWaits,
     /// Home shard → shard: result of a publish after [`ShardCommand::PublishWaits`].
     PublishedLate(Box<PublishRequest>),
-    /// Shard → home shard: become a reader of a topic log. Answered by [`ShardCommand::Followed`], then by an [`ShardCommand::Append`] for
-    /// each retained and each new message. If the shard is a reader already, it only gets the state of the log.
+    /// Shard → home shard: become a reader of a topic log. Answered by [`ShardCommand::Followed`], then by an
+    /// [`ShardCommand::Append`] for each retained and each new message. If the shard is a reader already, it
+    /// only gets the state of the log.
     Follow {
         /// The reader's copy of the topic log.
         topic_log: TopicLogId,
         name: TopicLogName,
-        /// The user that has opened the copy, if it is large. When the ring is full, users are served round-robin.
+        /// The user that has opened the copy, if it is large. When the ring is full, users are served
+        /// round-robin.
         share: UserKey,
         /// What that user had in the ledger, or 0 if that was little.
         user_bytes: u32,
@@ -91,8 +98,8 @@ pub enum ShardCommand {
         topic_log: TopicLogId,
         result: Result<TopicLogState, ErrorCode>,
     },
-    /// Home shard → shard: the next message of a followed topic log. If several filters match a message, their commands are
-    /// consecutive and share one entry.
+    /// Home shard → shard: the next message of a followed topic log. If several filters match a message,
+    /// their commands are consecutive and share one entry.
     Append {
         /// The reader's copy of the topic log.
         topic_log: TopicLogId,
@@ -107,7 +114,8 @@ pub enum ShardCommand {
         /// Whether its position also counts as a [`ShardCommand::Watermark`].
         is_watermark: bool,
     },
-    /// Home shard → shard: the shard has got all messages of the partition before this position, for all topic logs that it follows.
+    /// Home shard → shard: the shard has got all messages of the partition before this position, for all
+    /// topic logs that it follows.
     Watermark { partition: PartitionId, to: Position },
     /// Shard → home shard: send a [`ShardCommand::Progress`] to the readers of this topic log.
     RequestProgress(TopicLogName),
@@ -118,7 +126,8 @@ pub enum ShardCommand {
         name: TopicLogName,
         share: UserKey,
     },
-    /// Home shard → shard: a followed topic log has lost all messages up to that position, or begins a new generation.
+    /// Home shard → shard: a followed topic log has lost all messages up to that position, or begins a new
+    /// generation.
     Lost {
         /// The reader's copy of the topic log.
         topic_log: TopicLogId,
@@ -136,27 +145,30 @@ pub enum ShardCommand {
         topic_log: TopicLogId,
         name: TopicLogName,
     },
-    /// Shard → home shard: read a page for a subscription that catches up. It has a number, and is answered by [`ShardCommand::Page`].
+    /// Shard → home shard: read a page for a subscription that catches up. It has a number, and is answered
+    /// by [`ShardCommand::Page`].
     ReadPage(u64, Box<PageRequest>),
-    /// Home shard → shard: the page for the request with this number, or `None` if no replica can serve it at the moment.
+    /// Home shard → shard: the page for the request with this number, or `None` if no replica can serve it at
+    /// the moment.
     Page(u64, Option<Box<Page>>),
-    /// Home shard → shard: topic logs of the partition can be followed again. It comes after a [`ShardCommand::Followed`] with
-    /// `OFFLINE`, which is sent when no replica can be reached, so that waiting requests do not hold reply slots.
+    /// Home shard → shard: topic logs of the partition can be followed again. It comes after a
+    /// [`ShardCommand::Followed`] with `OFFLINE`, which is sent when no replica can be reached, so that
+    /// waiting requests do not hold reply slots.
     Reachable { partition: PartitionId },
-    /// Shard → shard: the sender has a backlog of returning clients and asks to borrow an admission token. Answered by
-    /// [`ShardCommand::LentAdmission`].
+    /// Shard → shard: the sender has a backlog of returning clients and asks to borrow an admission token.
+    /// Answered by [`ShardCommand::LentAdmission`].
     BorrowAdmission,
-    /// Shard → shard: the time from which the token may be used, or `None` if the sender needs its tokens for its returning
-    /// clients.
+    /// Shard → shard: the time from which the token may be used, or `None` if the sender needs its tokens for
+    /// its returning clients.
     LentAdmission(Option<Time>),
-    /// Link thread → shard: the messages were written, or their link has ended. Returned so that the memory can be
-    /// reused.
+    /// Link thread → shard: the messages were written, or their link has ended. Returned so that the memory
+    /// can be reused.
     SentToPeer(Box<PeerMessages>),
     /// Link thread → shard: messages of a node for partitions of this home shard. Answered by
     /// [`LinksCommand::HandledFromPeer`] or [`LinksCommand::MalformedFromPeer`].
     FromPeer(Box<PeerMessages>),
-    /// Link thread → shard: the link to a node is up and replaces any earlier one, or it is down. This command is ordered with
-    /// [`ShardCommand::FromPeer`].
+    /// Link thread → shard: the link to a node is up and replaces any earlier one, or it is down. This
+    /// command is ordered with [`ShardCommand::FromPeer`].
     PeerLink {
         peer: Replica,
         /// Number of the link, or `None` if it is down.
@@ -168,20 +180,23 @@ pub enum ShardCommand {
     StoreStatus(Arc<StoreStatus>),
     /// Runtime → shard: the newest cluster metadata. Answered by [`RuntimeCommand::RoutesApplied`].
     Routes(Arc<Routes>),
-    /// Runtime → shard: liveness check, which also begins a self-check. Answered by [`RuntimeCommand::Probed`].
+    /// Runtime → shard: liveness check, which also begins a self-check. Answered by
+    /// [`RuntimeCommand::Probed`].
     Probe {
         /// Returned in the answer.
         id: u64,
     },
     /// Runtime → shard: whether all present and new clients are redirected.
     Redirect(Redirect),
-    /// Runtime → shard: ask this many clients to move to one of these nodes, because this node has more than its share.
+    /// Runtime → shard: ask this many clients to move to one of these nodes, because this node has more than
+    /// its share.
     Balance { clients: u32, to: Arc<[SmolStr]> },
     /// Runtime → shard: the other nodes that have capacity for more clients.
     SpareCapacity(SpareCapacity),
     /// Runtime → shard: the statistics of the node, for MQTT clients.
     Counters(Arc<NodeCounters>),
-    /// Runtime → shard: wakes the event loop, which reads the new settings and calls [`crate::shard::Shard::configure`].
+    /// Runtime → shard: wakes the event loop, which reads the new settings and calls
+    /// [`crate::shard::Shard::configure`].
     SettingsChanged,
     /// Runtime → shard: a query and its id.
     Query(u64, Arc<Query>),
@@ -206,20 +221,22 @@ pub enum RuntimeCommand {
     Probed { id: u64, self_checks: Box<SelfChecks> },
     /// Shard → runtime: the result of the query with this id.
     QueryResult(u64, Box<QueryResult>),
-    /// Shard → runtime: credentials that the back end has to check. A shard limits the number of its unanswered logins.
+    /// Shard → runtime: credentials that the back end has to check. A shard limits the number of its
+    /// unanswered logins.
     Login(Box<(ConnectionId, Login)>),
 }
 
 /// A command for the link thread.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum LinksCommand {
-    /// Shard → link thread: messages for a node. Answered by [`ShardCommand::SentToPeer`]. Messages of a shard are sent
-    /// in order.
+    /// Shard → link thread: messages for a node. Answered by [`ShardCommand::SentToPeer`]. Messages of a
+    /// shard are sent in order.
     SendToPeer(Box<PeerMessages>),
-    /// Shard → link thread: the messages were handled. Returned so that the memory can be reused, with the same
-    /// `peer`.
+    /// Shard → link thread: the messages were handled. Returned so that the memory can be reused, with the
+    /// same `peer`.
     HandledFromPeer(Box<PeerMessages>),
-    /// Shard → link thread: the reply in place of `HandledFromPeer` if one of the messages is malformed. The link has to end.
+    /// Shard → link thread: the reply in place of `HandledFromPeer` if one of the messages is malformed. The
+    /// link has to end.
     MalformedFromPeer(Box<PeerMessages>),
 }
 
@@ -237,7 +254,8 @@ pub enum StoreCommand {
     ToStore(Box<StoreRequest>),
 }
 
-/// Other nodes with spare capacity: the address of each, and how many clients per second this node may redirect to it.
+/// Other nodes with spare capacity: the address of each, and how many clients per second this node may
+/// redirect to it.
 pub type SpareCapacity = Arc<[(SmolStr, u32)]>;
 
 /// Whether a node asks all its clients to use another one, and why.
@@ -247,7 +265,8 @@ pub enum Redirect {
     None,
     /// The node has no lease. Clients stay until another node has welcomed them.
     Isolated,
-    /// The node has been excluded from its cluster for some time (R12). It closes all connections, also new ones.
+    /// The node has been excluded from its cluster for some time (R12). It closes all connections, also new
+    /// ones.
     Closed,
     /// The node is about to stop, at this time at the latest.
     Drain {
@@ -258,7 +277,8 @@ pub enum Redirect {
 }
 
 impl Command {
-    /// Number of cache lines outside of the ring that the receiver reads or writes. Only commands that carry messages count.
+    /// Number of cache lines outside of the ring that the receiver reads or writes. Only commands that carry
+    /// messages count.
     #[must_use]
     pub fn cache_lines(&self) -> usize {
         match self {
@@ -425,14 +445,16 @@ pub struct PeerMessages {
     pub peer: Replica,
     /// Number of the link. Messages for an earlier link are neither sent nor handled.
     pub link: u64,
-    /// Complete messages. Each has a prefix of [`PEER_PREFIX_BYTES`] with its length and its [`PartitionId::number`].
+    /// Complete messages. Each has a prefix of [`PEER_PREFIX_BYTES`] with its length and its
+    /// [`PartitionId::number`].
     pub bytes: Vec<u8>,
 }
 
 /// Bytes before each message: two 32-bit numbers, big-endian.
 pub const PEER_PREFIX_BYTES: usize = 8;
 
-/// Maximum size of one message between home shards, without its prefix. The largest is a snapshot chunk that lists all last values.
+/// Maximum size of one message between home shards, without its prefix. The largest is a snapshot chunk that
+/// lists all last values.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 40 << 20;
 
 /// A publish on its way to the home shard of its partition, or of the partitions of its keys.
@@ -450,7 +472,8 @@ pub struct PublishRequest {
     pub number: u64,
     /// Set on a retry: generation of the first attempt.
     pub retry_of: Option<Generation>,
-    /// For each of its messages, the one that has to be stored before it. Messages beyond the end of the list have none.
+    /// For each of its messages, the one that has to be stored before it. Messages beyond the end of the list
+    /// have none.
     pub predecessors: Vec<Option<Predecessor>>,
     pub properties: Properties,
     /// The home shard may take it, and leave another buffer here.
@@ -486,9 +509,11 @@ impl PublishRequest {
 pub(crate) struct Attempt {
     /// Set if an earlier attempt may have been stored: generation of the first one.
     pub(crate) retry_of: Option<Generation>,
-    /// The client has sent the message only once, so no attempt was made before the message's arrival at its node.
+    /// The client has sent the message only once, so no attempt was made before the message's arrival at its
+    /// node.
     pub(crate) is_resent_by_node: bool,
-    /// An offset that was committed before that node made the first attempt, which can therefore only be stored after it.
+    /// An offset that was committed before that node made the first attempt, which can therefore only be
+    /// stored after it.
     pub(crate) sent_after: Offset,
     pub(crate) predecessor: Option<Predecessor>,
 }
@@ -498,7 +523,8 @@ pub(crate) struct Attempt {
 pub struct Predecessor {
     pub producer: ProducerId,
     pub number: u64,
-    /// Its publisher does not retry it after a refusal for lack of capacity, so later messages need not wait then.
+    /// Its publisher does not retry it after a refusal for lack of capacity, so later messages need not wait
+    /// then.
     pub is_dropped_if_full: bool,
 }
 
@@ -531,8 +557,8 @@ pub struct PublishRefusal {
 }
 
 impl PublishRefusal {
-    /// A refusal for an attempt that stored nothing. For a retry the outcome is unknown, as an earlier attempt may have
-    /// succeeded.
+    /// A refusal for an attempt that stored nothing. For a retry the outcome is unknown, as an earlier
+    /// attempt may have succeeded.
     pub(crate) const fn of_attempt(code: ErrorCode, is_retry: bool) -> Self {
         Self { code, outcome: if is_retry { Outcome::Unknown } else { Outcome::NotStored } }
     }

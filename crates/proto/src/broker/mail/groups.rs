@@ -1,7 +1,7 @@
 //! [`GroupList`]: the members and the lag of consumer groups, as the result of a query.
 //!
-//! A shard with members counts the messages that they have not acknowledged. For the lanes that no member reads, the lag follows
-//! from the stored progress and the end of the partition, which other shards report.
+//! A shard with members counts the messages that they have not acknowledged. For the lanes that no member
+//! reads, the lag follows from the stored progress and the end of the partition, which other shards report.
 
 use crate::broker::base::identity::ClientInfo;
 use crate::class::{GroupOrder, LaneId, PartitionId};
@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
 
-/// Maximum size of a list, in entries of about 20 bytes: a lane is one, and a group or member counts as [`NAMED_ENTRIES`].
+/// Maximum size of a list, in entries of about 20 bytes: a lane is one, and a group or member counts as
+/// [`NAMED_ENTRIES`].
 const ENTRIES_MAX: usize = 16 * 1024;
 pub(crate) const NAMED_ENTRIES: usize = 16;
 
@@ -86,7 +87,8 @@ pub(crate) fn offsets_between(from: Position, to: Position) -> u64 {
 }
 
 impl GroupList {
-    /// The row of a group, to which this many entries will be added. A new row is created. If the list is full, it is marked as truncated, and `None` is returned.
+    /// The row of a group, to which this many entries will be added. A new row is created. If the list is
+    /// full, it is marked as truncated, and `None` is returned.
     pub(crate) fn row(&mut self, key: GroupName, added: usize) -> Option<&mut GroupRow> {
         self.is_truncated |= self.entries >= ENTRIES_MAX;
         if self.is_truncated {

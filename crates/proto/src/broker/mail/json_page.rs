@@ -55,7 +55,8 @@ impl PageJson {
     }
 }
 
-/// A control character takes up to six bytes in a string. Base64 is used if the text could be more than twice as long as the body.
+/// A control character takes up to six bytes in a string. Base64 is used if the text could be more than twice
+/// as long as the body.
 fn encoding_of(body: &[u8]) -> BodyEncoding {
     let escape_bytes = |byte: &u8| match byte {
         b'"' | b'\\' => 1,

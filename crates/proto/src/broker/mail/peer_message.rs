@@ -45,11 +45,12 @@ pub(crate) enum PeerMessage<E = Arc<Entry>> {
         /// The topic logs that get the message, each with the offset of its previous message.
         to: Vec<(TopicLogId, Offset)>,
         entry: E,
-        /// Set if the receiver now has all messages of the partition before this position, in all topic logs that it follows.
+        /// Set if the receiver now has all messages of the partition before this position, in all topic logs
+        /// that it follows.
         watermark: Option<Position>,
     },
-    /// A followed topic log was removed because its topic may have moved to another partition. The receiver has to follow it
-    /// again.
+    /// A followed topic log was removed because its topic may have moved to another partition. The receiver
+    /// has to follow it again.
     Ended { topic_log: TopicLogId },
     /// As [`crate::broker::ShardCommand::Lost`].
     Lost { topic_log: TopicLogId, to: Position },
@@ -59,7 +60,8 @@ pub(crate) enum PeerMessage<E = Arc<Entry>> {
     ReadPage(u64, Box<PageRequest>),
     /// As [`crate::broker::ShardCommand::Page`].
     Page(u64, Option<Box<Page<E>>>),
-    /// To another replica: the sender needs the messages of a block that is damaged on its disk. It also names its last committed entry.
+    /// To another replica: the sender needs the messages of a block that is damaged on its disk. It also
+    /// names its last committed entry.
     ReadRepair(Damage, Option<EntryId>),
     /// The messages of that block, or `None` if the sender has no intact copy either.
     Repair(Damage, Option<Box<SnapshotChunk<E>>>),
@@ -190,8 +192,8 @@ impl PeerMessage {
     }
 }
 
-/// Splits off the first message. Returns its partition number, its bytes without the prefix, and the remaining bytes.
-/// Returns `None` if the bytes do not begin with a complete message.
+/// Splits off the first message. Returns its partition number, its bytes without the prefix, and the
+/// remaining bytes. Returns `None` if the bytes do not begin with a complete message.
 pub(crate) fn split_first(bytes: &[u8]) -> Option<(u32, &[u8], &[u8])> {
     let (length, rest) = bytes.split_first_chunk::<4>()?;
     let (partition, rest) = rest.split_first_chunk::<4>()?;

@@ -95,7 +95,8 @@ impl Outbox {
         &mut self.peers
     }
 
-    /// Replaces the link to a node by another one, or by none. All `partitions` may have messages for a new link.
+    /// Replaces the link to a node by another one, or by none. All `partitions` may have messages for a new
+    /// link.
     ///
     /// The answers that wait for the earlier link are dropped, like those that are lost on it.
     pub(crate) fn set_link(&mut self, replica: Replica, link: Option<u64>, partitions: &[PartitionId]) {
@@ -121,8 +122,9 @@ impl Outbox {
         self.peers.iter().any(|peer| peer.is_link_of(messages) && !peer.is_broken)
     }
 
-    /// Returns a buffer with a malformed message to the link thread, which ends its link. Replication relies on getting every message
-    /// of a link, so it must not skip one, and later buffers of that link are dropped.
+    /// Returns a buffer with a malformed message to the link thread, which ends its link. Replication relies
+    /// on getting every message of a link, so it must not skip one, and later buffers of that link are
+    /// dropped.
     pub(crate) fn reject_malformed(&mut self, messages: Box<PeerMessages>) {
         if let Some(peer) = self.peers.iter_mut().find(|peer| peer.is_link_of(&messages)) {
             peer.is_broken = true;
@@ -159,8 +161,8 @@ impl Outbox {
         }
     }
 
-    /// An empty buffer for the peer at this index, if it may have another one and the link thread can take it.
-    /// This reserves slots in the ring, so the caller must pass the buffer to [`Outbox::send_buffer`].
+    /// An empty buffer for the peer at this index, if it may have another one and the link thread can take
+    /// it. This reserves slots in the ring, so the caller must pass the buffer to [`Outbox::send_buffer`].
     pub(crate) fn begin_buffer(&mut self, index: usize, link_thread: ShardId) -> Option<Box<PeerMessages>> {
         let peer = &self.peers[index];
         if !peer.has_free_buffer() || !self.quotas.take_request(link_thread) {
@@ -172,7 +174,8 @@ impl Outbox {
         Some(messages)
     }
 
-    /// Sends a buffer of [`Outbox::begin_buffer`]. If it has stayed empty, this only releases the buffer and its slots, and returns false.
+    /// Sends a buffer of [`Outbox::begin_buffer`]. If it has stayed empty, this only releases the buffer and
+    /// its slots, and returns false.
     pub(crate) fn send_buffer(
         &mut self,
         index: usize,
@@ -215,7 +218,8 @@ pub(crate) struct PeerInput {
     pub(crate) handled: usize,
 }
 
-/// Messages of other nodes that wait for the next turn, or for newer topic classes. Each node has at most two buffers here.
+/// Messages of other nodes that wait for the next turn, or for newer topic classes. Each node has at most two
+/// buffers here.
 #[derive(Debug, Default)]
 pub(crate) struct Inbox {
     buffers: Vec<PeerInput>,
@@ -228,14 +232,15 @@ impl Inbox {
         self.buffers.push(input);
     }
 
-    /// Takes all buffers, in order, and resets [`Inbox::is_cut`]. Those that cannot be finished have to be pushed again.
+    /// Takes all buffers, in order, and resets [`Inbox::is_cut`]. Those that cannot be finished have to be
+    /// pushed again.
     pub(crate) fn take(&mut self) -> Vec<PeerInput> {
         self.is_cut = false;
         std::mem::take(&mut self.buffers)
     }
 
-    /// Whether an earlier buffer of the same link waits. These messages must then wait too, because replication
-    /// relies on their order.
+    /// Whether an earlier buffer of the same link waits. These messages must then wait too, because
+    /// replication relies on their order.
     pub(crate) fn has_earlier(&self, messages: &PeerMessages) -> bool {
         self.buffers
             .iter()

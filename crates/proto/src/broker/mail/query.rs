@@ -1,4 +1,5 @@
-//! Queries of the runtime thread about the clients and messages of a shard, and their results. `query/` answers them.
+//! Queries of the runtime thread about the clients and messages of a shard, and their results. `query/`
+//! answers them.
 
 use super::groups::{GroupList, Lag};
 use super::sessions::{SessionList, StoredCursor};
@@ -33,7 +34,8 @@ pub enum Query {
         topic: SmolStr,
         last: usize,
     },
-    /// The trace events of a message. Sends are only found with `topic`, which the result of an earlier query provides.
+    /// The trace events of a message. Sends are only found with `topic`, which the result of an earlier query
+    /// provides.
     Message {
         partition: PartitionId,
         position: Position,
@@ -54,7 +56,8 @@ pub enum Query {
     Enforced {
         epoch: u64,
     },
-    /// The largest topics and filters whose names begin with `prefix`. Their numbers may be incomplete, see [`TopicList`].
+    /// The largest topics and filters whose names begin with `prefix`. Their numbers may be incomplete, see
+    /// [`TopicList`].
     LargestTopics {
         prefix: SmolStr,
         order: TopicOrder,
@@ -67,7 +70,8 @@ pub enum Query {
     Subscriptions {
         client: ClientName,
     },
-    /// The persistent sessions of MQTT whose names begin with `prefix` and come after `after`, or the one whose id is `prefix`.
+    /// The persistent sessions of MQTT whose names begin with `prefix` and come after `after`, or the one
+    /// whose id is `prefix`.
     StoredSessions {
         prefix: SmolStr,
         after: SmolStr,
@@ -109,7 +113,8 @@ pub enum QueryResult {
     Unread(BTreeMap<u32, Lag>),
     Commits(BTreeMap<PartitionId, Position>),
     Saves {
-        /// An MQTT client has connected since the start. Its session may wait for [`crate::shard::SESSION_SAVE_DELAY`] before it is saved.
+        /// An MQTT client has connected since the start. Its session may wait for
+        /// [`crate::shard::SESSION_SAVE_DELAY`] before it is saved.
         has_had_mqtt_clients: bool,
         /// A save may be in progress. If none is, no save is queued either.
         is_saving: bool,

@@ -1,7 +1,7 @@
 //! Messages between the replicas of a partition.
 //!
-//! Messages arrive in order. Those that a replica has not read when the link ends are lost, so a message of an old link is never
-//! read after one of the next link.
+//! Messages arrive in order. Those that a replica has not read when the link ends are lost, so a message of
+//! an old link is never read after one of the next link.
 //!
 //! The *tail* of a log is its entries after the commit offset. A *snapshot* is the committed state, which a
 //! replica copies if it lacks entries that have left the leader's tail.
@@ -53,8 +53,8 @@ pub struct TopicStart {
 /// Topics without messages in one chunk.
 pub(crate) const EMPTIED_MAX: usize = 1 << 10;
 
-/// Identifies an entry of a log. A leader gives an entry its time when it appends it, so two logs with the same `EntryId` have got that
-/// entry from the same leader, and agree up to its offset.
+/// Identifies an entry of a log. A leader gives an entry its time when it appends it, so two logs with the
+/// same `EntryId` have got that entry from the same leader, and agree up to its offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct EntryId {
     offset: Offset,
@@ -76,7 +76,8 @@ impl EntryId {
 /// A producer that gives up old sequence numbers keeps at least this many.
 pub(crate) const NUMBERS_KEPT_MIN: usize = 4;
 
-/// The same for an MQTT session at QoS 2. Its client can't be told that an outcome is unknown, and most have up to 20 messages in flight.
+/// The same for an MQTT session at QoS 2. Its client can't be told that an outcome is unknown, and most have
+/// up to 20 messages in flight.
 const UNORDERED_KEPT_MIN: usize = 32;
 
 /// The most messages at QoS 2 that may be stored before the record of their session has them.
@@ -98,7 +99,8 @@ pub struct StoredNumber {
     pub producer: ProducerId,
     pub number: u64,
     pub offset: Offset,
-    /// When it was stored, in milliseconds since 1970. It is 0 unless the producer stands for an idempotency key.
+    /// When it was stored, in milliseconds since 1970. It is 0 unless the producer stands for an idempotency
+    /// key.
     pub time_ms: u64,
     /// The producer may have stored earlier numbers that are not known any more.
     pub follows_dropped: bool,
@@ -111,7 +113,8 @@ impl StoredNumber {
     }
 }
 
-/// A chunk of a snapshot, for a replica that is catching up: the committed state of the partition after `from`.
+/// A chunk of a snapshot, for a replica that is catching up: the committed state of the partition after
+/// `from`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct SnapshotChunk<E = Arc<Entry>> {
     pub from: Offset,
@@ -119,14 +122,17 @@ pub struct SnapshotChunk<E = Arc<Entry>> {
     pub to: Offset,
     /// Sorted by offset.
     pub retained: Vec<Retained<E>>,
-    /// The offsets of those that are owed to a session or a group. The copy may fill a budget before the replica's own census has ended.
+    /// The offsets of those that are owed to a session or a group. The copy may fill a budget before the
+    /// replica's own census has ended.
     pub owed: Vec<Offset>,
-    /// If `evicted_to` is after `from`: the topics in memory that were not evicted, each as the offset of its last message up to `from`.
-    /// The replica keeps what it has of them. The list is sorted.
+    /// If `evicted_to` is after `from`: the topics in memory that were not evicted, each as the offset of its
+    /// last message up to `from`. The replica keeps what it has of them. The list is sorted.
     pub continued: Vec<Offset>,
-    /// Topics whose messages up to an offset are not retained, each with that offset. Those without any message are always listed.
+    /// Topics whose messages up to an offset are not retained, each with that offset. Those without any
+    /// message are always listed.
     pub emptied: Vec<(String, Offset)>,
-    /// The topics in memory that begin in this chunk and have lost earlier messages, sorted by `TopicStart::listed_at`.
+    /// The topics in memory that begin in this chunk and have lost earlier messages, sorted by
+    /// `TopicStart::listed_at`.
     pub starts: Vec<TopicStart>,
     /// Highest head of the topics that were evicted as a whole.
     pub evicted_to: Offset,
@@ -138,7 +144,8 @@ pub struct SnapshotChunk<E = Arc<Entry>> {
     pub has_evicted_producers: bool,
     /// The last values that were set after `from`, sorted by offset.
     pub values: Vec<(Offset, E)>,
-    /// Set if values were deleted since `from`: the offsets of all values up to `to`, each as the distance from the one before.
+    /// Set if values were deleted since `from`: the offsets of all values up to `to`, each as the distance
+    /// from the one before.
     pub kept_values: Option<Vec<u64>>,
     /// The time of the leader's last committed message.
     pub time_ms: u64,
@@ -158,24 +165,27 @@ pub enum ReplicaMessage<E = Arc<Entry>> {
     Ask { generation: Generation, leader_epoch: u64, ancestors: Ancestors },
     /// Replica → leader: it has everything of that generation up to `commit`.
     ///
-    /// Its log goes on to `end`, with entries from the leader of `tail_epoch`. Only replicas on disk use these two (D9).
+    /// Its log goes on to `end`, with entries from the leader of `tail_epoch`. Only replicas on disk use
+    /// these two (D9).
     Have { generation: Generation, commit: Offset, tail_epoch: u64, end: Offset },
-    /// Leader → replica: a snapshot chunk with committed state that the replica lacks. Answered by `Have`. A replica on
-    /// disk answers with `Copied`, unless the leader has to go back.
+    /// Leader → replica: a snapshot chunk with committed state that the replica lacks. Answered by `Have`. A
+    /// replica on disk answers with `Copied`, unless the leader has to go back.
     Snapshot { generation: Generation, leader_epoch: u64, chunk: SnapshotChunk<E> },
     /// Leader → replica: all entries after `commit`. They replace what the replica has there.
     Open { generation: Generation, leader_epoch: u64, commit: Offset, entries: Vec<E> },
     /// Leader → replica: the next entries, and the new commit offset. It has neither an epoch nor offsets, so
     /// it counts only after an `Open` on the same link.
     Entries { commit: Offset, entries: Vec<E> },
-    /// Replica → leader: it has all entries up to `last`. With a `fault`, it may not be able to store the next one.
-    /// Its shard sets `free_key_bytes` if it is short of memory for idempotency keys.
+    /// Replica → leader: it has all entries up to `last`. With a `fault`, it may not be able to store the
+    /// next one. Its shard sets `free_key_bytes` if it is short of memory for idempotency keys.
     Ack { leader_epoch: u64, last: Offset, fault: Option<WriteFault>, free_key_bytes: Option<u32> },
-    /// Replica on disk → leader: it has synced the snapshot up to `to`. It sends no `Ack` while it copies, so this reports its `fault` too.
+    /// Replica on disk → leader: it has synced the snapshot up to `to`. It sends no `Ack` while it copies, so
+    /// this reports its `fault` too.
     Copied { to: Offset, fault: Option<WriteFault> },
     /// Replica → leader: it has accepted a later leader.
     Refused { accepted_epoch: u64 },
-    /// Replica on disk → leader: the record of this `partition_epoch` has no use for it, so it would like to delete its messages.
+    /// Replica on disk → leader: the record of this `partition_epoch` has no use for it, so it would like to
+    /// delete its messages.
     Leave { partition_epoch: u64 },
     /// Leader → replica: it may delete its messages.
     Drop { leader_epoch: u64 },
@@ -280,7 +290,8 @@ impl<E> SnapshotChunk<E> {
         }
     }
 
-    /// Whether its messages are in order and within its range. The store relies on that, and the chunk comes from another node.
+    /// Whether its messages are in order and within its range. The store relies on that, and the chunk comes
+    /// from another node.
     #[must_use]
     pub fn is_ordered(&self) -> bool {
         let is_in_range = |offset: Offset| self.from < offset && offset <= self.to;

@@ -1,9 +1,10 @@
 //! Ring quotas: how many commands this shard may still send to each other thread in this iteration.
 //!
-//! Before a command is built, a slot in the ring is reserved here, and for a request also a reply slot. If none is free, the work
-//! waits at its source: a socket is not read, or a cursor does not advance. Client requests and appends to readers compete for
-//! the same ring. While a request waits, appends leave the last slot to it, so that neither starves. The requests of
-//! subscriptions are sent first in a turn, and leave half of the free slots to the clients that wait.
+//! Before a command is built, a slot in the ring is reserved here, and for a request also a reply slot. If
+//! none is free, the work waits at its source: a socket is not read, or a cursor does not advance. Client
+//! requests and appends to readers compete for the same ring. While a request waits, appends leave the last
+//! slot to it, so that neither starves. The requests of subscriptions are sent first in a turn, and leave
+//! half of the free slots to the clients that wait.
 
 use crate::ids::ShardId;
 
@@ -24,13 +25,15 @@ struct Quota {
     pending_replies: usize,
     /// Requests that have been answered.
     replies: u64,
-    /// Whether work waits for a free slot in the ring. Waiting for a reply slot needs no flag, as each reply resumes such work.
+    /// Whether work waits for a free slot in the ring. Waiting for a reply slot needs no flag, as each reply
+    /// resumes such work.
     is_slot_wanted: bool,
     /// Whether the waiting work includes a request.
     request_waits: bool,
     /// Slots that the requests of subscriptions leave to clients in this turn.
     kept_for_clients: usize,
-    /// Whether clients get the slot that remains when an odd number is divided. This alternates, because it may be the only free one.
+    /// Whether clients get the slot that remains when an odd number is divided. This alternates, because it
+    /// may be the only free one.
     clients_get_odd_slot: bool,
 }
 
@@ -40,8 +43,8 @@ impl RingQuotas {
         Self { by_thread: vec![Quota::default(); threads], replies_max }
     }
 
-    /// Sets the number of free slots in the ring to `to`. Returns true if work has waited for a slot and there is one
-    /// now. The caller then has to retry that work, because the wait is forgotten.
+    /// Sets the number of free slots in the ring to `to`. Returns true if work has waited for a slot and
+    /// there is one now. The caller then has to retry that work, because the wait is forgotten.
     pub(crate) fn set(&mut self, to: ShardId, free_slots: usize) -> bool {
         let quota = &mut self.by_thread[usize::from(to.0)];
         quota.free_slots = free_slots;
@@ -175,7 +178,8 @@ impl RingQuotas {
         quota.is_slot_wanted && quota.free_slots == 0
     }
 
-    /// Whether work waits although its ring has a free slot, because it was postponed or that slot was kept for a request.
+    /// Whether work waits although its ring has a free slot, because it was postponed or that slot was kept
+    /// for a request.
     pub(super) fn wants_turn(&self) -> bool {
         self.by_thread.iter().any(|quota| quota.is_slot_wanted && quota.free_slots > 0)
     }

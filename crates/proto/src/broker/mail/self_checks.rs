@@ -7,8 +7,9 @@ pub struct SelfChecks {
     pub passed: u64,
     /// Set if the check that an earlier probe has begun has not ended.
     pub pending: Option<PendingCheck>,
-    /// The shard keeps the reply slots of other shards while it waits for the cluster or a disk. It has too many publishes that
-    /// it can't commit, or does not know the state of the topic logs that those shards want to follow.
+    /// The shard keeps the reply slots of other shards while it waits for the cluster or a disk. It has too
+    /// many publishes that it can't commit, or does not know the state of the topic logs that those shards
+    /// want to follow.
     pub keeps_reply_slots: bool,
 }
 

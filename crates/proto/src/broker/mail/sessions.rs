@@ -1,6 +1,7 @@
 //! [`SessionList`]: the stored sessions of MQTT, as the result of a query.
 //!
-//! The list has the cursors of each session. A second query counts the messages after them, because other shards have those.
+//! The list has the cursors of each session. A second query counts the messages after them, because other
+//! shards have those.
 
 use super::call::CallMessage;
 use super::groups::NAMED_ENTRIES;
@@ -110,7 +111,8 @@ impl StoredSessionRow {
             + NAMED_ENTRIES * self.holds.len()
     }
 
-    /// The messages that delete the session and then close its connection. The node itself has to publish them, one after the other.
+    /// The messages that delete the session and then close its connection. The node itself has to publish
+    /// them, one after the other.
     pub fn deletion(&self) -> impl Iterator<Item = CallMessage> + use<> {
         let eviction = self.eviction.clone().map(|(topic, body)| CallMessage {
             topic: topic.into(),

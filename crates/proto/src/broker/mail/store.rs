@@ -1,6 +1,7 @@
 //! Messages between a home shard and the store thread, which keeps the partitions of classes on disk.
 //!
-//! A shard has one [`Write`] in flight at a time, and a few [`Read`]s. Each request has a reserved reply slot.
+//! A shard has one [`Write`] in flight at a time, and a few [`Read`]s. Each request has a reserved reply
+//! slot.
 
 mod health;
 mod shares;
@@ -72,7 +73,8 @@ pub enum Change {
     Delete,
     /// The replica keeps its messages, and they belong to this generation from now on (D19).
     Relabel(Generation),
-    /// The disk is too full to catch up. The replica applies this committed trim of its leader early, which may free space (D22).
+    /// The disk is too full to catch up. The replica applies this committed trim of its leader early, which
+    /// may free space (D22).
     Trim(Box<Trim>),
 }
 
@@ -111,9 +113,11 @@ pub enum ReadKind {
     Snapshot(Offset),
     /// The messages after an offset, for a replica whose copy of them is damaged.
     Repair(Offset),
-    /// The messages after an offset, for a backup. They include those that only messages after [`Read::end`] have displaced.
+    /// The messages after an offset, for a backup. They include those that only messages after [`Read::end`]
+    /// have displaced.
     Backup(Offset),
-    /// The next trim, for the leader. Its time is at most the one on which the cluster agrees, in milliseconds since 1970.
+    /// The next trim, for the leader. Its time is at most the one on which the cluster agrees, in
+    /// milliseconds since 1970.
     Trim { agreed_ms: u64 },
 }
 
@@ -171,8 +175,8 @@ pub struct StoreStatus {
     pub cell_key: CellKey,
     /// The users that have used up their share of the space. Leaders refuse their publishes.
     pub refused_bytes: RefusedUsers,
-    /// A time that has passed by the store's own record, in whole minutes as milliseconds since 1970. A wall clock that is wrong for a
-    /// while hardly moves it.
+    /// A time that has passed by the store's own record, in whole minutes as milliseconds since 1970. A wall
+    /// clock that is wrong for a while hardly moves it.
     pub trusted_ms: Option<u64>,
     /// At most one block of each partition.
     pub damaged: BTreeSet<Damage>,
@@ -188,8 +192,8 @@ pub struct RestoredReplica {
     pub tail: VecDeque<Arc<Entry>>,
     /// The process that has closed the store in order while this replica was proven (D18).
     pub closed_by: Option<Incarnation>,
-    /// A salvage has rebuilt its state from the blocks, so it may lack heads and last values that no repair brings back. It keeps its
-    /// log only if it becomes the leader of a new generation (D19).
+    /// A salvage has rebuilt its state from the blocks, so it may lack heads and last values that no repair
+    /// brings back. It keeps its log only if it becomes the leader of a new generation (D19).
     pub is_rebuilt: bool,
 }
 

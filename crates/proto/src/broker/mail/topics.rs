@@ -1,7 +1,8 @@
 //! [`TopicList`]: the subscribers and retained messages of topics, as the result of a query.
 //!
-//! A topic has its subscribers on any shard of any node, and its messages on a few. A list of the largest topics therefore takes two
-//! queries. The first one finds candidates on each shard, and the second one gets their complete numbers from all shards.
+//! A topic has its subscribers on any shard of any node, and its messages on a few. A list of the largest
+//! topics therefore takes two queries. The first one finds candidates on each shard, and the second one gets
+//! their complete numbers from all shards.
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -46,7 +47,8 @@ impl TopicList {
         self.keep_largest(order);
     }
 
-    /// Combines the rows of each topic, sorts them with the largest first, and keeps at most [`TOPICS_LISTED_MAX`].
+    /// Combines the rows of each topic, sorts them with the largest first, and keeps at most
+    /// [`TOPICS_LISTED_MAX`].
     pub fn keep_largest(&mut self, order: TopicOrder) {
         self.rows.sort_unstable_by(|a, b| a.name.cmp(&b.name));
         self.rows.dedup_by(|row, kept| {

@@ -1,7 +1,8 @@
 //! [`ClientIds`]: gives each MQTT client id to one connection in the cluster, for the sessions that need no record.
 //!
-//! A session is *transient* if it has neither a will nor an expiry. Nothing of it outlives its connection, so it only has to be closed
-//! when another connection uses its client id. It [reserves](crate::broker::base::reservations) the topic that its record would have:
+//! A session is *transient* if it has neither a will nor an expiry. Nothing of it outlives its connection, so
+//! it only has to be closed when another connection uses its client id. It
+//! [reserves](crate::broker::base::reservations) the topic that its record would have:
 //!
 //! ```text
 //!  shard of the new connection      leader of the topic                 shard of the former connection
@@ -9,8 +10,9 @@
 //!  CONNACK ◄─────────────────────── result          eviction ─────────► close
 //! ```
 //!
-//! The first write of a record evicts the holder in the same way. A shard reserves its ids again when their partition has a new leader,
-//! and when it may have missed an eviction. Of two holders of an id, the one that connected first is then closed.
+//! The first write of a record evicts the holder in the same way. A shard reserves its ids again when their
+//! partition has a new leader, and when it may have missed an eviction. Of two holders of an id, the one that
+//! connected first is then closed.
 
 mod reminders;
 mod requests;
@@ -116,10 +118,11 @@ impl ClientIds {
         self.sessions.at(slot).map(|session| session.key)
     }
 
-    /// Begins a transient session. Its connection later gets [`News::Claimed`] or [`News::NeedsRecord`], and may get [`News::TakenOver`]
-    /// at any time.
+    /// Begins a transient session. Its connection later gets [`News::Claimed`] or [`News::NeedsRecord`], and
+    /// may get [`News::TakenOver`] at any time.
     pub(super) fn claim(&mut self, id: ConnectionId, payer: Payer, key: SessionKey, turn: &mut Turn) {
-        // If the clock of the former holder is ahead, this session is refused. It then wins by writing a record.
+        // If the clock of the former holder is ahead, this session is refused. It then wins by writing a
+        // record.
         let by_clock = turn.wall_ms(turn.now) << RANDOM_BITS | turn.random.below(1 << RANDOM_BITS);
         // The ids of a shard have to be unique, because an eviction names nothing else.
         let holder_id = by_clock.max(self.last_holder_id + 1);

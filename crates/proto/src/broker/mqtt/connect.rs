@@ -162,7 +162,8 @@ impl Mqtt<'_> {
         if request.will.is_some() || expiry_s > 0 {
             return self.claim_record(id, request);
         }
-        // The session is transient. A client of MQTT 3 does not learn the id that the node assigns, so nobody can use that again.
+        // The session is transient. A client of MQTT 3 does not learn the id that the node assigns, so nobody
+        // can use that again.
         if !connect.client_id.is_empty() || connect.version == Version::V5 {
             setup.request = Some(request);
             setup.expected_news = 1;
@@ -196,7 +197,8 @@ impl Mqtt<'_> {
         Ok(())
     }
 
-    /// The client id of a transient session may have a record, so the connection has to resume or replace that.
+    /// The client id of a transient session may have a record, so the connection has to resume or replace
+    /// that.
     pub(super) fn handle_needs_record(&mut self, id: ConnectionId) {
         debug!(client = ?id, "claiming a record for a transient mqtt session");
         let request = self.connection(id).setup().request.take().expect("the session is transient");

@@ -30,7 +30,8 @@ const SETUP_MAX: Duration = Duration::from_secs(8);
 /// Packets in flight to any client, however many it allows. They are all listed in the record of its session.
 const IN_FLIGHT_MAX: u32 = 256;
 
-/// The low bits of a sequence number count the publishes of a connection, and the others count the connections of its session.
+/// The low bits of a sequence number count the publishes of a connection, and the others count the
+/// connections of its session.
 const PUBLISH_BITS: u32 = 40;
 
 /// The part of a client id that is kept for the log.
@@ -54,8 +55,8 @@ pub(crate) struct Connection {
     pub(super) holds: u8,
     /// The last packet is written.
     pub(super) is_ended: bool,
-    /// Set while the pending cursors up to this one wait for an acknowledgement, a save or another cursor. A newly pending cursor may
-    /// unblock them, or may have a message at QoS 0.
+    /// Set while the pending cursors up to this one wait for an acknowledgement, a save or another cursor. A
+    /// newly pending cursor may unblock them, or may have a message at QoS 0.
     pub(super) blocked_to: Option<SubIndex>,
     /// The reason for the close, if its close code does not determine it.
     pub(super) close_reason: Option<u8>,
@@ -101,7 +102,8 @@ pub(super) struct ChargeChange {
     pub(super) charged: usize,
 }
 
-/// The producer of the publishes of one connection. MQTT clients have no sequence numbers, so the node counts their publishes.
+/// The producer of the publishes of one connection. MQTT clients have no sequence numbers, so the node counts
+/// their publishes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Producer {
     /// A random number that no client knows.
@@ -233,8 +235,9 @@ impl Terms {
 }
 
 impl Producer {
-    /// The producer of a session with a record that was resumed this many times. Its sequence numbers are higher than those of all
-    /// earlier connections, so a publish of those that is still under way is not stored after a message of this one.
+    /// The producer of a session with a record that was resumed this many times. Its sequence numbers are
+    /// higher than those of all earlier connections, so a publish of those that is still under way is not
+    /// stored after a message of this one.
     pub(super) const fn of_session(first_claim: u64, resumes: u64) -> Self {
         // The session gets another producer when the count of its connections overflows.
         let overflows = resumes >> (u64::BITS - PUBLISH_BITS);
@@ -352,7 +355,8 @@ impl Connection {
         }
     }
 
-    /// The order that a publish has to keep. A message at QoS 0 only follows others, so it needs none while there are no others.
+    /// The order that a publish has to keep. A message at QoS 0 only follows others, so it needs none while
+    /// there are no others.
     pub(super) fn ordered(&mut self, qos: Qos, classes: &Arc<ClassSet>) -> Option<Ordered<'_>> {
         if mutations::on(Mutation::MqttPublishOvertakes) {
             return None;
@@ -389,8 +393,8 @@ impl Connection {
         }
     }
 
-    /// Lets acknowledgements and later messages go ahead once their publishes are done. The session counts a message at QoS 2 only after
-    /// all earlier ones.
+    /// Lets acknowledgements and later messages go ahead once their publishes are done. The session counts a
+    /// message at QoS 2 only after all earlier ones.
     pub(super) fn finish_publishes(&mut self, is_done: impl Fn(RequestNumber) -> bool) {
         if let Some(order) = self.extras.as_mut().and_then(|extras| extras.order.as_mut()) {
             order.remove_done(&is_done);

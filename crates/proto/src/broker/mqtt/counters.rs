@@ -1,7 +1,7 @@
 //! The statistics of the node under `$SYS/broker`, with the names that mosquitto gives them.
 //!
-//! They are not stored in topics, because each node has its own values. A connection with a matching subscription gets all of them at QoS 0, at once
-//! and then at a fixed interval.
+//! They are not stored in topics, because each node has its own values. A connection with a matching
+//! subscription gets all of them at QoS 0, at once and then at a fixed interval.
 
 use super::Mqtt;
 use super::replies::Content;
@@ -16,7 +16,8 @@ use std::time::Duration;
 /// The beginning of their names in MQTT.
 const PREFIX: &str = "$SYS/broker/";
 
-/// The pause before the next attempt, if the shard has no values yet or the client has not read its earlier packets.
+/// The pause before the next attempt, if the shard has no values yet or the client has not read its earlier
+/// packets.
 const RETRY: Duration = Duration::from_millis(200);
 
 const NAMES: [(&str, Stat); 17] = [
@@ -55,7 +56,8 @@ fn messages(counters: &NodeCounters) -> impl Iterator<Item = (String, String)> {
 }
 
 impl Mqtt<'_> {
-    /// Sends the counters that match the subscriptions of a client, if they are due and it has the right to them.
+    /// Sends the counters that match the subscriptions of a client, if they are due and it has the right to
+    /// them.
     pub(super) fn send_counters(&mut self, id: ConnectionId, now: Time) {
         let connection = &mut self.state.connections[id.slot];
         let Some(extras) = connection.extras.as_mut() else { return };

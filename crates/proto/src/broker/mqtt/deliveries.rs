@@ -200,8 +200,9 @@ impl<'a> Deliveries<'a> {
         &session.subscriptions[index.expect("a native subscription has its MQTT subscription")]
     }
 
-    /// Moves what the session knows of earlier deliveries to a new generation, as far as that has the same messages (D21). The client then
-    /// gets no acknowledged message again, and one that is in flight keeps its packet id.
+    /// Moves what the session knows of earlier deliveries to a new generation, as far as that has the same
+    /// messages (D21). The client then gets no acknowledged message again, and one that is in flight keeps
+    /// its packet id.
     fn continue_in(&mut self, generation: Generation, turn: &Turn) {
         let Source { index, place, partition } = self.source;
         let continued = |position| {
@@ -232,7 +233,8 @@ impl<'a> Deliveries<'a> {
         self.has_freed |= self.has_unsent && session.in_flight.pass(place, to);
     }
 
-    /// Whether the client has got everything up to a position on an earlier connection, as messages or as notices of gaps.
+    /// Whether the client has got everything up to a position on an earlier connection, as messages or as
+    /// notices of gaps.
     fn was_delivered(&mut self, to: Position) -> bool {
         let Source { index, place, .. } = self.source;
         let session = &mut self.connection.session;
@@ -260,7 +262,8 @@ impl<'a> Deliveries<'a> {
         let is_full = session.in_flight.len() >= usize::from(*in_flight_max)
             || (is_draining
                 && session.in_flight.needs_message(|packet| packet.place.subscription_number() == number));
-        // No acknowledgement will come for restored or reserved packets while an earlier message or a gap has to be sent before them.
+        // No acknowledgement will come for restored or reserved packets while an earlier message or a gap has
+        // to be sent before them.
         let is_stuck = session.in_flight.sent() == 0 && !session.in_flight.awaits_save(ownership.saved());
         if is_full && !is_stuck {
             return Err(Waits);
@@ -285,7 +288,8 @@ impl<'a> Deliveries<'a> {
             return Ok(());
         }
         let filter = &self.connection.session.subscriptions[self.source.index].filter;
-        // The topic `a` of the filter `a/#` has its own cursor. Its gap may cover messages of `a/b` that the client has received.
+        // The topic `a` of the filter `a/#` has its own cursor. Its gap may cover messages of `a/b` that the
+        // client has received.
         let parent =
             filter.strip_suffix("/#").filter(|_| is_parent(SubscriptionId(self.source.place.source)));
         let event = Event::Gap {
@@ -357,9 +361,9 @@ impl<'a> Deliveries<'a> {
         Ok(())
     }
 
-    /// Whether the client gets the message whose topic is in the buffer through an overlapping subscription. That is so if one with at
-    /// least the same QoS has sent it or has a packet id for it. At QoS 0 it is also so
-    /// if one with a higher QoS is going to.
+    /// Whether the client gets the message whose topic is in the buffer through an overlapping subscription.
+    /// That is so if one with at least the same QoS has sent it or has a packet id for it. At QoS 0 it is
+    /// also so if one with a higher QoS is going to.
     fn is_sent_by_another(
         &mut self,
         from: &mut Outgoing<'_>,
@@ -406,8 +410,8 @@ impl<'a> Deliveries<'a> {
         })
     }
 
-    /// Puts the topic and the properties of a message into the buffers, and returns the flags of its packet. `None` if the client does not
-    /// want its own message.
+    /// Puts the topic and the properties of a message into the buffers, and returns the flags of its packet.
+    /// `None` if the client does not want its own message.
     fn prepare(
         &mut self,
         from: &Outgoing<'_>,
@@ -491,7 +495,8 @@ impl<'a> Deliveries<'a> {
         }
     }
 
-    /// Reserves a packet id for the message at QoS 2 after a position. Returns false if it has to wait for that.
+    /// Reserves a packet id for the message at QoS 2 after a position. Returns false if it has to wait for
+    /// that.
     fn reserve(&mut self, from: &Outgoing<'_>, after: Position) -> bool {
         let gap_end = None;
         let Ok(packet) = self.add_packet(from, after, Qos::ExactlyOnce, gap_end) else { return false };

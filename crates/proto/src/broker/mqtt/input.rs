@@ -26,7 +26,8 @@ use multibeam_wire::{CloseCode, Direction, ErrorCode, Headers, ProducerId, Step,
 use smol_str::SmolStr;
 use tracing::debug;
 
-/// The longest packet of a client that is decoded in place. Only a PUBLISH may be longer, see [`super::large_packets`].
+/// The longest packet of a client that is decoded in place. Only a PUBLISH may be longer, see
+/// [`super::large_packets`].
 pub(super) const PACKET_BYTES_MAX: usize = BODY_BYTES_MAX;
 
 /// The longest CONNECT. It bounds what a node buffers for a client that is not admitted yet.
@@ -35,14 +36,15 @@ const CONNECT_BYTES_MAX: usize = 16 * 1024;
 /// Topic aliases that a client may use for its publishes.
 pub(super) const ALIASES_MAX: u16 = 10;
 
-/// Replaces `out` by the native form of a topic name. No native name is shorter than a third of the MQTT one, so a longer name is not
-/// translated, and becomes an invalid one.
+/// Replaces `out` by the native form of a topic name. No native name is shorter than a third of the MQTT one,
+/// so a longer name is not translated, and becomes an invalid one.
 pub(super) fn native_topic(topic: &str, out: &mut String) {
     if topic.len() > 3 * TOPIC_BYTES_MAX { out.clear() } else { names::to_native(topic, out) }
 }
 
-/// Whether this is the topic in which a bridge of mosquitto announces that it is connected. The node accepts such a message or will and
-/// stores nothing, because a bridge gives up after a refusal. Connection events tell the same.
+/// Whether this is the topic in which a bridge of mosquitto announces that it is connected. The node accepts
+/// such a message or will and stores nothing, because a bridge gives up after a refusal. Connection events
+/// tell the same.
 pub(super) fn is_bridge_state(topic: &str) -> bool {
     topic.strip_prefix("$SYS/broker/connection/").is_some_and(|rest| rest.ends_with("/state"))
 }
@@ -169,7 +171,8 @@ impl Mqtt<'_> {
         let session = &mut connection.session;
         let ownership = &mut connection.ownership;
         if ack.kind == AckKind::PubRel {
-            // The client may use the packet id again after PUBCOMP, so that waits until the id is gone from the record.
+            // The client may use the packet id again after PUBCOMP, so that waits until the id is gone from
+            // the record.
             let version =
                 if session.has_received(ack.id) { ownership.require_save() } else { ownership.required() };
             session.received.iter_mut().for_each(|received| received.release(ack.id));
@@ -206,7 +209,8 @@ impl Mqtt<'_> {
             return Ok(());
         }
         self.await_predecessors(id)?;
-        // A refusal may end the connection. The client would then repeat all earlier messages that it has no answer for.
+        // A refusal may end the connection. The client would then repeat all earlier messages that it has no
+        // answer for.
         if !self.broker.is_within_rate(id, now) {
             self.wait(id, Wait::Requests)?;
         }
@@ -297,8 +301,9 @@ impl Mqtt<'_> {
         true
     }
 
-    /// Covers the cases in which the next message could overtake an earlier one although it names its predecessor: this node has refused
-    /// the earlier one itself, or their topic has moved to another partition.
+    /// Covers the cases in which the next message could overtake an earlier one although it names its
+    /// predecessor: this node has refused the earlier one itself, or their topic has moved to another
+    /// partition.
     fn await_predecessors(&mut self, id: ConnectionId) -> Result<(), Halted> {
         if self.client(id).has_answers() {
             self.handle_answers(id);
@@ -377,8 +382,9 @@ impl Mqtt<'_> {
         digest(&[self.state.buffers.topic.as_bytes(), publish.payload])
     }
 
-    /// The producer and the number of a message at QoS 2 in a persistent session. A message that is stored, but not yet in the record of the
-    /// session, is repeated on the next connection. It then gets the same number as before, so its partition recognises it.
+    /// The producer and the number of a message at QoS 2 in a persistent session. A message that is stored,
+    /// but not yet in the record of the session, is repeated on the next connection. It then gets the same
+    /// number as before, so its partition recognises it.
     fn qos_2_producer_and_number(
         &mut self,
         id: ConnectionId,
@@ -396,7 +402,8 @@ impl Mqtt<'_> {
         (unordered_producer(self.client(id).subject(), session), number)
     }
 
-    /// MQTT 3 can't refuse a publish, and an acknowledgement would claim that it is stored (P1). So the connection is closed.
+    /// MQTT 3 can't refuse a publish, and an acknowledgement would claim that it is stored (P1). So the
+    /// connection is closed.
     pub(super) fn handle_refused_publish(
         &mut self,
         id: ConnectionId,
@@ -421,7 +428,8 @@ impl Mqtt<'_> {
         self.broker.report_refusal(id, code);
     }
 
-    /// Lets the client learn the results before a publish that ends its connection. Otherwise it would repeat a refused message for ever.
+    /// Lets the client learn the results before a publish that ends its connection. Otherwise it would repeat
+    /// a refused message for ever.
     fn finish_publishes_before(&mut self, id: ConnectionId, failed: RequestNumber) {
         let client = self.broker.client(id);
         if client.close_code().is_none() {

@@ -1,4 +1,5 @@
-//! Input of a PUBLISH that does not fit into the buffer of the event loop. It is collected as an upload, and then decoded as a whole.
+//! Input of a PUBLISH that does not fit into the buffer of the event loop. It is collected as an upload, and
+//! then decoded as a whole.
 
 use super::Mqtt;
 use super::input::PACKET_BYTES_MAX;
@@ -68,7 +69,8 @@ impl Mqtt<'_> {
             self.broker.finish_upload(id, &upload);
             return Received { used: missing, needed: 0 };
         }
-        // The last byte stays in the input, so that the event loop passes it again when the connection is resumed.
+        // The last byte stays in the input, so that the event loop passes it again when the connection is
+        // resumed.
         upload.bytes.pop();
         upload.length -= 1;
         self.broker.put_upload_back(id, upload);

@@ -39,7 +39,8 @@ const NAMED_MAX: usize = 32;
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Origin {
     Public(ClientId),
-    /// For a class that hides senders: a random number, and its hash with a secret of the session. No two messages can be linked by it.
+    /// For a class that hides senders: a random number, and its hash with a secret of the session. No two
+    /// messages can be linked by it.
     Hidden {
         salt: u64,
         secret: u64,

@@ -23,13 +23,15 @@ pub(super) enum News {
     },
     /// The new session has replaced one with this state.
     Discarded(Vec<u8>),
-    /// The client id of a transient session may have a record from an earlier connection, which has to be claimed.
+    /// The client id of a transient session may have a record from an earlier connection, which has to be
+    /// claimed.
     NeedsRecord,
     /// The state with this version is stored.
     Saved(u32),
     /// Another connection wants or has the session.
     TakenOver,
-    /// The record has changed. Another connection has it, or the cluster has closed the session or has lost it.
+    /// The record has changed. Another connection has it, or the cluster has closed the session or has lost
+    /// it.
     Lost,
     /// There is no capacity for the record.
     Refused(ErrorCode),

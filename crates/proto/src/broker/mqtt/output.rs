@@ -40,7 +40,8 @@ pub(super) struct Limits {
 }
 
 impl Mqtt<'_> {
-    /// See [`crate::shard::Shard::stage`]. It exceeds `bytes_max` by at most one message with its gaps, or the head of a large one.
+    /// See [`crate::shard::Shard::stage`]. It exceeds `bytes_max` by at most one message with its gaps, or
+    /// the head of a large one.
     pub(crate) fn stage(
         &mut self,
         id: ConnectionId,

@@ -10,10 +10,12 @@ use multibeam_wire::mqtt::Packet;
 use std::hash::BuildHasher;
 use std::time::Duration;
 
-/// For this long after a CONNACK, the node may still be reading pings that the client has sent while it waited for that.
+/// For this long after a CONNACK, the node may still be reading pings that the client has sent while it
+/// waited for that.
 const BACKLOG_MAX: Duration = Duration::from_millis(500);
 
-/// Cursors that have moved are saved after this time. If the node fails, the messages since the last save are delivered again.
+/// Cursors that have moved are saved after this time. If the node fails, the messages since the last save are
+/// delivered again.
 pub const SESSION_SAVE_DELAY: Duration = Duration::from_secs(5);
 
 /// The version to wait for if no save is needed. Real saves are numbered from 1.
@@ -152,7 +154,8 @@ impl Ownership {
         Some(Producer::of_session(owned.first_claim, owned.resumes))
     }
 
-    /// The save that answers wait for, so that a client that has got one finds its session present after a failure.
+    /// The save that answers wait for, so that a client that has got one finds its session present after a
+    /// failure.
     pub(super) fn present_from(&self) -> u32 {
         self.read(|owned| owned.present_from)
     }
@@ -175,8 +178,9 @@ impl Ownership {
         self.change(|owned| owned.confirms_from = now + BACKLOG_MAX);
     }
 
-    /// The client has sent a packet after its CONNACK. Only then does a new session get a state, and so count as present. A client that
-    /// has missed its CONNACK would otherwise never learn that an earlier session is lost.
+    /// The client has sent a packet after its CONNACK. Only then does a new session get a state, and so count
+    /// as present. A client that has missed its CONNACK would otherwise never learn that an earlier session
+    /// is lost.
     pub(super) fn handle_packet(&mut self, packet: &Packet<'_>, now: Time) {
         let is_ping = matches!(packet, Packet::PingReq);
         // A client also pings while it waits for its CONNACK, so an early ping proves nothing.
@@ -221,8 +225,9 @@ impl Ownership {
         self.required()
     }
 
-    /// As [`Ownership::require_save`], for a request that has changed nothing. It needs a save only if this connection has had
-    /// none, because a new session is not present until then, and a resumed one may have lost subscriptions.
+    /// As [`Ownership::require_save`], for a request that has changed nothing. It needs a save only if this
+    /// connection has had none, because a new session is not present until then, and a resumed one may have
+    /// lost subscriptions.
     pub(super) fn require_first_save(&mut self) -> u32 {
         match self.required() {
             NO_SAVE => self.require_save(),
@@ -270,8 +275,8 @@ impl Ownership {
         })
     }
 
-    /// Ends all saves. The first time, it returns how the session goes on without the connection. A will is delayed by at least
-    /// `will_after`.
+    /// Ends all saves. The first time, it returns how the session goes on without the connection. A will is
+    /// delayed by at least `will_after`.
     pub(super) fn end(
         &mut self,
         state: impl FnOnce() -> Vec<u8>,

@@ -3,8 +3,8 @@
 use multibeam_wire::mqtt::{Version, reason};
 use multibeam_wire::{CloseClass, CloseCode, ErrorCode};
 
-/// Whether a request may succeed if the client repeats it on a new connection. MQTT clients repeat nothing that was refused with a reason
-/// code, so the connection is closed instead.
+/// Whether a request may succeed if the client repeats it on a new connection. MQTT clients repeat nothing
+/// that was refused with a reason code, so the connection is closed instead.
 pub(super) const fn is_temporary(code: ErrorCode) -> bool {
     use ErrorCode::{
         CursorAhead, Deadline, DedupExpired, DiskStalled, NumberPassed, NumberReused, Offline,
@@ -33,7 +33,8 @@ pub(super) const fn is_lack_of_rights(code: ErrorCode) -> bool {
     )
 }
 
-/// The reason for a publish that is refused, and for a connection that is closed because a request has failed.
+/// The reason for a publish that is refused, and for a connection that is closed because a request has
+/// failed.
 pub(super) const fn of_failure(code: ErrorCode) -> u8 {
     use ErrorCode::{
         BodyTooLong, FilterInvalid, GroupInvalid, GroupsUnavailable, HeadersInvalid, TopicInvalid,
@@ -83,9 +84,11 @@ pub(super) fn of_close(code: CloseCode) -> Option<u8> {
     })
 }
 
-/// The code in the CONNACK that refuses a connection. `particular` is the reason that the protocol has chosen, if any.
+/// The code in the CONNACK that refuses a connection. `particular` is the reason that the protocol has
+/// chosen, if any.
 ///
-/// It is `None` for temporary conditions. Common clients stop retrying after any CONNACK with an error, but retry after a plain close.
+/// It is `None` for temporary conditions. Common clients stop retrying after any CONNACK with an error, but
+/// retry after a plain close.
 pub(super) fn of_refusal(code: CloseCode, particular: Option<u8>, version: Version) -> Option<u8> {
     let reason = match (particular, code) {
         (Some(reason::UNSPECIFIED_ERROR | reason::SESSION_TAKEN_OVER), _) => return None,

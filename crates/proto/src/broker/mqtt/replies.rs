@@ -35,7 +35,8 @@ struct Reply {
 #[derive(Debug)]
 pub(super) enum Content {
     Ack(Ack),
-    /// The PUBREC for a new message. The session notes its packet id and its fingerprint when the publish has its result.
+    /// The PUBREC for a new message. The session notes its packet id and its fingerprint when the publish has
+    /// its result.
     Receiving {
         ack: Ack,
         fingerprint: u32,
@@ -93,8 +94,8 @@ impl Replies {
         self.queue.capacity() * size_of::<Reply>() + self.encoded_bytes as usize
     }
 
-    /// Lets the acknowledgements go ahead whose publishes have their results, in their order. `receive` notes a message at QoS 2, and returns
-    /// the save that its PUBREC waits for.
+    /// Lets the acknowledgements go ahead whose publishes have their results, in their order. `receive` notes
+    /// a message at QoS 2, and returns the save that its PUBREC waits for.
     pub(super) fn finish_publishes(
         &mut self,
         mut waits: impl FnMut(RequestNumber) -> bool,

@@ -26,8 +26,8 @@ use smol_str::SmolStr;
 /// The subscription that is told of the gaps in the others.
 pub(super) const GAP_FILTER: &str = "$gap";
 
-/// The size of the subscriptions of a persistent session, see [`Subscription::weight`]. The rest of its record, which has to fit into one
-/// message, is for two wills and the packets in flight.
+/// The size of the subscriptions of a persistent session, see [`Subscription::weight`]. The rest of its
+/// record, which has to fit into one message, is for two wills and the packets in flight.
 pub(super) const WEIGHT_MAX: usize = 32 * 1024;
 
 /// An encoded subscription without its filter, and one of its cursors.

@@ -1,6 +1,8 @@
-//! Shared subscriptions. Each is a member of an unordered consumer group, and the group ends with the last session that has subscribed.
+//! Shared subscriptions. Each is a member of an unordered consumer group, and the group ends with the last
+//! session that has subscribed.
 //!
-//! A session has a *hold* on each of its groups, which is a record beside the progress of the group. SUBSCRIBE takes these steps:
+//! A session has a *hold* on each of its groups, which is a record beside the progress of the group.
+//! SUBSCRIBE takes these steps:
 //!
 //! ```text
 //!  fix the start of a plain subscription ─► read the holds ─┬─ there are none: restart the group there ─┐
@@ -8,11 +10,12 @@
 //!                                   join ◄─ create the lanes that are missing ◄─ store the own hold ◄───┘
 //! ```
 //!
-//! A member that finds no holds has fixed its start before any present member has got its SUBACK. So a restart never skips a message that
-//! a member is owed. `holds` keeps the holds, and `restarts` reads them and restarts the groups.
+//! A member that finds no holds has fixed its start before any present member has got its SUBACK. So a
+//! restart never skips a message that a member is owed. `holds` keeps the holds, and `restarts` reads them
+//! and restarts the groups.
 //!
-//! The progress of a group without holds is deleted, see `services/groups/ended.rs`. That can happen until the own hold is stored, which is
-//! why lanes may be missing then.
+//! The progress of a group without holds is deleted, see `services/groups/ended.rs`. That can happen until
+//! the own hold is stored, which is why lanes may be missing then.
 
 mod holds;
 mod restarts;
@@ -72,7 +75,8 @@ impl Mqtt<'_> {
         wanted.filter_map(|(index, subscription)| Some((index, subscription.group()?))).collect()
     }
 
-    /// Restarts the groups of the new shared subscriptions, unless they are held. These have started as ordinary subscriptions.
+    /// Restarts the groups of the new shared subscriptions, unless they are held. These have started as
+    /// ordinary subscriptions.
     pub(super) fn restart_groups(&mut self, id: ConnectionId) -> Result<(), Halted> {
         self.connection(id).setup().step = SetupStep::RestartingGroups;
         // A refusal removes its subscription, which moves the later ones.
@@ -200,7 +204,8 @@ impl Mqtt<'_> {
         }
     }
 
-    /// The connection has ended before its CONNECT was complete. The expiry of a resumed session begins again all the same.
+    /// The connection has ended before its CONNECT was complete. The expiry of a resumed session begins again
+    /// all the same.
     fn renew_holds(&mut self, id: ConnectionId, expiry_s: u32) {
         let claim = self.state[id.slot].ownership.claim();
         // A session that was not resumed has no holds from earlier connections.

@@ -1,7 +1,8 @@
 //! [`SessionStore`]: the sessions with a record that this shard owns. `docs/internals/mqtt.md` explains the design.
 //!
-//! The record of a session is the last value of `$.KEY.session`, where `KEY` is a hash of the subject and the client id. [`Records`] decides
-//! which connection owns it. This module adds the delay of wills, and tells the connections what has happened.
+//! The record of a session is the last value of `$.KEY.session`, where `KEY` is a hash of the subject and the
+//! client id. [`Records`] decides which connection owns it. This module adds the delay of wills, and tells
+//! the connections what has happened.
 
 mod holder;
 mod listed;
@@ -31,13 +32,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use tracing::debug;
 
-/// A client whose node has failed, or has sent it away, has this long to connect again before its will is published.
+/// A client whose node has failed, or has sent it away, has this long to connect again before its will is
+/// published.
 pub(super) const WILL_GRACE: Duration = Duration::from_secs(10);
 
 /// Memory of a session on its shard, without its will and its state.
 pub(super) const SESSION_BYTES: usize = Records::<StoredSession>::CLAIM_BYTES;
 
-/// Claims that do not own their record yet. Their connections may have gone, so nothing else limits them while a partition is offline.
+/// Claims that do not own their record yet. Their connections may have gone, so nothing else limits them
+/// while a partition is offline.
 const TAKING: Budget = Budget::lasting(16 * 1024);
 
 /// A connected owner is evicted this often before its record is taken, which takes about one second.
@@ -87,8 +90,8 @@ impl SessionStore {
         }
     }
 
-    /// Begins to make a connection the owner of a session. It later gets [`News::Claimed`] or [`News::Refused`]. Returns `None` if its
-    /// user has too many claims in progress.
+    /// Begins to make a connection the owner of a session. It later gets [`News::Claimed`] or
+    /// [`News::Refused`]. Returns `None` if its user has too many claims in progress.
     pub(super) fn claim(
         &mut self,
         connection: ConnectionId,
@@ -122,7 +125,8 @@ impl SessionStore {
         self.records.save(id, version, urgency, |session| session.set_state(state));
     }
 
-    /// The connection of a session has ended. It gets no further news. `charge` is called if the session goes on.
+    /// The connection of a session has ended. It gets no further news. `charge` is called if the session goes
+    /// on.
     pub(super) fn close(
         &mut self,
         id: ClaimId,

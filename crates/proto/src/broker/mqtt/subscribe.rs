@@ -1,7 +1,8 @@
 //! SUBSCRIBE and UNSUBSCRIBE, and the subscriptions of a session that is resumed.
 //!
-//! An MQTT subscription is one native subscription, or two if its filter ends with `/#`. A shared subscription is a member of an unordered
-//! consumer group. SUBACK is sent once the start is fixed in all partitions, and is saved if the session is persistent.
+//! An MQTT subscription is one native subscription, or two if its filter ends with `/#`. A shared
+//! subscription is a member of an unordered consumer group. SUBACK is sent once the start is fixed in all
+//! partitions, and is saved if the session is persistent.
 //!
 //! The native subscriptions are called its *sources*. A subscription is *tracked* if the session keeps its
 //! cursors, see [`Subscription::is_tracked`].
@@ -34,7 +35,8 @@ const REPLAY_EACH: Duration = Duration::from_millis(50);
 /// Begins with the retained messages, or goes on from the cursors that come with it.
 const VALUES: Start<'static> = Start::Replay(Replay::Values, Cursors::new(&[]));
 
-/// No topics exist below this, only [counters](super::counters). Tools subscribe to it as a matter of course, so that is always granted.
+/// No topics exist below this, only [counters](super::counters). Tools subscribe to it as a matter of course,
+/// so that is always granted.
 const SYS_PREFIX: &str = "$SYS.";
 
 fn is_shared(filter: &str) -> bool {
@@ -46,8 +48,8 @@ impl Mqtt<'_> {
         &mut self.connection(id).session.subscriptions[index]
     }
 
-    /// The native subscriptions for a subscription. The parent level of a `#` is left out if the client has no right to it, because the
-    /// right `a.>` is meant to allow `a/#`.
+    /// The native subscriptions for a subscription. The parent level of a `#` is left out if the client has
+    /// no right to it, because the right `a.>` is meant to allow `a/#`.
     pub(super) fn sources(&mut self, id: ConnectionId, index: usize) -> Vec<(SubscriptionId, String)> {
         let mut sources = self.subscription(id, index).sources();
         sources.retain(|(source, text)| {
@@ -205,7 +207,8 @@ impl Mqtt<'_> {
         Ok(())
     }
 
-    /// Notes the older subscriptions that overlap with one that has begun. A client of MQTT 5.0 tells its copies apart by itself.
+    /// Notes the older subscriptions that overlap with one that has begun. A client of MQTT 5.0 tells its
+    /// copies apart by itself.
     fn find_overlaps(&mut self, id: ConnectionId, index: usize, now: Time) {
         let Connection { session, terms, .. } = &mut *self.state.connections[id.slot];
         if terms.version == Version::V3 {
@@ -352,7 +355,8 @@ impl Mqtt<'_> {
             self.remove_subscription(id, index);
             self.broker.report_refusal(id, code);
         } else if reasons::is_lack_of_rights(code) {
-            // MQTT can't end a single subscription. A client that subscribes again after its reconnect gets the refusal.
+            // MQTT can't end a single subscription. A client that subscribes again after its reconnect gets
+            // the refusal.
             self.remove_subscription(id, index);
             self.broker.report_refusal(id, code);
             if !is_restoring {
@@ -443,7 +447,8 @@ impl Mqtt<'_> {
                 return Err(Halted);
             }
         }
-        // The messages of the other packets can't be found again: a group delivers them anew, and the rest was unsubscribed.
+        // The messages of the other packets can't be found again: a group delivers them anew, and the rest
+        // was unsubscribed.
         let session = &mut self.connection(id).session;
         let subscriptions = &session.subscriptions;
         session.in_flight.give_up(|packet| {
@@ -549,8 +554,9 @@ impl Mqtt<'_> {
         }
     }
 
-    /// Sends the retained messages again to the subscriptions that the client has repeated (MQTT-3.8.4-4). Each of them starts anew with a
-    /// replay up to its cursors, so that it loses none of the messages after them. A tracked one first waits for its acknowledgements.
+    /// Sends the retained messages again to the subscriptions that the client has repeated (MQTT-3.8.4-4).
+    /// Each of them starts anew with a replay up to its cursors, so that it loses none of the messages after
+    /// them. A tracked one first waits for its acknowledgements.
     pub(super) fn replay_retained(&mut self, id: ConnectionId, now: Time) {
         let connection = self.connection(id);
         // Nothing is delivered during a setup, and its end is followed by another call.

@@ -1,12 +1,12 @@
 //! [`WillMark`]: cancels a delayed will if its client is back under another client id.
 //!
-//! The node delays a will if it expects the client back. A client with a random id returns as another session,
-//! and publishes a *birth message* such as "online" to the topic of its will. The old "offline" must not follow
-//! that. So birth messages and delayed wills each carry a [`VersionMark`] that names the will and its
-//! connection, and the leader of the topic refuses a will that a birth message has superseded.
+//! The node delays a will if it expects the client back. A client with a random id returns as another
+//! session, and publishes a *birth message* such as "online" to the topic of its will. The old "offline" must
+//! not follow that. So birth messages and delayed wills each carry a [`VersionMark`] that names the will and
+//! its connection, and the leader of the topic refuses a will that a birth message has superseded.
 //!
-//! A birth message counts only for ten minutes after its client has connected. That is enough time to adopt the
-//! sessions of a million clients. An older connection is another client with an equal will.
+//! A birth message counts only for ten minutes after its client has connected. That is enough time to adopt
+//! the sessions of a million clients. An older connection is another client with an equal will.
 
 use crate::broker::base::version_mark::{SUPERSEDABLE_HEADER, SUPERSEDING_HEADER, VersionMark};
 use multibeam_token::digest;

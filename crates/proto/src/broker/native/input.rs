@@ -17,7 +17,8 @@ use multibeam_wire::{
     Seq, Step, WindowUnit, flow,
 };
 
-/// Checks the sequence number and the acknowledgement of a frame. Returns how many deliveries it acknowledges for the first time.
+/// Checks the sequence number and the acknowledgement of a frame. Returns how many deliveries it acknowledges
+/// for the first time.
 #[inline]
 fn check_header(client: ClientView<'_>, header: &Header) -> Result<u32, Rejection> {
     flow::in_order(Seq(client.last_request().0), header)?;
@@ -49,14 +50,16 @@ impl Native<'_> {
                 // The client is stalled now, which the next iteration reports.
                 continue;
             }
-            // The frame is borrowed, because a copy would wait until the stores for the previous frame are done.
+            // The frame is borrowed, because a copy would wait until the stores for the previous frame are
+            // done.
             match self.state.sessions[id.slot].decoder.step(&bytes[used..]) {
                 Ok(Step::Partial(needed)) => {
                     self.broker.touch(id);
                     return Received { used, needed };
                 }
                 Ok(Step::Frame(ref frame, length)) => {
-                    // After `Halted`, the decoder must stay before the frame, because a stalled client passes it again.
+                    // After `Halted`, the decoder must stay before the frame, because a stalled client passes
+                    // it again.
                     if self.handle_frame(id, frame, now).is_ok() {
                         self.state.sessions[id.slot].decoder.advance(&frame.header);
                         used += length;
@@ -76,7 +79,8 @@ impl Native<'_> {
         Halted
     }
 
-    /// Handles one frame. With [`Halted`], the client is stalled and passes the frame again later, or it is closing.
+    /// Handles one frame. With [`Halted`], the client is stalled and passes the frame again later, or it is
+    /// closing.
     fn handle_frame(&mut self, id: ConnectionId, frame: &Frame<'_>, now: Time) -> Result<(), Halted> {
         self.broker.turn().work += work::FRAME;
         if self.broker.client(id).phase() == Phase::Connecting {
@@ -88,7 +92,8 @@ impl Native<'_> {
         }
         let acked = check_header(self.broker.client(id), &frame.header)
             .map_err(|rejection| self.reject(id, &rejection))?;
-        // If the request stalls below, the header is applied again later. That is harmless, because acknowledgements are cumulative.
+        // If the request stalls below, the header is applied again later. That is harmless, because
+        // acknowledgements are cumulative.
         self.apply_header(id, &frame.header, acked, now);
         match &frame.payload {
             Payload::Publish(publish) => {
@@ -171,8 +176,8 @@ impl Native<'_> {
         Ok(())
     }
 
-    /// Keeps cursors for the next SUBSCRIBE. Those of partitions that do not exist are dropped, so that the list can't be longer than
-    /// the subscription that it is for.
+    /// Keeps cursors for the next SUBSCRIBE. Those of partitions that do not exist are dropped, so that the
+    /// list can't be longer than the subscription that it is for.
     fn handle_cursors(&mut self, id: ConnectionId, cursors: &Cursors<'_>) {
         let kept = self.state.cursors.entry(id.slot).or_default();
         let turn = self.broker.turn();
@@ -233,7 +238,8 @@ impl Native<'_> {
             wants_receipts: hello.features.has(Features::RECEIPTS),
             wants_nodes: hello.features.has(Features::NODES),
         };
-        // The session is changed only after this, because a HELLO that has to wait for admission is decoded again.
+        // The session is changed only after this, because a HELLO that has to wait for admission is decoded
+        // again.
         self.broker.connect(id, &credentials, hello.system, now)?;
         self.state.sessions[id.slot].unit = unit;
         let newly_acked = 0;
@@ -248,7 +254,8 @@ impl Native<'_> {
         Ok(())
     }
 
-    /// Answers a HEARTBEAT if the node's next one is due soon, so that the client's radio wakes up only once for both directions.
+    /// Answers a HEARTBEAT if the node's next one is due soon, so that the client's radio wakes up only once
+    /// for both directions.
     fn answer_heartbeat(&mut self, id: ConnectionId, now: Time) {
         if now + self.broker.turn().config.heartbeat_interval / 2 >= self.state.sessions[id.slot].heartbeat_at
         {

@@ -1,14 +1,17 @@
-//! Output: *stages* frames, which means to encode them without counting them as sent, and applies their effects once the socket has accepted them.
+//! Output: *stages* frames, which means to encode them without counting them as sent, and applies their
+//! effects once the socket has accepted them.
 //!
 //! ```text
 //!   encoded frames: answers, acknowledgement, gaps … │ range of frames in a topic log, not copied
 //! ```
 //!
-//! Staging does not move any cursor. Each part is recorded with its effect, and `commit` applies the effects of the frames that the
-//! socket has accepted, at least in part. The other frames are discarded, and staged again later.
+//! Staging does not move any cursor. Each part is recorded with its effect, and `commit` applies the effects
+//! of the frames that the socket has accepted, at least in part. The other frames are discarded, and staged
+//! again later.
 //!
-//! The stored frames of a topic log have a compact header with only their length, so they can follow any frame that carries the latest
-//! acknowledgement. If a session has fixed headers, or another channel for the topic log, its deliveries are encoded one by one.
+//! The stored frames of a topic log have a compact header with only their length, so they can follow any
+//! frame that carries the latest acknowledgement. If a session has fixed headers, or another channel for the
+//! topic log, its deliveries are encoded one by one.
 
 mod answers;
 mod commit;
@@ -127,7 +130,8 @@ impl Native<'_> {
 }
 
 impl Sender<'_> {
-    /// Stages the control frames first, and then deliveries up to `bytes_max`. With `may_use_range`, the last deliveries may be a range in a topic log instead of a copy.
+    /// Stages the control frames first, and then deliveries up to `bytes_max`. With `may_use_range`, the last
+    /// deliveries may be a range in a topic log instead of a copy.
     fn stage(
         &mut self,
         bytes_max: usize,
@@ -170,7 +174,8 @@ impl Sender<'_> {
             Phase::Open => self.stage_deliveries(&mut output, may_use_range)?,
             Phase::Connecting | Phase::Ending | Phase::Closing(_) => {}
         }
-        // Every frame carries the acknowledgement and counts as a heartbeat, so these two are only sent alone.
+        // Every frame carries the acknowledgement and counts as a heartbeat, so these two are only sent
+        // alone.
         if output.is_empty() && self.session.is_ack_owed(self.out.client()) {
             output.frame(&Payload::Ack, Effect::Header);
         }
@@ -204,7 +209,8 @@ impl Sender<'_> {
                 Stop::Full => break,
                 Stop::OutOfCredit => {
                     self.out.count(Stat::WindowFull, 1);
-                    // The client is not marked as blocked yet: if the socket takes only a part of this output, the rest still fits into the window, and has to be staged again.
+                    // The client is not marked as blocked yet: if the socket takes only a part of this
+                    // output, the rest still fits into the window, and has to be staged again.
                     self.session.is_blocked_after_send = true;
                     self.ask_for_ack(output);
                     break;
@@ -222,7 +228,9 @@ impl Sender<'_> {
         Ok(())
     }
 
-    /// Makes the client acknowledge at once. It delays its acknowledgement while less than a quarter of its window is used, unless it gets a HEARTBEAT. If a message does not fit although so little is used, that delay would hold it up.
+    /// Makes the client acknowledge at once. It delays its acknowledgement while less than a quarter of its
+    /// window is used, unless it gets a HEARTBEAT. If a message does not fit although so little is used, that
+    /// delay would hold it up.
     fn ask_for_ack(&self, output: &mut OutputBuilder<'_>) {
         let is_ack_delayed = (1..self.out.client().window_bytes() / 4).contains(&output.in_flight);
         // Nothing can follow a range in one send.
@@ -253,7 +261,8 @@ impl Sender<'_> {
                 }
                 Next::Deliver { gaps, message, is_conflated } => (gaps, message, is_conflated),
             };
-            // The window is checked before the gaps are staged, because a gap must not be sent without the message after it. See `Effect::Gap`.
+            // The window is checked before the gaps are staged, because a gap must not be sent without the
+            // message after it. See `Effect::Gap`.
             if let Some(first) = message {
                 let credit = self.credit_of(sub, ahead.log, first);
                 if !fits_window(self.out.client().window_bytes(), output.in_flight, credit) {
@@ -292,7 +301,8 @@ impl Sender<'_> {
         output.frame(&Payload::Gap(gap), Effect::Gap { sub, to, reason, is_joined });
     }
 
-    /// Stages the message at `first`, which fits into the window, and those after it until there is a gap or a limit is reached.
+    /// Stages the message at `first`, which fits into the window, and those after it until there is a gap or
+    /// a limit is reached.
     fn stage_messages(
         &mut self,
         sub: SubIndex,
@@ -311,10 +321,12 @@ impl Sender<'_> {
         let space = if is_conflated { 0 } else { output.bytes_max.saturating_sub(output.bytes()) };
         let mut count = 0;
         let mut bytes = 0;
-        // The credit of each message, as long as all have the same one. That lets the commit charge them in one step.
+        // The credit of each message, as long as all have the same one. That lets the commit charge them in
+        // one step.
         let mut credit_each = None;
         let mut in_flight = output.in_flight;
-        // Adds a frame if it fits into the window, and returns whether there is space for another one. The caller has checked the window for the first.
+        // Adds a frame if it fits into the window, and returns whether there is space for another one. The
+        // caller has checked the window for the first.
         let add = |stored_bytes| {
             let (credit, frame_bytes) = framing.sizes(stored_bytes);
             if count > 0 && !fits_window(window, in_flight, credit) {

@@ -12,8 +12,8 @@ use std::time::Duration;
 /// Missed heartbeats after which a connection is closed.
 const HEARTBEATS_MISSED_MAX: u32 = 3;
 
-/// The heartbeat interval while the node holds back the input of a client, in which a PING may wait. Clients wait 3 s for the answer
-/// to a PING.
+/// The heartbeat interval while the node holds back the input of a client, in which a PING may wait. Clients
+/// wait 3 s for the answer to a PING.
 const STALLED_HEARTBEAT: Duration = Duration::from_secs(1);
 
 /// Its size counts for the memory per connection, see `docs/internals/memory.md`.
@@ -137,7 +137,8 @@ impl SocketState for Session {
             Phase::Connecting => Some(self.received_at + client.handshake_timeout().0),
             Phase::Open => {
                 let silent = self.silent_at(client.config());
-                // An owed heartbeat waits for the socket. Its time has passed, and would make the timer fire again and again.
+                // An owed heartbeat waits for the socket. Its time has passed, and would make the timer fire
+                // again and again.
                 let heartbeat = if self.is_heartbeat_owed { silent } else { silent.min(self.heartbeat_at) };
                 Time::earliest(
                     Time::earliest(client.ack_deadline(), client.request_deadline()),

@@ -25,8 +25,8 @@ use tracing::debug;
 
 /// A publish waits this long for a leader that can take it, and is then refused.
 ///
-/// That covers a hand-over with the slowest supported disks. By default, a node that is cut off has also sent its waiting clients away
-/// by then, and they repeat their publishes at a node that can take them.
+/// That covers a hand-over with the slowest supported disks. By default, a node that is cut off has also sent
+/// its waiting clients away by then, and they repeat their publishes at a node that can take them.
 pub(super) const LEADER_WAIT_MAX: Duration = Duration::from_secs(4);
 
 /// What [`Partitions::advance`] has done with the next waiting publish.
@@ -84,7 +84,8 @@ impl Partitions<'_> {
                 Advance::Appended
             }
             Ok(Appended::Deferred) if may_wait => {
-                // The same attempt is made in each turn. If it could use up the turn, the commits would never count as done.
+                // The same attempt is made in each turn. If it could use up the turn, the commits would never
+                // count as done.
                 self.turn.work = work_before;
                 Advance::Waits { leads }
             }
@@ -93,22 +94,24 @@ impl Partitions<'_> {
         }
     }
 
-    /// Whether the next waiting publish must not wait, because the publishes without a result exceed their memory.
+    /// Whether the next waiting publish must not wait, because the publishes without a result exceed their
+    /// memory.
     #[inline]
     fn is_shed_for_memory(&self, id: PartitionId, publish: &Publish, now: Time) -> bool {
         if !self.has_too_many_publishes() {
             return false;
         }
         let partition = self.state.partition(id);
-        // A publish for another node that leads has not been stuck yet: it is only sent at the end of the turn.
+        // A publish for another node that leads has not been stuck yet: it is only sent at the end of the
+        // turn.
         let is_about_to_be_forwarded =
             !partition.leads() && now.since(publish.received_at) < REPLY_SLOT_MAX && self.has_leader(id);
         if is_about_to_be_forwarded {
             return false;
         }
-        // A user with little in the partition should not suffer from the flood of another, but it is only spared
-        // where its wait is bounded. On disk, the windows of users bound that memory, see `UserWindows`. In
-        // memory, the publish waits only for space in the tail of this leader.
+        // A user with little in the partition should not suffer from the flood of another, but it is only
+        // spared where its wait is bounded. On disk, the windows of users bound that memory, see
+        // `UserWindows`. In memory, the publish waits only for space in the tail of this leader.
         let is_bounded = partition.leads() || self.turn.is_on_disk(id.class);
         !is_bounded || partition.is_next_user_large(self.turn.config.publishes_budget())
     }
@@ -153,18 +156,19 @@ impl Partitions<'_> {
         Advance::Refused(self.refuse(id, publish, code))
     }
 
-    /// Refuses a publish that was neither appended nor forwarded in this attempt. Returns the reply if a client
-    /// of this shard is waiting for it.
+    /// Refuses a publish that was neither appended nor forwarded in this attempt. Returns the reply if a
+    /// client of this shard is waiting for it.
     pub(super) fn refuse(&mut self, id: PartitionId, publish: Publish, code: ErrorCode) -> Option<Reply> {
         // The node's own conditional writes fail in normal operation.
         self.turn.stats.add(Stat::Refused, (code != ErrorCode::ValueChanged).into());
-        // An earlier attempt may have stored the message, so the refusal of a retry must not say "not stored".
+        // An earlier attempt may have stored the message, so the refusal of a retry must not say "not
+        // stored".
         let is_retry = publish.attempt.retry_of.is_some() && !mutations::on(Mutation::RetryRefusedAsDefinite);
         self.finish(id, publish, Err(PublishRefusal::of_attempt(code, is_retry)))
     }
 
-    /// As leader, checks the next waiting publish and appends its message to the tail. An error is the code with
-    /// which the caller has to refuse it. The publish stays in the queue in every case.
+    /// As leader, checks the next waiting publish and appends its message to the tail. An error is the code
+    /// with which the caller has to refuse it. The publish stays in the queue in every case.
     fn append(&mut self, id: PartitionId, attempt: Attempt, now: Time) -> Result<Appended, ErrorCode> {
         let trusted_ms = self.state.storage.status.trusted_ms;
         let entry = self.state.partition_mut(id).stamp_next(self.turn.wall_ms(now), trusted_ms);
@@ -197,7 +201,8 @@ impl Partitions<'_> {
 
         let is_disk_full = match self.writability(id, now) {
             Writability::Writable => false,
-            // A new leader or the end of a slow sync may come soon, whereas a full disk is likely to stay full.
+            // A new leader or the end of a slow sync may come soon, whereas a full disk is likely to stay
+            // full.
             Writability::HandingOver | Writability::Blocked(WriteFault::Stalled) => {
                 return Ok(Appended::Deferred);
             }
@@ -244,7 +249,8 @@ impl Partitions<'_> {
             Verdict::Fresh => match in_tail {
                 InTail::Absent => Ok(EarlierAttempt::NotStored),
                 InTail::At(offset) => Ok(EarlierAttempt::Stored(offset)),
-                // A publisher at QoS 2 takes `NumberReused` as proof that the first attempt is stored, but that one is not committed yet.
+                // A publisher at QoS 2 takes `NumberReused` as proof that the first attempt is stored, but
+                // that one is not committed yet.
                 InTail::Reused if entry.is_exactly_once() => Err(ErrorCode::Offline),
                 InTail::Reused => Err(ErrorCode::NumberReused),
                 InTail::Passed => Err(ErrorCode::NumberPassed),
@@ -283,9 +289,9 @@ impl Partitions<'_> {
         if replication.is_on_disk() { replication.writability(now) } else { Writability::Writable }
     }
 
-    /// Checks the space for a message on the disk, in the table of idempotency keys, and among the last values.
-    /// It may evict old keys for that. `is_disk_full` says whether the partition depends on a replica whose disk
-    /// is full.
+    /// Checks the space for a message on the disk, in the table of idempotency keys, and among the last
+    /// values. It may evict old keys for that. `is_disk_full` says whether the partition depends on a replica
+    /// whose disk is full.
     #[inline]
     fn check_capacity(
         &mut self,
@@ -315,7 +321,8 @@ impl Partitions<'_> {
             && values.is_within_quota(id, entry, config.values_bytes_per_user_max)
     }
 
-    /// Appends a message that has passed all checks. On disk it also carries a trim if one is due, see `trims`.
+    /// Appends a message that has passed all checks. On disk it also carries a trim if one is due, see
+    /// `trims`.
     #[inline]
     fn append_to_tail(&mut self, id: PartitionId, mut entry: Arc<Entry>, now: Time) -> Appended {
         let Entry { producer, number, .. } = *entry;
@@ -327,8 +334,8 @@ impl Partitions<'_> {
             // This copies the entry, so the publish has no trim if it has to go to another leader.
             Arc::make_mut(&mut entry).trim = Some(Box::new(trim));
         }
-        // The tail may be full, or too few replicas may be reachable. Both can change with the next message of
-        // another node, so the publish waits.
+        // The tail may be full, or too few replicas may be reachable. Both can change with the next message
+        // of another node, so the publish waits.
         let Ok(offset) = partition.replication.append(entry, now) else { return Appended::Deferred };
         partition.add_tail_number(producer, number, offset);
         if let Some(trim) = &trim {

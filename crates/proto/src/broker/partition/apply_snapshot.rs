@@ -1,8 +1,8 @@
 //! Applies the chunks of a snapshot at a replica that catches up.
 //!
-//! The hard part is what a chunk does not contain. The leader may have evicted messages, or whole topics, that this
-//! replica has missed. Their subscribers must get a gap, and those of all other topics should not. The *head* of a
-//! topic is the offset of its last message.
+//! The hard part is what a chunk does not contain. The leader may have evicted messages, or whole topics,
+//! that this replica has missed. Their subscribers must get a gap, and those of all other topics should not.
+//! The *head* of a topic is the offset of its last message.
 
 use super::Partitions;
 use super::replication::{Retained, SnapshotChunk};
@@ -80,20 +80,22 @@ impl<'a> ChunkLosses<'a> {
 }
 
 impl Partitions<'_> {
-    /// Begins to apply a chunk, and remembers its sequence numbers. Returns the logs that have missed messages which the leader
-    /// has evicted, each with the offset up to which they may be missing. The caller discards the messages of those logs, adds
-    /// the retained messages of the chunk, and then calls [`Partitions::end_chunk`].
+    /// Begins to apply a chunk, and remembers its sequence numbers. Returns the logs that have missed
+    /// messages which the leader has evicted, each with the offset up to which they may be missing. The
+    /// caller discards the messages of those logs, adds the retained messages of the chunk, and then calls
+    /// [`Partitions::end_chunk`].
     pub(crate) fn begin_chunk(&mut self, id: PartitionId, chunk: &SnapshotChunk) -> Vec<(LogSlot, Offset)> {
         log_chunk(id, chunk, "applying a snapshot chunk");
         let partition = self.state.partition_mut(id);
         let history = partition.history(id);
         let before = partition.applied_snapshot;
         let began = if before.to == chunk.from { before.began } else { chunk.from };
-        // The leader still has what earlier chunks contained, unless it has evicted more topics since. That only shows if the
-        // last value of `evicted_to` was not cut off at the end of its chunk.
+        // The leader still has what earlier chunks contained, unless it has evicted more topics since. That
+        // only shows if the last value of `evicted_to` was not cut off at the end of its chunk.
         let can_compare = before.evicted_to < before.to || began == chunk.from;
         let has_new_evictions = can_compare && before.evicted_to < chunk.evicted_to;
-        // If it does not show, the topics keep their messages, and the next message of each reports a gap instead.
+        // If it does not show, the topics keep their messages, and the next message of each reports a gap
+        // instead.
         let uncertain_to =
             if can_compare { before.uncertain_to } else { before.uncertain_to.max(chunk.evicted_to) };
         partition.applied_snapshot =
@@ -126,7 +128,8 @@ impl Partitions<'_> {
         incomplete_logs
     }
 
-    /// The logs that may lack messages after a chunk. Only unnamed evictions make it necessary to visit all of them.
+    /// The logs that may lack messages after a chunk. Only unnamed evictions make it necessary to visit all
+    /// of them.
     fn logs_affected_by(&self, id: PartitionId, losses: &ChunkLosses<'_>) -> Vec<LogSlot> {
         if losses.has_evicted_topics() {
             return self.logs.stored_logs(id).collect();
@@ -137,7 +140,8 @@ impl Partitions<'_> {
         topics.chain(self.logs.filters_of_partition(id)).collect()
     }
 
-    /// Applies the marks and the values of a chunk, and records up to where the topics that have no log here may have had messages.
+    /// Applies the marks and the values of a chunk, and records up to where the topics that have no log here
+    /// may have had messages.
     pub(crate) fn end_chunk(&mut self, id: PartitionId, chunk: &SnapshotChunk) {
         let partition = self.state.partition_mut(id);
         let generation = partition.generation();
@@ -145,8 +149,8 @@ impl Partitions<'_> {
         if let Some(trims) = &chunk.trims {
             partition.last_trim_run = trims.last_run.up_to(chunk.to);
         }
-        // The marks keep the messages that are owed to a session or a group from being evicted first, before this
-        // node has found out for itself which those are.
+        // The marks keep the messages that are owed to a session or a group from being evicted first, before
+        // this node has found out for itself which those are.
         for Retained { offset, entry, .. } in &chunk.retained {
             if chunk.owed.binary_search(offset).is_ok()
                 && let Some(slot) = self.logs.find_topic(&entry.topic)

@@ -4,8 +4,8 @@
 //! (see `append`), drains [`Partitions::poll_commit`] and [`Partitions::poll_acknowledged`], and ends with
 //! [`Partitions::end_commits`].
 //!
-//! A commit is decided with a clock that was read after everything that it counts. That is the only place where the
-//! lease matters: whatever was committed may be acknowledged and delivered at any later time.
+//! A commit is decided with a clock that was read after everything that it counts. That is the only place
+//! where the lease matters: whatever was committed may be acknowledged and delivered at any later time.
 
 use super::append::LEADER_WAIT_MAX;
 use super::replication::{Committed, Entry};
@@ -30,7 +30,8 @@ use tracing::debug;
 /// A partition that waits for something overdue is checked again after this time.
 const OVERDUE_RETRY: Duration = Duration::from_millis(100);
 
-/// Partitions whose leadership is handed over at the same time. Publishes to them wait until all nodes have the new record.
+/// Partitions whose leadership is handed over at the same time. Publishes to them wait until all nodes have
+/// the new record.
 const HAND_OVERS_MAX: usize = 16;
 
 /// Whether a partition needs the next turn at once, see [`Partitions::end_commits`].
@@ -48,8 +49,8 @@ impl Partitions<'_> {
         self.state.commit_queue.len()
     }
 
-    /// The first of them, which stays first until [`Partitions::end_commits`] is called for it. If a change of
-    /// the classes has removed that partition, this drops it from the queue and returns `None`.
+    /// The first of them, which stays first until [`Partitions::end_commits`] is called for it. If a change
+    /// of the classes has removed that partition, this drops it from the queue and returns `None`.
     pub(crate) fn next_queued(&mut self) -> Option<PartitionId> {
         let id = *self.state.commit_queue.front()?;
         if self.state.table.get(id).is_none() {
@@ -69,8 +70,9 @@ impl Partitions<'_> {
         self.state.partition(id).replication.has_unpolled_changes()
     }
 
-    /// Takes the next change that is committed; as leader only with a lease. This applies it to the last values and
-    /// to deduplication, and the caller applies it to the topic logs. Snapshot chunks are left to the caller as a whole.
+    /// Takes the next change that is committed; as leader only with a lease. This applies it to the last
+    /// values and to deduplication, and the caller applies it to the topic logs. Snapshot chunks are left to
+    /// the caller as a whole.
     pub(crate) fn poll_commit(&mut self, id: PartitionId, has_lease: bool) -> Option<Committed> {
         let partition = self.state.partition_mut(id);
         let committed = partition.replication.poll_commit(has_lease, self.turn.now)?;
@@ -89,7 +91,8 @@ impl Partitions<'_> {
             }
             Committed::Relabelled(start) => {
                 debug!(partition = %id, %start, "keeping the committed state in a new generation");
-                // A relabelled partition keeps its last values. In memory it also keeps its logs, and what it knows of their gaps.
+                // A relabelled partition keeps its last values. In memory it also keeps its logs, and what it
+                // knows of their gaps.
                 if partition.replication.is_on_disk() {
                     partition.applied_snapshot = AppliedSnapshot::default();
                 }
@@ -106,12 +109,14 @@ impl Partitions<'_> {
         let partition = self.state.partition_mut(id);
         partition.remove_tail_number(entry.producer, entry.number);
         partition.times.push(entry.time_ms, offset);
-        // A change of the classes may have moved the topic to another partition while the message was in the tail.
+        // A change of the classes may have moved the topic to another partition while the message was in the
+        // tail.
         if entry.properties.is_last_value && classes.partition_of(&entry.topic) == id {
             self.logs.values.apply(id, offset, entry);
         }
         let history = partition.history(id);
-        // The store learns of this commit later. Until then, a page from the disk would have the purged messages.
+        // The store learns of this commit later. Until then, a page from the disk would have the purged
+        // messages.
         if entry.is_purge() && partition.replication.is_on_disk() {
             let position = Position { generation: partition.generation(), offset };
             self.state.storage.purges.insert(id, position);
@@ -125,8 +130,9 @@ impl Partitions<'_> {
         }
     }
 
-    /// The log of a committed message's topic, which is opened if needed. `None` if the topic has moved to another partition since
-    /// the message was appended. The message is then recorded as evicted, so that readers of the partition get a gap for it.
+    /// The log of a committed message's topic, which is opened if needed. `None` if the topic has moved to
+    /// another partition since the message was appended. The message is then recorded as evicted, so that
+    /// readers of the partition get a gap for it.
     pub(crate) fn log_for(&mut self, id: PartitionId, offset: Offset, topic: &SmolStr) -> Option<LogSlot> {
         let slot = self.logs.find_topic_fast(topic).or_else(|| {
             let name = TopicLogName::of_topic(topic.clone(), id);
@@ -143,8 +149,9 @@ impl Partitions<'_> {
         slot
     }
 
-    /// Appends a committed message to the log of its topic. `prev` is the message before it there, if this node may have missed
-    /// that. Returns whether it was appended. It is not if a snapshot has said that later messages of the topic are lost.
+    /// Appends a committed message to the log of its topic. `prev` is the message before it there, if this
+    /// node may have missed that. Returns whether it was appended. It is not if a snapshot has said that
+    /// later messages of the topic are lost.
     pub(crate) fn append_to_log(
         &mut self,
         slot: LogSlot,
@@ -166,8 +173,8 @@ impl Partitions<'_> {
             self.logs.charge_if_idle(slot);
             return false;
         }
-        // Subscribers get a gap if `prev` is after the head. A snapshot may have left out messages of any topic
-        // up to `uncertain_to`, so a message without a stated predecessor has to assume the worst.
+        // Subscribers get a gap if `prev` is after the head. A snapshot may have left out messages of any
+        // topic up to `uncertain_to`, so a message without a stated predecessor has to assume the worst.
         let uncertain_to = self.state.partition(log.partition).applied_snapshot.uncertain_to;
         let prev = prev.unwrap_or(uncertain_to).max(head.offset);
         let position = Position { offset, ..head };
@@ -176,8 +183,8 @@ impl Partitions<'_> {
         true
     }
 
-    /// Acknowledges committed publishes, until one of them is of a client of this shard, and returns its reply.
-    /// The results for other shards and nodes go to the outbox.
+    /// Acknowledges committed publishes, until one of them is of a client of this shard, and returns its
+    /// reply. The results for other shards and nodes go to the outbox.
     pub(crate) fn poll_acknowledged(&mut self, id: PartitionId, now: Time) -> Option<Reply> {
         loop {
             let partition = self.state.partition_mut(id);
@@ -203,7 +210,8 @@ impl Partitions<'_> {
         self.finish(stored.partition, publish, Ok(stored))
     }
 
-    /// Traces a stored publish. `accepted` is when this node has read it from its publisher, unless another node has.
+    /// Traces a stored publish. `accepted` is when this node has read it from its publisher, unless another
+    /// node has.
     #[inline]
     fn trace_stored(&mut self, stored: Stored, publish: &Publish, accepted: Option<Time>, now: Time) {
         let Stored { partition, position, .. } = stored;
@@ -267,8 +275,8 @@ impl Partitions<'_> {
         if are_commits_due { FurtherCommits::Due } else { FurtherCommits::NotDue }
     }
 
-    /// Sends proposed changes of partition records to the runtime thread. They are made again if they get lost. Also
-    /// tells it of slow replicas. What does not fit into the ring waits for a later turn.
+    /// Sends proposed changes of partition records to the runtime thread. They are made again if they get
+    /// lost. Also tells it of slow replicas. What does not fit into the ring waits for a later turn.
     pub(crate) fn send_proposals(&mut self) {
         let runtime = self.turn.setup.runtime_thread();
         if !self.state.proposals.is_empty() && self.outbox.quotas_mut().take(runtime) {
@@ -332,8 +340,8 @@ impl PartitionsState {
         let next_proposal = partition.replication.next_proposal();
         let deadlines = [publish_overdue, end_of_pause, tail_deadline, next_trim_check, next_proposal];
         let earliest = deadlines.into_iter().fold(None, Time::earliest);
-        // What is still overdue here can't be done now: a silent replica has to stay while too few others are in
-        // sync. A timer in the past would keep the shard from ever sleeping.
+        // What is still overdue here can't be done now: a silent replica has to stay while too few others are
+        // in sync. A timer in the past would keep the shard from ever sleeping.
         let timer = earliest.map(|at| if at > now { at } else { now + OVERDUE_RETRY });
 
         let timer_before = std::mem::replace(&mut partition.timer, timer);

@@ -27,18 +27,20 @@ use tracing::debug;
 /// The expected tag of a publish that requires its topic to have no value.
 pub(super) const NO_VALUE: u64 = 0;
 
-/// A publish is compared with this many of the latest messages of its topic, which covers the default retention. The limit matters when a
-/// whole fleet shares one topic for its supersedable messages.
+/// A publish is compared with this many of the latest messages of its topic, which covers the default
+/// retention. The limit matters when a whole fleet shares one topic for its supersedable messages.
 const EXAMINED_MAX: usize = 1024;
 
-/// With this many displaced holders that wait to be told, the messages to them have failed for long, and no topic is reserved.
+/// With this many displaced holders that wait to be told, the messages to them have failed for long, and no
+/// topic is reserved.
 const DISPLACED_MAX: usize = 16 * 1024;
 
 /// How the leader goes on with a conditional publish that it has not refused.
 pub(super) enum ConditionMet {
     /// The publish has to be appended.
     NeedsWrite,
-    /// The committed value is already the one that the publish would write. It is acknowledged with this offset.
+    /// The committed value is already the one that the publish would write. It is acknowledged with this
+    /// offset.
     Unchanged(Offset),
     /// It is a reservation that has to wait until this node has newer routes.
     AwaitsRoutes,
@@ -73,8 +75,8 @@ impl Partitions<'_> {
             self.apply_reservation(id, entry, &request)?;
         }
         let replication = &self.state.partition(id).replication;
-        // With a lease, no other node can have changed the value, and a ready leader knows all earlier commits.
-        // Otherwise only the commit of a new entry proves that the value is current.
+        // With a lease, no other node can have changed the value, and a ready leader knows all earlier
+        // commits. Otherwise only the commit of a new entry proves that the value is current.
         if effect == Effect::KeepsValue && self.turn.has_lease && replication.is_ready() {
             return Ok(ConditionMet::Unchanged(replication.acked().expect("only a leader is ready")));
         }
@@ -159,8 +161,8 @@ impl Partitions<'_> {
         Ok(())
     }
 
-    /// Displaces the holder of a topic that is about to get its first value. This need not wait for the commit: if that write is
-    /// lost, its client connects again, so the holder would have to go in any case.
+    /// Displaces the holder of a topic that is about to get its first value. This need not wait for the
+    /// commit: if that write is lost, its client connects again, so the holder would have to go in any case.
     #[cold]
     pub(super) fn end_reservation(&mut self, id: PartitionId, entry: &Entry) {
         if let Some(holder) = self.state.partition_mut(id).reservations.displace(&entry.topic) {
@@ -169,7 +171,8 @@ impl Partitions<'_> {
         }
     }
 
-    /// Refuses a publish whose headers say that another message makes it obsolete, if there is such a message.
+    /// Refuses a publish whose headers say that another message makes it obsolete, if there is such a
+    /// message.
     pub(super) fn check_obsolete(&mut self, id: PartitionId, entry: &Entry) -> Result<(), ErrorCode> {
         let own = entry.metadata();
         if is_moved_value(&own) {
@@ -198,7 +201,8 @@ impl Partitions<'_> {
         if is_used { Err(ErrorCode::ValueChanged) } else { Ok(()) }
     }
 
-    /// Fails if the value of a topic matches, or one of its latest messages, or one of its entries in the tail.
+    /// Fails if the value of a topic matches, or one of its latest messages, or one of its entries in the
+    /// tail.
     #[cold]
     fn check_no_message_matches(
         &mut self,

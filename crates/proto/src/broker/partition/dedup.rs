@@ -1,15 +1,17 @@
 //! Deduplication: recognises retried publishes by their producer and sequence number.
 //!
-//! Producers give their messages increasing sequence numbers. A higher number than the last stored one is new, and a remembered one is a
-//! duplicate. Any other recent number was overtaken by a later one and will never be stored, because a producer's messages must stay in
-//! order. A hash of the content detects a producer that reuses a number for a different message. The exception is the
-//! *unordered* producer of an MQTT session at QoS 2, for which every number is new unless it is remembered.
+//! Producers give their messages increasing sequence numbers. A higher number than the last stored one is
+//! new, and a remembered one is a duplicate. Any other recent number was overtaken by a later one and will
+//! never be stored, because a producer's messages must stay in order. A hash of the content detects a
+//! producer that reuses a number for a different message. The exception is the *unordered* producer of an
+//! MQTT session at QoS 2, for which every number is new unless it is remembered.
 //!
-//! An idempotency key stands for a producer too. It has few messages and has to last for a stated time, whereas a connection has many, of
-//! which only the latest matter. So the two kinds have separate tables and budgets.
+//! An idempotency key stands for a producer too. It has few messages and has to last for a stated time,
+//! whereas a connection has many, of which only the latest matter. So the two kinds have separate tables and
+//! budgets.
 //!
-//! Unordered producers have a table of their own too, because MQTT cannot report that a number was forgotten. Other producers never evict
-//! them, and they may take up to half of the budget of those.
+//! Unordered producers have a table of their own too, because MQTT cannot report that a number was forgotten.
+//! Other producers never evict them, and they may take up to half of the budget of those.
 
 mod evictions;
 mod keys;
@@ -33,7 +35,8 @@ use producers::Producers;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct History {
     pub(crate) partition: PartitionId,
-    /// Number of generations that have begun since this process started. Lookups do not find entries of earlier generations.
+    /// Number of generations that have begun since this process started. Lookups do not find entries of
+    /// earlier generations.
     pub(crate) resets: u16,
 }
 
@@ -104,7 +107,8 @@ impl Dedup {
         }
     }
 
-    /// Whether the producer is known to have stored a message with this sequence number or, unless it is unordered, a higher one.
+    /// Whether the producer is known to have stored a message with this sequence number or, unless it is
+    /// unordered, a higher one.
     pub(super) fn has_reached(&self, history: History, producer: ProducerId, number: u64) -> bool {
         if is_idempotency_key(producer) {
             self.keys.has_reached(history, producer, number)
@@ -145,7 +149,8 @@ impl Dedup {
             let retained = chunk.retained.binary_search_by_key(&stored.offset, |retained| retained.offset);
             let content = retained.ok().map(|at| chunk.retained[at].entry.content());
             if is_idempotency_key(stored.producer) {
-                // The age counts only up to the last message, so neither downtime nor the clock of this node shortens a key's time.
+                // The age counts only up to the last message, so neither downtime nor the clock of this node
+                // shortens a key's time.
                 let age_ms = chunk.time_ms.saturating_sub(stored.time_ms);
                 self.keys.add(history, stored, content, age_ms, now);
             } else {
@@ -161,8 +166,8 @@ impl Dedup {
         }
     }
 
-    /// The sequence numbers of the messages after one offset and up to another, in any order. Of those with keys, it has only the first
-    /// `keys_max`, which `clock` dates.
+    /// The sequence numbers of the messages after one offset and up to another, in any order. Of those with
+    /// keys, it has only the first `keys_max`, which `clock` dates.
     pub(super) fn numbers_between(
         &self,
         history: History,

@@ -1,4 +1,5 @@
-//! Exchange with the other nodes of a partition: forwards publishes to its leader, and passes on the messages of replication.
+//! Exchange with the other nodes of a partition: forwards publishes to its leader, and passes on the messages
+//! of replication.
 
 use super::replication::ReplicaMessage;
 use super::state::{Publish, PublishStage};
@@ -30,12 +31,14 @@ pub(crate) enum ReplicaOutput {
     Message(ReplicaMessage),
     /// Replication has nothing to send, so other messages of the partition may go.
     Idle,
-    /// Nothing may be sent for this partition now: it is not open, or the node has to wait for a snapshot chunk.
+    /// Nothing may be sent for this partition now: it is not open, or the node has to wait for a snapshot
+    /// chunk.
     Blocked,
 }
 
 impl Partitions<'_> {
-    /// Opens the partition for a message of another node, unless that is a misrouted publish, which is refused.
+    /// Opens the partition for a message of another node, unless that is a misrouted publish, which is
+    /// refused.
     pub(crate) fn open_for(
         &mut self,
         id: PartitionId,
@@ -43,7 +46,8 @@ impl Partitions<'_> {
         message: &PeerMessage,
         now: Time,
     ) -> Routing {
-        // Two nodes learn of a change of the classes at different times, and disagree on the partition until then.
+        // Two nodes learn of a change of the classes at different times, and disagree on the partition until
+        // then.
         if let PeerMessage::Publish(ForwardedPublish { number, entry, .. }) = message
             && self.target(&entry.topic).partition != id
         {
@@ -108,8 +112,8 @@ impl Partitions<'_> {
         let peer = from.peer.node;
         let link = from.link;
         let partition = self.state.partition(id);
-        // A node that was cut off may still hold old publishes. Their clients may have given up on it, and stored
-        // them elsewhere in the generation before, whose sequence numbers are lost (decision 24).
+        // A node that was cut off may still hold old publishes. Their clients may have given up on it, and
+        // stored them elsewhere in the generation before, whose sequence numbers are lost (decision 24).
         let removed_in = self.turn.routes().removed.get(&from.peer);
         let is_from_before_generation = removed_in.is_some_and(|epoch| *epoch <= partition.generation().0);
         if is_from_before_generation {
@@ -133,8 +137,9 @@ impl Partitions<'_> {
         }
     }
 
-    /// Handles the result of a publish that this node has forwarded. Returns the reply if a client of this shard is
-    /// waiting for it. The result is ignored if the publish has ended, or is waiting for another attempt.
+    /// Handles the result of a publish that this node has forwarded. Returns the reply if a client of this
+    /// shard is waiting for it. The result is ignored if the publish has ended, or is waiting for another
+    /// attempt.
     pub(crate) fn handle_result(
         &mut self,
         id: PartitionId,
@@ -172,8 +177,8 @@ impl Partitions<'_> {
             }
             ForwardResult::Refused { code, is_not_stored } => {
                 let publish = self.take_forwarded(id, from, number)?;
-                // All attempts of a publish have the same id. If it was sent again, this may be the refusal of an
-                // earlier attempt, and the later one may still be stored.
+                // All attempts of a publish have the same id. If it was sent again, this may be the refusal
+                // of an earlier attempt, and the later one may still be stored.
                 let may_be_stored = publish.attempt.retry_of.is_some() || !is_not_stored;
                 // A node with a later version may use a code that this one does not know.
                 let code = ErrorCode::from_number(code.into()).unwrap_or(ErrorCode::Offline);

@@ -1,15 +1,18 @@
 //! [`Intake`]: serves users round-robin in the partitions of a home shard, and so at the disk and on the links to other replicas.
 //!
-//! A partition is ordered, so a publish waits for everything that has entered it before. The intake therefore admits only one *quantum*
-//! of a user's expensive messages at a time, in all partitions together. The rest waits here, in order, and other users overtake it (P11).
-//! A message is expensive if it goes to the disk, is large, or is one of the copies for several keys. A cheap message only waits
-//! here to stay in order with earlier ones of its user in the same partition.
+//! A partition is ordered, so a publish waits for everything that has entered it before. The intake therefore
+//! admits only one *quantum* of a user's expensive messages at a time, in all partitions together. The rest
+//! waits here, in order, and other users overtake it (P11). A message is expensive if it goes to the disk, is
+//! large, or is one of the copies for several keys. A cheap message only waits here to stay in order with
+//! earlier ones of its user in the same partition.
 //!
-//! Results usually make room for the next messages. If there are none for some time, the user gets a new quantum anyway, so that a
-//! partition without a leader or a disk with slow syncs does not stop it. That time grows with the bytes that it has in progress, so that
-//! they do not pile up at a disk or link with little bandwidth.
+//! Results usually make room for the next messages. If there are none for some time, the user gets a new
+//! quantum anyway, so that a partition without a leader or a disk with slow syncs does not stop it. That time
+//! grows with the bytes that it has in progress, so that they do not pile up at a disk or link with little
+//! bandwidth.
 //!
-//! The window of the user on the publisher's shard bounds the expensive messages that wait here, see `UserWindows`.
+//! The window of the user on the publisher's shard bounds the expensive messages that wait here, see
+//! `UserWindows`.
 
 use super::append::LEADER_WAIT_MAX;
 use super::state::Publish;
@@ -87,7 +90,8 @@ impl Queue {
         }
     }
 
-    /// From when on a further expensive publish may enter. That time has passed unless the quantum is used up.
+    /// From when on a further expensive publish may enter. That time has passed unless the quantum is used
+    /// up.
     fn open_at(&self) -> Time {
         let quanta = if self.used_bytes < QUANTUM_BYTES { 0 } else { self.in_progress_bytes / QUANTUM_BYTES };
         self.admitted_at + QUANTUM_TIME * quanta as u32
@@ -104,7 +108,8 @@ impl Intake {
         self.bytes
     }
 
-    /// The size of the cheap publishes that wait after expensive ones of their users. The caller has to limit it.
+    /// The size of the cheap publishes that wait after expensive ones of their users. The caller has to limit
+    /// it.
     pub(super) const fn cheap_bytes(&self) -> usize {
         self.cheap_bytes
     }
@@ -114,7 +119,8 @@ impl Intake {
         Wake::now_if(due_at.is_some_and(|at| at <= now)).min(Wake::at(due_at))
     }
 
-    /// Returns the publish if it may enter its partition at once. Otherwise [`Intake::poll`] returns it later.
+    /// Returns the publish if it may enter its partition at once. Otherwise [`Intake::poll`] returns it
+    /// later.
     pub(super) fn admit(&mut self, id: QueueId, mut entering: Entering, now: Time) -> Option<Entering> {
         let Some(queue) = self.queues.get_mut(&id).filter(|queue| queue.delays(&entering)) else {
             self.charge(id, &mut entering, now);
@@ -129,7 +135,8 @@ impl Intake {
         None
     }
 
-    /// The next publish whose turn has come, or that has waited for [`LEADER_WAIT_MAX`] and has to be refused.
+    /// The next publish whose turn has come, or that has waited for [`LEADER_WAIT_MAX`] and has to be
+    /// refused.
     pub(super) fn poll(&mut self, now: Time) -> Option<Entering> {
         let (_, id) = *self.due.first().filter(|(at, _)| *at <= now)?;
         let queue = self.queues.get_mut(&id).expect("a queue with a timer exists");

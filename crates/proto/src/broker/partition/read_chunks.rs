@@ -1,7 +1,7 @@
 //! [`ReadChunks`]: the snapshot chunks that the store has read, and that are not sent yet.
 //!
-//! A node that returns needs a snapshot of all its partitions at once. The disk reads them faster than they are sent, so reads wait while
-//! the chunks here fill their memory.
+//! A node that returns needs a snapshot of all its partitions at once. The disk reads them faster than they
+//! are sent, so reads wait while the chunks here fill their memory.
 
 use crate::broker::mail::replica_message::SnapshotChunk;
 use crate::class::PartitionId;
@@ -17,7 +17,8 @@ const BYTES_MAX: usize = 1 << 20;
 /// What a chunk counts for while it is being read. Only one with a large message is longer.
 const READING_BYTES: usize = 256 << 10;
 
-/// A chunk that has not been sent in this time makes room for others, because its replica is slow or gone. It can be read again.
+/// A chunk that has not been sent in this time makes room for others, because its replica is slow or gone. It
+/// can be read again.
 const UNSENT_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
@@ -62,8 +63,8 @@ impl ReadChunks {
         Some(*chunk)
     }
 
-    /// Whether a chunk may be read before its replica can take it, beside `reading` others. The other half of the memory is for replicas
-    /// that are waiting.
+    /// Whether a chunk may be read before its replica can take it, beside `reading` others. The other half of
+    /// the memory is for replicas that are waiting.
     pub(super) const fn may_read_ahead(&self, reading: usize) -> bool {
         self.bytes + reading * READING_BYTES < BYTES_MAX / 2
     }

@@ -1,7 +1,8 @@
 //! Repairs: a replica whose block is damaged gets the messages of that block from another replica (D16).
 //!
-//! Committed messages are the same on all replicas, so the replica stays in sync, and readers of the block wait. Its messages are
-//! given up only when all other in-sync replicas have said that they have no intact copy either.
+//! Committed messages are the same on all replicas, so the replica stays in sync, and readers of the block
+//! wait. Its messages are given up only when all other in-sync replicas have said that they have no intact
+//! copy either.
 
 use super::Partitions;
 use super::storage::{AT_ONCE, Reader};
@@ -39,7 +40,8 @@ impl Repairs {
 }
 
 impl Partitions<'_> {
-    /// Asks the other in-sync replicas for the blocks that the store reports as damaged, and gives up those that none of them has.
+    /// Asks the other in-sync replicas for the blocks that the store reports as damaged, and gives up those
+    /// that none of them has.
     pub(super) fn request_repairs(&mut self, now: Time) {
         if self.state.storage.status.damaged.is_empty() && self.state.repairs.by_damage.is_empty() {
             return;
@@ -104,9 +106,11 @@ impl Partitions<'_> {
         }
     }
 
-    /// Reads the messages of a block that is damaged on another node. `committed` is the last entry that the other node has committed.
+    /// Reads the messages of a block that is damaged on another node. `committed` is the last entry that the
+    /// other node has committed.
     ///
-    /// That node repeats its request, so one that cannot be served now gets no answer. A refusal would count towards giving the block up.
+    /// That node repeats its request, so one that cannot be served now gets no answer. A refusal would count
+    /// towards giving the block up.
     pub(crate) fn handle_read_repair(&mut self, peer: NodeId, damage: Damage, committed: Option<EntryId>) {
         let partition = damage.partition;
         let replication = &mut self.state.partition_mut(partition).replication;
@@ -124,8 +128,9 @@ impl Partitions<'_> {
         if replication.leader_epoch().is_some() {
             return;
         }
-        // If this replica or its leader has just started, it learns of earlier commits only by copying the messages (D8, D10).
-        // The leader can't read them if it is the one that asks. If they are in the tail, they can be read for the next request.
+        // If this replica or its leader has just started, it learns of earlier commits only by copying the
+        // messages (D8, D10). The leader can't read them if it is the one that asks. If they are in the tail,
+        // they can be read for the next request.
         let has_messages = committed.is_some_and(|committed| replication.commit_up_to(committed));
         let leader = self.turn.routes().record(partition).and_then(|record| record.leader);
         // Otherwise this replica and its leader would wait for each other for ever.

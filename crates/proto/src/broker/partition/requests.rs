@@ -1,8 +1,10 @@
-//! Requests to publish: takes the messages of clients, other shards and other nodes, and returns their results.
+//! Requests to publish: takes the messages of clients, other shards and other nodes, and returns their
+//! results.
 //!
-//! A [`PublishRequest`] has one message, or one for each of its keys. Its shard has reserved a *reply slot* for it in the
-//! ring from this shard, so the results can always be sent. Those slots are few, so a request that takes long frees its
-//! slot early, and its results then come *late*: they wait here until the ring has capacity.
+//! A [`PublishRequest`] has one message, or one for each of its keys. Its shard has reserved a *reply slot*
+//! for it in the ring from this shard, so the results can always be sent. Those slots are few, so a request
+//! that takes long frees its slot early, and its results then come *late*: they wait here until the ring has
+//! capacity.
 
 use super::intake::Entering;
 use super::state;
@@ -68,7 +70,8 @@ impl Partitions<'_> {
         Target { topic: topic.into(), partition, home: partition.home(self.turn.setup.shards) }
     }
 
-    /// Takes the publish of a client of this shard, which is the home shard of its topic. `origin` gets the result after a later commit.
+    /// Takes the publish of a client of this shard, which is the home shard of its topic. `origin` gets the
+    /// result after a later commit.
     pub(crate) fn store(&mut self, target: Target, local: LocalPublish<'_>, origin: Origin, now: Time) {
         let LocalPublish { producer, properties, publish, predecessor } = local;
         self.turn.work += work::of_bytes(publish.body.len());
@@ -110,12 +113,14 @@ impl Partitions<'_> {
         }
     }
 
-    /// Passes a publish of this node to its partition, or leaves it in the intake until it is its user's turn.
+    /// Passes a publish of this node to its partition, or leaves it in the intake until it is its user's
+    /// turn.
     #[inline]
     fn admit(&mut self, partition: PartitionId, mut publish: state::Publish, is_expensive: bool) {
         self.hide_sender(partition, &mut publish);
         let entry = &publish.entry;
-        // The node's own messages have one producer whatever their users, so they must stay in order. Their services are fair themselves.
+        // The node's own messages have one producer whatever their users, so they must stay in order. Their
+        // services are fair themselves.
         let is_own = || entry.topic.starts_with('$') || entry.properties.borrowed().is_moved_value();
         if (!is_expensive && self.state.intake.is_empty()) || is_own() {
             return self.enter(partition, publish);
@@ -124,19 +129,21 @@ impl Partitions<'_> {
         let storage = if self.turn.is_on_disk(partition.class) { Storage::Disk } else { Storage::Memory };
         let queue = (entry.properties.user, storage);
         self.state.open(partition, self.turn, now);
-        // Without a leader it would keep its part of the quantum for seconds, and so delay its user in healthy partitions.
+        // Without a leader it would keep its part of the quantum for seconds, and so delay its user in
+        // healthy partitions.
         let is_expensive = is_expensive && self.has_leader(partition);
         let entering = Entering { partition, publish, is_expensive };
         if let Some(entering) = self.state.intake.admit(queue, entering, now) {
             self.enter(partition, entering.publish);
         } else if !is_expensive && self.has_too_many_publishes() {
-            // No window bounds cheap publishes, so they have to go on to their partitions, which refuse what they can't take.
+            // No window bounds cheap publishes, so they have to go on to their partitions, which refuse what
+            // they can't take.
             self.state.intake.flush(queue);
         }
     }
 
-    /// Passes the publishes whose turn has come from the intake to their partitions, until one is refused for a client of this shard
-    /// or the work of the turn reaches `work_max`.
+    /// Passes the publishes whose turn has come from the intake to their partitions, until one is refused for
+    /// a client of this shard or the work of the turn reaches `work_max`.
     pub(crate) fn poll_intake(&mut self, work_max: u64, now: Time) -> Option<Reply> {
         while self.turn.work < work_max
             && let Some(Entering { partition, publish, .. }) = self.state.intake.poll(now)
@@ -151,7 +158,8 @@ impl Partitions<'_> {
             debug!(%partition, has_moved, "a publish leaves the intake without entering its partition");
             let has_waited_for_disk = !has_moved && self.turn.is_on_disk(partition.class);
             let code = if has_waited_for_disk { ErrorCode::DiskStalled } else { ErrorCode::Offline };
-            // `finish` subtracts the bytes of every publish, although this one has never entered its partition.
+            // `finish` subtracts the bytes of every publish, although this one has never entered its
+            // partition.
             self.state.publish_bytes += publish.entry.bytes();
             if let Some(reply) = self.refuse(partition, publish, code) {
                 return Some(reply);
@@ -160,7 +168,8 @@ impl Partitions<'_> {
         None
     }
 
-    /// Queues a publish in its partition, which is opened if needed. It is appended or forwarded later in the turn.
+    /// Queues a publish in its partition, which is opened if needed. It is appended or forwarded later in the
+    /// turn.
     #[inline]
     fn enter(&mut self, partition: PartitionId, publish: state::Publish) {
         self.state.publish_bytes += publish.entry.bytes();
@@ -236,7 +245,8 @@ impl Partitions<'_> {
         }
     }
 
-    /// Ends a publish that was stored, or will not be. Returns the reply if a client of this shard is waiting for it.
+    /// Ends a publish that was stored, or will not be. Returns the reply if a client of this shard is waiting
+    /// for it.
     pub(super) fn finish(
         &mut self,
         partition: PartitionId,
@@ -260,8 +270,8 @@ impl Partitions<'_> {
         self.route_result(partition, publish.origin, result)
     }
 
-    /// Sends a result to another shard or node, or returns it if it is for a client of this shard. A request is only
-    /// answered with the result of its last message.
+    /// Sends a result to another shard or node, or returns it if it is for a client of this shard. A request
+    /// is only answered with the result of its last message.
     fn route_result(
         &mut self,
         partition: PartitionId,
@@ -328,7 +338,8 @@ impl Partitions<'_> {
     pub(crate) fn free_old_reply_slots(&mut self, now: Time) {
         while let Some(request) = self.state.requests.pop_old(now) {
             if self.has_too_many_publishes() {
-                // A free slot would let in further publishes. Holding it makes the clients of that shard wait.
+                // A free slot would let in further publishes. Holding it makes the clients of that shard
+                // wait.
                 self.state.requests.recent.push_back(RecentRequest { since: now, ..request });
             } else {
                 self.free_reply_slot(request.slot);
@@ -445,7 +456,8 @@ impl PendingRequests {
         self.recent.front().map(|oldest| oldest.since + REPLY_SLOT_MAX)
     }
 
-    /// The next request that takes longer than usual. Those that have ended meanwhile are dropped from `recent`.
+    /// The next request that takes longer than usual. Those that have ended meanwhile are dropped from
+    /// `recent`.
     fn pop_old(&mut self, now: Time) -> Option<RecentRequest> {
         while let Some(old) = self.recent.pop_front_if(|oldest| oldest.since + REPLY_SLOT_MAX <= now) {
             if let Some(Some((number, _))) = self.slots.get(old.slot as usize)

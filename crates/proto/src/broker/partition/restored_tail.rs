@@ -1,14 +1,16 @@
 //! [`RestoredTail`]: delays the start of subscriptions while a replica that has just started does not know its commit offset (D20).
 //!
-//! The store writes the commit offset later than the messages. After a crash, the tail may therefore contain messages that were acknowledged.
-//! A subscription that started before their commit would lack them in its history, or take them for new messages.
+//! The store writes the commit offset later than the messages. After a crash, the tail may therefore contain
+//! messages that were acknowledged. A subscription that started before their commit would lack them in its
+//! history, or take them for new messages.
 
 use super::replication::Replication;
 use crate::time::Time;
 use multibeam_wire::Offset;
 use std::time::Duration;
 
-/// After this time subscriptions start anyway, so that the committed messages stay readable while the partition has no leader.
+/// After this time subscriptions start anyway, so that the committed messages stay readable while the
+/// partition has no leader.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// The uncommitted entries that the store had when the node started.

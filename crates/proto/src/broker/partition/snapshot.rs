@@ -1,8 +1,10 @@
-//! Snapshots: the committed state of a partition, which a leader sends in chunks to a replica that has missed some of it.
+//! Snapshots: the committed state of a partition, which a leader sends in chunks to a replica that has missed
+//! some of it.
 //!
-//! A chunk covers a range of offsets. It has the retained messages, last values and sequence numbers of that range,
-//! and says which messages the leader has lost. Each of these lists has a limit, and the first one that is full ends
-//! the range. This module builds the chunks at the leader, and `apply_snapshot` applies them at the replica.
+//! A chunk covers a range of offsets. It has the retained messages, last values and sequence numbers of that
+//! range, and says which messages the leader has lost. Each of these lists has a limit, and the first one
+//! that is full ends the range. This module builds the chunks at the leader, and `apply_snapshot` applies
+//! them at the replica.
 
 use super::replication::{Entry, Retained, SnapshotChunk};
 use super::{Partitions, PartitionsState};
@@ -22,7 +24,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::debug;
 
-/// Bytes of messages in one chunk. A replica applies a chunk at once, which makes its clients wait for less than a millisecond.
+/// Bytes of messages in one chunk. A replica applies a chunk at once, which makes its clients wait for less
+/// than a millisecond.
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// Replaces [`CHUNK_BYTES`] if there are so many topics or producers that it takes long to find the messages.
@@ -43,7 +46,8 @@ const BYTE_INTERVAL: Duration = Duration::from_nanos(15);
 /// Chunks that are expensive to make take at most one part in this many of a shard's time.
 const TIME_SHARE: u32 = 4;
 
-/// With so many bytes of chunks in flight to one node, each partition of a shard waits until the node has synced its last chunk.
+/// With so many bytes of chunks in flight to one node, each partition of a shard waits until the node has
+/// synced its last chunk.
 const IN_FLIGHT_BYTES_MAX: usize = 12 << 20;
 
 /// Limits how fast a shard sends snapshots.
@@ -107,8 +111,9 @@ impl PartitionsState {
 }
 
 impl Partitions<'_> {
-    /// The chunk for a node that begins after an offset, unless a limit or the disk delays it. The partition is then woken
-    /// again later. A chunk is *urgent* if commits wait for it, and the rate limit delays it only until the next turn.
+    /// The chunk for a node that begins after an offset, unless a limit or the disk delays it. The partition
+    /// is then woken again later. A chunk is *urgent* if commits wait for it, and the rate limit delays it
+    /// only until the next turn.
     pub(super) fn next_chunk(
         &mut self,
         id: PartitionId,
@@ -165,8 +170,8 @@ impl Partitions<'_> {
         in_flight.sum::<usize>() >= IN_FLIGHT_BYTES_MAX
     }
 
-    /// Builds the chunk that begins after `from`. `from_disk` has the messages of a partition on disk. Those of
-    /// other partitions are in their topic logs.
+    /// Builds the chunk that begins after `from`. `from_disk` has the messages of a partition on disk. Those
+    /// of other partitions are in their topic logs.
     fn build_chunk(
         &mut self,
         id: PartitionId,
@@ -251,8 +256,9 @@ impl Partitions<'_> {
         }
     }
 
-    /// Copies messages from their topic logs in the order of their offsets, up to about `bytes_max`. It lowers
-    /// `to` if it has to leave some out. Each message is given by its offset, its log, and its index there.
+    /// Copies messages from their topic logs in the order of their offsets, up to about `bytes_max`. It
+    /// lowers `to` if it has to leave some out. Each message is given by its offset, its log, and its index
+    /// there.
     fn read_messages(
         &mut self,
         mut found: Vec<(Offset, LogSlot, u64)>,
@@ -282,8 +288,9 @@ impl Partitions<'_> {
         ChunkMessages { retained, owed }
     }
 
-    /// The chunk that stands for the messages on disk, up to the commit offset, when the log of a partition is *relabelled*:
-    /// it continues in a new generation (D19). It has no messages, so readers get them from the store.
+    /// The chunk that stands for the messages on disk, up to the commit offset, when the log of a partition
+    /// is *relabelled*: it continues in a new generation (D19). It has no messages, so readers get them from
+    /// the store.
     pub(crate) fn relabelled_chunk(&self, id: PartitionId, to: Offset) -> SnapshotChunk {
         let time_ms = self.state.partition(id).times.last_ms();
         SnapshotChunk { to, evicted_to: to, time_ms, ..SnapshotChunk::default() }
@@ -329,7 +336,8 @@ impl Partitions<'_> {
     }
 }
 
-/// Sorts items by offset, and keeps the first `max`. If there are more, it lowers `to` to just before the next one.
+/// Sorts items by offset, and keeps the first `max`. If there are more, it lowers `to` to just before the
+/// next one.
 fn cut<T>(items: &mut Vec<T>, max: usize, offset: impl Fn(&T) -> Offset, to: &mut Offset) {
     items.sort_unstable_by_key(&offset);
     items.truncate(max + 1);
@@ -340,7 +348,8 @@ fn cut<T>(items: &mut Vec<T>, max: usize, offset: impl Fn(&T) -> Offset, to: &mu
     }
 }
 
-/// Logs what a chunk covers, with the same fields at the leader and at the replica, so that they can be compared.
+/// Logs what a chunk covers, with the same fields at the leader and at the replica, so that they can be
+/// compared.
 pub(super) fn log_chunk(partition: PartitionId, chunk: &SnapshotChunk, message: &str) {
     debug!(
         %partition,

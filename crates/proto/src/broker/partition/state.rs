@@ -1,4 +1,5 @@
-//! Partition on its home shard: its replica, and the publishes of this node's clients that have no result yet.
+//! Partition on its home shard: its replica, and the publishes of this node's clients that have no result
+//! yet.
 //!
 //! ```text
 //!             ┌─ this node leads ──► append to the tail ──► commit ──┐
@@ -6,7 +7,8 @@
 //!             └─ another node leads ──► send it there ──► PUBLISHED ─┘
 //! ```
 //!
-//! The *tail* has the entries that are not committed yet. After a leader change, all unanswered publishes go through these steps again, marked as retries.
+//! The *tail* has the entries that are not committed yet. After a leader change, all unanswered publishes go
+//! through these steps again, marked as retries.
 
 use super::append::LEADER_WAIT_MAX;
 use super::dedup::History;
@@ -33,11 +35,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::debug;
 
-/// Pause after a node has answered that it is not the leader. New metadata reaches all nodes within milliseconds.
+/// Pause after a node has answered that it is not the leader. New metadata reaches all nodes within
+/// milliseconds.
 const NOT_LEADER_PAUSE: Duration = Duration::from_millis(20);
 
-/// Messages that a leader remembers after it has refused them for lack of capacity. The next message of a publisher usually follows at
-/// once. If it comes later, it is refused and has to be retried.
+/// Messages that a leader remembers after it has refused them for lack of capacity. The next message of a
+/// publisher usually follows at once. If it comes later, it is refused and has to be retried.
 const REFUSED_MAX: usize = 64;
 
 /// Where the result of a publish goes.
@@ -71,8 +74,9 @@ pub(super) struct Publish {
     /// The likely slot of its topic log, which saves a lookup.
     pub(super) topic_log: LogSlot,
     pub(super) attempt: Attempt,
-    /// The metadata epoch when it was last appended or forwarded, or 0 before that. It becomes [`Attempt::retry_of`] if the publish is sent
-    /// again. The epoch of its arrival would be too early, because a node that has just started takes publishes before it has any metadata.
+    /// The metadata epoch when it was last appended or forwarded, or 0 before that. It becomes
+    /// [`Attempt::retry_of`] if the publish is sent again. The epoch of its arrival would be too early,
+    /// because a node that has just started takes publishes before it has any metadata.
     sent_in: Generation,
     /// When the publisher's shard read it.
     pub(super) accepted_at: Time,
@@ -134,8 +138,8 @@ pub(super) struct AppliedSnapshot {
     pub(super) to: Offset,
     /// From the last chunk: the highest head, up to `to`, of the topics that the leader has evicted.
     pub(super) evicted_to: Offset,
-    /// The leader may have evicted topics between two chunks. For a topic without a message since then, the next message reports
-    /// a gap up to here.
+    /// The leader may have evicted topics between two chunks. For a topic without a message since then, the
+    /// next message reports a gap up to here.
     pub(super) uncertain_to: Offset,
 }
 
@@ -156,15 +160,17 @@ pub(super) struct Partition {
     pub(super) last_trim_run: TrimRun,
     /// The reserved topics. There are none unless this node leads.
     pub(super) reservations: Reservations,
-    /// The generation according to the cluster metadata, with the highest offset that another node has confirmed as its leader.
+    /// The generation according to the cluster metadata, with the highest offset that another node has
+    /// confirmed as its leader.
     confirmed: Position,
     /// Publishes without a result, in order of arrival.
     publishes: VecDeque<Publish>,
     next_number: u64,
     /// Number of publishes at the front of `publishes` that were appended or forwarded.
     in_progress: usize,
-    /// Whether the leader has answered a forwarded publish. Until then only one is in flight. Otherwise a node that has just
-    /// become leader could reject the first and accept the second, and the first would arrive out of order.
+    /// Whether the leader has answered a forwarded publish. Until then only one is in flight. Otherwise a
+    /// node that has just become leader could reject the first and accept the second, and the first would
+    /// arrive out of order.
     has_leader_answered: bool,
     /// The sequence numbers in the tail, for a leader. Deduplication has only those of committed messages.
     tail_numbers: TailNumbers,
@@ -243,8 +249,8 @@ impl Partition {
         if self.replication.leader_epoch() != leader_epoch_before || self.leader != leader_before {
             self.handle_leader_change(id);
         }
-        // The time limit for a restored tail begins only when the replica is in sync, because readers do not use
-        // it before that.
+        // The time limit for a restored tail begins only when the replica is in sync, because readers do not
+        // use it before that.
         if has_record
             && !is_proxy
             && let Some(tail) = &mut self.restored_tail
@@ -258,7 +264,8 @@ impl Partition {
         self.restart_publishes(id);
         // The holders repeat their requests to each new leader.
         self.reservations = Reservations::default();
-        // An earlier leader may have appended the entries in the tail. Their retries have to be recognised too.
+        // An earlier leader may have appended the entries in the tail. Their retries have to be recognised
+        // too.
         self.tail_numbers = TailNumbers::default();
         for (entry, offset) in self.replication.tail().zip(self.replication.applied().0 + 1..) {
             if !entry.is_only_trim() {
@@ -268,8 +275,8 @@ impl Partition {
         self.trims = TrimSchedule::new(self.replication.tail());
     }
 
-    /// Lets all publishes wait again. Those that were appended or forwarded become retries, because they may be
-    /// stored. `id` is only for the log.
+    /// Lets all publishes wait again. Those that were appended or forwarded become retries, because they may
+    /// be stored. `id` is only for the log.
     pub(super) fn restart_publishes(&mut self, id: PartitionId) {
         if self.in_progress > 0 {
             debug!(
@@ -294,8 +301,8 @@ impl Partition {
         self.has_leader_answered = false;
     }
 
-    /// Whether this node leads the partition. The metadata alone does not decide that, because the replica may
-    /// have heard of a later leader.
+    /// Whether this node leads the partition. The metadata alone does not decide that, because the replica
+    /// may have heard of a later leader.
     #[inline]
     pub(super) fn leads(&self) -> bool {
         self.replication.leader_epoch().is_some()
@@ -329,8 +336,8 @@ impl Partition {
         History { partition, resets: self.resets }
     }
 
-    /// Forgets what belongs to the messages of the last generation. Deduplication finds none of their sequence
-    /// numbers afterwards, because [`Partition::history`] changes.
+    /// Forgets what belongs to the messages of the last generation. Deduplication finds none of their
+    /// sequence numbers afterwards, because [`Partition::history`] changes.
     pub(super) fn reset(&mut self) {
         self.applied_snapshot = AppliedSnapshot::default();
         self.times = TimeIndex::default();
@@ -346,7 +353,8 @@ impl Partition {
         if number > sought.number {
             return InTail::Passed;
         }
-        // It may have been committed without this replica, which then got it in a snapshot from the new leader.
+        // It may have been committed without this replica, which then got it in a snapshot from the new
+        // leader.
         let Some(index) = offset.0.checked_sub(self.applied().0 + 1) else { return InTail::Passed };
         match self.replication.tail().nth(index as usize) {
             Some(entry) if entry.identity() == sought.identity() => InTail::At(offset),
@@ -354,7 +362,8 @@ impl Partition {
         }
     }
 
-    /// Whether the tail has a message of the producer with this sequence number or, unless it is unordered, a higher one.
+    /// Whether the tail has a message of the producer with this sequence number or, unless it is unordered, a
+    /// higher one.
     pub(super) fn tail_has_reached(&self, producer: ProducerId, number: u64) -> bool {
         self.tail_numbers.next(producer, number).is_some()
     }
@@ -398,7 +407,8 @@ impl Partition {
         self.replication.tail().next_back().map_or(self.times.last_ms(), |last| last.time_ms)
     }
 
-    /// Gives [`Partition::next_waiting`] its time, which is not earlier than that of the last entry, and returns it for appending.
+    /// Gives [`Partition::next_waiting`] its time, which is not earlier than that of the last entry, and
+    /// returns it for appending.
     pub(super) fn stamp_next(&mut self, wall_ms: u64, trusted_ms: Option<u64>) -> Arc<Entry> {
         let last_ms = self.last_time_ms();
         let shared = &mut self.publishes[self.in_progress].entry;
@@ -411,7 +421,8 @@ impl Partition {
         Arc::clone(shared)
     }
 
-    /// Whether the user of the next waiting publish is large in this budget, judged by its further publishes in this partition.
+    /// Whether the user of the next waiting publish is large in this budget, judged by its further publishes
+    /// in this partition.
     pub(super) fn is_next_user_large(&self, budget: Budget) -> bool {
         /// This runs for each refusal during a flood, so it looks only at the front of the queue.
         const EXAMINED_MAX: usize = 1024;
@@ -429,7 +440,8 @@ impl Partition {
         false
     }
 
-    /// Slots of the requests whose publishes have begun to wait for a leader since the last call, newest first.
+    /// Slots of the requests whose publishes have begun to wait for a leader since the last call, newest
+    /// first.
     pub(super) fn take_newly_waiting_requests(&mut self) -> Vec<u32> {
         let mut slots = Vec::new();
         for publish in self.publishes.iter_mut().skip(self.in_progress).rev() {
@@ -465,8 +477,8 @@ impl Partition {
         let publish = self.publishes.get_mut(self.in_progress).expect("a publish is waiting");
         publish.stage = stage;
         publish.sent_in = Generation(epoch);
-        // The first attempt can only be stored after this offset. That lets a leader that has evicted only older
-        // producers tell that a retry is new.
+        // The first attempt can only be stored after this offset. That lets a leader that has evicted only
+        // older producers tell that a retry is new.
         if publish.attempt.retry_of.is_none() {
             publish.attempt.sent_after = commit;
         }
@@ -490,7 +502,8 @@ impl Partition {
                 kept.push_back((at, publish));
             }
         }
-        // Those that were in progress stay at the front, but some of them may be gone, so they are counted again.
+        // Those that were in progress stay at the front, but some of them may be gone, so they are counted
+        // again.
         let in_progress = std::mem::take(&mut self.in_progress);
         for (at, publish) in kept {
             self.in_progress += usize::from(at < in_progress);
@@ -499,8 +512,8 @@ impl Partition {
         removed
     }
 
-    /// Removes a forwarded publish whose result has come from the node `from`. `None` if that result is stale: the
-    /// publish has ended, or was restarted and is not at another node now.
+    /// Removes a forwarded publish whose result has come from the node `from`. `None` if that result is
+    /// stale: the publish has ended, or was restarted and is not at another node now.
     pub(super) fn remove_forwarded(&mut self, number: u64, from: NodeId) -> Option<Publish> {
         let at = self.publishes.binary_search_by_key(&number, |publish| publish.number).ok()?;
         if self.publishes[at].stage != PublishStage::Forwarded {

@@ -1,7 +1,8 @@
 //! [`Storage`]: the exchange of a home shard with the store thread, for its partitions on disk.
 //!
-//! One write is in flight at a time. It has the changes since the last one, up to a limit, so the more publishes arrive during a
-//! sync, the more of them share the next. No shard ever waits for the disk: results arrive as commands.
+//! One write is in flight at a time. It has the changes since the last one, up to a limit, so the more
+//! publishes arrive during a sync, the more of them share the next. No shard ever waits for the disk: results
+//! arrive as commands.
 
 use super::read_chunks::ReadChunks;
 use super::replication::Replication;
@@ -25,10 +26,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::debug;
 
-/// A commit offset waits this long for a write that it can join. Losing it loses no message, because the tail is stored.
+/// A commit offset waits this long for a write that it can join. Losing it loses no message, because the tail
+/// is stored.
 const COMMIT_DELAY: Duration = Duration::from_millis(100);
 
-/// The time for a write that has to begin at the end of this turn, or of the turn in which the one before it ends. It needs no timer.
+/// The time for a write that has to begin at the end of this turn, or of the turn in which the one before it
+/// ends. It needs no timer.
 pub(super) const AT_ONCE: Time = Time(0);
 
 /// Reads of one shard that the store works on at a time.
@@ -65,8 +68,9 @@ struct QueuedRead {
 }
 
 impl QueuedRead {
-    /// Whether the replica has committed what this read needs, and the store does not know that yet. A read of
-    /// messages that the replica does not have waits for nothing: it is sent, and the store says that they are gone.
+    /// Whether the replica has committed what this read needs, and the store does not know that yet. A read
+    /// of messages that the replica does not have waits for nothing: it is sent, and the store says that they
+    /// are gone.
     fn awaits_write(&self, replication: &Replication) -> bool {
         replication.generation() == self.needs.generation
             && replication.readable() < self.needs
@@ -101,7 +105,8 @@ pub(super) struct Storage {
     writing_bytes: usize,
     /// The bytes from other nodes that wait for the next write.
     waiting_bytes: usize,
-    /// The shards request their pages round-robin by user and only a few at a time, so no user can make this queue long.
+    /// The shards request their pages round-robin by user and only a few at a time, so no user can make this
+    /// queue long.
     queued: VecDeque<QueuedRead>,
     /// The reads that the store works on, by their numbers.
     reading: BTreeMap<u64, Reader>,
@@ -120,7 +125,8 @@ impl Storage {
 
     /// When a write has to begin, or a chunk has to be dropped.
     pub(super) fn next_tick(&self) -> Option<Time> {
-        // A write that waits for another one, or for the ring, needs no timer, because the reply or the ring wakes the shard.
+        // A write that waits for another one, or for the ring, needs no timer, because the reply or the ring
+        // wakes the shard.
         let write = self.due_at.filter(|at| self.writing.is_none() && *at > AT_ONCE);
         Time::earliest(write, self.chunks.next_drop())
     }
@@ -156,7 +162,8 @@ impl Storage {
         end: Offset,
         kind: ReadKind,
     ) {
-        // Each page has a number of its own, whereas the other reads are asked for again until they are answered.
+        // Each page has a number of its own, whereas the other reads are asked for again until they are
+        // answered.
         let may_be_repeated = !matches!(reader, Reader::Page(_));
         if may_be_repeated && self.readers().any(|other| other == reader) {
             return;
@@ -169,8 +176,8 @@ impl Storage {
         self.queued.iter().map(|queued| queued.reader).chain(self.reading.values().copied())
     }
 
-    /// The messages for the snapshot chunk after a position. If they have not been read yet, that begins now, and before
-    /// other reads if commits wait for them, which `is_awaited` says.
+    /// The messages for the snapshot chunk after a position. If they have not been read yet, that begins now,
+    /// and before other reads if commits wait for them, which `is_awaited` says.
     pub(super) fn take_chunk(
         &mut self,
         partition: PartitionId,
@@ -190,7 +197,8 @@ impl Storage {
     /// Begins to read the messages for the snapshot chunk after a position, unless they are at hand.
     pub(super) fn read_chunk(&mut self, partition: PartitionId, from: Position, end: Offset) {
         let is_read = self.chunks.contains(partition, from);
-        // A read of a damaged block might fail again and again. The status changes when it is repaired, and that wakes the partition.
+        // A read of a damaged block might fail again and again. The status changes when it is repaired, and
+        // that wakes the partition.
         if !is_read && !self.is_damaged(partition) {
             let needs = Position { offset: Offset(from.offset.0 + 1), ..from };
             let reader = Reader::Snapshot(partition, from);
@@ -212,11 +220,13 @@ impl Storage {
         self.status.damaged.iter().any(|damage| damage.partition == partition)
     }
 
-    /// Whether a leader may store a message. `is_disk_full` says whether it depends on a replica whose disk is full.
+    /// Whether a leader may store a message. `is_disk_full` says whether it depends on a replica whose disk
+    /// is full.
     pub(super) fn check_capacity(&self, entry: &Entry, is_disk_full: bool) -> Result<(), ErrorCode> {
         let status = &*self.status;
         let user = entry.properties.user;
-        // Purges and the progress of groups may use half of the reserve, so that workers can go on and operators can clean up.
+        // Purges and the progress of groups may use half of the reserve, so that workers can go on and
+        // operators can clean up.
         let uses_reserve = || status.space < Space::Full && (entry.is_purge() || is_internal(&entry.topic));
         let has_used_share = status.refused_bytes.contains(status.cell_key, user);
         let is_space_short = is_disk_full || status.space > Space::Enough || has_used_share;
@@ -232,12 +242,14 @@ fn context(turn: &Turn, now: Time) -> Context {
 }
 
 impl PartitionsState {
-    /// Takes the replicas that the store had when the node started. They are used once the first routes have arrived.
+    /// Takes the replicas that the store had when the node started. They are used once the first routes have
+    /// arrived.
     pub(crate) fn set_restored(&mut self, restored: Restored) {
         self.storage.restored = restored;
     }
 
-    /// Deletes the replicas of the start whose classes are gone, and returns those whose classes are known, sorted by id. Called for new routes.
+    /// Deletes the replicas of the start whose classes are gone, and returns those whose classes are known,
+    /// sorted by id. Called for new routes.
     pub(crate) fn sort_restored(&mut self, turn: &Turn) -> Vec<PartitionId> {
         let classes = &turn.config.classes;
         // Old metadata may not have the class of a replica yet. That must not be taken for a deleted class.
@@ -278,8 +290,9 @@ impl PartitionsState {
         self.storage.write_by(due_at);
     }
 
-    /// Queues the read of a page, which [`StoreNews::Page`] answers. `end` is the last message that the topic logs have got. The page may
-    /// go beyond it, because later messages may have displaced all earlier ones by the time that it is read.
+    /// Queues the read of a page, which [`StoreNews::Page`] answers. `end` is the last message that the topic
+    /// logs have got. The page may go beyond it, because later messages may have displaced all earlier ones
+    /// by the time that it is read.
     pub(crate) fn read_page(&mut self, number: u64, request: PageRequest, end: Offset) {
         let partition = request.name.partition;
         // A page needs at least its first message. A replay needs all messages that it covers.
@@ -303,7 +316,8 @@ impl PartitionsState {
         self.storage.status.fault == Some(WriteFault::Stalled)
     }
 
-    /// Passes a new status of the store to all replicas on disk, and queues them, because it may end their waits.
+    /// Passes a new status of the store to all replicas on disk, and queues them, because it may end their
+    /// waits.
     pub(crate) fn set_store_status(&mut self, status: Arc<StoreStatus>, turn: &Turn) {
         let before = &self.storage.status;
         if before.fault != status.fault || before.space != status.space {
@@ -341,8 +355,8 @@ impl Partitions<'_> {
     fn send_write(&mut self, now: Time) {
         let store = self.turn.setup.store_thread();
         let PartitionsState { storage, table, .. } = &mut *self.state;
-        // If the ring is full, the turn in which it has a free slot again sends the write. A timer in the past
-        // would keep the shard from sleeping until then.
+        // If the ring is full, the turn in which it has a free slot again sends the write. A timer in the
+        // past would keep the shard from sleeping until then.
         storage.due_at = Some(AT_ONCE);
         if !self.outbox.quotas_mut().take_request(store) {
             return;

@@ -1,4 +1,5 @@
-//! Partitions of a shard by id. Each publish needs its partition many times, so no search is needed to find one.
+//! Partitions of a shard by id. Each publish needs its partition many times, so no search is needed to find
+//! one.
 
 use crate::broker::partition::state::Partition;
 use crate::class::{ClassId, PartitionId};

@@ -19,7 +19,8 @@ pub(super) struct TailNumbers {
 }
 
 impl TailNumbers {
-    /// The producer's lowest sequence number that is at least `number`, and its offset. Of an unordered producer, only that number counts.
+    /// The producer's lowest sequence number that is at least `number`, and its offset. Of an unordered
+    /// producer, only that number counts.
     pub(super) fn next(&self, producer: ProducerId, number: u64) -> Option<(u64, Offset)> {
         let highest = if is_unordered(producer) { number } else { u64::MAX };
         let range = (producer, number)..=(producer, highest);

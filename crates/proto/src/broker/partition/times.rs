@@ -1,7 +1,8 @@
 //! [`TimeIndex`]: the times of some of a partition's messages, also of evicted ones.
 //!
-//! A subscription that starts at a time gets a gap for evicted messages unless they are known to be older. The index is precise to a
-//! second for the recent past. It is coarser for the distant past, and does not cover the messages that a replica has got in a snapshot.
+//! A subscription that starts at a time gets a gap for evicted messages unless they are known to be older.
+//! The index is precise to a second for the recent past. It is coarser for the distant past, and does not
+//! cover the messages that a replica has got in a snapshot.
 
 use crate::broker::base::entry::WRONG_LEAD_MS;
 use multibeam_wire::Offset;
@@ -9,11 +10,11 @@ use multibeam_wire::Offset;
 /// At this length, every other entry of the older half is dropped.
 const ENTRIES_MAX: usize = 64;
 
-/// The time for the message after one with the time `last_ms`. `trusted_ms` is a time that the store trusts to have
-/// passed, see `StoreStatus::trusted_ms`.
+/// The time for the message after one with the time `last_ms`. `trusted_ms` is a time that the store trusts
+/// to have passed, see `StoreStatus::trusted_ms`.
 ///
-/// Times do not decrease when the wall clock is set back. But if a wrong clock has dated one message far ahead, later ones must not
-/// follow it, because they would not expire.
+/// Times do not decrease when the wall clock is set back. But if a wrong clock has dated one message far
+/// ahead, later ones must not follow it, because they would not expire.
 pub(super) fn next_time_ms(last_ms: u64, wall_ms: u64, trusted_ms: Option<u64>) -> u64 {
     match trusted_ms.map(|trusted_ms| trusted_ms.max(wall_ms)) {
         Some(present_ms) if last_ms > present_ms + WRONG_LEAD_MS => present_ms,

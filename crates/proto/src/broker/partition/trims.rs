@@ -6,8 +6,8 @@
 //!  the limits have changed ─────────────────────────────────────────────────────► the next message carries them
 //! ```
 //!
-//! A *trim* is a statement in the log of which messages are still retained. Replicas remove messages only by committed
-//! trims, and never by their own classes or clocks, which may be outdated or wrong.
+//! A *trim* is a statement in the log of which messages are still retained. Replicas remove messages only by
+//! committed trims, and never by their own classes or clocks, which may be outdated or wrong.
 //!
 //! A message carries a trim where it can, because an entry of its own costs an offset and a sync.
 
@@ -72,13 +72,15 @@ impl TrimSchedule {
         self.unsent = None;
     }
 
-    /// The *horizon* of the store, which is its clock for ages, may have jumped, so a check that is due need not wait for its interval.
+    /// The *horizon* of the store, which is its clock for ages, may have jumped, so a check that is due need
+    /// not wait for its interval.
     pub(super) fn handle_store_status(&mut self, wall_ms: u64) {
         self.checked.take_if(|checked| checked.next_ms.is_some_and(|next_ms| next_ms <= wall_ms));
     }
 
-    /// When the next check has to begin, for a log that ends at `end`. The wall clock shows `wall_ms` at the time `now`.
-    /// `None` if only an answer of the store or a new message can make a check necessary. The first call starts the interval.
+    /// When the next check has to begin, for a log that ends at `end`. The wall clock shows `wall_ms` at the
+    /// time `now`. `None` if only an answer of the store or a new message can make a check necessary. The
+    /// first call starts the interval.
     fn next_check(&mut self, limits: Limits, end: Offset, wall_ms: u64, now: Time) -> Option<Time> {
         let began_at = *self.began_at.get_or_insert(now);
         if self.is_reading || end == Offset(0) {
@@ -105,13 +107,15 @@ fn interval(Limits { retention, .. }: Limits) -> Duration {
 }
 
 impl Partitions<'_> {
-    /// The limits that this node may state as the leader of a partition. Without a lease, its classes may be outdated.
+    /// The limits that this node may state as the leader of a partition. Without a lease, its classes may be
+    /// outdated.
     #[inline]
     pub(super) fn limits_to_state(&self, partition: PartitionId) -> Option<Limits> {
         self.turn.has_lease.then(|| Limits::of(self.turn.config.classes.class(partition.class)))
     }
 
-    /// As the leader on disk, asks the store for the next trim if a check is due. Returns when this has to be called again.
+    /// As the leader on disk, asks the store for the next trim if a check is due. Returns when this has to be
+    /// called again.
     pub(super) fn check_trims(&mut self, id: PartitionId, now: Time) -> Option<Time> {
         let is_damaged = self.state.storage.is_damaged(id);
         let partition = self.state.partition_mut(id);
@@ -127,8 +131,8 @@ impl Partitions<'_> {
         }
         partition.trims.began_at = Some(now);
         partition.trims.checked = None;
-        // A trim deletes messages for good. It therefore needs current classes, which only a lease ensures, and a
-        // time that the voters agree on. A damaged block might fail the read until it is repaired.
+        // A trim deletes messages for good. It therefore needs current classes, which only a lease ensures,
+        // and a time that the voters agree on. A damaged block might fail the read until it is repaired.
         let may_check = self.turn.has_lease && !is_damaged;
         let Some(agreed_ms) = self.turn.agreed_ms(now).filter(|_| may_check) else {
             return Some(now + INTERVAL_MIN);
@@ -140,8 +144,8 @@ impl Partitions<'_> {
         None
     }
 
-    /// Handles the store's answer for the log up to `end`. `next` is `None` if the read has failed. A check that has no effect here is
-    /// repeated soon, because it leaves [`TrimSchedule::checked`] empty.
+    /// Handles the store's answer for the log up to `end`. `next` is `None` if the read has failed. A check
+    /// that has no effect here is repeated soon, because it leaves [`TrimSchedule::checked`] empty.
     pub(super) fn handle_next_trim(
         &mut self,
         id: PartitionId,

@@ -1,8 +1,9 @@
 //! [`WriteQueue`]: chooses the partitions whose changes go into the next write of a shard.
 //!
-//! A write has a limit in bytes, so that a small publish does not wait until a whole flood of large ones is synced (P11). It also shortens
-//! the tails that a flush has to store. The changes of one partition are never split, because a
-//! power loss between the two parts of a replaced tail could lose an acknowledged message (D4).
+//! A write has a limit in bytes, so that a small publish does not wait until a whole flood of large ones is
+//! synced (P11). It also shortens the tails that a flush has to store. The changes of one partition are never
+//! split, because a power loss between the two parts of a replaced tail could lose an acknowledged message
+//! (D4).
 
 use crate::class::PartitionId;
 use crate::time::Time;
@@ -12,7 +13,8 @@ use std::time::Duration;
 /// Changes up to this size always join the next write.
 const SMALL_BYTES: usize = 4096;
 
-/// Changes that have waited this long always join the next write. A disk with slow syncs therefore gets large writes.
+/// Changes that have waited this long always join the next write. A disk with slow syncs therefore gets large
+/// writes.
 const DEFERRED_MAX: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Default)]

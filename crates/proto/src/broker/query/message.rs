@@ -11,7 +11,8 @@ use smol_str::SmolStr;
 use std::collections::BTreeMap;
 
 impl Queries<'_> {
-    /// Sends are only counted if the `topic` is known, because a subscription also passes the positions of other topics.
+    /// Sends are only counted if the `topic` is known, because a subscription also passes the positions of
+    /// other topics.
     pub(super) fn trace_message(
         &mut self,
         partition: PartitionId,

@@ -14,7 +14,8 @@ use multibeam_wire::{ErrorCode, TopicFilter};
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
 
-/// A report has at most this many subscriptions per session, and gaps and unacknowledged sends per subscription: the newest.
+/// A report has at most this many subscriptions per session, and gaps and unacknowledged sends per
+/// subscription: the newest.
 const ITEMS_MAX: usize = 16;
 
 /// The report on one session, while it is built from the delivery history.
@@ -23,7 +24,8 @@ struct Draft {
     acked: DeliveryNumber,
     /// Subscriptions whose topic is not known yet, by their index.
     begun: BTreeMap<SubIndex, Span>,
-    /// For each span of the report: the index of its subscription, and the last delivery that can belong to it.
+    /// For each span of the report: the index of its subscription, and the last delivery that can belong to
+    /// it.
     indexes: Vec<(SubIndex, Option<DeliveryNumber>)>,
 }
 

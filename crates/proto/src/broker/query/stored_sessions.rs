@@ -1,4 +1,5 @@
-//! The persistent sessions of MQTT whose records are in the partitions that this shard leads, and the messages that sessions have not read.
+//! The persistent sessions of MQTT whose records are in the partitions that this shard leads, and the
+//! messages that sessions have not read.
 
 use super::{INTERNAL_PREFIX, OpenQuery, Queries};
 use crate::broker::base::routes::Routes;
@@ -14,7 +15,8 @@ use crate::time::Time;
 use multibeam_wire::{Offset, Position, TopicFilter};
 use smol_str::SmolStr;
 
-/// Describes a last value if it is a stored session, and if the closure accepts its name and its id. Only MQTT knows the format.
+/// Describes a last value if it is a stored session, and if the closure accepts its name and its id. Only
+/// MQTT knows the format.
 pub(super) type ListSession =
     fn(&Value, &Routes, Time, &mut dyn FnMut(&str, &str) -> bool) -> Option<StoredSessionRow>;
 
@@ -72,7 +74,8 @@ impl Queries<'_> {
         query.unchecked == 0
     }
 
-    /// `None` unless this shard leads the partition. The result is an upper bound if the messages are on disk, or take long to find.
+    /// `None` unless this shard leads the partition. The result is an upper bound if the messages are on
+    /// disk, or take long to find.
     fn unread_after(&mut self, StoredCursor { text, partition, position }: &StoredCursor) -> Option<Lag> {
         let Services { logs, turn, partitions, .. } = &mut self.shard;
         let leads = turn.routes().leader(*partition) == Some(turn.routes().own.node);

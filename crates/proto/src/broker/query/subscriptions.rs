@@ -9,7 +9,8 @@ use std::collections::BTreeSet;
 const CURSORS_MAX: usize = 1024;
 
 impl Queries<'_> {
-    /// Lists the subscriptions of one more of the connections that were found. Returns whether all are listed.
+    /// Lists the subscriptions of one more of the connections that were found. Returns whether all are
+    /// listed.
     pub(super) fn list_subscriptions(&mut self, query: &mut OpenQuery) -> bool {
         if let Some(client) = query.found.pop().and_then(|id| self.shard.clients.get(id)) {
             let cursors = client.cursors.end() as usize;

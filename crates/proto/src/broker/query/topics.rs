@@ -14,7 +14,8 @@ use smol_str::SmolStr;
 const COLLECTED_MAX: usize = 4 * TOPICS_LISTED_MAX;
 
 impl Queries<'_> {
-    /// Continues the search for the largest topics and filters that begin with `prefix`. Returns whether it is complete.
+    /// Continues the search for the largest topics and filters that begin with `prefix`. Returns whether it
+    /// is complete.
     pub(super) fn find_largest_topics(
         &mut self,
         prefix: &str,

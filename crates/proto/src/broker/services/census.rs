@@ -5,8 +5,9 @@
 //!           `scan`                                        `backlogs`
 //! ```
 //!
-//! Each home shard takes its own census, whether it leads its partitions or follows, so a failover changes nothing. The records of
-//! connected sessions count too. Their cursors may be a few seconds old, which only protects more.
+//! Each home shard takes its own census, whether it leads its partitions or follows, so a failover changes
+//! nothing. The records of connected sessions count too. Their cursors may be a few seconds old, which only
+//! protects more.
 //!
 //! A *mark* in a topic log protects its messages after a position. A *backlog* is what the topics of one
 //! stored cursor hold after it.
@@ -37,7 +38,8 @@ const USED_PART: usize = 4;
 /// The next census is due when the shard has stored one part in this many of its limit.
 const STORED_PART: usize = 16;
 
-/// The pause for each unit of work, which takes about 20 ns. So a census takes about a twentieth of the time of its shard.
+/// The pause for each unit of work, which takes about 20 ns. So a census takes about a twentieth of the time
+/// of its shard.
 const PAUSE_PER_WORK: Duration = Duration::from_nanos(380);
 
 /// A census may be this far ahead of that pace, so that a small one never waits for a timer.
@@ -52,14 +54,16 @@ const RETRY: Duration = Duration::from_millis(100);
 /// Each census refuses the backlog of an abandoned session again, so that is reported only this often.
 const REPORT_INTERVAL: Duration = Duration::from_mins(5);
 
-/// The position up to which a stored subscription or a lane of a group has acknowledged the messages of one partition.
+/// The position up to which a stored subscription or a lane of a group has acknowledged the messages of one
+/// partition.
 #[derive(Debug)]
 pub(crate) struct StoredPosition {
     pub(crate) name: TopicLogName,
     pub(crate) position: Position,
 }
 
-/// Returns the positions in a last value, if that is the record of a session. Only the protocol knows its encoding.
+/// Returns the positions in a last value, if that is the record of a session. Only the protocol knows its
+/// encoding.
 pub(crate) type SessionCursors = fn(&Entry) -> Vec<StoredPosition>;
 
 #[derive(Debug)]
@@ -90,8 +94,8 @@ enum Phase {
     Admitting(Backlogs),
     /// The logs from this slot on may still have marks that the census has not confirmed.
     Releasing(LogSlot),
-    /// The logs from this slot on may still lack their new marks. Those are set last, because together with all former ones they could
-    /// take the whole budget, and the wrong ones would then be revoked.
+    /// The logs from this slot on may still lack their new marks. Those are set last, because together with
+    /// all former ones they could take the whole budget, and the wrong ones would then be revoked.
     Settling(LogSlot),
 }
 

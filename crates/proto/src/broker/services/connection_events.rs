@@ -25,7 +25,8 @@ use smol_str::{SmolStr, format_smolstr};
 use std::collections::{BTreeMap, VecDeque};
 use tracing::debug;
 
-/// Memory for events that wait, which is enough for about 30,000. Beyond it, those of the largest users are dropped first.
+/// Memory for events that wait, which is enough for about 30,000. Beyond it, those of the largest users are
+/// dropped first.
 const WAITING: Budget = Budget::lasting(16 << 20);
 
 /// Memory of an event that waits, besides its body.
@@ -100,7 +101,8 @@ impl ConnectionEvents {
         self.push(turn, client.user_id(), topic, &event);
     }
 
-    /// The members of the cluster are about to change to those in `routes`. A node that dies reports no disconnects.
+    /// The members of the cluster are about to change to those in `routes`. A node that dies reports no
+    /// disconnects.
     pub(super) fn handle_members(&mut self, turn: &mut Turn, routes: &Routes) {
         // Only one shard on each of a few nodes reports it, so that the event survives a further failure
         // without coming from every node.

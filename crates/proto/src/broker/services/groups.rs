@@ -1,23 +1,25 @@
-//! Consumer groups: the members of a group divide the [lanes](crate::class::Lane) of a topic or filter, at any node.
+//! Consumer groups: the members of a group divide the [lanes](crate::class::Lane) of a topic or filter, at
+//! any node.
 //!
-//! There is no coordinator. Each shard with members publishes a *roster* of them, and all shards compute the same assignment from the
-//! rosters. A roster is valid while its node's incarnation is in the cluster metadata, so no heartbeats are needed.
+//! There is no coordinator. Each shard with members publishes a *roster* of them, and all shards compute the
+//! same assignment from the rosters. A roster is valid while its node's incarnation is in the cluster
+//! metadata, so no heartbeats are needed.
 //!
 //! ```text
 //!  $.group-NAME-HASH.shard.NODE-SHARD   the roster of a shard
 //!  $.group-NAME-HASH.cursor.LANE        a record with the progress: members have acknowledged everything up to this position
 //! ```
 //!
-//! The assignment only says which shard should read a lane. Before a shard delivers anything, it has to own the record of the
-//! progress, see [`Records`]. A lane moves to another member in these steps:
+//! The assignment only says which shard should read a lane. Before a shard delivers anything, it has to own
+//! the record of the progress, see [`Records`]. A lane moves to another member in these steps:
 //!
 //! ```text
 //!  former shard   stop sending ─► await acknowledgements ─► release the record with the final progress ─┐
 //!  next shard     await the release ◄──────────────────────────────────────────────────────────────────┘─► take the record ─► send
 //! ```
 //!
-//! A shard takes the record without a release if its owner has left the cluster, or does not release it in time. The former owner stops
-//! when its next write fails, and what it had not stored is delivered again.
+//! A shard takes the record without a release if its owner has left the cluster, or does not release it in
+//! time. The former owner stops when its next write fails, and what it had not stored is delivered again.
 
 mod assignment;
 mod claimed_lane;
@@ -60,7 +62,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tracing::debug;
 
-/// The roster with which a shard leaves a group expires after this time, so that the store can remove its topic.
+/// The roster with which a shard leaves a group expires after this time, so that the store can remove its
+/// topic.
 const LAST_ROSTER_TTL: Duration = Duration::from_hours(1);
 
 /// The charge for a group on a shard, with its rosters and its watches.
@@ -80,7 +83,8 @@ pub(crate) const GROUPS_PER_CLIENT_MAX: usize = 16;
 /// Maximum number of members of a group on one shard. They are all listed in the roster of the shard.
 const MEMBERS_MAX: usize = 256;
 
-/// Interval at which progress is stored. If a node dies, messages acknowledged within the last interval are delivered again.
+/// Interval at which progress is stored. If a node dies, messages acknowledged within the last interval are
+/// delivered again.
 const SAVE_EACH: Duration = Duration::from_millis(100);
 
 /// Interval at which a group is checked while a lane moves to another member.
@@ -94,9 +98,11 @@ type GroupKey = SmolStr;
 pub(crate) enum MemberKind {
     /// The progress is kept until it expires, also after the member has left.
     Native,
-    /// Through a shared subscription, which has a hold on the group. Without any holds, the next such member may [`Restart`] the group.
+    /// Through a shared subscription, which has a hold on the group. Without any holds, the next such member
+    /// may [`Restart`] the group.
     Shared,
-    /// The same for the topic `a` of the filter `a/#`. It has another group than a shared subscription to `a`.
+    /// The same for the topic `a` of the filter `a/#`. It has another group than a shared subscription to
+    /// `a`.
     SharedParent,
 }
 
@@ -252,7 +258,8 @@ impl Groups {
         }
     }
 
-    /// Where the new group of a member has begun in a partition. It begins at `head` if this is its first lane there.
+    /// Where the new group of a member has begun in a partition. It begins at `head` if this is its first
+    /// lane there.
     pub(super) fn beginning(
         &mut self,
         client: ClientSlot,
@@ -264,8 +271,8 @@ impl Groups {
         *self.group_mut(&key).beginnings.entry(partition).or_insert(head)
     }
 
-    /// Ends one membership of a client, or all of them. Later acknowledgements do not count, because a client also acknowledges the
-    /// messages that it discards.
+    /// Ends one membership of a client, or all of them. Later acknowledgements do not count, because a client
+    /// also acknowledges the messages that it discards.
     pub(super) fn leave(
         &mut self,
         id: ConnectionId,
@@ -328,7 +335,8 @@ impl Groups {
     fn handle_roster(&mut self, key: &GroupKey, watched: &Watched, turn: &mut Turn) {
         let now = turn.now;
         let group = self.group_mut(key);
-        // While memory is short, each roster may be evicted before it is read. Repeating it at once would keep the shards busy.
+        // While memory is short, each roster may be evicted before it is read. Repeating it at once would
+        // keep the shards busy.
         let after_pause = Some(now + SAVE_EACH);
         match watched {
             Watched::Current => {}
@@ -431,7 +439,8 @@ impl ServicesState {
         self.groups.memberships.contains_key(&(client, subscription))
     }
 
-    /// The clients that are members of groups, each with the topic or filter of its group and the order that it keeps.
+    /// The clients that are members of groups, each with the topic or filter of its group and the order that
+    /// it keeps.
     pub(crate) fn members(&self) -> impl Iterator<Item = (ClientSlot, &str, GroupOrder)> {
         self.groups
             .memberships

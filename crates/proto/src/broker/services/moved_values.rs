@@ -1,7 +1,8 @@
 //! [`MovedValues`]: stores last values again after a change of the classes has moved their topics to other partitions.
 //!
-//! The leader of the old partition publishes each value with the header `$moved`. The new leader stores such a message only if its topic
-//! has no value yet, and retains no deletion or purge. So it does not undo what a client has done since.
+//! The leader of the old partition publishes each value with the header `$moved`. The new leader stores such
+//! a message only if its topic has no value yet, and retains no deletion or purge. So it does not undo what a
+//! client has done since.
 
 use super::topics::{Event, Mailbox, Message, Priority, SendId, ServiceTopics, ttl_ms};
 use crate::broker::base::Turn;
@@ -49,7 +50,8 @@ impl MovedValues {
         }
     }
 
-    /// Takes those of the moved values that this node has to publish. The routes must still be those from before the change.
+    /// Takes those of the moved values that this node has to publish. The routes must still be those from
+    /// before the change.
     pub(super) fn add(&mut self, moved: Vec<(PartitionId, Arc<Entry>)>, turn: &Turn) {
         let routes = turn.routes();
         for (partition, value) in moved {
@@ -127,7 +129,8 @@ fn message_for(value: &Entry, now: Time) -> Option<Message> {
     if value.expected_tag().is_none() {
         Headers::encode([(MOVED_HEADER, "true")], &mut properties.headers);
     }
-    // A value of the largest size has no room for the header. It is better stored without the condition than lost.
+    // A value of the largest size has no room for the header. It is better stored without the condition than
+    // lost.
     if properties.headers.len() > HEADERS_BYTES_MAX {
         properties.headers.clone_from(&value.properties.headers);
     }

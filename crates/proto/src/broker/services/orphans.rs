@@ -1,7 +1,8 @@
 //! [`Orphans`]: finds the last values that belong to nodes that have left the cluster, in the partitions that this shard leads.
 //!
-//! It scans the values after each change of the members or the leaders. A publish of such a node may still be on its way, so the scan is
-//! repeated after growing pauses. The values of a node are spared for a while, so that its clients can move to another node first.
+//! It scans the values after each change of the members or the leaders. A publish of such a node may still be
+//! on its way, so the scan is repeated after growing pauses. The values of a node are spared for a while, so
+//! that its clients can move to another node first.
 
 use crate::broker::base::routes::{Membership, Routes};
 use crate::broker::base::{Turn, work};
@@ -68,7 +69,8 @@ impl Orphans {
         self.due_at
     }
 
-    /// The routes are about to change from `before` to `after`, and with them perhaps the members or the leaders of partitions.
+    /// The routes are about to change from `before` to `after`, and with them perhaps the members or the
+    /// leaders of partitions.
     pub(super) fn handle_routes(&mut self, before: &Routes, after: &Routes, now: Time) {
         if before.joined != after.joined || after.iter().any(|(id, _)| before.leader(id) != after.leader(id))
         {

@@ -4,12 +4,13 @@
 //!  $presence.TOPIC.USER-NODE-JOINED-SHARD-PAYER    {"sub": "42", "info": {"name": "Ann"}}
 //! ```
 //!
-//! So a client gets the exact list like any other state: it replays the values of `$presence.TOPIC.*`, follows their changes, and
-//! begins again after a gap. A user with connections on several shards has several values. The shard publishes all its values
-//! again when a partition has lost its messages, or when the node has joined the cluster anew. The leaders of the partitions delete the values of nodes
-//! that have left it.
+//! So a client gets the exact list like any other state: it replays the values of `$presence.TOPIC.*`,
+//! follows their changes, and begins again after a gap. A user with connections on several shards has several
+//! values. The shard publishes all its values again when a partition has lost its messages, or when the node
+//! has joined the cluster anew. The leaders of the partitions delete the values of nodes that have left it.
 //!
-//! That list costs each of its readers as much as the topic has users. In large topics, clients read the [`summary`] instead.
+//! That list costs each of its readers as much as the topic has users. In large topics, clients read the
+//! [`summary`] instead.
 
 mod summary;
 
@@ -42,7 +43,8 @@ use tracing::debug;
 /// A user who stays for less than this, for example to read a page of history, is not shown.
 const JOIN_DELAY: Duration = Duration::from_millis(100);
 
-/// A user who returns within this time, at any node, does not leave. That covers a reconnect and the reload of a page.
+/// A user who returns within this time, at any node, does not leave. That covers a reconnect and the reload
+/// of a page.
 const LEAVE_DELAY: Duration = Duration::from_secs(2);
 
 /// Pause before a value is published again for which the cluster had no capacity.
@@ -55,8 +57,8 @@ const SUBSCRIPTION_BYTES: usize = 512;
 const TEXT_BYTES_MAX: usize = TOPIC_BYTES_MAX - PRESENCE_PREFIX.len() - 60;
 const TEXT_SEGMENTS_MAX: usize = 14;
 
-/// Stands in the place of the user in the values of those who subscribe to the summary of a topic. Each of them pays for a value of its
-/// own, so that a user whose share is full keeps the summary from nobody else.
+/// Stands in the place of the user in the values of those who subscribe to the summary of a topic. Each of
+/// them pays for a value of its own, so that a user whose share is full keeps the summary from nobody else.
 const SUMMARY_READERS: u64 = 0;
 
 /// A user in a topic.
@@ -110,7 +112,8 @@ impl Presence {
         Wake::now_if(has_work).min(Wake::at(self.delayed.first().map(|(at, _)| *at)))
     }
 
-    /// Looks at one value, and deletes it if its node has left the cluster. Returns false if no scan is in progress.
+    /// Looks at one value, and deletes it if its node has left the cluster. Returns false if no scan is in
+    /// progress.
     ///
     /// The scan also finds the summaries that a former leader has left outdated.
     pub(super) fn clean(
@@ -138,7 +141,8 @@ impl Presence {
         true
     }
 
-    /// See [`crate::broker::subscription::Observer::handle_presence`]. It may be called again for a subscription that stays.
+    /// See [`crate::broker::subscription::Observer::handle_presence`]. It may be called again for a
+    /// subscription that stays.
     pub(super) fn handle_subscription(
         &mut self,
         turn: &mut Turn,
@@ -168,7 +172,8 @@ impl Presence {
         (released, charged)
     }
 
-    /// The key and the value for a subscription to a topic, if it counts. `filters` is the setting `presence`.
+    /// The key and the value for a subscription to a topic, if it counts. `filters` is the setting
+    /// `presence`.
     fn entry_for(text: &SmolStr, client: &Client, filters: &[SmolStr]) -> Option<(Key, Box<str>)> {
         if has_presence(filters, text) {
             let (user, body) = describe(client);
@@ -253,7 +258,8 @@ impl Presence {
             return false;
         }
         turn.work += work::SUBSCRIPTION;
-        // All that is due enters the queue first, so that the entries of one user do not delay those of the others.
+        // All that is due enters the queue first, so that the entries of one user do not delay those of the
+        // others.
         if let Some((_, key)) = self.delayed.first().filter(|(at, _)| *at <= now).cloned() {
             self.cancel_delay(&key);
             self.enqueue(key, turn);
@@ -356,7 +362,8 @@ fn has_presence(filters: &[SmolStr], topic: &str) -> bool {
         && topic.split('.').count() <= TEXT_SEGMENTS_MAX
 }
 
-/// Whether a subscription is below `$presence`, and would never get a value. `filters` is the setting `presence`.
+/// Whether a subscription is below `$presence`, and would never get a value. `filters` is the setting
+/// `presence`.
 pub(crate) fn is_without_presence(filters: &[SmolStr], text: &str) -> bool {
     let Some(rest) = text.strip_prefix(PRESENCE_PREFIX).filter(|rest| *rest != ">") else { return false };
     if let Some(topic) = summary::topic_in(text) {

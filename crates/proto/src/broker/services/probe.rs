@@ -1,4 +1,5 @@
-//! Readiness probe: checks that a message which this shard publishes comes back to it, through its own node and through others.
+//! Readiness probe: checks that a message which this shard publishes comes back to it, through its own node
+//! and through others.
 
 use super::Services;
 use super::topics::{Event, Kind, ServiceTopics, WatchStart, Watched};
@@ -17,7 +18,8 @@ use tracing::debug;
 /// Time for the message of a probe to arrive. This covers an ordinary failover.
 pub const PROBE_MAX: Duration = Duration::from_secs(2);
 
-/// Other leaders that a probe tries. One of them is enough, so that the loss of a node does not make all others unready.
+/// Other leaders that a probe tries. One of them is enough, so that the loss of a node does not make all
+/// others unready.
 const PROBED_LEADERS: usize = 2;
 
 /// Names that are tried in the search for topics with different leaders.
@@ -45,7 +47,8 @@ struct Path {
     partition: PartitionId,
     topic: SmolStr,
     watch: SubscriptionId,
-    /// The watch has begun, and the message was published then. An earlier one could be evicted without a gap for the watch.
+    /// The watch has begun, and the message was published then. An earlier one could be evicted without a gap
+    /// for the watch.
     is_published: bool,
     /// The watch has reported a gap since, which may stand for the message.
     has_gap: bool,
@@ -54,7 +57,8 @@ struct Path {
 }
 
 impl Path {
-    /// Under memory pressure, a message may be evicted as soon as it is stored. The gap then shows that the path works.
+    /// Under memory pressure, a message may be evicted as soon as it is stored. The gap then shows that the
+    /// path works.
     fn works(&self, topics: &ServiceTopics) -> bool {
         self.body.is_none() || (self.has_gap && topics.is_stored(&self.topic))
     }
@@ -105,7 +109,8 @@ impl Services<'_> {
         for number in 0..PROBED_NAMES {
             let topic = format_smolstr!("$.probe{number}.live.{:x}-{}", own.0, self.turn.setup.id.0);
             let partition = classes.partition_of(&topic);
-            // A full or stalled disk must not make nodes unready, because they can still serve the classes in memory.
+            // A full or stalled disk must not make nodes unready, because they can still serve the classes in
+            // memory.
             if classes.is_on_disk(partition.class) {
                 continue;
             }
@@ -183,8 +188,8 @@ impl Services<'_> {
     }
 }
 
-/// The result of a probe that can use no partition. The internal partitions may be on disk, or the only ones that are offline,
-/// and the node has to serve the others then (P12).
+/// The result of a probe that can use no partition. The internal partitions may be on disk, or the only ones
+/// that are offline, and the node has to serve the others then (P12).
 fn result_without_paths(routes: &Routes) -> Probed {
     let has_leader = routes.ids().any(|partition| routes.leader(partition).is_some());
     if has_leader { Probed::Unavailable } else { Probed::NoLeader }

@@ -1,7 +1,8 @@
 //! [`Records`]: lets one shard in the cluster own a key at a time. `docs/internals/records.md` explains the design.
 //!
-//! The state of a key is a *record*, which is the last value of an internal topic. A shard owns it through a *claim*. Consumer groups
-//! own the progress of a partition in this way, and MQTT owns its sessions. Each of them implements [`Holder`] for its kind of record.
+//! The state of a key is a *record*, which is the last value of an internal topic. A shard owns it through a
+//! *claim*. Consumer groups own the progress of a partition in this way, and MQTT owns its sessions. Each of
+//! them implements [`Holder`] for its kind of record.
 //!
 //! | module | what it does |
 //! | --- | --- |
@@ -10,8 +11,9 @@
 //! | `claim` | decides what happens to a record |
 //! | `evictions` | the messages to other owners |
 //!
-//! This module gives the claims their timers, and carries out their operations through the internal client, a limited number at a time and
-//! round-robin by user. It also adopts the records of nodes that have left the cluster.
+//! This module gives the claims their timers, and carries out their operations through the internal client, a
+//! limited number at a time and round-robin by user. It also adopts the records of nodes that have left the
+//! cluster.
 
 mod claim;
 mod evictions;
@@ -47,15 +49,16 @@ use std::ops::Bound;
 use std::time::Duration;
 use tracing::debug;
 
-/// Operations in progress for one kind of record. This is half of the requests that the internal client may have.
+/// Operations in progress for one kind of record. This is half of the requests that the internal client may
+/// have.
 const OPERATIONS_MAX: usize = 128;
 
-/// A user whose writes in progress have this many bytes begins no further operation, so that large records do not fill the disk's queue.
-/// Records of the usual size stay below it with all operations.
+/// A user whose writes in progress have this many bytes begins no further operation, so that large records do
+/// not fill the disk's queue. Records of the usual size stay below it with all operations.
 const USER_BYTES_MAX: usize = 128 << 10;
 
-/// A will may wait for earlier publishes of its user. It counts as at least this large, so that the wills of one user take at most half
-/// of the operations.
+/// A will may wait for earlier publishes of its user. It counts as at least this large, so that the wills of
+/// one user take at most half of the operations.
 const MESSAGE_BYTES_MIN: usize = 2 * USER_BYTES_MAX / OPERATIONS_MAX;
 
 /// While urgent operations are queued, every eighth operation comes from the background queue.
@@ -64,7 +67,8 @@ const BACKGROUND_EACH: u64 = 8;
 /// The first pause before an operation is repeated, see [`Holder::PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(4);
 
-/// A read is given up after this time, so that a partition that is out of reach does not occupy all operations.
+/// A read is given up after this time, so that a partition that is out of reach does not occupy all
+/// operations.
 const READ_MAX: Duration = Duration::from_secs(2);
 
 /// The id of a claim, which is a random number.
@@ -151,9 +155,11 @@ impl ClaimId {
     }
 }
 
-/// For the service that uses the records. A claim may be done without the service knowing it yet, and calls for it then have no effect.
+/// For the service that uses the records. A claim may be done without the service knowing it yet, and calls
+/// for it then have no effect.
 impl<H: Holder> Records<H> {
-    /// Memory of a claim, without what its holder has on the heap. The nodes of a B-tree are at least half full.
+    /// Memory of a claim, without what its holder has on the heap. The nodes of a B-tree are at least half
+    /// full.
     pub(crate) const CLAIM_BYTES: usize = size_of::<Claimed<H>>() + 2 * size_of::<(ClaimId, usize)>();
 
     pub(crate) fn new(topics: &mut ServiceTopics) -> Self {
@@ -177,7 +183,8 @@ impl<H: Holder> Records<H> {
         }
     }
 
-    /// Begins to claim a record. While another owner uses it, it is read again up to `patience` times, and then taken from that owner.
+    /// Begins to claim a record. While another owner uses it, it is read again up to `patience` times, and
+    /// then taken from that owner.
     pub(crate) fn claim(
         &mut self,
         holder: impl FnOnce(ClaimId) -> H,
@@ -190,7 +197,8 @@ impl<H: Holder> Records<H> {
         id
     }
 
-    /// The claims that do not own their record yet. The service has to limit them, because they pile up while a partition is offline.
+    /// The claims that do not own their record yet. The service has to limit them, because they pile up while
+    /// a partition is offline.
     pub(crate) fn taking(&self, user: UserId) -> Usage {
         self.taking.usage(user)
     }
@@ -301,7 +309,8 @@ impl<H: Holder> Records<H> {
 }
 
 impl<H: Holder> Records<H> {
-    /// Sends an eviction, or else takes one step of each other kind of work. Returns false if nothing was due.
+    /// Sends an eviction, or else takes one step of each other kind of work. Returns false if nothing was
+    /// due.
     fn step(&mut self, context: &mut ServiceContext<'_>) -> bool {
         if self.evictions.send_next(context.topics, context.turn) {
             return true;
@@ -468,10 +477,11 @@ impl<H: Holder> Records<H> {
         read
     }
 
-    /// Gives a read that has timed out a second period, unless another one is in its second period. Returns whether it has done so.
+    /// Gives a read that has timed out a second period, unless another one is in its second period. Returns
+    /// whether it has done so.
     ///
-    /// Reads are served in order. If they queue for longer than [`READ_MAX`], each would otherwise be given up just before its answer
-    /// and be repeated at the end of the queue, so that none would ever complete.
+    /// Reads are served in order. If they queue for longer than [`READ_MAX`], each would otherwise be given
+    /// up just before its answer and be repeated at the end of the queue, so that none would ever complete.
     fn extend_read(&mut self, watch: SubscriptionId, now: Time) -> bool {
         if self.extended_read.is_some_and(|extended| self.reads.contains_key(&extended)) {
             return false;
@@ -587,7 +597,8 @@ impl<H: Holder> Records<H> {
         self.sending.insert(topics.send(self.mailbox, message), (id, bytes));
     }
 
-    /// Begins the operation of the next queued claim, or reports that it is done. Returns false if none may begin.
+    /// Begins the operation of the next queued claim, or reports that it is done. Returns false if none may
+    /// begin.
     fn begin_next(&mut self, topics: &mut ServiceTopics, turn: &mut Turn) -> bool {
         let Some(membership) = turn.routes().own_membership().filter(|_| self.may_begin(turn)) else {
             return false;

@@ -1,14 +1,15 @@
 //! [`ServiceTopics`]: what the services want published and subscribed. The internal client carries it out.
 //!
-//! There are three operations. *Put* stores the latest value of a topic, and is repeated until it has succeeded. *Send* publishes one
-//! message once, and returns the result. *Watch* delivers the
-//! retained and the new messages of a topic or filter, and subscribes again after an error. Each service limits the number of its
-//! topics.
+//! There are three operations. *Put* stores the latest value of a topic, and is repeated until it has
+//! succeeded. *Send* publishes one message once, and returns the result. *Watch* delivers the retained and
+//! the new messages of a topic or filter, and subscribes again after an error. Each service limits the number
+//! of its topics.
 //!
-//! The results of sends and watches go to a [`Mailbox`] that the service has opened, so this module knows none of the services.
+//! The results of sends and watches go to a [`Mailbox`] that the service has opened, so this module knows
+//! none of the services.
 //!
-//! Probes have a queue of their own. The other tasks can fill the window of the internal client while they wait for another node or a
-//! disk, and probes do not wait for that window.
+//! Probes have a queue of their own. The other tasks can fill the window of the internal client while they
+//! wait for another node or a disk, and probes do not wait for that window.
 
 use crate::broker::base::entry::Properties;
 use crate::broker::base::identity::UserId;
@@ -26,7 +27,8 @@ use tracing::debug;
 /// Pause before a refused request is repeated.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// Presence and connection events wait while this many values are not stored yet, so that groups and probes do not wait long.
+/// Presence and connection events wait while this many values are not stored yet, so that groups and probes
+/// do not wait long.
 const UNSTORED_MAX: usize = 128;
 
 /// The internal client receives no further messages while a mailbox has this many events.
@@ -156,7 +158,8 @@ struct Value {
 pub(crate) struct ServiceTopics {
     /// Values that are not stored yet. Each has one task, which is queued, in progress, or waits for a retry.
     values: BTreeMap<SmolStr, Value>,
-    /// Topics whose values were given up because there is no capacity for them, until their service has noticed that.
+    /// Topics whose values were given up because there is no capacity for them, until their service has
+    /// noticed that.
     refused: BTreeMap<SmolStr, ErrorCode>,
     watches: BTreeMap<SubscriptionId, Watch>,
     last_watch: u32,
@@ -216,7 +219,8 @@ impl ServiceTopics {
         }
     }
 
-    /// Checks that each value and each message has a task. `in_progress` are the tasks that the internal client has begun.
+    /// Checks that each value and each message has a task. `in_progress` are the tasks that the internal
+    /// client has begun.
     pub(super) fn invariants<'a>(&'a self, in_progress: impl Iterator<Item = &'a Task>) {
         let retried = self.retries.iter().map(|(_, task)| task);
         let tasks: BTreeSet<&Task> = self.queued.iter().flatten().chain(retried).chain(in_progress).collect();
@@ -298,7 +302,8 @@ impl ServiceTopics {
             && !self.is_self_check_pending
     }
 
-    /// The number of tasks of a priority. Those that are left when nothing is put or watched any more are not needed.
+    /// The number of tasks of a priority. Those that are left when nothing is put or watched any more are not
+    /// needed.
     pub(crate) fn queued(&self, priority: Priority) -> usize {
         if self.is_idle() { 0 } else { self.queued[priority as usize].len() }
     }
@@ -373,7 +378,8 @@ impl ServiceTopics {
         Some((watch.text.clone(), start))
     }
 
-    /// Whether the mailboxes can take further messages. The services empty them without waiting for anything but their turn.
+    /// Whether the mailboxes can take further messages. The services empty them without waiting for anything
+    /// but their turn.
     pub(crate) fn may_receive(&self) -> bool {
         self.mailboxes.iter().all(|events| events.queue.len() < EVENTS_MAX)
     }
@@ -396,7 +402,8 @@ impl ServiceTopics {
         }
     }
 
-    /// There is no capacity for a value. It is not repeated, but a newer one is tried, which may be its deletion.
+    /// There is no capacity for a value. It is not repeated, but a newer one is tried, which may be its
+    /// deletion.
     pub(crate) fn handle_full(&mut self, topic: SmolStr, code: ErrorCode) {
         debug!(%topic, ?code, "value of a service is refused for lack of capacity");
         if self.values[&topic].is_newer {

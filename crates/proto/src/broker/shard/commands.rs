@@ -127,12 +127,14 @@ impl Shard {
         self.outbox.poll_command()
     }
 
-    /// Sets how many commands the ring to `to` can take, and resumes what has waited for that ring. Called at the start of each turn.
+    /// Sets how many commands the ring to `to` can take, and resumes what has waited for that ring. Called at
+    /// the start of each turn.
     pub fn set_quota(&mut self, to: ShardId, commands: usize) {
         let has_waiting_work = self.outbox.quotas_mut().set(to, commands);
         if has_waiting_work {
             self.partitions().send_late_results(to);
-            // A backlog of messages for readers could otherwise take all free slots in each turn, and stop all publishes.
+            // A backlog of messages for readers could otherwise take all free slots in each turn, and stop
+            // all publishes.
             if self.clients.awaits_ring(to) {
                 self.outbox.quotas_mut().keep_for_clients(to);
             }
@@ -155,7 +157,8 @@ impl Shard {
         self.outbox.quotas_mut().requests_wait(to, is_waiting);
     }
 
-    /// Replaces the settings, including the keys for tokens. The classes stay, because they come with the routes.
+    /// Replaces the settings, including the keys for tokens. The classes stay, because they come with the
+    /// routes.
     pub fn configure(&mut self, config: &ShardConfig) {
         self.clients().set_access(config.access.clone());
         if config.presence != self.turn.config.presence {
@@ -165,7 +168,8 @@ impl Shard {
         self.turn.config = ShardConfig { classes, ..config.clone() };
     }
 
-    /// Moves the topic logs of a partition to the generation in which its replica has just continued its log, if it has.
+    /// Moves the topic logs of a partition to the generation in which its replica has just continued its log,
+    /// if it has.
     pub(super) fn apply_relabel(&mut self, partition: PartitionId) {
         while self.partitions.has_unpolled_relabel(partition) {
             self.commit_next(partition, WITHOUT_LEASE);
@@ -182,7 +186,8 @@ impl Shard {
             self.set_classes(classes, now);
         }
         self.clients().handle_revocations(&routes.revoked, now);
-        // These owners compare the new routes with the present ones, which are therefore replaced only afterwards.
+        // These owners compare the new routes with the present ones, which are therefore replaced only
+        // afterwards.
         self.services.handle_routes(&mut self.turn, &routes, now);
         self.protocols.mqtt.handle_routes(self.turn.routes(), &routes, now);
         self.turn.setup.routes = routes;
@@ -200,14 +205,17 @@ impl Shard {
         self.handle_peer_input(now);
     }
 
-    /// Applies the present routes to one partition. `is_restored` says that it now continues with what the store had at the start.
+    /// Applies the present routes to one partition. `is_restored` says that it now continues with what the
+    /// store had at the start.
     fn update_partition(&mut self, partition: PartitionId, is_restored: bool, now: Time) {
         if self.partitions.update(partition, &self.turn, now) == Role::Switched {
             self.feeds.begin_switch(partition);
         }
-        // No subscription may start between the two steps of a restore, or it would take old messages for new ones.
+        // No subscription may start between the two steps of a restore, or it would take old messages for new
+        // ones.
         if is_restored {
-            // The work is not counted. The node is not ready yet, so it delays no client, and the other partitions must not wait for further turns.
+            // The work is not counted. The node is not ready yet, so it delays no client, and the other
+            // partitions must not wait for further turns.
             let work_before = self.turn.work;
             self.commit_next(partition, WITHOUT_LEASE);
             self.turn.work = work_before;

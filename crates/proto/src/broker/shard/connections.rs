@@ -1,6 +1,8 @@
-//! The events of sockets. The event loop may still have the id of a connection that is gone, which these functions ignore.
+//! The events of sockets. The event loop may still have the id of a connection that is gone, which these
+//! functions ignore.
 //!
-//! A connection begins with the native protocol, and may change to server-sent events or to MQTT with its first bytes.
+//! A connection begins with the native protocol, and may change to server-sent events or to MQTT with its
+//! first bytes.
 
 use super::Shard;
 use super::protocols::{Protocol, Protocols, with_protocol, with_state};
@@ -20,7 +22,8 @@ use multibeam_token::{CertificateChain, Proofs};
 use multibeam_wire::CloseCode;
 use std::time::Duration;
 
-/// Time after the deadline of a handshake in which input that has arrived is still read. A longer delay counts as a suspension.
+/// Time after the deadline of a handshake in which input that has arrived is still read. A longer delay
+/// counts as a suspension.
 const READ_GRACE: Duration = Duration::from_secs(1);
 
 impl Shard {
@@ -36,8 +39,8 @@ impl Shard {
         self.protocols.native.open(id, now);
     }
 
-    /// The connection asks for server-sent events. Its next input begins with the whole HTTP request. All its output has to be sent
-    /// once it is staged.
+    /// The connection asks for server-sent events. Its next input begins with the whole HTTP request. All its
+    /// output has to be sent once it is staged.
     pub fn open_stream(&mut self, id: ConnectionId, rules: StreamRules, now: Time) {
         if self.exists(id) {
             self.protocols.native.remove(id);
@@ -45,10 +48,12 @@ impl Shard {
         }
     }
 
-    /// The connection speaks MQTT, and begins with the bytes `first`. All its output has to be sent once it is staged.
+    /// The connection speaks MQTT, and begins with the bytes `first`. All its output has to be sent once it
+    /// is staged.
     pub fn open_mqtt(&mut self, id: ConnectionId, first: &[u8]) {
         if self.protocol(id) == Some(Protocol::Native) {
-            // The time limit for the handshake counts from when the connection was accepted, and must not begin anew.
+            // The time limit for the handshake counts from when the connection was accepted, and must not
+            // begin anew.
             let accepted_at = self.protocols.native[id.slot].received_at();
             self.protocols.native.remove(id);
             self.mqtt().open(id, first, accepted_at);
@@ -65,7 +70,8 @@ impl Shard {
         self.clients.set_certificate(id, name, chain);
     }
 
-    /// The certificate of the client does not count, because a browser has presented it on behalf of any page.
+    /// The certificate of the client does not count, because a browser has presented it on behalf of any
+    /// page.
     pub fn discard_certificate(&mut self, id: ConnectionId) {
         self.clients.discard_certificate(id);
     }
@@ -85,42 +91,47 @@ impl Shard {
         self.clients.set_address(id, address);
     }
 
-    /// The user of the connection in a slot, for a [`crate::collections::Scheduler`]. It changes when a token is accepted.
+    /// The user of the connection in a slot, for a [`crate::collections::Scheduler`]. It changes when a token
+    /// is accepted.
     #[must_use]
     #[inline]
     pub fn user_key(&self, slot: u32) -> UserKey {
         self.clients.ledger.user_key(slot)
     }
 
-    /// Bytes that the protocol keeps for output that it has staged in part. They count as buffers of the connection.
+    /// Bytes that the protocol keeps for output that it has staged in part. They count as buffers of the
+    /// connection.
     #[must_use]
     pub fn held_bytes(&self, slot: u32) -> usize {
         let Protocols { sse, native: _, mqtt: _ } = &self.protocols;
         sse.held_bytes(slot)
     }
 
-    /// Changes the charge for the buffers that the event loop and the kernel hold for a connection. If they have grown beyond what its
-    /// user may have, the session is closed. The charge ends with the connection.
+    /// Changes the charge for the buffers that the event loop and the kernel hold for a connection. If they
+    /// have grown beyond what its user may have, the session is closed. The charge ends with the connection.
     pub fn charge_buffers(&mut self, id: ConnectionId, released: usize, charged: usize) {
         if released != charged && self.exists(id) {
             self.broker().charge_buffers(id, released, charged);
         }
     }
 
-    /// Notes that a closing connection stays open for now, so that its client can read the rest of its output.
+    /// Notes that a closing connection stays open for now, so that its client can read the rest of its
+    /// output.
     pub fn linger(&mut self, id: ConnectionId) {
         if self.exists(id) {
             self.broker().linger(id);
         }
     }
 
-    /// Whether the memory charged to users exceeds its budget, so that closing connections can't wait for their clients.
+    /// Whether the memory charged to users exceeds its budget, so that closing connections can't wait for
+    /// their clients.
     #[must_use]
     pub fn is_out_of_memory(&self) -> bool {
         self.clients.ledger.is_exceeded(&self.turn.config)
     }
 
-    /// Whether the memory charged to users, including connections that are closing, leaves little of the reserve for smaller users.
+    /// Whether the memory charged to users, including connections that are closing, leaves little of the
+    /// reserve for smaller users.
     #[must_use]
     pub fn is_short_of_memory(&self) -> bool {
         self.clients.ledger.is_short(&self.turn.config)
@@ -132,8 +143,9 @@ impl Shard {
         self.clients.record_work(slot, work, self.turn.now);
     }
 
-    /// Chooses a connection that is not admitted and has to be closed at once, with its close code. `new_address` is the address of a
-    /// new connection that needs a slot, or `None` if only a socket is needed. The code is [`CloseCode::HandshakesMax`] if a slot is freed.
+    /// Chooses a connection that is not admitted and has to be closed at once, with its close code.
+    /// `new_address` is the address of a new connection that needs a slot, or `None` if only a socket is
+    /// needed. The code is [`CloseCode::HandshakesMax`] if a slot is freed.
     pub fn displace_pending(
         &mut self,
         new_address: Option<ClientAddress>,
@@ -153,8 +165,8 @@ impl Shard {
         self.queries.set_socket(id.slot, socket);
     }
 
-    /// Handles the complete frames at the start of `bytes`. Stops early if the session stalls or closes, see [`Shard::stalled`] and
-    /// [`Shard::closing`].
+    /// Handles the complete frames at the start of `bytes`. Stops early if the session stalls or closes, see
+    /// [`Shard::stalled`] and [`Shard::closing`].
     pub fn received(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received {
         debug_assert!(self.stalled(id).is_none(), "{id:?} was read while it was stalled");
         // The input of a connection that is gone counts as used, so that the event loop does not keep it.
@@ -171,9 +183,11 @@ impl Shard {
         }
     }
 
-    /// Handles expired deadlines. `unread` means that the connection may have unread input, which restarts its heartbeat timeout.
+    /// Handles expired deadlines. `unread` means that the connection may have unread input, which restarts
+    /// its heartbeat timeout.
     ///
-    /// Returns true if the client has ended its input and the time for answers is over, so that the connection can be dropped.
+    /// Returns true if the client has ended its input and the time for answers is over, so that the
+    /// connection can be dropped.
     pub fn timeout(&mut self, id: ConnectionId, unread: bool, now: Time) -> bool {
         if unread && self.is_handshake_being_read(id, now) {
             return false;
@@ -181,7 +195,8 @@ impl Shard {
         self.exists(id) && with_protocol!(self, id, |protocol| protocol.handle_timeout(id, unread, now))
     }
 
-    /// Whether a connection with unread input gets a moment longer for its handshake, because the shard itself may be late.
+    /// Whether a connection with unread input gets a moment longer for its handshake, because the shard
+    /// itself may be late.
     fn is_handshake_being_read(&self, id: ConnectionId, now: Time) -> bool {
         let is_being_read =
             |client: ClientView<'_>| client.phase() == Phase::Connecting && client.stalled().is_none();
@@ -189,8 +204,9 @@ impl Shard {
             && self.needs(id).deadline.is_some_and(|at| now < at + READ_GRACE)
     }
 
-    /// Restarts the time-outs for the handshake, for heartbeats and for acknowledgements, because the process was suspended. The
-    /// client may have sent them meanwhile, and the kernel may take many turns to report that.
+    /// Restarts the time-outs for the handshake, for heartbeats and for acknowledgements, because the process
+    /// was suspended. The client may have sent them meanwhile, and the kernel may take many turns to report
+    /// that.
     pub fn restart_timeouts(&mut self, id: ConnectionId, now: Time) {
         if self.exists(id) {
             with_protocol!(self, id, |protocol| protocol.restart_timeouts(id, now));
@@ -221,8 +237,8 @@ impl Shard {
         }
     }
 
-    /// The next connection whose output, deadline or stall may have changed. Its protocol handles the change first.
-    /// Clients without a socket are passed to their owners instead of being returned.
+    /// The next connection whose output, deadline or stall may have changed. Its protocol handles the change
+    /// first. Clients without a socket are passed to their owners instead of being returned.
     pub fn poll_touched(&mut self) -> Option<ConnectionId> {
         loop {
             let id = self.clients.poll_touched()?;
@@ -238,28 +254,32 @@ impl Shard {
         }
     }
 
-    /// The next client with a socket that was refused because of its token, its rights or a limit. Other denials are
-    /// dropped here, because the admin thread logs those of the HTTP API.
+    /// The next client with a socket that was refused because of its token, its rights or a limit. Other
+    /// denials are dropped here, because the admin thread logs those of the HTTP API.
     pub fn poll_denial(&mut self) -> Option<Denial> {
         std::iter::from_fn(|| self.clients.poll_denial()).find(|denial| denial.connection.has_socket())
     }
 
-    /// The next report of unread messages that the shard can't protect from eviction. There is at most one in five minutes.
+    /// The next report of unread messages that the shard can't protect from eviction. There is at most one in
+    /// five minutes.
     pub const fn poll_unprotected(&mut self) -> Option<UnprotectedBacklogs> {
         self.services.poll_unprotected()
     }
 
-    /// The next report of messages that a client has missed. Only a few are kept, so they have to be polled in each turn.
+    /// The next report of messages that a client has missed. Only a few are kept, so they have to be polled
+    /// in each turn.
     pub fn poll_loss(&mut self) -> Option<Loss> {
         let loss = self.subscriptions.poll_loss()?;
-        // The client may be gone by now, and its slot may belong to another one, whose name must not be reported.
+        // The client may be gone by now, and its slot may belong to another one, whose name must not be
+        // reported.
         let mqtt_id =
             self.clients.get(loss.connection).and_then(|_| self.protocols.mqtt.name_of(loss.connection));
         Some(Loss { mqtt_id, ..loss })
     }
 
-    /// Appends up to `bytes_max` bytes of output to `out`, and at most one frame beyond that. There is at least one frame if there is any
-    /// output. With `direct`, a range of stored frames may follow, see [`Shard::range_bytes`].
+    /// Appends up to `bytes_max` bytes of output to `out`, and at most one frame beyond that. There is at
+    /// least one frame if there is any output. With `direct`, a range of stored frames may follow, see
+    /// [`Shard::range_bytes`].
     pub fn stage(
         &mut self,
         id: ConnectionId,
@@ -283,8 +303,8 @@ impl Shard {
         range.frames(&self.logs)
     }
 
-    /// The socket has accepted the first `taken` bytes of the staged output. Returns the end of the last frame that was accepted at least
-    /// in part. The event loop has to send the rest of that frame.
+    /// The socket has accepted the first `taken` bytes of the staged output. Returns the end of the last
+    /// frame that was accepted at least in part. The event loop has to send the rest of that frame.
     pub fn commit(&mut self, id: ConnectionId, taken: usize, staged: &[Staged], now: Time) -> usize {
         match self.protocol(id) {
             Some(Protocol::Native) => self.native().commit(id, taken, staged, now),
@@ -307,7 +327,8 @@ impl Shard {
         self.view(id).is_some_and(|client| with_state!(self, id, |state| state.wants_to_send(client)))
     }
 
-    /// Whether a connection that [`Shard::wants_to_send`] has nothing but messages of broadcasts to send. Other output should go first.
+    /// Whether a connection that [`Shard::wants_to_send`] has nothing but messages of broadcasts to send.
+    /// Other output should go first.
     #[must_use]
     #[inline]
     pub fn has_only_broadcasts(&self, id: ConnectionId) -> bool {
@@ -366,7 +387,8 @@ impl Shard {
         self.exists(id).then(|| self.protocols.of(id))
     }
 
-    /// Whether the id is that of a present client. An id has a generation, so it never matches a later client in its slot.
+    /// Whether the id is that of a present client. An id has a generation, so it never matches a later client
+    /// in its slot.
     #[inline]
     fn exists(&self, id: ConnectionId) -> bool {
         self.clients.get(id).is_some()

@@ -1,6 +1,7 @@
 //! The messages between the home shards of a partition on different nodes.
 //!
-//! What has to be sent stays with its owner until there is a buffer for it, so nothing queues up for a slow node.
+//! What has to be sent stays with its owner until there is a buffer for it, so nothing queues up for a slow
+//! node.
 
 use super::Shard;
 use super::unfinished::Step;
@@ -19,7 +20,8 @@ use multibeam_wire::ErrorCode;
 use multibeam_wire::link::NodeId;
 use tracing::debug;
 
-/// One part in this many of a turn's work is for readers on other nodes, even if clients have used up the turn.
+/// One part in this many of a turn's work is for readers on other nodes, even if clients have used up the
+/// turn.
 const DELIVERIES_SHARE: u64 = 8;
 
 /// How far a shard has got with a buffer of messages.
@@ -48,7 +50,8 @@ impl Shard {
         self.handle_peer_input(now);
     }
 
-    /// Handles the messages of other nodes as far as this turn and the known topic classes allow, and returns their buffers.
+    /// Handles the messages of other nodes as far as this turn and the known topic classes allow, and returns
+    /// their buffers.
     pub(super) fn handle_peer_input(&mut self, now: Time) {
         for mut input in self.inbox.take() {
             match self.handle_buffer(&mut input, now) {
@@ -59,7 +62,8 @@ impl Shard {
         }
     }
 
-    /// Handles the messages of one buffer in order, until one of them has to wait for the next turn or for newer classes.
+    /// Handles the messages of one buffer in order, until one of them has to wait for the next turn or for
+    /// newer classes.
     fn handle_buffer(&mut self, input: &mut PeerInput, now: Time) -> Handled {
         let peer = input.messages.peer.node;
         // Replication starts anew on each link. A late OPEN of an earlier one could replace entries that this
@@ -101,7 +105,8 @@ impl Shard {
         Handled::All
     }
 
-    /// Handles one message unless it is stale, and queues its partition for what the message has made possible.
+    /// Handles one message unless it is stale, and queues its partition for what the message has made
+    /// possible.
     fn check_and_handle(
         &mut self,
         from: &PeerMessages,
@@ -206,12 +211,14 @@ impl Shard {
             }
             self.turn.stats.add(Stat::LinkBusy, self.has_messages(at).into());
         }
-        // A peer without a free buffer needs no further turn now, because the return of a buffer wakes the shard.
+        // A peer without a free buffer needs no further turn now, because the return of a buffer wakes the
+        // shard.
         let could_send =
             |peer: &Peer| peer.has_free_buffer() && self.feeds.has_deliveries(peer.replica().node);
         self.unfinished.deliveries = self.turn.work >= work_max && self.outbox.peers().iter().any(could_send);
         if self.unfinished.deliveries {
-            // Another node comes first in the next turn, so that one with a backlog does not starve the others.
+            // Another node comes first in the next turn, so that one with a backlog does not starve the
+            // others.
             self.outbox.peers_mut().rotate_left(1);
         }
     }
@@ -222,7 +229,8 @@ impl Shard {
         peer.has_messages() || self.feeds.has_deliveries(peer.replica().node)
     }
 
-    /// Fills a buffer for the peer at this index. Messages for its copies are added until the work of the turn reaches `work_max`.
+    /// Fills a buffer for the peer at this index. Messages for its copies are added until the work of the
+    /// turn reaches `work_max`.
     fn fill_buffer(&mut self, at: usize, bytes: &mut Vec<u8>, work_max: u64, now: Time) {
         let node = self.outbox.peers()[at].replica().node;
         // Half of a buffer is kept for those messages, so that replication under load cannot starve them.
@@ -243,7 +251,8 @@ impl Shard {
                 message.encode(partition, now, bytes);
             }
         }
-        // Answers come before the messages of the topic logs that they are about, so none is sent while an answer waits.
+        // Answers come before the messages of the topic logs that they are about, so none is sent while an
+        // answer waits.
         while bytes.len() < BUFFER_BYTES
             && (self.turn.work < work_max || mutations::on(Mutation::WorkUnlimited))
             && !self.outbox.peers()[at].has_answers()
@@ -256,7 +265,8 @@ impl Shard {
         }
     }
 
-    /// Takes the next message of a partition to a node: of replication, then requests to follow logs, then publishes.
+    /// Takes the next message of a partition to a node: of replication, then requests to follow logs, then
+    /// publishes.
     fn poll_message(&mut self, partition: PartitionId, to: NodeId, now: Time) -> Option<PeerMessage> {
         match self.partitions().poll_replica_message(partition, to, now) {
             ReplicaOutput::Message(message) => Some(PeerMessage::Replica(message)),

@@ -21,7 +21,8 @@ pub(super) enum Protocol {
     Mqtt,
 }
 
-/// Evaluates an expression with the `SocketProtocol` of a connection. It is a macro so that the calls need no dynamic dispatch.
+/// Evaluates an expression with the `SocketProtocol` of a connection. It is a macro so that the calls need no
+/// dynamic dispatch.
 macro_rules! with_protocol {
     ($shard:ident, $id:ident, |$protocol:ident| $call:expr) => {
         match $shard.protocols.of($id) {

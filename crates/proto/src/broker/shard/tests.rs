@@ -1,4 +1,5 @@
-//! Tests of owners that work together, and the rig that they share: home shards on several nodes with links between them.
+//! Tests of owners that work together, and the rig that they share: home shards on several nodes with links
+//! between them.
 
 mod attempts;
 mod commit;
@@ -112,7 +113,8 @@ fn store(shard: &mut Shard, entry: Entry, now: Time) {
     shard.partitions().store_entry(partition, Arc::new(entry), Attempt::default(), origin, now);
 }
 
-/// Runs a turn with these commands and this many free slots in each ring. Returns the commands that the shard sends.
+/// Runs a turn with these commands and this many free slots in each ring. Returns the commands that the shard
+/// sends.
 fn turn(
     shard: &mut Shard,
     commands: Vec<(ShardId, ShardCommand)>,
@@ -142,7 +144,8 @@ fn decode(messages: &PeerMessages) -> impl Iterator<Item = PeerMessage> {
     })
 }
 
-/// Reads all of the partition for a filter. Returns the offsets of the messages, and up to where others may be lost.
+/// Reads all of the partition for a filter. Returns the offsets of the messages, and up to where others may
+/// be lost.
 fn read_page(shard: &mut Shard, filter: &str, end: u64) -> (Vec<u64>, u64) {
     let request = PageRequest { name: name(filter, partition().0), after: Position::new(1, 0), replay: None };
     let page = shard.logs.read_page(&request, Offset(end), 4096, NOW).unwrap().page;
@@ -302,7 +305,8 @@ impl Nodes {
         self.command(to, LINKS, ShardCommand::FromPeer(messages));
     }
 
-    /// Takes the held messages off their link, with their sender, which gets its buffers back. Later ones are held too.
+    /// Takes the held messages off their link, with their sender, which gets its buffers back. Later ones are
+    /// held too.
     fn take_held(&mut self) -> Vec<(u64, Box<PeerMessages>)> {
         let mut taken = Vec::new();
         while !self.late.is_empty() {

@@ -1,7 +1,7 @@
 //! [`Unfinished`]: the work that a turn leaves for the next one.
 //!
-//! Each turn has a limit of work, so that no client has to wait long for the event loop. A step that reaches the
-//! limit stops, and the next turn runs at once and continues it.
+//! Each turn has a limit of work, so that no client has to wait long for the event loop. A step that reaches
+//! the limit stops, and the next turn runs at once and continues it.
 
 use crate::broker::base::wake::Wake;
 use crate::broker::interface::ClassChange;

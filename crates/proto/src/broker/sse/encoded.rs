@@ -1,7 +1,7 @@
 //! Recent messages as events. All streams of a shard share them, so a broadcast is encoded once.
 //!
-//! A long body can take six times its length as JSON. It is kept as it is, and each stream escapes only the pieces that its socket has
-//! room for.
+//! A long body can take six times its length as JSON. It is kept as it is, and each stream escapes only the
+//! pieces that its socket has room for.
 
 use crate::broker::base::body::{SharedBody, UnsentBody};
 use crate::broker::base::{Turn, work};
@@ -11,10 +11,12 @@ use crate::http::{BodyEncoding, Message};
 use multibeam_wire::Position;
 use std::sync::Arc;
 
-/// The longest stored message that is encoded as a whole, and the piece of a longer body that is encoded at once.
+/// The longest stored message that is encoded as a whole, and the piece of a longer body that is encoded at
+/// once.
 const PIECE_BYTES: usize = 3 * 1024;
 
-/// Short messages that are remembered. They take at most 2 MiB. Of the long ones, only the last is remembered.
+/// Short messages that are remembered. They take at most 2 MiB. Of the long ones, only the last is
+/// remembered.
 const SHORT_MAX: usize = 64;
 
 const END_OF_DATA: &[u8] = b"\"}\n";
@@ -46,11 +48,13 @@ pub(super) struct LongBody {
 }
 
 impl EncodedMessages {
-    /// The message at an index of a log. It is encoded unless its slot of the cache has it already, and then replaces what was there.
+    /// The message at an index of a log. It is encoded unless its slot of the cache has it already, and then
+    /// replaces what was there.
     pub(super) fn get(&mut self, log: &TopicLog, index: u64, turn: &mut Turn) -> &Encoded {
         let position = log.position(log.offset(index).expect("the message is in the log"));
         let is_long = log.frame_len(index) > PIECE_BYTES;
-        // Consecutive messages get consecutive slots. The partition shifts them, so that equal offsets of different partitions do not collide.
+        // Consecutive messages get consecutive slots. The partition shifts them, so that equal offsets of
+        // different partitions do not collide.
         let spread = position.offset.0.wrapping_add(u64::from(log.partition.number()) * 17);
         self.slots.resize_with(SHORT_MAX + 1, Encoded::default);
         let slot = &mut self.slots[if is_long { SHORT_MAX } else { (spread % SHORT_MAX as u64) as usize }];

@@ -1,8 +1,9 @@
 //! The id of an event is the cursor of its stream, so `Last-Event-ID` resumes the stream at any node.
 //!
-//! With more than one topic, or those of a token, the id lists `TAG@CURSOR` for each, separated by `;`. The tag is a hash of the topic.
-//! A filter has the short form of a cursor. Partitions that do not fit are left out, so they resume with their oldest messages: the client
-//! may then get messages twice, but loses none without a gap.
+//! With more than one topic, or those of a token, the id lists `TAG@CURSOR` for each, separated by `;`. The
+//! tag is a hash of the topic. A filter has the short form of a cursor. Partitions that do not fit are left
+//! out, so they resume with their oldest messages: the client may then get messages twice, but loses none
+//! without a gap.
 
 use super::Stream;
 use super::response::StreamError;
@@ -13,7 +14,8 @@ use crate::http::put;
 use multibeam_wire::limits::TOKEN_TOPICS_MAX;
 use multibeam_wire::{PartitionId, Position, SavedCursor, ShortCursor};
 
-/// A quarter of what nginx allows for a line of a request. It holds 400 partitions with millions of messages each.
+/// A quarter of what nginx allows for a line of a request. It holds 400 partitions with millions of messages
+/// each.
 const ID_BYTES_MAX: usize = 2048;
 
 /// Kept free for each further topic: separator, tag, and one position in either form.
@@ -34,7 +36,8 @@ pub(super) struct Moved {
     pub(super) to: Position,
 }
 
-/// Writes the line with the id, unless no subscription has a position yet. A cursor moves only after its event is written, so `moved` gives the position that it is going to have.
+/// Writes the line with the id, unless no subscription has a position yet. A cursor moves only after its
+/// event is written, so `moved` gives the position that it is going to have.
 pub(super) fn write(stream: &mut Stream, from: &mut Outgoing<'_>, moved: Option<Moved>, out: &mut Vec<u8>) {
     stream.is_id_owed = false;
     let mut start = out.len();

@@ -32,8 +32,8 @@ struct Writer<'a> {
 }
 
 impl Sse<'_> {
-    /// See [`crate::shard::Shard::stage`]. It exceeds `bytes_max` by at most one step: the start of the stream, a short message with its gaps,
-    /// or one piece of a long message.
+    /// See [`crate::shard::Shard::stage`]. It exceeds `bytes_max` by at most one step: the start of the
+    /// stream, a short message with its gaps, or one piece of a long message.
     pub(crate) fn stage(
         &mut self,
         id: ConnectionId,
@@ -99,8 +99,9 @@ impl Writer<'_> {
         let is_between_events = self.stream.rare.as_ref().is_none_or(|rare| rare.long.is_none());
         let is_quiet = self.out.len() == start && self.from.client().phase() == Phase::Open;
         if self.stream.is_heartbeat_owed && is_quiet && is_between_events {
-            // Some libraries report each blank line as an event, so one follows only data.
-            // The cursor has moved without an event. A new id saves the client from reading that range again when it resumes.
+            // Some libraries report each blank line as an event, so one follows only data. The cursor has
+            // moved without an event. A new id saves the client from reading that range again when it
+            // resumes.
             if self.stream.is_id_owed {
                 self.out.extend_from_slice(b"event: progress\ndata: {\"type\":\"progress\"}\n");
                 self.write_id();
@@ -178,7 +179,8 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Writes the head of the response, and the time after which the client is to reconnect. Unless the node has planned that time, it is random, so that clients do not return together.
+    /// Writes the head of the response, and the time after which the client is to reconnect. Unless the node
+    /// has planned that time, it is random, so that clients do not return together.
     fn write_head(&mut self, retry_ms: Option<u32>) {
         let origin = self.stream.rare.as_mut().and_then(|rare| rare.origin.take());
         write_stream_head(origin.as_deref(), self.stream.is_chunked, self.out);
@@ -222,7 +224,8 @@ impl Writer<'_> {
                 problem.retry_ms = Some(RETRY_MS.saturating_add(departure.retry_after_ms));
                 return Err(problem);
             }
-            // The node still delivers, so the stream stays until the time at which a native client would leave.
+            // The node still delivers, so the stream stays until the time at which a native client would
+            // leave.
             GoAwayReason::Drain => self.stream.rare().leaves_at = Some(departure.at),
             // A stream can't choose its node, so it does not move for the sake of balance.
             GoAwayReason::Withdrawn | GoAwayReason::Balance => self.stream.rare().leaves_at = None,
@@ -269,7 +272,8 @@ impl Writer<'_> {
             }
             problem.write_event(self.out);
         } else if problem.is_temporary() {
-            // `EventSource` gives up after any status but 200, so a temporary problem gets a stream that ends at once.
+            // `EventSource` gives up after any status but 200, so a temporary problem gets a stream that ends
+            // at once.
             self.write_head(problem.retry_ms);
             problem.write_event(self.out);
         } else {

@@ -61,7 +61,8 @@ impl<'a> Head<'a> {
                 values("access-control-request-headers").find(|list| list.len() <= PREFLIGHT_BYTES_MAX);
             list.and_then(|list| str::from_utf8(list).ok()).unwrap_or_default()
         };
-        // A browser sends its cookies on behalf of any page, so they count only if the transport has allowed the origin.
+        // A browser sends its cookies on behalf of any page, so they count only if the transport has allowed
+        // the origin.
         let cookie = || cookie_token(values("cookie")).filter(|_| takes_cookie);
         let token = values("authorization").next().map(bearer_token).or_else(cookie);
         Ok(Self {
@@ -91,7 +92,8 @@ impl Parameters {
                 }
                 ("topic", _) => topics.push(value.into_owned()),
                 ("after", _) => after = Some(value.into_owned()),
-                // Polyfills of `EventSource` send the id in the URL, because a header would need a preflight request.
+                // Polyfills of `EventSource` send the id in the URL, because a header would need a preflight
+                // request.
                 ("lastEventId" | "evs_last_event_id", id) => {
                     last_event_id = Some(id.to_owned()).filter(|id| !id.is_empty())
                 }

@@ -1,7 +1,7 @@
 //! The head of a response, and the problem that ends it.
 //!
-//! `EventSource` gives up after any status but 200. So only a problem that a retry would meet again gets a status. A temporary one gets
-//! a stream whose only event is `end`.
+//! `EventSource` gives up after any status but 200. So only a problem that a retry would meet again gets a
+//! status. A temporary one gets a stream whose only event is `end`.
 
 use crate::http::{put, put_string, status_of_close, status_of_refusal};
 use multibeam_wire::{CloseCode, ErrorCode};
@@ -84,7 +84,8 @@ impl StreamError {
     }
 }
 
-/// Answers a preflight request of CORS, and allows the headers that it has asked for. Tracing libraries add their own.
+/// Answers a preflight request of CORS, and allows the headers that it has asked for. Tracing libraries add
+/// their own.
 pub(super) fn write_preflight(origin: Option<&str>, headers: &str, out: &mut Vec<u8>) {
     write_start("204 No Content", origin, out);
     put(out, format_args!("Access-Control-Allow-Headers: {headers}\r\n"));

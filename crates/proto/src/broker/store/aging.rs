@@ -1,4 +1,5 @@
-//! Finds out for the leader of a partition which of its messages have got too old, or have left their burst (D22).
+//! Finds out for the leader of a partition which of its messages have got too old, or have left their burst
+//! (D22).
 //!
 //! The leader states that in a *trim*, an entry of the log, so that all replicas remove the same messages.
 //! During its *burst*, a young message is retained even if its topic exceeds the limits. The *horizon* is the
@@ -12,7 +13,8 @@ use crate::broker::mail::store::NextTrim;
 use multibeam_wire::Offset;
 use std::time::Duration;
 
-/// While only few messages have outlived their time to live, a trim follows after this long. The weekly sweep then frees them.
+/// While only few messages have outlived their time to live, a trim follows after this long. The weekly sweep
+/// then frees them.
 const FEW_EXPIRED_AFTER_MS: u64 = 86_400_000;
 
 /// A replica with times to live is checked at least this often, because it only estimates when they end.
@@ -35,7 +37,8 @@ struct AgeBoundary {
 }
 
 impl StoredLog {
-    /// Whether some messages may be retained only because they belong to a burst. Otherwise the end of a burst removes nothing.
+    /// Whether some messages may be retained only because they belong to a burst. Otherwise the end of a
+    /// burst removes nothing.
     fn may_have_surplus(&self) -> bool {
         let sweeps = &self.header.sweeps;
         // These amounts are incomplete during a sweep, and after a change of the limits.
@@ -66,8 +69,8 @@ impl StoredLog {
 }
 
 impl<S: Source> Reader<'_, S> {
-    /// The trim that applies the present class. Deleting can't be undone, so its time has passed both by the agreed clock of the cluster
-    /// and by the horizon of this store.
+    /// The trim that applies the present class. Deleting can't be undone, so its time has passed both by the
+    /// agreed clock of the cluster and by the horizon of this store.
     pub(super) fn next_trim(&mut self, agreed_ms: u64) -> Result<NextTrim, S::Error> {
         let limits = Limits::of(self.read.context.classes.class(self.read.partition.class));
         let last = self.rule.trims.present;

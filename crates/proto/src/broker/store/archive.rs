@@ -7,15 +7,17 @@
 //!           │ head block 4  │ │ head block 9   │ │ head block 5  │ │ head block 6   │
 //! ```
 //!
-//! A *head block* has archived heads from its first name up to that of the next block of its [`Level`]. It never changes, but is replaced
-//! by blocks with new ids. Most heads are in *base* blocks. Up to ten of these form a *group*, which also has one *recent* block for the
-//! heads that have arrived since its base blocks were written. With a single level, an archive that is much larger than the memory would
-//! have to rewrite a whole block for every one or two heads. This is a log-structured merge-tree with two levels (O'Neil et al., 1996).
+//! A *head block* has archived heads from its first name up to that of the next block of its [`Level`]. It
+//! never changes, but is replaced by blocks with new ids. Most heads are in *base* blocks. Up to ten of these
+//! form a *group*, which also has one *recent* block for the heads that have arrived since its base blocks
+//! were written. With a single level, an archive that is much larger than the memory would have to rewrite a
+//! whole block for every one or two heads. This is a log-structured merge-tree with two levels (O'Neil et
+//! al., 1996).
 //!
 //! The *head* of a topic names its last record, and has its running totals.
 //!
-//! A head in memory takes precedence over a recent one, and that over one in a base block. The directory of all blocks stays in memory,
-//! and is stored in the summaries.
+//! A head in memory takes precedence over a recent one, and that over one in a base block. The directory of
+//! all blocks stays in memory, and is stored in the summaries.
 
 mod lookup;
 mod moves;
@@ -52,8 +54,8 @@ pub(super) enum Level {
     Base,
 }
 
-/// The key of a block in the directory: its first name and its level. A recent block has the first name of its group, so it comes
-/// just before the base blocks of that.
+/// The key of a block in the directory: its first name and its level. A recent block has the first name of
+/// its group, so it comes just before the base blocks of that.
 pub(super) type DirectoryKey = (SmolStr, Level);
 
 /// Encoded topic names with their heads, sorted by name.
@@ -137,7 +139,8 @@ impl Listing {
     }
 }
 
-/// The words and bits that stand for a name in a Bloom filter. The filters are stored, so this is a part of the file's format.
+/// The words and bits that stand for a name in a Bloom filter. The filters are stored, so this is a part of
+/// the file's format.
 fn bloom_bits(topic: &str, secret: CellKey) -> [(usize, u64); BLOOM_PROBES] {
     let word_of = |bytes: &[u8]| bytes.iter().fold(0, |word, byte| word << 8 | u64::from(*byte));
     let hash = topic.as_bytes().chunks(8).fold(secret.0, |hash, bytes| mix(hash ^ word_of(bytes)));
@@ -188,8 +191,8 @@ impl Archive {
         self.listings().any(|listing| listing.id == id)
     }
 
-    /// The blocks of a level from the one that covers a name on, each with its first name. The first block of a level also covers the
-    /// names before its own.
+    /// The blocks of a level from the one that covers a name on, each with its first name. The first block of
+    /// a level also covers the names before its own.
     pub(super) fn blocks_from(
         &self,
         level: Level,
@@ -199,7 +202,8 @@ impl Archive {
         self.blocks(level).range::<str, _>((Included(first), Unbounded))
     }
 
-    /// The block of a level that covers a name, with its first name. There is one unless the archive is empty.
+    /// The block of a level that covers a name, with its first name. There is one unless the archive is
+    /// empty.
     pub(super) fn covering(&self, level: Level, name: &str) -> Option<(&SmolStr, &Listing)> {
         let blocks = self.blocks(level);
         blocks.range::<str, _>((Unbounded, Included(name))).next_back().or_else(|| blocks.first_key_value())

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Bytes that a message counts for in `retain_bytes` beside its sender, headers and body. It is about the same in memory.
+/// Bytes that a message counts for in `retain_bytes` beside its sender, headers and body. It is about the
+/// same in memory.
 const MESSAGE_OVERHEAD: usize = 20;
 
 /// A message on disk.
@@ -29,7 +30,8 @@ pub(super) struct Record<'a> {
     pub(super) body: &'a [u8],
 }
 
-/// How much one replica has stored for a topic so far. The difference to the topic's head tells how much came after a record.
+/// How much one replica has stored for a topic so far. The difference to the topic's head tells how much came
+/// after a record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Totals {
     pub(super) messages: u64,
@@ -38,8 +40,8 @@ pub(super) struct Totals {
     pub(super) at_most_once: u64,
 }
 
-/// The last message of a topic that does not have QoS 0, and those with QoS 0 after it. They stay for as long as it does, because they must
-/// not displace it (K6), and a log has no holes.
+/// The last message of a topic that does not have QoS 0, and those with QoS 0 after it. They stay for as long
+/// as it does, because they must not displace it (K6), and a log has no holes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Run {
     /// The offset of its first message, or 0 if the topic has no such message.
@@ -165,8 +167,8 @@ impl<'a> Record<'a> {
     }
 }
 
-/// The records of a partition after the offset `from`, up to and including `to`. The blocks of a partition leave no offset out, so a
-/// block that is missing can be told from messages that were removed.
+/// The records of a partition after the offset `from`, up to and including `to`. The blocks of a partition
+/// leave no offset out, so a block that is missing can be told from messages that were removed.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Block {
     pub from: Offset,

@@ -12,20 +12,23 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow::{Break, Continue};
 use tracing::debug;
 
-/// Bytes of messages in a chunk, for each unit of the step. That is 256 KiB by default, since the receiver syncs each chunk.
+/// Bytes of messages in a chunk, for each unit of the step. That is 256 KiB by default, since the receiver
+/// syncs each chunk.
 const CHUNK_BYTES_PER_STEP: usize = 64;
 
-/// Topics whose log start offsets a repair lists. With the longest names they fit into one message between nodes. If there are more,
-/// the repaired block counts as incomplete.
+/// Topics whose log start offsets a repair lists. With the longest names they fit into one message between
+/// nodes. If there are more, the repaired block counts as incomplete.
 const REPAIR_TOPICS_MAX: usize = 12 << 10;
 
 impl<S: Source> Reader<'_, S> {
-    /// The retained messages after an offset. For each topic that has others there, the chunk says up to where they are removed.
+    /// The retained messages after an offset. For each topic that has others there, the chunk says up to
+    /// where they are removed.
     pub(super) fn chunk(&mut self, from: Offset) -> Result<SnapshotChunk, S::Error> {
         let backup_end = matches!(self.read.kind, ReadKind::Backup(_)).then_some(self.end);
         let rule = backup_end.map_or_else(|| self.rule.clone(), |end| self.rule.up_to(end));
         let is_copied = |head: &Head, record: &Record<'_>| {
-            // Messages that a backup will not have must not displace any. The restored store applies the limits of the topic anew.
+            // Messages that a backup will not have must not displace any. The restored store applies the
+            // limits of the topic anew.
             if backup_end.is_some_and(|end| head.last > end) {
                 return rule.retains(&Head { totals: record.totals, ..head.clone() }, record);
             }

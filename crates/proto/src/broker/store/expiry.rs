@@ -4,7 +4,8 @@ use super::block::Record;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The records with a time to live that no sweep has found expired, grouped by the binary logarithm of that time.
+/// The records with a time to live that no sweep has found expired, grouped by the binary logarithm of that
+/// time.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Expiring(BTreeMap<u8, Group>);
 

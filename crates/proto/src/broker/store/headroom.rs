@@ -3,8 +3,8 @@
 use crate::time::Time;
 use std::time::Duration;
 
-/// A disk that is too small for its share gives up the replicas that it was copying, and so has space inside its file again. If that
-/// counted at once, it would copy them again and again.
+/// A disk that is too small for its share gives up the replicas that it was copying, and so has space inside
+/// its file again. If that counted at once, it would copy them again and again.
 const REUSABLE_AFTER: Duration = Duration::from_hours(1);
 
 #[derive(Debug, Default)]
@@ -14,8 +14,9 @@ pub struct Headroom {
 }
 
 impl Headroom {
-    /// Returns whether the disk is nearly full. That begins with less than `margin_bytes` of space, and ends with twice as much.
-    /// `free_bytes` are those of the volume beyond its reserve, and `reusable_bytes` those that sweeps have freed inside the file.
+    /// Returns whether the disk is nearly full. That begins with less than `margin_bytes` of space, and ends
+    /// with twice as much. `free_bytes` are those of the volume beyond its reserve, and `reusable_bytes`
+    /// those that sweeps have freed inside the file.
     pub fn update(&mut self, free_bytes: u64, reusable_bytes: u64, margin_bytes: u64, now: Time) -> bool {
         // With a single threshold, a disk near it would change its state with each flush and each sweep.
         let needed_bytes = if self.short_at.is_some() { 2 * margin_bytes } else { margin_bytes };

@@ -3,8 +3,9 @@
 //! The *head* of a topic has the offset of its last message and its log start offset. Heads are in memory or
 //! in the head blocks of the archive.
 //!
-//! The first read visits the heads and builds a *view* of them. If they are many, the view is kept and brought up to date with each change
-//! of a head, so that reading a backlog takes linear time however many topics there are. This is only a cache.
+//! The first read visits the heads and builds a *view* of them. If they are many, the view is kept and
+//! brought up to date with each change of a head, so that reading a backlog takes linear time however many
+//! topics there are. This is only a cache.
 
 use super::archive::{HeadBlock, HeadBlockId, Level, Listing, read_head};
 use super::reader::Source;
@@ -26,7 +27,8 @@ const RANKINGS_MAX: usize = 64;
 /// The windows that a replica keeps. Each takes about three bytes for every topic.
 const WINDOWS_MAX: usize = 8;
 
-/// A window has this part of the topics, up to a limit, so the heads are visited this often for a whole replay or snapshot.
+/// A window has this part of the topics, up to a limit, so the heads are visited this often for a whole
+/// replay or snapshot.
 const WINDOW_PART: usize = 16;
 const WINDOW_TOPICS_MAX: usize = 1 << 16;
 
@@ -40,14 +42,14 @@ pub(super) struct SortedTopics {
     pub(super) complete_to: Offset,
 }
 
-/// The matching topics with the highest offsets. The offsets of a head only grow, so a topic that has left a list returns only when its
-/// head changes.
+/// The matching topics with the highest offsets. The offsets of a head only grow, so a topic that has left a
+/// list returns only when its head changes.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ranking {
     /// By their last messages.
     pub(super) newest: Listed,
-    /// By their log start offsets, by the last message that they lost before it expired, and those that have lost all. Together they
-    /// decide where a gap ends, and its reason.
+    /// By their log start offsets, by the last message that they lost before it expired, and those that have
+    /// lost all. Together they decide where a gap ends, and its reason.
     pub(super) shortened: [Listed; 3],
 }
 
@@ -83,7 +85,8 @@ struct View {
     content: Content,
     /// The heads that were visited for it.
     visits: usize,
-    /// It is dropped after so many changes of heads without a read, which cost as much as visiting the heads again.
+    /// It is dropped after so many changes of heads without a read, which cost as much as visiting the heads
+    /// again.
     changes_left: u64,
 }
 
@@ -258,7 +261,8 @@ impl StoredLog {
             let is_in_range = |topic: &str| start <= topic && end.is_none_or(|end| topic < end);
             let (_, recent) =
                 self.archive.covering(Level::Recent, first).expect("each group has a recent block");
-            // The offsets of a head only grow. So if the view needs no recent head, it does not need their older versions either.
+            // The offsets of a head only grow. So if the view needs no recent head, it does not need their
+            // older versions either.
             let needed = [base, recent]
                 .into_iter()
                 .filter(|listing| is_in_range(&candidate) && view.may_need(listing));
@@ -364,7 +368,8 @@ impl SortKey {
     fn of(self, head: &Head, evicted_to: Offset) -> Option<Offset> {
         match self {
             Self::LastMessage => (!head.is_empty()).then_some(head.last),
-            // Every new topic starts where the deleted heads end. Its first message says so too, and there could be any number of them.
+            // Every new topic starts where the deleted heads end. Its first message says so too, and there
+            // could be any number of them.
             Self::LogStart => (head.start > evicted_to || head.is_empty()).then_some(head.start),
         }
     }

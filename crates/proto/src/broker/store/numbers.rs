@@ -25,8 +25,8 @@ struct Producer {
     has_dropped: bool,
 }
 
-/// Shortens a list that is sorted by offset to `count_max`, not counting the keys with messages after `young_after_ms`. Returns whether it
-/// has evicted a whole producer.
+/// Shortens a list that is sorted by offset to `count_max`, not counting the keys with messages after
+/// `young_after_ms`. Returns whether it has evicted a whole producer.
 pub(super) fn trim(numbers: &mut Vec<StoredNumber>, count_max: usize, young_after_ms: u64) -> bool {
     let mut producers: BTreeMap<ProducerId, Producer> = BTreeMap::new();
     for stored in &*numbers {
@@ -70,7 +70,8 @@ pub(super) fn trim(numbers: &mut Vec<StoredNumber>, count_max: usize, young_afte
     true
 }
 
-/// Spares the latest producers of QoS 2, up to `count_max` numbers. As in memory, other producers must not evict them.
+/// Spares the latest producers of QoS 2, up to `count_max` numbers. As in memory, other producers must not
+/// evict them.
 fn spare_unordered(producers: &mut BTreeMap<ProducerId, Producer>, count_max: usize) {
     let mut unordered: Vec<_> = producers.iter_mut().filter(|(id, _)| is_unordered(**id)).collect();
     unordered.sort_unstable_by_key(|(_, producer)| producer.last);

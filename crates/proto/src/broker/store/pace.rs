@@ -1,12 +1,12 @@
 //! [`FlushPace`]: chooses the size of flushes by the speed of the disk.
 //!
-//! When publishers are faster than the disk, each write waits for the end of a flush. A long flush can't be told from a disk that hangs,
-//! so a slow disk needs small ones.
+//! When publishers are faster than the disk, each write waits for the end of a flush. A long flush can't be
+//! told from a disk that hangs, so a slow disk needs small ones.
 
 use std::time::Duration;
 
-/// The intended time for one flush. It is below the 1.5 s after which a store counts as stalled, and leaves time for data beside the
-/// two syncs of the slowest supported disk.
+/// The intended time for one flush. It is below the 1.5 s after which a store counts as stalled, and leaves
+/// time for data beside the two syncs of the slowest supported disk.
 const FLUSH_TIME: Duration = Duration::from_millis(900);
 
 const FIRST_BYTES: usize = 2 << 20;

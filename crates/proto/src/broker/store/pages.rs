@@ -1,7 +1,8 @@
 //! Pages from the disk: the same answers that `log/pages.rs` gives from memory.
 //!
-//! If only a few matching topics have messages after the cursor, their records are followed backwards from their heads, or from
-//! [waypoints](super::waypoints). If none has, no block is read. Otherwise the blocks are scanned forwards from the cursor.
+//! If only a few matching topics have messages after the cursor, their records are followed backwards from
+//! their heads, or from [waypoints](super::waypoints). If none has, no block is read. Otherwise the blocks
+//! are scanned forwards from the cursor.
 //!
 //! A page also states its *losses*: up to where matching messages are gone, which the subscriber gets as a
 //! gap. A *replay* is the part of a subscription that was published before it began. Sweeps and writes go on
@@ -192,7 +193,8 @@ impl<S: Source> Reader<'_, S> {
         Ok(page)
     }
 
-    /// Whether a change of the classes has moved a topic to another partition. Its messages here count as lost.
+    /// Whether a change of the classes has moved a topic to another partition. Its messages here count as
+    /// lost.
     fn has_moved(&self, topic: &str) -> bool {
         self.read.context.classes.partition_of(topic) != self.read.partition
     }
@@ -425,7 +427,8 @@ impl<S: Source> Reader<'_, S> {
                     Followed::Found(heads) => heads.iter().all(|(_, head)| head.time_ms < time_ms),
                     Followed::NeedsScan => false,
                 };
-                // This comes after the heads were read. An evicted topic has no head, but may have had later messages.
+                // This comes after the heads were read. An evicted topic has no head, but may have had later
+                // messages.
                 let has_nothing =
                     has_only_older && self.source.with_log(|log| log.header.evicted_to)? <= after;
                 Ok(skip(if has_nothing { to } else { self.last_before(time_ms, after, to)? }))
@@ -460,7 +463,8 @@ impl<S: Source> Reader<'_, S> {
         Ok(Followed::Found(offsets.split_off(offsets.len().saturating_sub(count as usize))))
     }
 
-    /// Scans blocks backwards from an offset for `count` more messages. The oldest one that was found so far comes after `start`.
+    /// Scans blocks backwards from an offset for `count` more messages. The oldest one that was found so far
+    /// comes after `start`.
     fn scan_recent(
         &mut self,
         name: &TopicLogName,
@@ -490,8 +494,8 @@ impl<S: Source> Reader<'_, S> {
         Ok(Replay::after_recent(count, start))
     }
 
-    /// The highest offset in a range up to which all messages are known to be older than a time. This is a binary search, so it
-    /// may miss messages that a wrong clock has dated ahead of later ones.
+    /// The highest offset in a range up to which all messages are known to be older than a time. This is a
+    /// binary search, so it may miss messages that a wrong clock has dated ahead of later ones.
     pub(super) fn last_before(
         &mut self,
         time_ms: u64,
@@ -522,7 +526,8 @@ impl<S: Source> Reader<'_, S> {
             if records().any(|record| record.time_ms >= time_ms) || block.to >= high {
                 break;
             }
-            // The offsets between this record and the end of its block have no records, and their times are unknown.
+            // The offsets between this record and the end of its block have no records, and their times are
+            // unknown.
             let later = self.last_before(time_ms, block.to, high)?;
             return Ok(if later > block.to { later } else { low });
         }

@@ -15,13 +15,15 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use tracing::debug;
 
-/// The records of a topic are followed backwards for at most this many steps. Beyond that, reading all blocks forwards is cheaper.
+/// The records of a topic are followed backwards for at most this many steps. Beyond that, reading all blocks
+/// forwards is cheaper.
 const CHAIN_STEPS_MAX: u64 = 2048;
 
 /// After this many steps, their average length tells how many it will take in all.
 const CHAIN_STEPS_SAMPLED: u64 = 64;
 
-/// The sample ends earlier if its records have this many bytes, so that it does not cost much more than the page.
+/// The sample ends earlier if its records have this many bytes, so that it does not cost much more than the
+/// page.
 const CHAIN_BYTES_SAMPLED: u64 = 64 << 10;
 
 /// Bytes of blocks that one read scans, for each unit of [`Read::step`]. That is 1 MiB by default.
@@ -44,7 +46,8 @@ pub trait Source {
     /// See [`Source::Error`].
     fn block(&mut self, offset: Offset) -> Result<Arc<Block>, Self::Error>;
 
-    /// A block of archived heads, whose checksum has been checked. It may return `None` if the block has been replaced.
+    /// A block of archived heads, whose checksum has been checked. It may return `None` if the block has been
+    /// replaced.
     ///
     /// # Errors
     /// See [`Source::Error`].
@@ -72,7 +75,8 @@ pub fn read<S: Source>(source: &mut S, read: &Read, horizon_ms: u64) -> Result<R
             }
             ReadKind::Trim { agreed_ms } => ReadResult::Trim(Box::new(reader.next_trim(*agreed_ms)?)),
         };
-        // If the limits were raised meanwhile, the read has let later messages displace some that are retained.
+        // If the limits were raised meanwhile, the read has let later messages displace some that are
+        // retained.
         if source.with_log(|log| log.header.trims.changed_at())? <= rule.trims.changed_at() {
             return Ok(result);
         }
@@ -128,7 +132,8 @@ impl<S: Source> Reader<'_, S> {
         multibeam_wire::PartitionId(self.read.partition.number())
     }
 
-    /// Visits the retained records of a topic that come after an offset, newest first. It begins with its record at `from`.
+    /// Visits the retained records of a topic that come after an offset, newest first. It begins with its
+    /// record at `from`.
     pub(super) fn follow(
         &mut self,
         head: &Head,
@@ -141,7 +146,8 @@ impl<S: Source> Reader<'_, S> {
         let mut block = Arc::new(Block::default());
         let mut steps = 0;
         let mut sampled_bytes = 0;
-        // A topic that retains few messages has a long chain only after a burst, and the density of a burst says nothing about the rest.
+        // A topic that retains few messages has a long chain only after a burst, and the density of a burst
+        // says nothing about the rest.
         let mut needs_sample = part == ChainPart::Whole
             && u64::from(self.rule.trims.present.limits.retention.messages) >= CHAIN_STEPS_MAX;
         while offset > after {
@@ -185,8 +191,9 @@ impl<S: Source> Reader<'_, S> {
         Ok(ChainEnd::Done)
     }
 
-    /// Visits the records of the selected topics after one offset and up to another, oldest first. The visitor can end the scan before
-    /// the item that it is given. Returns the offset up to which it has seen everything.
+    /// Visits the records of the selected topics after one offset and up to another, oldest first. The
+    /// visitor can end the scan before the item that it is given. Returns the offset up to which it has seen
+    /// everything.
     pub(super) fn scan(
         &mut self,
         after: Offset,
@@ -220,8 +227,8 @@ impl<S: Source> Reader<'_, S> {
         SCAN_BYTES_PER_STEP * self.read.step as usize
     }
 
-    /// The records of the selected topics in a block, after one offset and up to another, each with the head of its topic. It adds the
-    /// cost of its lookups to `read_bytes`.
+    /// The records of the selected topics in a block, after one offset and up to another, each with the head
+    /// of its topic. It adds the cost of its lookups to `read_bytes`.
     pub(super) fn select<'b>(
         &mut self,
         block: &'b Block,

@@ -1,7 +1,7 @@
 //! Repairs: replaces a damaged block by the messages of another replica.
 //!
-//! Retention needs the [`Totals`] of each record. Those are not the same on all replicas, because each counts only the messages that it has
-//! stored. So they are derived from the neighbours that the records have here.
+//! Retention needs the [`Totals`] of each record. Those are not the same on all replicas, because each counts
+//! only the messages that it has stored. So they are derived from the neighbours that the records have here.
 
 use super::archive::{load_heads, read_head};
 use super::block::{Block, Record, Run, Totals};
@@ -16,8 +16,9 @@ use std::sync::Arc;
 /// The blocks that a repair may read for its totals. Flushes wait meanwhile.
 const BLOCKS_READ_MAX: usize = 4096;
 
-/// Builds the replacement for the damaged block that begins where the chunk does. The chunk may end before the block, which then stays as
-/// the damaged block of the remaining offsets. No heads may be archived meanwhile.
+/// Builds the replacement for the damaged block that begins where the chunk does. The chunk may end before
+/// the block, which then stays as the damaged block of the remaining offsets. No heads may be archived
+/// meanwhile.
 ///
 /// # Errors
 /// Those of the source, except that it does without other blocks that it can't read.
@@ -73,7 +74,8 @@ struct Neighbours<'a, S> {
 impl<S: Source> Neighbours<'_, S> {
     /// The totals and the run that a topic had before its repaired records, if those can be found out.
     fn state_before(&mut self, head: &Head, records: &mut [Record<'_>]) -> Option<(Totals, Run)> {
-        // With a hole among them, some would seem to have more successors than they have, and be removed too early.
+        // With a hole among them, some would seem to have more successors than they have, and be removed too
+        // early.
         if !records.windows(2).all(|pair| pair[0].offset == pair[1].prev) {
             return None;
         }
@@ -84,7 +86,8 @@ impl<S: Source> Neighbours<'_, S> {
             if before.topic == first.topic {
                 return Some((before.totals, before.run_so_far()));
             }
-            // The other replica had deleted the head of the topic, and begun it anew at an offset that belongs to any topic.
+            // The other replica had deleted the head of the topic, and begun it anew at an offset that
+            // belongs to any topic.
             first.prev = head.start;
         }
         // Without a predecessor, only the head leads to these records.
@@ -101,7 +104,8 @@ impl<S: Source> Neighbours<'_, S> {
         (offset == last).then(|| (records.iter().fold(totals, Totals::without), Run::default()))
     }
 
-    /// The record at an offset, if it can be read and has totals. If the disk has failed, the flush of the repair reports that.
+    /// The record at an offset, if it can be read and has totals. If the disk has failed, the flush of the
+    /// repair reports that.
     fn read(&mut self, offset: Offset) -> Option<Record<'_>> {
         if offset <= self.block.from || offset > self.block.to {
             self.reads_left = self.reads_left.checked_sub(1)?;

@@ -4,7 +4,8 @@
 //! which are entries of the log. During its *burst*, a young message is retained even beyond the limits. A
 //! *run* is a message without QoS 0, together with those with QoS 0 that follow it in its topic.
 //!
-//! The rule depends only on the committed log. Reads apply it, so it does not matter when a sweep removes the other records.
+//! The rule depends only on the committed log. Reads apply it, so it does not matter when a sweep removes the
+//! other records.
 
 use super::block::{Record, Totals};
 use super::stored_log::StoredLog;
@@ -44,8 +45,8 @@ impl Rule {
         record.offset > head.start && Candidate::of_run(record).any(|message| self.allows(head, message))
     }
 
-    /// Whether the age and all limits allow a message. The log start offset does not matter here, because sweeps raise it at other times
-    /// on each replica.
+    /// Whether the age and all limits allow a message. The log start offset does not matter here, because
+    /// sweeps raise it at other times on each replica.
     fn allows(&self, head: &Head, message: Candidate) -> bool {
         let allows = |trim: &Trim| message.is_kept(trim.limits, head.totals, trim.burst_to);
         // What former limits had displaced when they were replaced stays removed. Otherwise raising the

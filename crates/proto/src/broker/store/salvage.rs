@@ -22,12 +22,14 @@ pub struct SalvagedLog {
     /// Some summaries are lost, so the heads and the last values have to be taken from the records.
     lacks_summaries: bool,
     messages: u64,
-    /// The topics of the last recent block that was counted. The base blocks that follow it may have older heads of them.
+    /// The topics of the last recent block that was counted. The base blocks that follow it may have older
+    /// heads of them.
     recent_topics: BTreeSet<SmolStr>,
 }
 
 impl SalvagedLog {
-    /// Begins with a replica whose summaries were all read, and merged into `summary`. Also returns its unflushed blocks.
+    /// Begins with a replica whose summaries were all read, and merged into `summary`. Also returns its
+    /// unflushed blocks.
     #[must_use]
     pub fn complete(mut summary: Summary, mut log: StoredLog) -> (Self, Vec<Arc<Block>>) {
         // This flush writes nothing. It only hands out what the replay of the journal has changed.
@@ -40,7 +42,8 @@ impl SalvagedLog {
         (Self::new(summary, log.cell_key), blocks)
     }
 
-    /// Begins with those summaries of a replica that could be read, to which the readable head blocks were added.
+    /// Begins with those summaries of a replica that could be read, to which the readable head blocks were
+    /// added.
     #[must_use]
     pub fn incomplete(mut summary: Summary, generation: Generation, cell_key: CellKey) -> Self {
         summary.header.generation = generation;

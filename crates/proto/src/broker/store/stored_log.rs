@@ -298,7 +298,8 @@ impl StoredLog {
         // The chunk replaces the entries of the tail at its offsets, which may be from another leader.
         let replaced = usize::try_from(chunk.to.0 - chunk.from.0).unwrap_or(usize::MAX);
         header.tail.drain(..replaced.min(header.tail.len()));
-        // The trims come before the messages, so that the heads save their totals at each change of the limits.
+        // The trims come before the messages, so that the heads save their totals at each change of the
+        // limits.
         if let Some(trims) = chunk.trims.as_ref().filter(|_| !mutations::on(Mutation::TrimsNotCopied)) {
             header.trims.copy(trims, chunk.to);
             header.early_trim = None;
@@ -342,7 +343,8 @@ impl StoredLog {
         }
     }
 
-    /// Adds a committed message. `prev` is the one before it in its topic, if this replica may have missed that.
+    /// Adds a committed message. `prev` is the one before it in its topic, if this replica may have missed
+    /// that.
     fn add_message(&mut self, offset: Offset, prev: Offset, entry: &Entry) {
         // The topic may have been evicted, and its records may still be there.
         let last = self.header.evicted_to.min(Offset(offset.0 - 1));
@@ -421,14 +423,16 @@ impl StoredLog {
         self.heads.remove(topic).expect("only a move takes heads out of memory")
     }
 
-    /// A topic without messages has lost its head. Subscribers whose cursor is before its last message get a gap.
+    /// A topic without messages has lost its head. Subscribers whose cursor is before its last message get a
+    /// gap.
     pub(super) fn handle_deleted_head(&mut self, topic: &str, head: &Head) {
         self.header.evicted_to = self.header.evicted_to.max(head.last);
         self.header.topics -= 1;
         self.header.bytes_by_user.subtract(head.creator, Head::share_bytes(topic));
     }
 
-    /// Records that a topic retains no message up to an offset, as of the time `wall_ms`. Returns its head, which must not be archived.
+    /// Records that a topic retains no message up to an offset, as of the time `wall_ms`. Returns its head,
+    /// which must not be archived.
     pub(super) fn remove_up_to(&mut self, topic: &str, to: Offset, wall_ms: u64) -> Head {
         self.raise_start(topic, to, wall_ms, Removal::Evicted)
     }
@@ -454,7 +458,8 @@ impl StoredLog {
             head.start = to;
             let last = head.last;
             head.last = head.last.max(to);
-            // The totals lack the messages that this replica has missed, so the first of the run could seem to be within the limits.
+            // The totals lack the messages that this replica has missed, so the first of the run could seem
+            // to be within the limits.
             if to > last {
                 head.run = Run::default();
             }

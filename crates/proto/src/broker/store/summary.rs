@@ -1,6 +1,7 @@
 //! Summaries: all that a node has to know of a replica when it starts, so that it reads no block then.
 //!
-//! Each flush stores a summary of what has changed. From time to time the summaries of a replica are merged into one, its checkpoint.
+//! Each flush stores a summary of what has changed. From time to time the summaries of a replica are merged
+//! into one, its checkpoint.
 
 use super::archive::{DirectoryKey, HeadBlock, HeadBlockId, Listing};
 use super::block::{Run, Totals};
@@ -37,7 +38,8 @@ pub(super) struct Head {
     pub(super) expired_offsets: u32,
     /// The run up to and including the last message.
     pub(super) run: Run,
-    /// The totals before each entry that has replaced limits which the topic had exceeded. They are saved with its next message.
+    /// The totals before each entry that has replaced limits which the topic had exceeded. They are saved
+    /// with its next message.
     pub(super) saved_totals: Box<[(Offset, Totals)]>,
 }
 
@@ -47,7 +49,8 @@ impl Head {
         self.last <= self.start
     }
 
-    /// The totals of the topic before the entry that has replaced some former limits. `None` if those had displaced nothing.
+    /// The totals of the topic before the entry that has replaced some former limits. `None` if those had
+    /// displaced nothing.
     pub(super) fn totals_before(&self, replaced_at: Offset) -> Option<Totals> {
         // The topic has had no message since, so its totals are still the same.
         if self.last < replaced_at {
@@ -82,7 +85,8 @@ impl Head {
 pub(super) struct ReplicaState {
     pub(super) generation: Generation,
     pub(super) commit: Offset,
-    /// The entries after the commit offset. They may have been acknowledged, and a later leader may still replace them (D5).
+    /// The entries after the commit offset. They may have been acknowledged, and a later leader may still
+    /// replace them (D5).
     pub(super) tail: VecDeque<Arc<Entry>>,
     /// The `leader_epoch` of the leader that the tail is from.
     pub(super) tail_epoch: u64,
@@ -92,14 +96,17 @@ pub(super) struct ReplicaState {
     pub(super) is_rebuilt: bool,
     /// The time of the last committed message.
     pub(super) time_ms: u64,
-    /// The entry at the commit offset. It is unknown only in the middle of a snapshot, and after a restore from a backup.
+    /// The entry at the commit offset. It is unknown only in the middle of a snapshot, and after a restore
+    /// from a backup.
     pub(super) last_entry: Option<EntryId>,
     /// Up to here, topics may have had messages of which no head tells.
     pub(super) evicted_to: Offset,
-    /// The end of the last incomplete chunk of a snapshot. Up to here, a topic may lack a message and still retain earlier ones.
+    /// The end of the last incomplete chunk of a snapshot. Up to here, a topic may lack a message and still
+    /// retain earlier ones.
     pub(super) incomplete_to: Offset,
     pub(super) trims: Trims,
-    /// The leader's last trim while the disk is too full to catch up. Its limits apply in addition, until the log goes on.
+    /// The leader's last trim while the disk is too full to catch up. Its limits apply in addition, until the
+    /// log goes on.
     pub(super) early_trim: Option<Trim>,
     pub(super) sweeps: Sweeps,
     pub(super) expiring: Expiring,
@@ -160,7 +167,8 @@ impl Sweeps {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Summary {
     pub(super) header: ReplicaState,
-    /// The heads in memory, and the directory of the archive. In both, `None` removes the entry of an earlier summary.
+    /// The heads in memory, and the directory of the archive. In both, `None` removes the entry of an earlier
+    /// summary.
     pub(super) heads: BTreeMap<SmolStr, Option<Head>>,
     pub(super) directory: BTreeMap<DirectoryKey, Option<Listing>>,
     /// The sequence numbers of producers, sorted by offset.
@@ -196,8 +204,9 @@ impl Summary {
         }
     }
 
-    /// Removes what a checkpoint does not need, once all summaries are merged: deleted values, those whose time to live has ended
-    /// by both `wall_ms` and the time of the log, and the sequence numbers beyond `numbers_max`, except those of idempotency keys within their `window`.
+    /// Removes what a checkpoint does not need, once all summaries are merged: deleted values, those whose
+    /// time to live has ended by both `wall_ms` and the time of the log, and the sequence numbers beyond
+    /// `numbers_max`, except those of idempotency keys within their `window`.
     pub fn trim(&mut self, wall_ms: u64, numbers_max: usize, window: Duration) {
         self.heads.retain(|_, head| head.is_some());
         self.directory.retain(|_, listing| listing.is_some());
@@ -250,7 +259,8 @@ impl Summary {
             numbers: self.numbers,
             has_evicted_producers: self.has_evicted_producers,
             values,
-            // Any value may have been deleted, so the snapshots of this replica have to list those that are left.
+            // Any value may have been deleted, so the snapshots of this replica have to list those that are
+            // left.
             kept_values: Some(Vec::new()),
             time_ms,
             last_entry,

@@ -1,8 +1,9 @@
 //! Sweeps: remove the records that are no longer retained, and so free their space.
 //!
-//! A sweep goes through the blocks from the oldest on, a few at a time. One for age ends at the first message that is young enough. A
-//! complete one runs when about half of the records have been displaced by newer ones and may no longer be young, when about half have
-//! outlived their time to live, and once a week to find damaged blocks.
+//! A sweep goes through the blocks from the oldest on, a few at a time. One for age ends at the first message
+//! that is young enough. A complete one runs when about half of the records have been displaced by newer ones
+//! and may no longer be young, when about half have outlived their time to live, and once a week to find
+//! damaged blocks.
 //!
 //! What is retained follows from the *trims*, which the leader appends to the log. A record is *displaced*
 //! when later messages of its topic fill the limits, but stays as *surplus* while it is young, that is,
@@ -19,7 +20,8 @@ use multibeam_wire::Offset;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// A sweep for age waits until the oldest record is this part of the age overdue, so that it has something to do.
+/// A sweep for age waits until the oldest record is this part of the age overdue, so that it has something to
+/// do.
 pub(super) const AGE_SLACK_PART: u32 = 16;
 
 /// A sweep for few expired records waits for this long after the last complete one.
@@ -55,7 +57,8 @@ pub(super) struct Sweep {
     oldest_ms: Option<u64>,
 }
 
-/// Blocks that replace others. It has to be stored together with the next flush of its replica, which has the new log start offsets.
+/// Blocks that replace others. It has to be stored together with the next flush of its replica, which has the
+/// new log start offsets.
 #[derive(Debug, Default)]
 pub struct Rewrite {
     /// The last offset of each block to remove. That is done first.
@@ -63,10 +66,12 @@ pub struct Rewrite {
     pub blocks: Vec<Arc<Block>>,
 }
 
-/// Whether a record only says that something has ended long ago: the marker of a purge, or the deleted or expired state of a consumer
-/// group or an MQTT session. In a class without an age limit, such records would keep their topics for ever.
+/// Whether a record only says that something has ended long ago: the marker of a purge, or the deleted or
+/// expired state of a consumer group or an MQTT session. In a class without an age limit, such records would
+/// keep their topics for ever.
 fn is_obsolete(record: &Record<'_>, wall_ms: u64) -> bool {
-    // Records are only read as last values. Clients with random ids leave one behind with each connection, and a group many.
+    // Records are only read as last values. Clients with random ids leave one behind with each connection,
+    // and a group many.
     let is_record = is_session_record(record.topic)
         || (record.topic.starts_with(GROUP_KEY_PREFIX) && record.body.is_empty());
     let earlier_ms = if is_record { wall_ms } else { wall_ms.saturating_sub(OBSOLETE_AFTER_MS) };
@@ -156,15 +161,16 @@ impl StoredLog {
         horizon_ms: u64,
         wall_ms: u64,
     ) -> Vec<bool> {
-        // The rule is taken under the same lock as the heads, because the limits may be raised during a sweep.
+        // The rule is taken under the same lock as the heads, because the limits may be raised during a
+        // sweep.
         let rule = self.rule();
         let passed_ms = horizon_ms.min(rule.trims.present.time_ms);
         let mut stays = Vec::new();
         for record in block.records() {
             let head = self.head(record.topic, fetched);
             let head = head.as_ref();
-            // The head counts only committed messages. One in the tail displaces nothing, because a later leader may
-            // still discard it (D17). A topic without a head retains nothing.
+            // The head counts only committed messages. One in the tail displaces nothing, because a later
+            // leader may still discard it (D17). A topic without a head retains nothing.
             let is_retained =
                 head.is_some_and(|head| rule.retains(head, &record)) && !is_obsolete(&record, horizon_ms);
             // Readers follow a topic from record to record, so only its first one can be removed.
@@ -200,11 +206,12 @@ impl StoredLog {
     }
 }
 
-/// Does the next step of the sweep that [`StoredLog::begin_sweep_if_due`] has begun, and adds its result to `rewrite`. `horizon_ms` is the
-/// present time `wall_ms`, as far as the store believes it.
+/// Does the next step of the sweep that [`StoredLog::begin_sweep_if_due`] has begun, and adds its result to
+/// `rewrite`. `horizon_ms` is the present time `wall_ms`, as far as the store believes it.
 ///
 /// # Errors
-/// Those of the source. The blocks before the one that could not be read are done, and the next step begins with that one.
+/// Those of the source. The blocks before the one that could not be read are done, and the next step begins
+/// with that one.
 pub fn sweep<S: Source>(
     source: &mut S,
     horizon_ms: u64,
@@ -240,7 +247,8 @@ pub fn sweep<S: Source>(
             log.remove_unretained(&block, fetched, horizon_ms, wall_ms)
         })?;
         let records = block.records().zip(&stays).filter_map(|(record, stays)| stays.then_some(record));
-        // A record from a clock that was ahead does not end a sweep for age. It goes once a later one is too old.
+        // A record from a clock that was ahead does not end a sweep for age. It goes once a later one is too
+        // old.
         let mut times = records.clone().map(|record| record.time_ms);
         sweep.oldest_ms = sweep.oldest_ms.or_else(|| times.find(|ms| *ms <= wall_ms + WRONG_LEAD_MS));
         sweep.reached = block.to;

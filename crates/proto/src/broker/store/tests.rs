@@ -1,6 +1,8 @@
-//! Gives the same history to a replica in memory and to one on disk, and compares what a subscriber gets from their pages.
+//! Gives the same history to a replica in memory and to one on disk, and compares what a subscriber gets from
+//! their pages.
 //!
-//! The two readers end their pages at different offsets, so the test compares the [`Outcome`] of each message over all pages.
+//! The two readers end their pages at different offsets, so the test compares the [`Outcome`] of each message
+//! over all pages.
 
 mod trims;
 
@@ -38,8 +40,8 @@ const START_MS: u64 = 1_000_000;
 /// All times are multiples of this, because memory checks ages only that often.
 const TICK_MS: u64 = 100;
 
-/// Bodies are multiples of this size. The overhead of a message differs by a few bytes between memory and disk, so a limit of bytes
-/// lies well between two multiples.
+/// Bodies are multiples of this size. The overhead of a message differs by a few bytes between memory and
+/// disk, so a limit of bytes lies well between two multiples.
 const BODY_BYTES: usize = 400;
 
 /// More topics than the disk follows one by one.
@@ -339,7 +341,8 @@ impl Replicas {
         self.disk.flush();
         self.disk.sweep(self.wall_ms());
         self.disk.archive(TOPICS, self.retention, u64::MAX);
-        // The disk may free an expired message before memory does, and then has an empty topic that memory has not.
+        // The disk may free an expired message before memory does, and then has an empty topic that memory
+        // has not.
         self.has_evicted_topics |= self.disk.log.header.evicted_to > Offset(0);
     }
 
@@ -374,7 +377,8 @@ impl Replicas {
         *page
     }
 
-    /// A node serves values from memory for a class on disk too. These are the values that it has there after a restart.
+    /// A node serves values from memory for a class on disk too. These are the values that it has there after
+    /// a restart.
     fn read_restored_values(&self, request: &PageRequest, step: u32) -> Page {
         let mut summary = self.disk.summary.clone();
         self.disk.log.add_unflushed_values(&mut summary);
@@ -497,7 +501,8 @@ impl Case {
         }
         memory.read_page(&mut replicas);
         disk.read_page(&mut replicas);
-        // Between the ends of the two first pages, one subscriber reads before the next events and the other after them.
+        // Between the ends of the two first pages, one subscriber reads before the next events and the other
+        // after them.
         let mut incomparable = Offset(0)..=Offset(0);
         // For the same reason, two searches that are under way could find different starts.
         if !self.after_first_page.is_empty() && !matches!(self.start, Start::Since(_) | Start::Recent(_)) {
@@ -548,7 +553,8 @@ impl Comparison<'_> {
                     "{offset:?} is lost without a gap: {outcomes:?} in memory and on disk"
                 );
             }
-            // A gap says that messages may be lost, so it may cover evicted ones that the subscriber has not asked for.
+            // A gap says that messages may be lost, so it may cover evicted ones that the subscriber has not
+            // asked for.
             let is_gap_optional = is_evicted && is_skipped && outcomes.contains(&Outcome::InGap);
             let is_spent = has_expired && !outcomes.contains(&Outcome::Delivered);
             let may_differ = is_gap_optional
@@ -577,7 +583,8 @@ impl Comparison<'_> {
         }
     }
 
-    /// The disk chooses the last messages when it reads them, and so leaves out one that has been replaced since the start.
+    /// The disk chooses the last messages when it reads them, and so leaves out one that has been replaced
+    /// since the start.
     fn is_replaced_last_message(&self, offset: Offset) -> bool {
         let live = &self.replicas.published[self.head.0 as usize..];
         matches!(self.case.start, Start::Last)
@@ -691,7 +698,8 @@ fn replay_since_a_time_reports_a_gap_for_an_evicted_topic() {
     case.run().unwrap();
 }
 
-/// The longer backlogs exceed what one read follows. One of them is a burst, and the other is within the retention.
+/// The longer backlogs exceed what one read follows. One of them is a burst, and the other is within the
+/// retention.
 #[test]
 fn backlog_is_read_in_linear_time() {
     for (count, messages) in [(1_000, 1), (5_000, 1), (5_000, 5_000)] {

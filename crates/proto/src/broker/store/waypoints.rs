@@ -1,7 +1,8 @@
 //! [`Waypoints`]: where the pages of a topic's backlog end.
 //!
-//! Each record names only the one before it in its topic. The first page of a backlog therefore has to follow all its records back from
-//! the head. It leaves a waypoint for each later page, so that reading the backlog takes linear time. Waypoints are only a cache.
+//! Each record names only the one before it in its topic. The first page of a backlog therefore has to follow
+//! all its records back from the head. It leaves a waypoint for each later page, so that reading the backlog
+//! takes linear time. Waypoints are only a cache.
 
 use multibeam_wire::Offset;
 use smol_str::SmolStr;
@@ -26,7 +27,8 @@ impl Waypoints {
         offsets.range(Offset(after.0 + 1)..).next().copied()
     }
 
-    /// Records the ends of the pages in consecutive records of a topic, which are given with their sizes, oldest first.
+    /// Records the ends of the pages in consecutive records of a topic, which are given with their sizes,
+    /// oldest first.
     pub(super) fn record(&mut self, topic: &SmolStr, records: &[(Offset, usize)], page_bytes: usize) {
         let mut ends = Vec::new();
         let mut bytes = 0;

@@ -1,8 +1,8 @@
 //! [`Broadcasts`]: wakes the subscribers of large topic logs over several turns, only as fast as the event loop can send to them.
 //!
-//! Each log has one *pass* over its subscribers at a time. Passes are served round-robin, first by the user whose message began them. A
-//! pass goes from the last subscriber to the first. When a subscriber leaves, the last one takes its index, so no subscriber can move into
-//! the part that a pass has completed.
+//! Each log has one *pass* over its subscribers at a time. Passes are served round-robin, first by the user
+//! whose message began them. A pass goes from the last subscriber to the first. When a subscriber leaves, the
+//! last one takes its index, so no subscriber can move into the part that a pass has completed.
 
 use super::{Subscriptions, SubscriptionsState};
 use crate::broker::base::fair_queue::{FairQueue, UserKey};
@@ -68,8 +68,8 @@ pub(super) fn is_large(log: &TopicLog, turn: &Turn) -> bool {
 }
 
 impl SubscriptionsState {
-    /// Whether all that the subscriptions of a client have to deliver belongs to broadcasts. The gap for a new generation counts as one,
-    /// because all subscribers of the partition get it.
+    /// Whether all that the subscriptions of a client have to deliver belongs to broadcasts. The gap for a
+    /// new generation counts as one, because all subscribers of the partition get it.
     #[inline]
     pub(crate) fn has_only_broadcasts(client: &Client, logs: &Logs, turn: &Turn) -> bool {
         let cursors = &client.cursors;
@@ -93,7 +93,8 @@ impl Subscriptions<'_> {
                 Waking::Queued
             }
             Waking::Queued => Waking::Queued,
-            // The subscribers that the pass has visited may have run out of messages again. Restarting it could starve the others, so a further pass follows it.
+            // The subscribers that the pass has visited may have run out of messages again. Restarting it
+            // could starve the others, so a further pass follows it.
             Waking::Running | Waking::Outdated => Waking::Outdated,
         };
     }

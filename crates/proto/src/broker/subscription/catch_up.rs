@@ -1,6 +1,10 @@
-//! Catch-up: lets a subscription read older messages in *pages*, which are batches of retained messages that a replica builds on request.
+//! Catch-up: lets a subscription read older messages in *pages*, which are batches of retained messages that
+//! a replica builds on request.
 //!
-//! Some topic logs only cache the latest messages, for example that of a filter. A subscription whose cursor is before such a log reads pages until it has caught up, or it would miss messages that the topics still retain (R14). A subscription to a log that has the whole history of its topic only reads pages during a *replay*, which is the part of the stored messages that it has asked to begin with.
+//! Some topic logs only cache the latest messages, for example that of a filter. A subscription whose cursor
+//! is before such a log reads pages until it has caught up, or it would miss messages that the topics still
+//! retain (R14). A subscription to a log that has the whole history of its topic only reads pages during a
+//! *replay*, which is the part of the stored messages that it has asked to begin with.
 //!
 //! ```text
 //!             ┌── AwaitsRetry ◄──┐ no replica can serve it
@@ -8,9 +12,10 @@
 //!  Idle ─► Queued ─────────► Requested ─► Held ─► sent to the client ─► Idle, or back to the topic log
 //! ```
 //!
-//! The subscription stays a subscriber of the filter's log all the time. The requests of users are served round-robin, and a client has only a
-//! few pages that are requested or not sent yet. So pages are read as fast as the client takes them, and no faster. Subscriptions
-//! to the same filter that are at the same position share a request and its page.
+//! The subscription stays a subscriber of the filter's log all the time. The requests of users are served
+//! round-robin, and a client has only a few pages that are requested or not sent yet. So pages are read as
+//! fast as the client takes them, and no faster. Subscriptions to the same filter that are at the same
+//! position share a request and its page.
 
 use super::Subscriptions;
 use super::lookahead::Reads;
@@ -36,8 +41,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::debug;
 
-/// Pages of one client that are requested or not sent yet. Its subscriptions catch up in parallel, so that on a slow connection one long
-/// page does not hold up all the others.
+/// Pages of one client that are requested or not sent yet. Its subscriptions catch up in parallel, so that on
+/// a slow connection one long page does not hold up all the others.
 const CLIENT_PAGES_MAX: usize = 8;
 
 /// Pause before a request is repeated that no replica could serve.
@@ -63,7 +68,8 @@ pub(super) struct CatchUps {
     requests: BTreeMap<u64, Vec<SubscriberRef>>,
     last_request: u64,
     readers: PageReaders,
-    /// The unanswered requests that further subscriptions may join, by the log of their filter and their cursor.
+    /// The unanswered requests that further subscriptions may join, by the log of their filter and their
+    /// cursor.
     joinable: BTreeMap<(TopicLogId, Position), u64>,
     /// The subscriptions that have a page, by the number of its request.
     held: BTreeMap<u64, BTreeSet<SubscriberRef>>,
@@ -77,11 +83,14 @@ pub(super) struct CatchUps {
 pub(super) struct CatchUp {
     /// The part of its replay that is still to be read. Each page brings the next value.
     pub(super) replay: Option<Replay>,
-    /// Gaps up to here were there before the subscription began, so they do not mean that the client is too slow.
+    /// Gaps up to here were there before the subscription began, so they do not mean that the client is too
+    /// slow.
     pub(super) began_at: Offset,
-    /// The end of a replay that lies beyond the head of the log. Pages are read up to here, so that the client learns when it has all.
+    /// The end of a replay that lies beyond the head of the log. Pages are read up to here, so that the
+    /// client learns when it has all.
     reads_to: Offset,
-    /// A gap that begins at the cursor, and goes on beyond the pages that were read so far. It is reported in one piece with a later page.
+    /// A gap that begins at the cursor, and goes on beyond the pages that were read so far. It is reported in
+    /// one piece with a later page.
     open_gap: Losses,
     urgency: Urgency,
     phase: Phase,
@@ -89,7 +98,8 @@ pub(super) struct CatchUp {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Urgency {
-    /// The other pages of the client can't be sent before the next page of this subscription has arrived, so they do not count against it.
+    /// The other pages of the client can't be sent before the next page of this subscription has arrived, so
+    /// they do not count against it.
     Urgent,
     Normal,
 }
@@ -138,7 +148,8 @@ struct ClientPages {
     requests: usize,
     /// Number of its pages that have arrived, and are not sent yet.
     held: usize,
-    /// The memory for pages was scarce when it got its last one. A further page might then only displace one that is not sent yet.
+    /// The memory for pages was scarce when it got its last one. A further page might then only displace one
+    /// that is not sent yet.
     is_memory_scarce: bool,
     /// It is in [`CatchUps::eligible`].
     is_listed: bool,
@@ -149,7 +160,8 @@ impl ClientPages {
         let is_within_limit = self.requests + self.held < CLIENT_PAGES_MAX && self.has_memory();
         match self.queued.keys().next().map(|ticket| ticket.urgency) {
             None => false,
-            // The held pages can't be sent before this one has arrived, so waiting for them to go would be a deadlock.
+            // The held pages can't be sent before this one has arrived, so waiting for them to go would be a
+            // deadlock.
             Some(Urgency::Urgent) => is_within_limit || self.requests == 0,
             Some(Urgency::Normal) => is_within_limit,
         }
@@ -168,7 +180,8 @@ impl CatchUp {
 }
 
 impl HeldPage {
-    /// Stores the messages of a page for a subscription to `topic_log` at `cursor`. Returns `None` if another node has sent an invalid page.
+    /// Stores the messages of a page for a subscription to `topic_log` at `cursor`. Returns `None` if another
+    /// node has sent an invalid page.
     fn new(topic_log: &TopicLog, cursor: Position, page: &Page, catch_up: &CatchUp) -> Option<Self> {
         let open_gap = catch_up.open_gap;
         let omits_messages = catch_up.replay.is_some_and(Replay::omits_messages);
@@ -190,12 +203,14 @@ impl HeldPage {
             if *offset <= last {
                 return None;
             }
-            // A message follows the previous one directly, unless a matching message may have been between them.
+            // A message follows the previous one directly, unless a matching message may have been between
+            // them.
             let prev = topic_log.lane.last_offset(last, losses.to.min(Offset(offset.0 - 1)));
             log.append(&Arrival { position: log.position(*offset), prev, entry });
             last = *offset;
         }
-        // A gap that goes on beyond this page would reach the client in one piece for each page. So the cursor stops at the last message, and the gap is carried over to the next page.
+        // A gap that goes on beyond this page would reach the client in one piece for each page. So the
+        // cursor stops at the last message, and the gap is carried over to the next page.
         let does_gap_continue = page.losses.to > page.to || open_gap.to >= page.to;
         let to = if does_gap_continue { last } else { page.to };
         let open_gap = if does_gap_continue { losses.up_to(page.to) } else { Losses::default() };
@@ -252,7 +267,8 @@ impl CatchUps {
         }
     }
 
-    /// A further subscription whose page is requested together with an urgent one, because its client is likely to need them all.
+    /// A further subscription whose page is requested together with an urgent one, because its client is
+    /// likely to need them all.
     fn next_prefetch(&self, slot: ClientSlot, requests_max: usize) -> Option<SubscriberRef> {
         let client = &self.clients[&slot];
         let is_allowed = client.requests < CLIENT_PAGES_MAX
@@ -263,8 +279,8 @@ impl CatchUps {
         Some(SubscriberRef { client: slot, sub: *sub })
     }
 
-    /// While memory is scarce, a client pays for an urgent page beyond its limit with one of its own. That is the page of the same
-    /// partition that it needs last, or else its oldest one.
+    /// While memory is scarce, a client pays for an urgent page beyond its limit with one of its own. That is
+    /// the page of the same partition that it needs last, or else its oldest one.
     fn evict_own_page(&mut self, id: ConnectionId, partition: PartitionId, cursors: &Cursors) {
         let slot = id.slot;
         let client = &self.clients[&slot];
@@ -391,7 +407,8 @@ pub(super) fn reads_of(log: &TopicLog, turn: &Turn) -> Reads {
     Reads::of(log, turn.config.classes.class(log.partition.class))
 }
 
-/// Whether a subscription to a log with only the latest messages has to read a page next, because the log does not continue at its cursor.
+/// Whether a subscription to a log with only the latest messages has to read a page next, because the log
+/// does not continue at its cursor.
 pub(super) fn is_before_log(log: &TopicLog, cursor: Position, next_index: u64, now: Time) -> bool {
     // A cursor from an earlier generation first gets the gap for that, which needs no page.
     cursor.generation == log.generation()
@@ -419,7 +436,8 @@ impl Subscriptions<'_> {
             "switching to pages"
         );
         let head = log.head().offset;
-        // A subscription that has delivered before has fallen behind, so each gap from now on shows that it is too slow.
+        // A subscription that has delivered before has fallen behind, so each gap from now on shows that it
+        // is too slow.
         let began_at = if *has_delivered { Offset(0) } else { head };
         let reads_to = replay.map(|replay| replay.to).filter(|to| *to > head).unwrap_or_default();
         self.state.catch_ups.all.insert(
@@ -436,7 +454,8 @@ impl Subscriptions<'_> {
         self.state.catch_ups.enqueue(subscriber, self.clients.ledger.user_key(subscriber.client));
     }
 
-    /// Lets a subscription whose cursor is before the generation of its log get the gap for that, and then go on with its replay.
+    /// Lets a subscription whose cursor is before the generation of its log get the gap for that, and then go
+    /// on with its replay.
     pub(super) fn hold_start_of_generation(&mut self, subscriber: SubscriberRef) {
         let log = &self.logs[self.clients[subscriber.client].cursors[subscriber.sub].log];
         let catch_ups = &mut self.state.catch_ups;
@@ -451,8 +470,8 @@ impl Subscriptions<'_> {
         catch_ups.set_phase(subscriber, phase);
     }
 
-    /// Continues the subscriptions that have run out of messages, and exchanges requests and pages with the feeds. Called after the
-    /// commits of a turn.
+    /// Continues the subscriptions that have run out of messages, and exchanges requests and pages with the
+    /// feeds. Called after the commits of a turn.
     pub(super) fn advance_catch_ups(&mut self) {
         self.retry_pages();
         while let Some(subscriber) = self.state.exhausted.pop_front() {
@@ -527,7 +546,8 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Decides where a subscription that may read pages gets its next messages from. It may have ended, or got a page, since it ran out.
+    /// Decides where a subscription that may read pages gets its next messages from. It may have ended, or
+    /// got a page, since it ran out.
     fn continue_reading(&mut self, subscriber: SubscriberRef) {
         self.turn.work += work::SUBSCRIPTION;
         let Some(sub) = self.clients.sub(subscriber).filter(|sub| !sub.is_waiting()) else { return };
@@ -552,7 +572,8 @@ impl Subscriptions<'_> {
             Phase::Idle => {}
         }
         let scanned_to = cursor.offset.max(catch_up.open_gap.to);
-        // The replay is over when its end is reached. It also ends with its generation, because its offsets mean nothing in the next one.
+        // The replay is over when its end is reached. It also ends with its generation, because its offsets
+        // mean nothing in the next one.
         catch_up.replay.take_if(|replay| replay.to <= scanned_to || cursor.generation < log.generation());
         let is_unfinished = scanned_to < catch_up.reads_to && cursor.generation == log.generation();
         if needs_page || is_unfinished || catch_up.replay.is_some() {
@@ -583,7 +604,8 @@ impl Subscriptions<'_> {
         self.feeds().request_page(OWN_REQUEST, Box::new(request));
     }
 
-    /// Handles the answer to the request with this number. `page` is `None` if no replica could serve it, and the request is then repeated after a pause.
+    /// Handles the answer to the request with this number. `page` is `None` if no replica could serve it, and
+    /// the request is then repeated after a pause.
     pub(crate) fn handle_page(&mut self, number: u64, page: Option<Box<Page>>) {
         if number == OWN_REQUEST {
             self.state.own_page = Some(page.ok_or(Unavailable));
@@ -635,7 +657,8 @@ impl Subscriptions<'_> {
             self.turn.work += work::MATCH + work::of_bytes(entry.copied_bytes());
             self.outbox.entries().release(entry);
         }
-        // The page says how the replay goes on. A request with a replay is not shared, so there is no other subscription to update.
+        // The page says how the replay goes on. A request with a replay is not shared, so there is no other
+        // subscription to update.
         catch_ups.all.entry(first).and_modify(|catch_up| catch_up.replay = page.replay);
         let bytes_max = ShardConfig::pages_bytes_max(self.turn.config.messages_bytes_max);
         let is_scarce = catch_ups.held_bytes + held.memory() > bytes_max / 2;
@@ -644,7 +667,8 @@ impl Subscriptions<'_> {
             catch_ups.set_phase(subscriber, Phase::Held { request: number, page: Arc::clone(&held) });
             self.clients.wake_subscriber(subscriber);
         }
-        // The oldest pages are dropped while the memory exceeds its limit. The last one stays: a page with a large message may exceed the limit alone, and would be read again for ever.
+        // The oldest pages are dropped while the memory exceeds its limit. The last one stays: a page with a
+        // large message may exceed the limit alone, and would be read again for ever.
         while catch_ups.held_bytes > bytes_max
             && catch_ups.held.len() > 1
             && let Some(holder) = catch_ups.held.values().next().and_then(BTreeSet::first).copied()

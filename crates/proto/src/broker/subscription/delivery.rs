@@ -1,7 +1,8 @@
-//! The delivery loop: passes the gaps and messages of a client's subscriptions to a [`Sink`], and moves the cursors past what that takes.
+//! The delivery loop: passes the gaps and messages of a client's subscriptions to a [`Sink`], and moves the
+//! cursors past what that takes.
 //!
-//! A protocol only encodes. The loop chooses the next subscription, reports conflated messages as a gap, counts the deliveries in flight,
-//! and serves the subscriptions round-robin.
+//! A protocol only encodes. The loop chooses the next subscription, reports conflated messages as a gap,
+//! counts the deliveries in flight, and serves the subscriptions round-robin.
 
 use super::lookahead::{Gap, Lookahead, Next};
 use super::outgoing::{CursorView, NO_CREDIT, Outgoing};
@@ -10,7 +11,8 @@ use crate::broker::log::frames::IndexEntry;
 use crate::broker::log::topic_log::TopicLog;
 use multibeam_wire::{Delivery, GapReason, Position};
 
-/// Takes the deliveries of one client. Whatever it accepts counts as sent. `source` is the cursor that a delivery is for.
+/// Takes the deliveries of one client. Whatever it accepts counts as sent. `source` is the cursor that a
+/// delivery is for.
 pub(crate) trait Sink {
     /// The work that is counted for each step, which is a progress, or a message with the gaps before it.
     const STEP_WORK: u64 = 0;
@@ -18,7 +20,8 @@ pub(crate) trait Sink {
     /// The following deliveries are for this cursor.
     fn begin(&mut self, _source: &CursorView<'_>) {}
 
-    /// Whether this cursor gets *moved values*, which are last values that a change of the classes has copied to their new partition. With `None`, that depends on how the subscription began.
+    /// Whether this cursor gets *moved values*, which are last values that a change of the classes has copied
+    /// to their new partition. With `None`, that depends on how the subscription began.
     fn wants_values(&self) -> Option<bool> {
         None
     }
@@ -35,14 +38,15 @@ pub(crate) trait Sink {
     /// The subscription has no further message up to this position.
     fn progress(&mut self, from: &mut Outgoing<'_>, source: &CursorView<'_>, to: Position);
 
-    /// Whether it takes a further step. By default, each call of [`Outgoing::deliver`] takes one step, so that the subscriptions alternate
-    /// after each message.
+    /// Whether it takes a further step. By default, each call of [`Outgoing::deliver`] takes one step, so
+    /// that the subscriptions alternate after each message.
     fn has_capacity(&self, _turn: &Turn) -> bool {
         false
     }
 }
 
-/// A sink can't take a delivery until its client has acknowledged earlier ones. The delivery is offered again later.
+/// A sink can't take a delivery until its client has acknowledged earlier ones. The delivery is offered again
+/// later.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Blocked;
 
@@ -55,7 +59,8 @@ pub(crate) enum Stop {
     Full,
     /// The next deliveries have to wait.
     Blocked,
-    /// Messages were evicted before the client got them, and their class says to disconnect it. The protocol has to do that.
+    /// Messages were evicted before the client got them, and their class says to disconnect it. The protocol
+    /// has to do that.
     TooSlow,
 }
 
@@ -146,7 +151,8 @@ impl<'a> Outgoing<'a> {
         Stop::Exhausted
     }
 
-    /// Serves one subscription, but with no message after `limit`. The cursor moves past each delivery as soon as the sink has taken it.
+    /// Serves one subscription, but with no message after `limit`. The cursor moves past each delivery as
+    /// soon as the sink has taken it.
     ///
     /// # Errors
     /// The sink has refused a delivery. The cursor is just before that one.
@@ -167,7 +173,8 @@ impl<'a> Outgoing<'a> {
                 }
                 Next::Progress(to) => self.send_progress(&source, to, sink),
                 Next::Deliver { gaps, message, is_conflated } => {
-                    // Only the native protocol has a flag for a message that stands for earlier ones. Sinks get a gap instead.
+                    // Only the native protocol has a flag for a message that stands for earlier ones. Sinks
+                    // get a gap instead.
                     let replaced =
                         message.filter(|_| is_conflated).and_then(|index| self.conflated_gap(sub, index));
                     for gap in gaps.into_iter().flatten().chain(replaced) {
@@ -186,7 +193,8 @@ impl<'a> Outgoing<'a> {
                 }
             }
             self.turn_mut().work += S::STEP_WORK;
-            // A subscription that has just sent its last message is exhausted, so that it leaves the queue at once.
+            // A subscription that has just sent its last message is exhausted, so that it leaves the queue at
+            // once.
             if !sink.has_capacity(self.turn()) && !ahead.is_at_end() {
                 return Ok(Served::Stopped(Stop::Full));
             }
@@ -212,8 +220,8 @@ impl<'a> Outgoing<'a> {
         self.progress_sent(source.sub, to);
     }
 
-    /// A page may be dropped while its next message waits. The cursor is therefore moved up to that message, so that the other
-    /// subscriptions can still go as far.
+    /// A page may be dropped while its next message waits. The cursor is therefore moved up to that message,
+    /// so that the other subscriptions can still go as far.
     fn stop_before(&mut self, source: &CursorView<'_>, next: Position, sink: &mut impl Sink) -> Served {
         let reads_pages = self.log_slot(source.sub).is_none();
         if reads_pages && self.cursor(source.sub).position < Some(next.previous()) {

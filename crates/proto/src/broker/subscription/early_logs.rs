@@ -1,7 +1,7 @@
 //! [`EarlyLogs`]: the topic logs that have learnt of a new generation before the routes of their shard have.
 //!
-//! Only the record of that generation says where a cursor from an earlier one goes on (D21). So such cursors wait for the routes, which
-//! usually follow within milliseconds.
+//! Only the record of that generation says where a cursor from an earlier one goes on (D21). So such cursors
+//! wait for the routes, which usually follow within milliseconds.
 
 use super::Subscriptions;
 use crate::broker::base::{LogSlot, Turn};
@@ -18,7 +18,8 @@ pub(super) fn is_early(log: &TopicLog, turn: &Turn) -> bool {
 }
 
 impl Subscriptions<'_> {
-    /// Makes sure that the subscribers of a log are woken by the next routes, if they may have to wait for those.
+    /// Makes sure that the subscribers of a log are woken by the next routes, if they may have to wait for
+    /// those.
     pub(super) fn note_if_early(&mut self, slot: LogSlot) {
         if is_early(&self.logs[slot], self.turn) {
             self.state.early_logs.insert(self.logs.id(slot));

@@ -1,9 +1,10 @@
 //! Fan-out: adds messages to topic logs, and tells their subscribers and readers.
 //!
-//! Waking a subscriber only marks its cursor as pending, and nothing is copied for it. Readers are served before the next message is
-//! added, which could evict this one.
+//! Waking a subscriber only marks its cursor as pending, and nothing is copied for it. Readers are served
+//! before the next message is added, which could evict this one.
 //!
-//! A *subscriber* is a cursor of a client on this shard. A *reader* is another shard or node that follows a log, and keeps a *copy* of it. A *lane* is the part of a partition that a group assigns to one member.
+//! A *subscriber* is a cursor of a client on this shard. A *reader* is another shard or node that follows a
+//! log, and keeps a *copy* of it. A *lane* is the part of a partition that a group assigns to one member.
 
 use super::Subscriptions;
 use super::broadcasts::is_large;
@@ -25,10 +26,12 @@ use multibeam_wire::{Offset, Position};
 use std::sync::Arc;
 use tracing::debug;
 
-/// Bytes that are copied to the logs of filters for one message, so that many filters can't make a large message expensive (P11).
+/// Bytes that are copied to the logs of filters for one message, so that many filters can't make a large
+/// message expensive (P11).
 const COPIED_BYTES_MAX: usize = 256 << 10;
 
-/// What a reference to a large body counts against that limit. It costs no time, but each log that holds it counts the whole body.
+/// What a reference to a large body counts against that limit. It costs no time, but each log that holds it
+/// counts the whole body.
 const REFERENCE_BYTES: usize = COPIED_BYTES_MAX / 32;
 
 /// Subscribers of a topic log that are compared when it needs the share of another user.
@@ -38,8 +41,8 @@ const SHARE_CANDIDATES_MAX: usize = 256;
 const SHARE_CONNECTIONS_MAX: usize = 4;
 
 impl Subscriptions<'_> {
-    /// Adds a committed message to the logs of its topic and of matching filters. `prev` is the message before it in its topic, if
-    /// this node may have missed that.
+    /// Adds a committed message to the logs of its topic and of matching filters. `prev` is the message
+    /// before it in its topic, if this node may have missed that.
     pub(crate) fn add_committed(
         &mut self,
         partition: PartitionId,
@@ -64,7 +67,8 @@ impl Subscriptions<'_> {
                 topic = topic_for_log(&entry.topic),
                 "not delivering a message whose topic has moved"
             );
-            // Its topic has moved to another partition. With no bytes to copy, the subscribers of filters get a gap instead.
+            // Its topic has moved to another partition. With no bytes to copy, the subscribers of filters get
+            // a gap instead.
             let copied_bytes_max = 0;
             return self.add_to_filters(partition, offset, entry, copied_bytes_max);
         };
@@ -81,8 +85,8 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Copies a message to the logs of the filters that match it, up to `bytes_left` in all. The other logs begin anew after it, so that
-    /// their subscribers look for it in a page.
+    /// Copies a message to the logs of the filters that match it, up to `bytes_left` in all. The other logs
+    /// begin anew after it, so that their subscribers look for it in a page.
     #[inline]
     fn add_to_filters(
         &mut self,
@@ -106,7 +110,8 @@ impl Subscriptions<'_> {
                 continue;
             }
             let is_in_lane = lane.has_offset(offset);
-            // A message of another lane only moves the progress of this one. A purge is the exception: this lane may have copies of the messages that it removes, so the log begins anew below.
+            // A message of another lane only moves the progress of this one. A purge is the exception: this
+            // lane may have copies of the messages that it removes, so the log begins anew below.
             if !is_in_lane && !entry.is_purge() {
                 self.schedule_lane_progress(filter);
                 continue;
@@ -135,7 +140,8 @@ impl Subscriptions<'_> {
         self.state.matching = matching;
     }
 
-    /// Applies a chunk of the leader's snapshot. Subscribers get gaps for the messages that the leader had evicted.
+    /// Applies a chunk of the leader's snapshot. Subscribers get gaps for the messages that the leader had
+    /// evicted.
     pub(crate) fn add_chunk(&mut self, partition: PartitionId, chunk: &SnapshotChunk) {
         for (slot, lost) in self.partitions().begin_chunk(partition, chunk) {
             self.logs.lose(slot, lost);
@@ -143,7 +149,8 @@ impl Subscriptions<'_> {
         }
         let mut starts = chunk.starts.iter().peekable();
         for Retained { offset, prev, entry } in &chunk.retained {
-            // Starts and messages are applied in the order of their offsets, because a start discards what its log has so far.
+            // Starts and messages are applied in the order of their offsets, because a start discards what
+            // its log has so far.
             while let Some(start) = starts.next_if(|start| start.listed_at <= *offset) {
                 self.adopt_start(partition, start);
             }
@@ -154,7 +161,8 @@ impl Subscriptions<'_> {
         self.logs.evict_idle();
     }
 
-    /// Lets the log of a topic begin where it does on the leader, so that both give the same reasons for their gaps.
+    /// Lets the log of a topic begin where it does on the leader, so that both give the same reasons for
+    /// their gaps.
     fn adopt_start(&mut self, partition: PartitionId, start: &TopicStart) {
         self.turn.work += work::LOG;
         if let Some(slot) = self.partitions().log_for(partition, start.listed_at, &start.topic)
@@ -164,9 +172,11 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Begins a new generation of a partition. Its logs are reset over several turns, and their subscribers get a gap.
+    /// Begins a new generation of a partition. Its logs are reset over several turns, and their subscribers
+    /// get a gap.
     ///
-    /// A replica that continues with what its store has begins at a later `start`, and its subscribers read earlier messages by pages.
+    /// A replica that continues with what its store has begins at a later `start`, and its subscribers read
+    /// earlier messages by pages.
     pub(crate) fn begin_generation(&mut self, partition: PartitionId, start: Position) {
         self.logs.begin_generation(partition, start);
         self.feeds.begin_reset(partition);
@@ -174,8 +184,8 @@ impl Subscriptions<'_> {
         self.feeds.begin_switch(partition);
     }
 
-    /// Begins a new generation of a partition that keeps its messages up to `end` (D19). Subscribers get a gap, and then
-    /// continue from their cursors (D21).
+    /// Begins a new generation of a partition that keeps its messages up to `end` (D19). Subscribers get a
+    /// gap, and then continue from their cursors (D21).
     pub(crate) fn relabel(&mut self, partition: PartitionId, end: Position) {
         if self.turn.config.classes.is_on_disk(partition.class) {
             let chunk = self.partitions().relabelled_chunk(partition, end.offset);
@@ -199,7 +209,8 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Adds the next message to a copy, unless that was removed meanwhile. `prev` is the offset before the message in the log, and `stored_at` is when the log that the copy follows got it.
+    /// Adds the next message to a copy, unless that was removed meanwhile. `prev` is the offset before the
+    /// message in the log, and `stored_at` is when the log that the copy follows got it.
     pub(crate) fn add_to_copy(
         &mut self,
         id: TopicLogId,
@@ -233,7 +244,9 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// The home shard sends the messages for a copy within one user's fair share of the ring. A message has had to wait for the share of the user `current`, so this switches to that of the smallest user among the subscribers, which is served most often.
+    /// The home shard sends the messages for a copy within one user's fair share of the ring. A message has
+    /// had to wait for the share of the user `current`, so this switches to that of the smallest user among
+    /// the subscribers, which is served most often.
     pub(crate) fn choose_share(&mut self, id: TopicLogId, current: UserKey) {
         // The copy may have been removed while the message was on its way.
         let Some(slot) = self.logs.slot(id) else { return };
@@ -257,7 +270,8 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Sends a new message to the readers of a topic log. Its subscribers are woken after the last of consecutive messages.
+    /// Sends a new message to the readers of a topic log. Its subscribers are woken after the last of
+    /// consecutive messages.
     fn notify(&mut self, slot: LogSlot, entry: &Arc<Entry>) {
         self.charge_fan_out(slot);
         let unwoken = self.state.unwoken.replace((slot, entry.properties.user));
@@ -267,7 +281,8 @@ impl Subscriptions<'_> {
         self.feeds().send_appended(slot, entry);
     }
 
-    /// Tells the subscribers and readers of a topic log, if it still exists, of a loss, a new generation or a progress.
+    /// Tells the subscribers and readers of a topic log, if it still exists, of a loss, a new generation or a
+    /// progress.
     pub(super) fn notify_change(&mut self, slot: LogSlot) {
         if self.logs.at(slot).is_some() {
             self.note_if_early(slot);
@@ -277,8 +292,8 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// A message for many subscribers counts as up to a whole share of the turn, although they are woken later. This slows down its
-    /// publisher, which would otherwise overrun them.
+    /// A message for many subscribers counts as up to a whole share of the turn, although they are woken
+    /// later. This slows down its publisher, which would otherwise overrun them.
     #[inline]
     fn charge_fan_out(&mut self, slot: LogSlot) {
         let work = work::of_subscribers(self.logs[slot].subscribers.len());
@@ -303,7 +318,8 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Begins to measure the latency of the last message of a topic log for one subscriber, which is chosen round-robin.
+    /// Begins to measure the latency of the last message of a topic log for one subscriber, which is chosen
+    /// round-robin.
     fn begin_sample(&mut self, slot: LogSlot, entry: &Entry, stored_at: Time) {
         let log = &self.logs[slot];
         let subscriber = match log.subscribers[..] {
@@ -316,7 +332,8 @@ impl Subscriptions<'_> {
         let sub = &client.cursors[subscriber.sub];
         let partition = log.partition;
         let position = log.last();
-        // A client has one sample at a time. A cursor that waits, or is past the message, would not complete it.
+        // A client has one sample at a time. A cursor that waits, or is past the message, would not complete
+        // it.
         if client.tracing == Tracing::None
             && self.trace.includes(&log.text)
             && !sub.is_waiting()

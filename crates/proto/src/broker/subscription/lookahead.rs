@@ -1,7 +1,8 @@
 //! [`Lookahead`]: decides what a subscription gets next, without changing anything. This is where a gap is decided.
 //!
-//! Whatever is not reported as sent is found again by the next look, so messages that a slow client has not taken can still be evicted
-//! or conflated. In a class that conflates, a later message *stands for* the evicted ones before it, which then do not count as lost.
+//! Whatever is not reported as sent is found again by the next look, so messages that a slow client has not
+//! taken can still be evicted or conflated. In a class that conflates, a later message *stands for* the
+//! evicted ones before it, which then do not count as lost.
 
 use super::catch_up::HeldPage;
 use crate::broker::log::topic_log::{NextStep, TopicLog};
@@ -39,10 +40,11 @@ pub(crate) struct Lookahead<'a> {
     pub(super) page: Option<&'a HeldPage>,
     /// What the class says to do when messages are evicted before the client has got them.
     pub(super) overflow: Overflow,
-    /// Whether the subscription has delivered since it began. A gap before that does not show that the client is slow.
+    /// Whether the subscription has delivered since it began. A gap before that does not show that the client
+    /// is slow.
     pub(super) has_delivered: bool,
-    /// It began with the last values, so it also gets those that a change of the classes had not moved yet. Any other subscription
-    /// skips them, because they would repeat old messages.
+    /// It began with the last values, so it also gets those that a change of the classes had not moved yet.
+    /// Any other subscription skips them, because they would repeat old messages.
     pub(super) wants_values: bool,
     /// It reads a lane, and is to be told how far the other lanes have come.
     pub(super) follows_lane: bool,
@@ -50,8 +52,8 @@ pub(crate) struct Lookahead<'a> {
     pub(super) sent: Position,
     /// How far this copy has run ahead of it.
     pub(super) cursor: Position,
-    /// If the cursor is from an earlier generation, the offset after which it goes on in that of the log (D21). It is `None` while the
-    /// routes can't tell.
+    /// If the cursor is from an earlier generation, the offset after which it goes on in that of the log
+    /// (D21). It is `None` while the routes can't tell.
     pub(super) continues_after: Option<Offset>,
     /// The index in `log` of the first message after `cursor`.
     pub(super) next_index: u64,
@@ -60,8 +62,8 @@ pub(crate) struct Lookahead<'a> {
 
 /// What a subscription gets next.
 pub(crate) enum Next {
-    /// Up to two gaps, first for missing messages and then for expired ones, and then the message at an index of the log. If
-    /// `is_conflated`, that message stands for earlier ones, and no gap is reported for them.
+    /// Up to two gaps, first for missing messages and then for expired ones, and then the message at an index
+    /// of the log. If `is_conflated`, that message stands for earlier ones, and no gap is reported for them.
     Deliver { gaps: [Option<Gap>; 2], message: Option<u64>, is_conflated: bool },
     /// The subscription has no further message up to this position.
     Progress(Position),
@@ -79,8 +81,8 @@ pub(crate) struct Gap {
     pub(crate) reason: GapReason,
 }
 
-/// Consecutive messages of a subscription. It has all that is needed to move the cursor without reading the log, which the sends have
-/// displaced from the processor's cache by then.
+/// Consecutive messages of a subscription. It has all that is needed to move the cursor without reading the
+/// log, which the sends have displaced from the processor's cache by then.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Batch {
     pub(crate) partition: PartitionId,
@@ -99,7 +101,8 @@ impl Lookahead<'_> {
     #[inline]
     pub(crate) fn next(&mut self) -> Option<Next> {
         let Some(NextStep { gap, expired, message }) = self.step() else {
-            // There is neither a message nor a gap, but the cursor may still move past offsets of other topics or lanes.
+            // There is neither a message nor a gap, but the cursor may still move past offsets of other
+            // topics or lanes.
             self.cursor = self.progress()?;
             return Some(Next::Progress(self.cursor));
         };
@@ -113,7 +116,8 @@ impl Lookahead<'_> {
                 // The messages before the gap come first, so that the client resumes after them.
                 return Some(Next::Pause);
             }
-            // A subscription that begins with a gap gets it. It would otherwise be disconnected again after each resume.
+            // A subscription that begins with a gap gets it. It would otherwise be disconnected again after
+            // each resume.
             if self.has_delivered {
                 return Some(Next::TooSlow);
             }
@@ -155,7 +159,8 @@ impl Lookahead<'_> {
         Next::Progress(self.cursor)
     }
 
-    /// Goes on to the next message, which has expired, and then reports a gap for it alone. A wider gap could cover retained messages.
+    /// Goes on to the next message, which has expired, and then reports a gap for it alone. A wider gap could
+    /// cover retained messages.
     #[cold]
     fn next_expired_alone(&mut self) -> Next {
         let offset =
@@ -187,7 +192,8 @@ impl Lookahead<'_> {
         self.take(1, is_conflated)
     }
 
-    /// Moves past `count` messages without a gap between them, beginning with the one that [`Lookahead::next`] has returned.
+    /// Moves past `count` messages without a gap between them, beginning with the one that
+    /// [`Lookahead::next`] has returned.
     #[inline]
     pub(crate) fn take(&mut self, count: u32, is_conflated: bool) -> Batch {
         let log = self.log;
@@ -204,13 +210,15 @@ impl Lookahead<'_> {
         self.step().is_none() && self.progress().is_none()
     }
 
-    /// The next gaps and message in the log, as far as this way of reading can vouch for them. `None` at the end of the log, and also while the subscription needs a page or newer routes.
+    /// The next gaps and message in the log, as far as this way of reading can vouch for them. `None` at the
+    /// end of the log, and also while the subscription needs a page or newer routes.
     #[inline]
     pub(super) fn step(&self) -> Option<NextStep> {
         let step = self.log.next_step(self.cursor, self.next_index, self.now);
         match self.reads {
             Reads::Topic => match step?.gap {
-                // The new generation may begin with messages that the client already has from the earlier one. The gap then has to end after those, or they would be delivered twice (D21).
+                // The new generation may begin with messages that the client already has from the earlier
+                // one. The gap then has to end after those, or they would be delivered twice (D21).
                 Some((to, GapReason::Generation))
                     if self.continues_after.is_none_or(|after| to.offset < after) =>
                 {
@@ -228,7 +236,8 @@ impl Lookahead<'_> {
         }
     }
 
-    /// The gap for the messages that the generation of the cursor may have had after those that the log has kept.
+    /// The gap for the messages that the generation of the cursor may have had after those that the log has
+    /// kept.
     #[cold]
     fn gap_of_generation(&self) -> Option<NextStep> {
         Some(gap_only(self.log.position(self.continues_after?), GapReason::Generation))
@@ -250,19 +259,22 @@ impl Lookahead<'_> {
         (self.cursor.offset < to).then(|| gap_only(self.log.position(to), reason))
     }
 
-    /// Whether the messages that are missing after the cursor count as conflated, provided that later ones exist.
+    /// Whether the messages that are missing after the cursor count as conflated, provided that later ones
+    /// exist.
     fn is_replaced(&self) -> bool {
         self.overflow == Overflow::Conflate
             && self.page.is_none_or(|page| page.losses.unreplaced_to <= self.cursor.offset)
     }
 
-    /// Where the cursor can move when it has all messages: to the end of its page, or to the progress of its lane.
+    /// Where the cursor can move when it has all messages: to the end of its page, or to the progress of its
+    /// lane.
     #[inline]
     fn progress(&self) -> Option<Position> {
         let to = match self.reads {
             Reads::Topic => return None,
             Reads::Latest => {
-                // The progress lies after the last message of the log, so a cursor before that message would skip it.
+                // The progress lies after the last message of the log, so a cursor before that message would
+                // skip it.
                 Some(self.log.passed()).filter(|_| self.follows_lane && self.cursor >= self.log.last())
             }
             Reads::Pages => self.page.map(|page| self.log.position(page.to)),

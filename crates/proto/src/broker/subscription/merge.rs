@@ -1,11 +1,14 @@
 //! [`Merge`]: the delivery loop for a client that gets the messages of each partition in one order, across its subscriptions.
 //!
-//! The cursors of one partition form a *stream*, and streams are served round-robin. Within a stream, this is a k-way merge by position.
-//! A message is only sent when no other cursor can have an earlier one. A cursor that has no message at hand sets a [`Bound`] instead:
+//! The cursors of one partition form a *stream*, and streams are served round-robin. Within a stream, this is
+//! a k-way merge by position. A message is only sent when no other cursor can have an earlier one. A cursor
+//! that has no message at hand sets a [`Bound`] instead:
 //!
 //! * A cursor that has not resumed yet may have any message. Its start wakes the client.
 //! * A cursor that needs a page has no message before the position after it. The page wakes the client.
-//! * A cursor that has read its whole log has no message before the progress of that log, nor before the *watermark* of the partition, below which no log of this shard receives a further message. A message or `order_waits` wakes the client.
+//! * A cursor that has read its whole log has no message before the progress of that log, nor before the
+//!   *watermark* of the partition, below which no log of this shard receives a further message. A message or
+//!   `order_waits` wakes the client.
 
 use super::delivery::{Blocked, Offered, Served, Sink, Stop};
 use super::outgoing::{CursorView, Outgoing};
@@ -18,13 +21,15 @@ use std::collections::{BTreeMap, BinaryHeap};
 
 /// A [`Sink`] for [`Merge::deliver`].
 pub(crate) trait OrderedSink: Sink {
-    /// Whether a subscription is a member of a group. Its lanes come and go, and so have no place in the order.
+    /// Whether a subscription is a member of a group. Its lanes come and go, and so have no place in the
+    /// order.
     fn is_member(&self, subscription: SubscriptionId) -> bool;
 
     /// Whether a subscription may go on although the sink has just refused an earlier message of another one.
     fn may_overtake(&self, subscription: SubscriptionId) -> bool;
 
-    /// After it has refused a message: how many of the next messages, beginning with that one, it wants to [preview](Self::preview).
+    /// After it has refused a message: how many of the next messages, beginning with that one, it wants to
+    /// [preview](Self::preview).
     fn take_previews_wanted(&mut self) -> usize;
 
     /// Shows a message that will be offered later.
@@ -82,8 +87,8 @@ enum Merged {
 }
 
 impl Merge {
-    /// Serves each stream with a pending subscription at most once. After [`Stop::Blocked`], nothing can be sent until the sink takes
-    /// messages again or a further subscription is pending.
+    /// Serves each stream with a pending subscription at most once. After [`Stop::Blocked`], nothing can be
+    /// sent until the sink takes messages again or a further subscription is pending.
     pub(crate) fn deliver(&mut self, from: &mut Outgoing<'_>, sink: &mut impl OrderedSink) -> Stop {
         let examined = self.collect(from, sink);
         let mut stop = Stop::Exhausted;
@@ -121,13 +126,14 @@ impl Merge {
             }
         }
         self.finish(from, has_sink_refused);
-        // This is counted last, so that a client with very many subscriptions still has its share of the turn for messages.
+        // This is counted last, so that a client with very many subscriptions still has its share of the turn
+        // for messages.
         from.turn_mut().work += work::of_subscribers(from.client().cursor_slots()) + examined as u64;
         stop
     }
 
-    /// Moves the pending subscriptions into `inputs`, together with the other cursors of their streams that may matter, and sorts them by
-    /// stream. Returns the number of cursors whose logs it has looked at.
+    /// Moves the pending subscriptions into `inputs`, together with the other cursors of their streams that
+    /// may matter, and sorts them by stream. Returns the number of cursors whose logs it has looked at.
     fn collect(&mut self, from: &mut Outgoing<'_>, sink: &impl OrderedSink) -> usize {
         let input = |sub, rank: Option<u32>| {
             let cursor = from.cursor(sub);
@@ -153,7 +159,8 @@ impl Merge {
 
         let examined = self.inputs.len();
         self.inputs.sort_unstable_by_key(|input| input.stream);
-        // Streams are served in the order of their first pending cursors. A stream without one has no rank, and nothing to send.
+        // Streams are served in the order of their first pending cursors. A stream without one has no rank,
+        // and nothing to send.
         for stream in self.inputs.chunk_by_mut(|a, b| a.stream == b.stream) {
             let rank = stream.iter().filter_map(|input| input.rank).min();
             stream.iter_mut().for_each(|input| input.rank = rank);
@@ -179,7 +186,8 @@ impl Merge {
 
 /// Sends the messages of one stream in order, for the subscriptions that `takes_part` accepts.
 ///
-/// It repeatedly takes the cursor whose next message may be the earliest, and lets it send up to where another cursor may have one.
+/// It repeatedly takes the cursor whose next message may be the earliest, and lets it send up to where
+/// another cursor may have one.
 fn merge<S: OrderedSink>(
     stream: &mut [Input],
     heap: &mut Heap,
@@ -191,7 +199,8 @@ fn merge<S: OrderedSink>(
     heap.clear();
     for (index, input) in stream.iter().enumerate() {
         let cursor = from.cursor(input.sub);
-        // A subscription that is going to start with new messages has no position, and can't get an earlier message.
+        // A subscription that is going to start with new messages has no position, and can't get an earlier
+        // message.
         let Some(position) = cursor.position.filter(|_| takes_part(sink, cursor.subscription)) else {
             continue;
         };
@@ -208,7 +217,8 @@ fn merge<S: OrderedSink>(
     let mut held_back = None;
     while let Some(Reverse((_, index))) = heap.pop() {
         let input = &mut stream[index];
-        // If several subscriptions have the same message, the oldest one comes first, so that the others can tell that it has sent it.
+        // If several subscriptions have the same message, the oldest one comes first, so that the others can
+        // tell that it has sent it.
         let next_of_others = heap
             .peek()
             .map(|Reverse((position, other))| if *other < index { position.previous() } else { *position });
@@ -239,8 +249,8 @@ fn merge<S: OrderedSink>(
     }
 }
 
-/// Shows the sink as many of the next messages of a stream as it wants, in order. It stops where a further page may have earlier
-/// messages, because the later ones would occupy packet ids for a long time.
+/// Shows the sink as many of the next messages of a stream as it wants, in order. It stops where a further
+/// page may have earlier messages, because the later ones would occupy packet ids for a long time.
 fn preview(stream: &[Input], from: &mut Outgoing<'_>, sink: &mut impl OrderedSink) {
     let wanted = sink.take_previews_wanted();
     if wanted == 0 {

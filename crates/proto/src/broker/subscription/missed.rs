@@ -30,7 +30,8 @@ pub(super) struct Missed {
 }
 
 impl Missed {
-    /// Adds a loss to the report for its client and topic. Beyond [`REPORTS_MAX`] reports, a new one is dropped.
+    /// Adds a loss to the report for its client and topic. Beyond [`REPORTS_MAX`] reports, a new one is
+    /// dropped.
     pub(super) fn push(&mut self, loss: Loss) {
         let is_same = |other: &&mut Loss| other.connection == loss.connection && other.topic == loss.topic;
         if let Some(earlier) = self.reports.iter_mut().find(is_same) {
@@ -45,8 +46,9 @@ impl Missed {
     }
 }
 
-/// Estimates how many messages a subscriber has lost with a gap. `log` has the messages that follow it, and `messages_max` is an upper
-/// bound. A gap counts as at least one message, unless nothing was promised, nothing is known to be lost (K7), or `messages_max` is 0.
+/// Estimates how many messages a subscriber has lost with a gap. `log` has the messages that follow it, and
+/// `messages_max` is an upper bound. A gap counts as at least one message, unless nothing was promised,
+/// nothing is known to be lost (K7), or `messages_max` is 0.
 pub(super) fn count(
     log: &TopicLog,
     from: Position,
@@ -59,7 +61,8 @@ pub(super) fn count(
         // No node knows how many messages the earlier generation had after the cursor.
         GapReason::Generation => 1,
         GapReason::Overflow => {
-            // The offsets of the gap also belong to other topics. The lost messages were probably as dense as those that are left.
+            // The offsets of the gap also belong to other topics. The lost messages were probably as dense as
+            // those that are left.
             let offsets = to.offset.0 - from.offset.0;
             let retained_offsets = log.last().offset.0 - log.first_prev().offset.0;
             let estimate = (u128::from(offsets) * log.len() as u128).checked_div(retained_offsets.into());

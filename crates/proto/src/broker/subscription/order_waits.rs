@@ -1,9 +1,11 @@
 //! [`OrderWaits`]: the clients that hold a message back, because an earlier one for another of their subscriptions may be on its way.
 //!
-//! A wait usually ends within a turn or two, when the watermark of the partition reaches the message. Otherwise the client requests the
-//! progress of its own topic logs, so that it does not depend on the lagging logs of other users (P11).
+//! A wait usually ends within a turn or two, when the watermark of the partition reaches the message.
+//! Otherwise the client requests the progress of its own topic logs, so that it does not depend on the
+//! lagging logs of other users (P11).
 //!
-//! No log of this shard receives a further message before the *watermark* of its partition. The *progress* of a log says the same for that log alone.
+//! No log of this shard receives a further message before the *watermark* of its partition. The *progress* of
+//! a log says the same for that log alone.
 
 use super::Subscriptions;
 use crate::broker::base::wake::Wake;
@@ -50,7 +52,8 @@ impl OrderWaits {
         now: Time,
     ) {
         let new = Wait { sub: quiet.sub, position, check_at: now + PAUSE_MIN, pause: PAUSE_MIN };
-        // A wait for the same message keeps its timer, or a steady stream of later messages would postpone it for ever.
+        // A wait for the same message keeps its timer, or a steady stream of later messages would postpone it
+        // for ever.
         let earlier = self.remove(partition, quiet.client).filter(|earlier| earlier.position == position);
         self.insert(partition, quiet.client, Wait { sub: quiet.sub, ..earlier.unwrap_or(new) });
     }
@@ -94,7 +97,8 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Ends the waits for messages that the watermarks have reached. Those beyond one share of the turn are left as a backlog.
+    /// Ends the waits for messages that the watermarks have reached. Those beyond one share of the turn are
+    /// left as a backlog.
     fn end_waits_below_watermarks(&mut self) {
         self.state.order_waits.has_backlog = false;
         let work_max = self.turn.end_of_share();
@@ -103,7 +107,8 @@ impl Subscriptions<'_> {
             self.state.order_waits.by_position.range(from..).next().copied()
         {
             if self.feeds.watermark(partition, self.partitions) < position {
-                // The later waits of this partition are beyond its watermark too, so the search goes on with the next partition.
+                // The later waits of this partition are beyond its watermark too, so the search goes on with
+                // the next partition.
                 from = (partition, Position::new(u64::MAX, u64::MAX), ClientSlot::MAX);
             } else if self.turn.work < work_max {
                 self.end_order_wait(partition, client);
@@ -126,7 +131,8 @@ impl Subscriptions<'_> {
         let lagging = cursors.iter().filter(|(_, sub)| {
             let log = &self.logs[sub.log];
             let complete_to = sub.cursor.max(log.last()).max(log.passed());
-            // The lane of a group takes no part in the order, and a waiting cursor wakes its client when it starts.
+            // The lane of a group takes no part in the order, and a waiting cursor wakes its client when it
+            // starts.
             log.partition == partition
                 && log.lane.is_whole()
                 && !sub.is_waiting()

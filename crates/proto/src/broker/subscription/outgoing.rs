@@ -1,7 +1,8 @@
 //! [`Outgoing`]: what one client has to get, and the means to report what it was sent.
 //!
-//! A protocol takes its answers from here, and passes a sink to [`Outgoing::deliver`] for its messages. Only the native protocol looks
-//! ahead and moves the cursors itself, because it does so only after its socket has accepted the frames.
+//! A protocol takes its answers from here, and passes a sink to [`Outgoing::deliver`] for its messages. Only
+//! the native protocol looks ahead and moves the cursors itself, because it does so only after its socket has
+//! accepted the frames.
 
 use super::Subscriptions;
 use super::catch_up::{CatchUps, HeldPage, is_before_log, reads_of};
@@ -44,11 +45,12 @@ pub(crate) struct SentToMember {
     pub(crate) is_progress: bool,
 }
 
-/// The credit of a delivery that takes no bytes of the client's window. It still has a number, and has to be acknowledged.
+/// The credit of a delivery that takes no bytes of the client's window. It still has a number, and has to be
+/// acknowledged.
 pub(super) const NO_CREDIT: u32 = 0;
 
-/// A member with this many unacknowledged deliveries is not told of the progress of its lanes. A PROGRESS uses no credit, so there would
-/// be no limit to them while the member works on one message.
+/// A member with this many unacknowledged deliveries is not told of the progress of its lanes. A PROGRESS
+/// uses no credit, so there would be no limit to them while the member works on one message.
 const LANE_PROGRESS_IN_FLIGHT_MAX: u64 = 2048;
 
 /// The output of one client.
@@ -103,7 +105,8 @@ pub(crate) struct Started {
     pub(crate) from: Position,
     /// The last message at present, or the end of a replay of values.
     pub(crate) head: Position,
-    /// Number of retained messages up to there. For a filter or a replay by pages it is not known in advance, and 0.
+    /// Number of retained messages up to there. For a filter or a replay by pages it is not known in advance,
+    /// and 0.
     pub(crate) count: u64,
     /// Whether a gap comes first.
     pub(crate) has_gap: bool,
@@ -293,18 +296,21 @@ impl<'a> Outgoing<'a> {
         })
     }
 
-    /// The offset in a log after which a cursor from an earlier generation goes on. `None` while the routes can't tell.
+    /// The offset in a log after which a cursor from an earlier generation goes on. `None` while the routes
+    /// can't tell.
     #[cold]
     fn continued_offset(&self, log: &TopicLog, cursor: Position) -> Option<Offset> {
         if self.awaits_routes(log, cursor) {
             return None;
         }
         let continued = self.turn.routes().continued(log.partition, cursor);
-        // If the generation of the log has nothing in common with that of the cursor, all its messages are new to the client.
+        // If the generation of the log has nothing in common with that of the cursor, all its messages are
+        // new to the client.
         Some(if continued.generation == log.generation() { continued.offset } else { Offset(0) })
     }
 
-    /// Whether a cursor from an earlier generation has to wait for routes that say what the new generation has kept. A cursor at offset 0 has got no message that could be repeated, so it need not wait.
+    /// Whether a cursor from an earlier generation has to wait for routes that say what the new generation
+    /// has kept. A cursor at offset 0 has got no message that could be repeated, so it need not wait.
     fn awaits_routes(&self, log: &TopicLog, cursor: Position) -> bool {
         cursor.generation < log.generation() && cursor.offset > Offset(0) && is_early(log, self.turn)
     }
@@ -325,7 +331,8 @@ impl<'a> Outgoing<'a> {
             && (ahead.reads == Reads::Topic || from >= log.first_prev());
         let first = from.max(log.position(ahead.continues_after.unwrap_or_default()));
         let count = if is_countable { log.next_index() - log.index_after(first) } else { 0 };
-        // A client tells values from later messages by the head, so that must not include what was stored since the start.
+        // A client tells values from later messages by the head, so that must not include what was stored
+        // since the start.
         let head = match self.client.cursors[index].state {
             SubState::Active { wants_values: true, .. } => {
                 self.replay(index).map_or(from, |replay| Position { offset: replay.to, ..from })
@@ -368,8 +375,8 @@ impl<'a> Outgoing<'a> {
         }
     }
 
-    /// Counts messages as in flight that use the same credit each. Returns false and does nothing for a member of a group, whose
-    /// messages have to be passed to [`Outgoing::charge_one`].
+    /// Counts messages as in flight that use the same credit each. Returns false and does nothing for a
+    /// member of a group, whose messages have to be passed to [`Outgoing::charge_one`].
     #[inline]
     pub(crate) fn try_charge_all(&mut self, count: u32, credit: u32) -> bool {
         // A group has to know the position of each delivery, to move its progress when that is acknowledged.
@@ -403,7 +410,8 @@ impl<'a> Outgoing<'a> {
     pub(crate) fn messages_sent(&mut self, sub: SubIndex, batch: &Batch) {
         let Batch { partition, first, from, count, to, is_conflated } = *batch;
         if is_conflated {
-            // The client gets no gap for the replaced messages, but the delivery history has to explain where they went.
+            // The client gets no gap for the replaced messages, but the delivery history has to explain where
+            // they went.
             let log = self.log(sub);
             let replaced_to = log.position(log.prev(first).expect("the message is in the log"));
             self.record_gap(sub, replaced_to, GapReason::Conflated);
@@ -413,7 +421,8 @@ impl<'a> Outgoing<'a> {
         let number = self.client.window.sent();
         let span = u32::try_from(to.offset.0 - from.0).unwrap_or(u32::MAX);
         self.trace.record_send(self.id, self.now, Send { sub, number, to, partition, span });
-        // If these messages include the one whose latency is measured, the sample now waits for its acknowledgement.
+        // If these messages include the one whose latency is measured, the sample now waits for its
+        // acknowledgement.
         if self.client.tracing == Tracing::Send
             && self.trace.latencies().handle_sent(self.id, sub, to, number, self.now)
         {
@@ -435,16 +444,19 @@ impl<'a> Outgoing<'a> {
             && let SubState::Active { has_delivered, reads_pages: false, .. } =
                 &mut self.client.cursors[sub].state
         {
-            // The subscription begins anew in another generation. What that has evicted so far does not show that the client is slow.
+            // The subscription begins anew in another generation. What that has evicted so far does not show
+            // that the client is slow.
             *has_delivered &= reason != GapReason::Generation;
         }
     }
 
-    /// Moves a cursor to the position of a [`Next::Progress`] that was sent. It counts as a delivery without credit.
+    /// Moves a cursor to the position of a [`Next::Progress`] that was sent. It counts as a delivery without
+    /// credit.
     pub(crate) fn progress_sent(&mut self, sub: SubIndex, to: Position) {
         let is_progress = true;
         self.charge(sub, to, NO_CREDIT, is_progress);
-        // Unlike `move_cursor`, this leaves `has_delivered` as it is, because the client has got neither a message nor a gap.
+        // Unlike `move_cursor`, this leaves `has_delivered` as it is, because the client has got neither a
+        // message nor a gap.
         let next = self.log(sub).index_after(to);
         let sub = &mut self.client.cursors[sub];
         sub.cursor = to;
@@ -465,7 +477,8 @@ impl<'a> Outgoing<'a> {
         {
             return (log.evicted() - next_index).min(to.offset.0 - sub.cursor.offset.0);
         }
-        // A subscription from a time begins without a position, and has missed nothing. A group has had one, and has lost it.
+        // A subscription from a time begins without a position, and has missed nothing. A group has had one,
+        // and has lost it.
         if sub.cursor == Position::default() && !self.client.is_in_group {
             return 0;
         }
@@ -474,7 +487,8 @@ impl<'a> Outgoing<'a> {
         missed::count(log, sub.cursor, to, reason, messages_max)
     }
 
-    /// Tells the operator that a subscription will not get some messages. Pages of history and the internal client do not count.
+    /// Tells the operator that a subscription will not get some messages. Pages of history and the internal
+    /// client do not count.
     pub(crate) fn record_loss(&mut self, sub: SubIndex, reason: &'static str, messages: u64) {
         if messages > 0 && self.id.has_socket() {
             self.turn.stats.add(Stat::MessagesLost, messages);
@@ -484,7 +498,8 @@ impl<'a> Outgoing<'a> {
         }
     }
 
-    /// Writes a gap that begins at the cursor to the debug log and to the delivery history. The gaps of all protocols pass through here.
+    /// Writes a gap that begins at the cursor to the debug log and to the delivery history. The gaps of all
+    /// protocols pass through here.
     fn record_gap(&mut self, sub: SubIndex, to: Position, reason: GapReason) {
         let cursor = &self.client.cursors[sub];
         let from = cursor.cursor;
@@ -500,7 +515,8 @@ impl<'a> Outgoing<'a> {
             reads_pages = cursor.reads_pages(),
             "gap sent"
         );
-        // The gap may cover the message whose latency is measured, and the sample would then never be completed.
+        // The gap may cover the message whose latency is measured, and the sample would then never be
+        // completed.
         if self.client.tracing == Tracing::Send && self.trace.latencies().cancel(self.id, Some(sub)) {
             self.client.tracing = Tracing::None;
         }
@@ -536,18 +552,21 @@ impl<'a> Outgoing<'a> {
         *has_delivered = true;
     }
 
-    /// Moves a cursor that has more to send to the end of the queue, so that busy topics do not starve others.
+    /// Moves a cursor that has more to send to the end of the queue, so that busy topics do not starve
+    /// others.
     #[inline]
     pub(crate) fn requeue(&mut self, sub: SubIndex) {
         self.client.cursors.remove_pending(sub);
         self.client.cursors.push_pending(sub);
     }
 
-    /// Takes a cursor that has sent all that it can read out of the queue. The next message of its log makes it pending again.
+    /// Takes a cursor that has sent all that it can read out of the queue. The next message of its log makes
+    /// it pending again.
     #[inline]
     pub(crate) fn mark_exhausted(&mut self, sub: SubIndex) {
         self.client.cursors.remove_pending(sub);
-        // If it needs a page instead, nothing would wake it, so the catch-up has to look at it after the commits of the turn.
+        // If it needs a page instead, nothing would wake it, so the catch-up has to look at it after the
+        // commits of the turn.
         if self.may_need_page(sub) {
             self.exhausted.push_back(self.subscriber(sub));
         }
@@ -580,10 +599,12 @@ impl Outgoing<'_> {
         self.feeds.watermark(log.partition, self.partitions) < log.last()
     }
 
-    /// The cursors that are not pending, but may still get a message before those of the pending ones. It usually does not have to look at
-    /// the log of any cursor, which matters for a client with thousands of them.
+    /// The cursors that are not pending, but may still get a message before those of the pending ones. It
+    /// usually does not have to look at the log of any cursor, which matters for a client with thousands of
+    /// them.
     pub(super) fn unsettled_cursors(&self, is_beyond_watermark: bool) -> impl Iterator<Item = SubIndex> {
-        // In each of these cases, a cursor that looks idle may have an earlier message: one that is still on its way, one for which it was not woken yet, or one in a page that it has not asked for yet.
+        // In each of these cases, a cursor that looks idle may have an earlier message: one that is still on
+        // its way, one for which it was not woken yet, or one in a page that it has not asked for yet.
         let includes_all = is_beyond_watermark || self.has_unwoken || !self.exhausted.is_empty();
         let is_unsettled = move |sub: &Sub| includes_all || sub.is_waiting() || sub.reads_pages();
         let cursors = self.client.cursors.iter();
@@ -610,7 +631,8 @@ impl Outgoing<'_> {
         self.awaited_pages.push(self.subscriber(sub));
     }
 
-    /// Wakes a subscription when no message of its partition before `position` can be on its way to the client any more.
+    /// Wakes a subscription when no message of its partition before `position` can be on its way to the
+    /// client any more.
     pub(super) fn await_watermark(&mut self, sub: SubIndex, position: Position) {
         self.order_waits.begin(self.subscriber(sub), self.log(sub).partition, position, self.now);
     }

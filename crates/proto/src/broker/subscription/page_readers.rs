@@ -1,7 +1,8 @@
 //! [`PageReaders`]: limits the bytes that the unanswered requests of one user make a replica read.
 //!
-//! The requests of users for pages are served round-robin, but a page with a large message costs the disk and the links as much as many ordinary
-//! ones. The size of a page is not known in advance, so each request of a user is taken to be as large as its last large page.
+//! The requests of users for pages are served round-robin, but a page with a large message costs the disk and
+//! the links as much as many ordinary ones. The size of a page is not known in advance, so each request of a
+//! user is taken to be as large as its last large page.
 
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::log::Page;
@@ -9,7 +10,8 @@ use crate::time::Time;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The bytes that one user may have requested. With default settings, this is what all requests of a shard have without large messages.
+/// The bytes that one user may have requested. With default settings, this is what all requests of a shard
+/// have without large messages.
 const REQUESTED_BYTES_MAX: usize = 2 << 20;
 
 /// A page without a large message stays below this size.
@@ -46,7 +48,8 @@ impl PageReaders {
         self.requests.insert(number, user);
     }
 
-    /// Ends a request, and remembers the size of its page if that is large. `page` is `None` if the request has failed.
+    /// Ends a request, and remembers the size of its page if that is large. `page` is `None` if the request
+    /// has failed.
     pub(super) fn end(&mut self, number: u64, page: Option<&Page>, now: Time) {
         let user = self.requests.remove(&number).expect("each request is answered once");
         if self.tidy_at <= now {

@@ -1,7 +1,7 @@
 //! Prefetches what the next messages need, for several messages at a time.
 //!
-//! A topic log refers to its frames, and those refer to their buffers. Each pass follows one of these references for all messages, so
-//! that the cache misses of a pass overlap.
+//! A topic log refers to its frames, and those refer to their buffers. Each pass follows one of these
+//! references for all messages, so that the cache misses of a pass overlap.
 
 use super::Subscriptions;
 use crate::broker::base::LogSlot;
@@ -43,7 +43,8 @@ pub(crate) fn prefetch_commands<'a>(
 }
 
 impl Subscriptions<'_> {
-    /// Prefetches the topic logs that will get a message with the commits of this turn, if there are at least `count_min` of them.
+    /// Prefetches the topic logs that will get a message with the commits of this turn, if there are at least
+    /// `count_min` of them.
     #[inline]
     pub(crate) fn prefetch_expected(&mut self, count_min: usize) {
         let expected = self.partitions.expected();

@@ -1,11 +1,14 @@
 //! [`ProgressQueue`]: the topic logs whose progress has to be announced or requested.
 //!
-//! The *progress* of a log is a position up to which it has no further message. A *lane* is the part of a partition that a group assigns to one member. Progress has two uses:
+//! The *progress* of a log is a position up to which it has no further message. A *lane* is the part of a
+//! partition that a group assigns to one member. Progress has two uses:
 //!
-//! * It moves the cursors of a lane past the messages that went to the other lanes. A topic only knows the offset up to which it has lost
-//!   messages, and not which lanes they were in. A cursor that rested at the last message of its own lane would therefore get a gap when
-//!   the later messages are evicted, although it has missed nothing.
-//! * It tells a client that reads several logs in one order that a quiet log has no earlier message on its way.
+//! * It moves the cursors of a lane past the messages that went to the other lanes. A topic only knows the
+//!   offset up to which it has lost messages, and not which lanes they were in. A cursor that rested at the
+//!   last message of its own lane would therefore get a gap when the later messages are evicted, although it
+//!   has missed nothing.
+//! * It tells a client that reads several logs in one order that a quiet log has no earlier message on its
+//!   way.
 
 use super::Subscriptions;
 use crate::broker::base::fair_queue::{FairQueue, UserKey};
@@ -46,7 +49,8 @@ impl ProgressQueue {
         wanted.min(Wake::at(self.lanes.front().map(|(at, _)| *at)))
     }
 
-    /// The next log to serve, with the user that waits for it. Lanes come first, because the pause does not apply to them.
+    /// The next log to serve, with the user that waits for it. Lanes come first, because the pause does not
+    /// apply to them.
     fn pop_due(&mut self, now: Time) -> Option<(UserKey, TopicLogId)> {
         match self.lanes.pop_front_if(|(at, _)| *at <= now) {
             Some((_, id)) => Some((UserKey::NONE, id)),
@@ -57,7 +61,8 @@ impl ProgressQueue {
 }
 
 impl Subscriptions<'_> {
-    /// Schedules an announcement of the progress of a lane, because a message of one of its topics has gone to another lane.
+    /// Schedules an announcement of the progress of a lane, because a message of one of its topics has gone
+    /// to another lane.
     #[inline]
     pub(super) fn schedule_lane_progress(&mut self, slot: LogSlot) {
         if !std::mem::replace(&mut self.logs[slot].is_progress_queued, true) {
@@ -65,7 +70,8 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Brings the progress of a log up to date for `user`. The request may get lost, so the caller has to repeat it.
+    /// Brings the progress of a log up to date for `user`. The request may get lost, so the caller has to
+    /// repeat it.
     pub(super) fn want_progress(&mut self, slot: LogSlot, user: UserKey) {
         if !std::mem::replace(&mut self.logs[slot].is_progress_queued, true) {
             self.state.progress.wanted.push(user, self.logs.id(slot));
@@ -107,7 +113,8 @@ impl Subscriptions<'_> {
         let log = &self.logs[slot];
         // The node may have lost its replica since, and with it what it knows of the partition.
         let Some(end) = self.partitions.end_of_replica(log.partition) else { return };
-        // A log that has not been reset for a new generation yet can't vouch for the offsets of that generation.
+        // A log that has not been reset for a new generation yet can't vouch for the offsets of that
+        // generation.
         if end.generation == log.generation() && end > log.last() && !self.logs.is_outdated(slot) {
             self.advance_progress(slot, end);
         }

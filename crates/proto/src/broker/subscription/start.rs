@@ -1,9 +1,12 @@
-//! Start of subscriptions. A subscription joins its topic logs at once, waits until the state of all of them is known, and then starts
-//! with one answer.
+//! Start of subscriptions. A subscription joins its topic logs at once, waits until the state of all of them
+//! is known, and then starts with one answer.
 //!
-//! The *state* of a topic log is its generation and the range of its messages. A log in this node's replica knows it at once. A *copy*, which follows a log on another shard or node, has to ask for it. A *lane* is the part of a partition that a group assigns to one member.
+//! The *state* of a topic log is its generation and the range of its messages. A log in this node's replica
+//! knows it at once. A *copy*, which follows a log on another shard or node, has to ask for it. A *lane* is
+//! the part of a partition that a group assigns to one member.
 //!
-//! Refusing a subscription can remove topic logs and other cursors. So the functions here that take a slot accept an empty one.
+//! Refusing a subscription can remove topic logs and other cursors. So the functions here that take a slot
+//! accept an empty one.
 
 use super::catch_up::reads_of;
 use super::lookahead::Reads;
@@ -49,8 +52,9 @@ pub(crate) struct Part {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct RequestedReplay {
     kind: multibeam_wire::Replay,
-    /// Set if it ends before the head: the offset after which it begins. The subscription then waits with its cursor at the end of
-    /// the replay, so that an end which the partition does not have is refused like any other cursor.
+    /// Set if it ends before the head: the offset after which it begins. The subscription then waits with its
+    /// cursor at the end of the replay, so that an end which the partition does not have is refused like any
+    /// other cursor.
     after: Option<Offset>,
 }
 
@@ -93,7 +97,8 @@ struct Placement<'a> {
     requested: Option<multibeam_wire::Replay>,
     /// The end of that replay, if the client has named one.
     requested_end: Option<Offset>,
-    /// For a lane that its group has not read before: where the partition ended when the first such lane started.
+    /// For a lane that its group has not read before: where the partition ended when the first such lane
+    /// started.
     group_start: Option<Position>,
 }
 
@@ -118,7 +123,8 @@ impl Placement<'_> {
     fn replay(&self, turn: &Turn) -> Option<Replay> {
         let head = self.log.head();
         let replay = match (self.requested, self.start) {
-            // The end that the client has named applies even beyond the head. A replica that lags must not end the replay early, or it would take the messages up to that end for new ones.
+            // The end that the client has named applies even beyond the head. A replica that lags must not
+            // end the replay early, or it would take the messages up to that end for new ones.
             (Some(replay), _) => Replay::requested(replay, self.requested_end.unwrap_or(head.offset)),
             (None, _) if self.is_start_in_log(turn) => return None,
             (None, StartKind::Last) => Replay::new(ReplayKind::Last, head.offset),
@@ -136,7 +142,8 @@ impl Placement<'_> {
         (self.after.generation == head.generation && self.after.offset < replay.to).then_some(replay)
     }
 
-    /// Whether the subscription should have begun in an earlier generation, so that it first has to get a gap for that.
+    /// Whether the subscription should have begun in an earlier generation, so that it first has to get a gap
+    /// for that.
     fn has_lost_generation(&self, turn: &Turn) -> bool {
         match self.requested {
             Some(multibeam_wire::Replay::Since(time_ms)) if self.start == StartKind::Oldest => {
@@ -172,15 +179,17 @@ pub(crate) fn partitions_of(classes: &ClassSet, text: &str) -> Result<Vec<Partit
     Ok(classes.partitions_of_filter(text).collect())
 }
 
-/// Whether a subscription resumes past the messages that a copy has, so that only a later reply can show whether they exist.
+/// Whether a subscription resumes past the messages that a copy has, so that only a later reply can show
+/// whether they exist.
 fn is_undecided(log: &TopicLog, sub: &Sub) -> bool {
     sub.resumes_at() > Some(log.head()) && sub.waiting().is_some_and(|waiting| waiting.replies_needed > 0)
 }
 
-/// Whether messages from this time on may be gone, because they were stored before the partition of a log began its generation.
+/// Whether messages from this time on may be gone, because they were stored before the partition of a log
+/// began its generation.
 ///
-/// A generation is the time at which it began. The messages before it are lost if it has replaced another one, or if its class has
-/// taken topics from another class.
+/// A generation is the time at which it began. The messages before it are lost if it has replaced another
+/// one, or if its class has taken topics from another class.
 fn may_be_in_lost_generation(time_ms: u64, log: &TopicLog, turn: &Turn) -> bool {
     let routes = turn.routes();
     let has_predecessor = turn.has_predecessor(log.partition);
@@ -191,7 +200,8 @@ fn may_be_in_lost_generation(time_ms: u64, log: &TopicLog, turn: &Turn) -> bool 
 
 /// Whether a cursor in a partition that this node does not know comes from a node that has later classes.
 ///
-/// A generation is the epoch in which it began. The limit in time keeps the cursor of another cluster from being refused for ever.
+/// A generation is the epoch in which it began. The limit in time keeps the cursor of another cluster from
+/// being refused for ever.
 fn is_from_later_classes(cursor: &Cursor, turn: &Turn) -> bool {
     let began_ms = cursor.position.generation.0;
     let routes = turn.routes();
@@ -202,11 +212,12 @@ fn is_from_later_classes(cursor: &Cursor, turn: &Turn) -> bool {
 }
 
 impl Subscriptions<'_> {
-    /// The topic logs of a subscription without a group. `earlier` has the cursors that have come before those of the request.
+    /// The topic logs of a subscription without a group. `earlier` has the cursors that have come before
+    /// those of the request.
     ///
     /// # Errors
-    /// [`ErrorCode::Offline`] if the client has seen later classes than this node. It would otherwise lose its positions in the new
-    /// partitions, and get their messages again.
+    /// [`ErrorCode::Offline`] if the client has seen later classes than this node. It would otherwise lose
+    /// its positions in the new partitions, and get their messages again.
     pub(crate) fn parts(
         &self,
         subscribe: &Subscribe<'_>,
@@ -244,7 +255,8 @@ impl Subscriptions<'_> {
                 Start::First => (StartKind::First, Position::default()),
                 Start::After(position) if !is_filter => (StartKind::After, position),
                 Start::AfterEach(_) if is_filter => {
-                    // A partition without a cursor begins before its first generation, so that no message is skipped.
+                    // A partition without a cursor begins before its first generation, so that no message is
+                    // skipped.
                     (StartKind::After, saved.map(|cursor| cursor.position).unwrap_or_default())
                 }
                 Start::After(_)
@@ -260,7 +272,8 @@ impl Subscriptions<'_> {
         partitions.into_iter().map(part).collect()
     }
 
-    /// Adds a subscription to all these topic logs, or to none. `request` is `None` for the system subscription.
+    /// Adds a subscription to all these topic logs, or to none. `request` is `None` for the system
+    /// subscription.
     pub(crate) fn add(
         &mut self,
         id: ConnectionId,
@@ -268,7 +281,8 @@ impl Subscriptions<'_> {
         request: Option<RequestNumber>,
         parts: Vec<Part>,
     ) -> Result<(), ErrorCode> {
-        // Each search for a free entry begins where the last one has ended, or a wide filter would take quadratic time.
+        // Each search for a free entry begins where the last one has ended, or a wide filter would take
+        // quadratic time.
         let mut search_from = 0;
         for part in parts {
             let waiting = Waiting {
@@ -303,8 +317,8 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Adds a lane to the subscription of a member of a group, after `cursor` or from the oldest message on. The request of
-    /// that subscription is answered already, and its other lanes do not wait for this one.
+    /// Adds a lane to the subscription of a member of a group, after `cursor` or from the oldest message on.
+    /// The request of that subscription is answered already, and its other lanes do not wait for this one.
     pub(crate) fn add_lane(
         &mut self,
         id: ConnectionId,
@@ -331,8 +345,8 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Adds a waiting cursor to a topic log, and returns its index, which is at least `search_from`. If its user has reached a limit, ends the
-    /// whole subscription.
+    /// Adds a waiting cursor to a topic log, and returns its index, which is at least `search_from`. If its
+    /// user has reached a limit, ends the whole subscription.
     fn join(
         &mut self,
         id: ConnectionId,
@@ -357,7 +371,8 @@ impl Subscriptions<'_> {
         let client = &mut self.clients[id.slot];
         let log = &mut self.logs[slot];
         self.turn.work += if log.subscribers.is_empty() { work::LOG } else { 0 };
-        // The charge for the log was taken above, before it was known whether the log has a subscriber who pays for it already.
+        // The charge for the log was taken above, before it was known whether the log has a subscriber who
+        // pays for it already.
         let refund = if log.subscribers.is_empty() { 0 } else { shared };
         let cursors_bytes_before = client.cursors.memory();
         let sub = Sub::new(subscription, slot, log.subscribers.len() as u32, part.cursor, waiting);
@@ -380,7 +395,9 @@ impl Subscriptions<'_> {
         Ok(subscriber.sub)
     }
 
-    /// Starts a subscription and answers it, if the state of all its topic logs is known. Otherwise it is called again when a log gets its state. Partitions that can't be reached do not hold up the answer, and start later.
+    /// Starts a subscription and answers it, if the state of all its topic logs is known. Otherwise it is
+    /// called again when a log gets its state. Partitions that can't be reached do not hold up the answer,
+    /// and start later.
     ///
     /// # Errors
     /// [`ErrorCode::CursorAhead`] if it resumes past the end of a partition. The subscription has ended then.
@@ -391,7 +408,8 @@ impl Subscriptions<'_> {
         let is_unanswered = |sub: &Sub| {
             sub.waiting().is_some_and(|waiting| waiting.request.is_some() && !waiting.is_answered)
         };
-        // The first answer waits for all partitions that can be reached. The search goes backwards, because this runs for each reply, and the last partition tends to get the last one.
+        // The first answer waits for all partitions that can be reached. The search goes backwards, because
+        // this runs for each reply, and the last partition tends to get the last one.
         let holds_up_answer = |sub: &Sub| is_unanswered(sub) && !self.is_ready(sub) && !is_out_of_reach(sub);
         if waiting().rev().any(|(_, sub)| holds_up_answer(sub)) {
             return Ok(());
@@ -410,7 +428,8 @@ impl Subscriptions<'_> {
             return Ok(());
         }
         if let Some((_, ahead)) = ready.iter().find(|(_, sub)| self.is_ahead(sub)) {
-            // The end of the partition may still move in this turn, so the refusal waits until after its commits.
+            // The end of the partition may still move in this turn, so the refusal waits until after its
+            // commits.
             if !self.state.is_end_final {
                 self.state.seemingly_ahead.push((id, subscription));
                 return Ok(());
@@ -437,14 +456,17 @@ impl Subscriptions<'_> {
         }
         match request {
             Some(_) => client.requests.answer(Answer::Subscribed { request, subscription }),
-            // The request was answered before, or there is none. A further answer lists the partitions as they are now.
+            // The request was answered before, or there is none. A further answer lists the partitions as
+            // they are now.
             None => client.requests.answer_again(subscription),
         }
         self.clients.touch(id.slot);
         Ok(())
     }
 
-    /// Whether a waiting cursor can be placed. It must not start from a state that is known to be too old: that of a log before its reset for a new generation, of a replica that may lack acknowledged messages, or of a copy that has not reached the cursor.
+    /// Whether a waiting cursor can be placed. It must not start from a state that is known to be too old:
+    /// that of a log before its reset for a new generation, of a replica that may lack acknowledged messages,
+    /// or of a copy that has not reached the cursor.
     fn is_ready(&self, sub: &Sub) -> bool {
         let log = &self.logs[sub.log];
         log.has_state()
@@ -470,7 +492,8 @@ impl Subscriptions<'_> {
         let mut sub = cursors[index];
         let log = &self.logs[sub.log];
         let requested = self.state.waiting.remove(&(sub.log, subscriber)).flatten();
-        // A replay with an end of its own has waited with its cursor at that end, and now goes back to where it begins.
+        // A replay with an end of its own has waited with its cursor at that end, and now goes back to where
+        // it begins.
         let mut requested_end = None;
         if let Some(after) = requested.and_then(|replay| replay.after) {
             requested_end = Some(sub.cursor.offset);
@@ -481,7 +504,8 @@ impl Subscriptions<'_> {
         if start == StartKind::First && id.is_internal() {
             start = StartKind::Oldest;
         }
-        // The lanes of a new group start one after the other. What is evicted in between has to be a gap in the later ones.
+        // The lanes of a new group start one after the other. What is evicted in between has to be a gap in
+        // the later ones.
         let is_new_lane = start == StartKind::Oldest && !log.lane.is_whole();
         let group_start =
             is_new_lane.then(|| self.observer.handle_new_lane(id.slot, sub.id, log.partition, log.head()));
@@ -495,7 +519,8 @@ impl Subscriptions<'_> {
         };
         let replay = placement.replay(self.turn);
         let has_lost_generation = placement.has_lost_generation(self.turn);
-        // The default position is before every generation, so the first delivery from there is the gap for a generation.
+        // The default position is before every generation, so the first delivery from there is the gap for a
+        // generation.
         let cursor = if has_lost_generation { Position::default() } else { placement.cursor(replay) };
         debug!(
             client = ?id,
@@ -539,7 +564,8 @@ impl Subscriptions<'_> {
         self.report_refusal(id, Some(request), code);
     }
 
-    /// Tells a client that a subscription could not start. The system subscription starts with new messages instead.
+    /// Tells a client that a subscription could not start. The system subscription starts with new messages
+    /// instead.
     fn report_refusal(&mut self, id: ConnectionId, request: Option<RequestNumber>, code: ErrorCode) {
         match request {
             Some(request) => {
@@ -563,7 +589,8 @@ impl Subscriptions<'_> {
         subscribers
     }
 
-    /// Starts the waiting subscriptions of a topic log whose state is known now, or refuses them. Many are started over several turns.
+    /// Starts the waiting subscriptions of a topic log whose state is known now, or refuses them. Many are
+    /// started over several turns.
     pub(super) fn start_waiting(&mut self, slot: LogSlot, result: Result<(), ErrorCode>) {
         // Starting a crowd at once would make one turn very long.
         if result.is_ok() && self.iter_waiting(slot).nth(self.turn.config.small_fan_out_max).is_some() {
@@ -573,7 +600,8 @@ impl Subscriptions<'_> {
         self.collect_waiting(slot).into_iter().for_each(|subscriber| self.try_start(subscriber, result));
     }
 
-    /// Continues with the topic logs for which many subscriptions wait, as far as the output and one share of the turn allow.
+    /// Continues with the topic logs for which many subscriptions wait, as far as the output and one share of
+    /// the turn allow.
     fn advance_starts(&mut self) {
         let work_max = self.turn.end_of_share();
         for _ in 0..self.turn.output_capacity {
@@ -582,7 +610,8 @@ impl Subscriptions<'_> {
             let mut waiting =
                 entries.map_while(|((log, subscriber), _)| (*log == slot).then_some(*subscriber));
             let first = waiting.next();
-            // A subscription may go on waiting for another log, so the place to continue is noted instead of taking the first one each time.
+            // A subscription may go on waiting for another log, so the place to continue is noted instead of
+            // taking the first one each time.
             if let Some(next) = waiting.next() {
                 self.state.starting.insert(slot, next);
             }
@@ -622,7 +651,8 @@ impl Subscriptions<'_> {
                 "request for the state of a topic log was refused"
             );
         }
-        // A refusal counts as a reply too. Another node may answer more often than it was asked, so the counters saturate.
+        // A refusal counts as a reply too. Another node may answer more often than it was asked, so the
+        // counters saturate.
         self.logs[slot].pending_replies = self.logs[slot].pending_replies.saturating_sub(1);
         for subscriber in self.collect_waiting(slot) {
             let waiting = self.clients[subscriber.client].cursors[subscriber.sub].waiting_mut();
@@ -630,7 +660,8 @@ impl Subscriptions<'_> {
                 waiting.replies_needed = waiting.replies_needed.saturating_sub(1);
             }
         }
-        // A proxied log follows another node, and the copies on the other shards of this node follow it in turn.
+        // A proxied log follows another node, and the copies on the other shards of this node follow it in
+        // turn.
         let is_proxied = self.logs[slot].is_proxied();
         let result = match result {
             Ok(state) => {
@@ -641,7 +672,8 @@ impl Subscriptions<'_> {
                 self.feeds().refuse_readers(slot, code);
                 Err(code)
             }
-            // The home shard can't reach the partition now. Subscriptions are answered without it, and it starts later.
+            // The home shard can't reach the partition now. Subscriptions are answered without it, and it
+            // starts later.
             Err(ErrorCode::Offline) => {
                 self.feeds().note_unreachable(slot);
                 Ok(())
@@ -652,7 +684,8 @@ impl Subscriptions<'_> {
         self.request_state_again(slot);
     }
 
-    /// Applies the state of the log that a copy follows, and refuses the subscriptions that it shows to be past the end.
+    /// Applies the state of the log that a copy follows, and refuses the subscriptions that it shows to be
+    /// past the end.
     fn apply_state(&mut self, slot: LogSlot, state: TopicLogState) {
         let was_unknown = !self.logs[slot].has_state();
         if !was_unknown && self.logs[slot].generation() < state.generation {
@@ -667,11 +700,13 @@ impl Subscriptions<'_> {
         }
         self.logs[slot].apply_state(state);
         let log = &self.logs[slot];
-        // The new copy has still to receive these messages, so the watermark must not promise that they have all arrived.
+        // The new copy has still to receive these messages, so the watermark must not promise that they have
+        // all arrived.
         if was_unknown && log.last() < log.head() {
             self.feeds.lower_watermark(log.partition, log.last().next());
         }
-        // If this node has given up its replica, the subscribers of its log have waited for the proxied one to be ready.
+        // If this node has given up its replica, the subscribers of its log have waited for the proxied one
+        // to be ready.
         if was_unknown && self.logs[slot].is_proxied() {
             self.move_subscribers(&self.logs[slot].name());
         }
@@ -683,7 +718,8 @@ impl Subscriptions<'_> {
     /// Refuses the waiting subscriptions that resume past the end of the partition.
     fn refuse_ahead(&mut self, slot: LogSlot, newest: Position) {
         for subscriber in self.collect_waiting(slot) {
-            // A reply that was requested before the subscription came may be older than its cursor, and proves nothing.
+            // A reply that was requested before the subscription came may be older than its cursor, and
+            // proves nothing.
             let is_ahead = |sub: &&Sub| {
                 sub.resumes_at() > Some(newest)
                     && sub.waiting().is_some_and(|waiting| waiting.replies_needed == 0)
@@ -708,7 +744,8 @@ impl Subscriptions<'_> {
             head = %log.head(),
             "cursor is past the end of the partition"
         );
-        // On disk, such a cursor may mean that the volumes were restored from snapshots, and that positions are used again.
+        // On disk, such a cursor may mean that the volumes were restored from snapshots, and that positions
+        // are used again.
         let is_on_disk = self.turn.is_on_disk(log.partition.class);
         self.turn.stats.add(Stat::CursorsAhead, is_on_disk.into());
     }
@@ -730,8 +767,8 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Decides what had to wait for the commits of the turn: subscriptions that seem to be ahead, the requests of readers,
-    /// broadcasts, and pages.
+    /// Decides what had to wait for the commits of the turn: subscriptions that seem to be ahead, the
+    /// requests of readers, broadcasts, and pages.
     pub(crate) fn after_commits(&mut self) {
         self.state.is_end_final = true;
         for (id, subscription) in std::mem::take(&mut self.state.seemingly_ahead) {
@@ -751,7 +788,8 @@ impl Subscriptions<'_> {
         self.state.is_end_final = false;
         self.feeds().send_reachable();
         self.feeds().release_shared();
-        // Scans over all logs of a partition get a part of each turn, so that they finish on a busy shard too.
+        // Scans over all logs of a partition get a part of each turn, so that they finish on a busy shard
+        // too.
         let work_min = self.turn.work + self.turn.config.turn_work_max.div_ceil(SCANS_SHARE);
         while let Some(visited) = self.feeds().poll_scan(work_min) {
             match visited {
@@ -762,13 +800,14 @@ impl Subscriptions<'_> {
         }
         self.announce_resets();
         self.advance_catch_ups();
-        // The watermarks follow the messages that were sent above, because they promise that no earlier one is still to come.
+        // The watermarks follow the messages that were sent above, because they promise that no earlier one
+        // is still to come.
         self.feeds().send_watermarks();
         self.advance_order_waits();
     }
 
-    /// Moves subscribers and readers between the log of a replica and the proxied one, once the state of the new log is known.
-    /// Subscribers that do not fit into one share of the turn are moved later.
+    /// Moves subscribers and readers between the log of a replica and the proxied one, once the state of the
+    /// new log is known. Subscribers that do not fit into one share of the turn are moved later.
     fn move_subscribers(&mut self, name: &TopicLogName) {
         // There is nothing to move unless both logs exist, and the new one is ready.
         let Some((from, to)) = self.feeds().move_readers(name) else { return };
@@ -800,7 +839,8 @@ impl Subscriptions<'_> {
                 // The position stays valid in the new log, but the index belongs to the old one.
                 SubState::Active { next_index, .. } => *next_index = log.index_after(sub.cursor),
                 SubState::Waiting(waiting) => {
-                    // A reply that is already on its way may be older than the cursor, so one more is needed after it.
+                    // A reply that is already on its way may be older than the cursor, so one more is needed
+                    // after it.
                     waiting.replies_needed = 1 + u8::from(log.pending_replies > 0);
                     let replay = self.state.waiting.remove(&(from, subscriber)).flatten();
                     self.state.waiting.insert((to, subscriber), replay);

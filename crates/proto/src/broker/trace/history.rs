@@ -1,8 +1,9 @@
-//! Delivery history: what a shard has recently sent to which client, and how subscriptions and sessions began and ended.
-//! `multibeam why` reads it.
+//! Delivery history: what a shard has recently sent to which client, and how subscriptions and sessions began
+//! and ended. `multibeam why` reads it.
 //!
-//! Sends, the trace events of messages, and other events have a ring buffer each, so that one broadcast to many clients does not
-//! displace the rarer events. Consecutive messages of a subscription that are sent together take one entry.
+//! Sends, the trace events of messages, and other events have a ring buffer each, so that one broadcast to
+//! many clients does not displace the rarer events. Consecutive messages of a subscription that are sent
+//! together take one entry.
 
 use crate::broker::base::SubIndex;
 use crate::broker::base::identity::ClientInfo;
@@ -85,7 +86,8 @@ pub(crate) enum Event {
     Began { sub: SubIndex, from: Position },
     /// The subscription was told that the messages after `from` and up to `to` are missing.
     Gap { sub: SubIndex, from: Position, to: Position, reason: GapReason },
-    /// `last_sent` is the last delivery to the client. `is_by_close` means that the subscription ended with its connection.
+    /// `last_sent` is the last delivery to the client. `is_by_close` means that the subscription ended with
+    /// its connection.
     Left {
         sub: SubIndex,
         text: SmolStr,

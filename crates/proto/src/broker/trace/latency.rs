@@ -4,9 +4,10 @@
 //!  accepted ──Stored──► committed ──Sent──► accepted by a socket ──Acknowledged──► acknowledged by the client
 //! ```
 //!
-//! The publisher's node times every publish. The later stages are sampled, so that their cost does not grow with the number of
-//! subscribers: on each shard, a message starts a *trace* for one subscriber, unless that subscriber is already being traced.
-//! Times are those of the clock readings of the event loop, two per iteration.
+//! The publisher's node times every publish. The later stages are sampled, so that their cost does not grow
+//! with the number of subscribers: on each shard, a message starts a *trace* for one subscriber, unless that
+//! subscriber is already being traced. Times are those of the clock readings of the event loop, two per
+//! iteration.
 
 use crate::broker::base::identity::ClientId;
 use crate::broker::base::numbers::DeliveryNumber;
@@ -154,7 +155,8 @@ impl LatencyReport {
                 .for_each(|(own, other)| own.merge(other));
         }
         self.slowest.extend(other.slowest);
-        // The slowest message of each second and stage is sorted first, and is the one that `dedup_by_key` keeps.
+        // The slowest message of each second and stage is sorted first, and is the one that `dedup_by_key`
+        // keeps.
         self.slowest.sort_by_key(|timed| (second(timed.ended), timed.stage, std::cmp::Reverse(timed.us)));
         self.slowest.dedup_by_key(|timed| (second(timed.ended), timed.stage));
     }
@@ -238,7 +240,8 @@ impl Latencies {
         Some(&mut self.traces[slot as usize % TRACES]).filter(|trace| trace.is_none())
     }
 
-    /// Takes the trace of a connection if `is_over` holds for it. Its slot may have the trace of another connection instead.
+    /// Takes the trace of a connection if `is_over` holds for it. Its slot may have the trace of another
+    /// connection instead.
     fn take_if(&mut self, connection: ConnectionId, is_over: impl FnOnce(&Sample) -> bool) -> Option<Sample> {
         self.traces[connection.slot as usize % TRACES]
             .take_if(|trace| trace.connection == connection && is_over(trace))
@@ -253,8 +256,8 @@ impl Latencies {
         self.record(message.partition.class, stage, message.us, now, || message.clone());
     }
 
-    /// Handles a send of a subscription's messages up to `to`, the last one as `frame`. Returns whether it included the traced
-    /// one.
+    /// Handles a send of a subscription's messages up to `to`, the last one as `frame`. Returns whether it
+    /// included the traced one.
     pub(crate) fn handle_sent(
         &mut self,
         id: ConnectionId,
@@ -271,7 +274,8 @@ impl Latencies {
         true
     }
 
-    /// Handles an acknowledgement of all deliveries up to `acked`. Returns whether that has ended the trace of the connection.
+    /// Handles an acknowledgement of all deliveries up to `acked`. Returns whether that has ended the trace
+    /// of the connection.
     pub(crate) fn handle_ack(&mut self, id: ConnectionId, acked: DeliveryNumber, now: Time) -> bool {
         let is_acked = |trace: &Sample| trace.frame.is_some_and(|frame| frame.distance(acked) >= 0);
         let Some(mut trace) = self.take_if(id, is_acked) else { return false };
@@ -279,8 +283,8 @@ impl Latencies {
         true
     }
 
-    /// Cancels the trace of the subscription at index `sub`, whose message may never be sent. If `sub` is `None`, cancels any
-    /// trace of the connection. Returns whether there was one.
+    /// Cancels the trace of the subscription at index `sub`, whose message may never be sent. If `sub` is
+    /// `None`, cancels any trace of the connection. Returns whether there was one.
     pub(crate) fn cancel(&mut self, id: ConnectionId, sub: Option<SubIndex>) -> bool {
         self.take_if(id, |trace| sub.is_none_or(|sub| trace.sub == sub && trace.frame.is_none())).is_some()
     }

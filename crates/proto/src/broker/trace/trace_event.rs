@@ -1,4 +1,5 @@
-//! Trace events of one message: when each node accepted, forwarded, stored and sent it. `multibeam why --message` prints them.
+//! Trace events of one message: when each node accepted, forwarded, stored and sent it.
+//! `multibeam why --message` prints them.
 
 use crate::time::Time;
 use multibeam_wire::link::NodeId;
@@ -90,15 +91,18 @@ impl MessageReport {
         }
     }
 
-    /// Each node with its trace, and the time in microseconds that its clock showed when the first node answered.
+    /// Each node with its trace, and the time in microseconds that its clock showed when the first node
+    /// answered.
     fn aligned_traces(&self) -> impl Iterator<Item = (NodeId, &NodeTrace, i64)> {
         let first_now_us = self.nodes.values().next().map_or(0, |first| first.now.0.cast_signed());
         self.nodes.iter().map(move |(node, trace)| {
             let now_us = trace.now.0.cast_signed();
-            // Clocks that agree differ by whole minutes, so the rest of the difference is how much later this node has answered.
+            // Clocks that agree differ by whole minutes, so the rest of the difference is how much later this
+            // node has answered.
             let difference_us = now_us.wrapping_sub(first_now_us);
             let later_us = difference_us.wrapping_add(MINUTE_US / 2).rem_euclid(MINUTE_US) - MINUTE_US / 2;
-            // If the clocks do not agree, it is closer to the truth that both nodes have answered at the same time.
+            // If the clocks do not agree, it is closer to the truth that both nodes have answered at the same
+            // time.
             let correction_us = if later_us.abs() <= ANSWERS_WITHIN_US { later_us } else { 0 };
             (*node, trace, now_us.wrapping_sub(correction_us))
         })
@@ -141,7 +145,8 @@ mod tests {
 
     #[test]
     fn clocks_are_aligned_by_the_minute_unless_they_differ() {
-        // The second node answers 5 ms later. Its clock is three minutes ahead, and in the second case one more second.
+        // The second node answers 5 ms later. Its clock is three minutes ahead, and in the second case one
+        // more second.
         for (ahead, expected) in [(180_000_000, 900), (181_000_000, 5900)] {
             let node = |now, event, at| NodeTrace {
                 now: Time(now),

@@ -1,7 +1,8 @@
 //! Verdicts of `multibeam why`: what happened to the last messages of a topic for one client.
 //!
-//! Each shard reports its retained messages, and the client's open and recently closed sessions. [`Report::verdicts`] checks each
-//! message against each session, and keeps the most informative verdict. Times are given as ages, so clocks need not agree.
+//! Each shard reports its retained messages, and the client's open and recently closed sessions.
+//! [`Report::verdicts`] checks each message against each session, and keeps the most informative verdict.
+//! Times are given as ages, so clocks need not agree.
 
 use crate::broker::base::identity::ClientInfo;
 use multibeam_wire::link::NodeId;
@@ -58,7 +59,8 @@ pub enum Ending {
 }
 
 impl Ending {
-    /// The name of the close code, `CLOSED` if the client closed its socket without one, or `CONNECTION_LOST`.
+    /// The name of the close code, `CLOSED` if the client closed its socket without one, or
+    /// `CONNECTION_LOST`.
     #[must_use]
     pub fn label(self) -> &'static str {
         match self {
@@ -83,7 +85,8 @@ pub struct Span {
     pub gaps: Vec<(Position, Position, u64)>,
     /// End of the last send that is acknowledged.
     pub acked_to: Option<Position>,
-    /// Unacknowledged sends: the end of each, and the number of unacknowledged frames of the session up to it.
+    /// Unacknowledged sends: the end of each, and the number of unacknowledged frames of the session up to
+    /// it.
     pub unacked: Vec<(Position, u32)>,
 }
 
@@ -163,7 +166,8 @@ impl Report {
         lines
     }
 
-    /// What a session says about a message, or `None` if it has no information. `is_connected` says whether the client has any open session.
+    /// What a session says about a message, or `None` if it has no information. `is_connected` says whether
+    /// the client has any open session.
     fn judge(
         &self,
         session: &SessionReport,
@@ -197,7 +201,8 @@ impl Report {
         }
     }
 
-    /// What one subscription says about a message. `None` if it began after the message, or was ended before it got there.
+    /// What one subscription says about a message. `None` if it began after the message, or was ended before
+    /// it got there.
     fn judge_span(
         &self,
         session: &SessionReport,
@@ -227,8 +232,8 @@ impl Report {
         if span.from.is_none() && age_ms >= events_reach_ms {
             return Some(Verdict::Unknown);
         }
-        // A send may be acknowledged in part. Its unacknowledged frames are the last ones, so the message is acknowledged if at least
-        // as many later messages are in the send.
+        // A send may be acknowledged in part. Its unacknowledged frames are the last ones, so the message is
+        // acknowledged if at least as many later messages are in the send.
         let is_covered = |(to, frames): &(Position, u32)| {
             self.messages.keys().filter(|later| position < **later && *later <= to).count()
                 >= *frames as usize

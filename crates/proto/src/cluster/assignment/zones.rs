@@ -26,8 +26,8 @@ impl Zones {
         zones
     }
 
-    /// Takes the first node of each zone in `order`, then the second of each, and so on. `order` names no node twice, and is
-    /// read only as far as needed.
+    /// Takes the first node of each zone in `order`, then the second of each, and so on. `order` names no
+    /// node twice, and is read only as far as needed.
     pub(super) fn spread(&self, order: impl Iterator<Item = NodeId>) -> impl Iterator<Item = NodeId> {
         let mut order = order.fuse();
         let mut taken: SmallVec<[usize; 4]> = smallvec![0; self.sizes.len()];

@@ -22,7 +22,8 @@ pub(super) struct Copies {
     is_wanted: bool,
     /// The epoch of the metadata at the request that is under way.
     asking: Option<u64>,
-    /// The last answers, with the epoch at their request. They count only in that epoch, in which no log without a leader grows.
+    /// The last answers, with the epoch at their request. They count only in that epoch, in which no log
+    /// without a leader grows.
     answers: Option<(u64, MemberLogs)>,
     next_request: Time,
 }
@@ -58,8 +59,8 @@ impl Copies {
     }
 }
 
-/// The member with the most complete copy of a partition, if any has one, and the position up to which that copy is known to be committed.
-/// The end of that part may be in its tail.
+/// The member with the most complete copy of a partition, if any has one, and the position up to which that
+/// copy is known to be committed. The end of that part may be in its tail.
 #[must_use]
 pub fn best_copy(
     partition: PartitionId,
@@ -71,8 +72,9 @@ pub fn best_copy(
     let copies =
         || logs.iter().filter_map(|(node, logs)| Some((*node, logs.get(&partition)?))).filter(is_copy);
     let (_, longest) = copies().max_by_key(|(_, log)| (log.commit, log.generation, !log.is_copying))?;
-    // Another log may have acknowledged messages in its tail, but it must also have all that is committed. Only the tail epochs can
-    // show that, and the one of a replica that was copying a snapshot is out of date.
+    // Another log may have acknowledged messages in its tail, but it must also have all that is committed.
+    // Only the tail epochs can show that, and the one of a replica that was copying a snapshot is out of
+    // date.
     let is_comparable =
         |log: &LogExtent| log.commit == longest.commit || (!longest.is_copying && log.end >= longest.commit);
     let complete = copies().filter(|(_, log)| log.generation == longest.generation && is_comparable(log));
@@ -91,7 +93,8 @@ mod tests {
         LogExtent { generation, commit, tail_epoch, end, ..LogExtent::default() }
     }
 
-    /// The index of the best of these logs, for a partition that began empty in generation 2 and was relabelled as 3.
+    /// The index of the best of these logs, for a partition that began empty in generation 2 and was
+    /// relabelled as 3.
     fn best(logs: [LogExtent; 2]) -> Option<u64> {
         let partition = PartitionId::from_number(0);
         let record = PartitionRecord {

@@ -1,9 +1,11 @@
-//! Exclusion: chooses members to remove so that the rest can all exchange data, and decides when they return (R12).
+//! Exclusion: chooses members to remove so that the rest can all exchange data, and decides when they return
+//! (R12).
 //!
-//! Members and their broken links form a graph, and the nodes to exclude are a minimum vertex cover of it. All voters collect
-//! the reports, so that a new controller can act at once.
+//! Members and their broken links form a graph, and the nodes to exclude are a minimum vertex cover of it.
+//! All voters collect the reports, so that a new controller can act at once.
 //!
-//! A controller that should be excluded itself resigns, because the members that it does not reach need a controller too.
+//! A controller that should be excluded itself resigns, because the members that it does not reach need a
+//! controller too.
 
 mod cover;
 
@@ -22,11 +24,12 @@ use std::time::Duration;
 /// Number of report intervals after which a report is out of date.
 const REPORT_LIFETIME: u32 = 3;
 
-/// Number of report intervals for which the controller waits after the first broken link. One fault usually breaks
-/// several.
+/// Number of report intervals for which the controller waits after the first broken link. One fault usually
+/// breaks several.
 const REPORTS_AWAITED: u32 = 2;
 
-/// Time for which an excluded node has to reach all members before it returns. It doubles with each further exclusion.
+/// Time for which an excluded node has to reach all members before it returns. It doubles with each further
+/// exclusion.
 const PROBATION_MIN: Duration = Duration::from_secs(1);
 const PROBATION_MAX: Duration = Duration::from_secs(64);
 
@@ -54,8 +57,8 @@ struct Exclusions {
     seen_at: Time,
 }
 
-/// The latest membership of a process. It is short if the next one begins within `exclude_after`, which is too soon for a broken link to
-/// be reported.
+/// The latest membership of a process. It is short if the next one begins within `exclude_after`, which is
+/// too soon for a broken link to be reported.
 #[derive(Clone, Copy, Debug)]
 struct Membership {
     /// The epoch in which it began.
@@ -123,8 +126,9 @@ impl Exclusion {
         }
     }
 
-    /// A member that is about to be removed soon after it has joined, as it was several times before. If it counted as failed again, it
-    /// would join again at once. As with unstable links, there is none while another node is excluded.
+    /// A member that is about to be removed soon after it has joined, as it was several times before. If it
+    /// counted as failed again, it would join again at once. As with unstable links, there is none while
+    /// another node is excluded.
     pub(super) fn flapping(
         &self,
         input: &ControllerInput<'_>,
@@ -176,8 +180,8 @@ impl Exclusion {
         self.reports.keys().any(|from| self.has_broken_link(metadata, from.node, |_| false))
     }
 
-    /// The members to exclude now. `is_leaving`: whether a member is about to be removed anyway. `listening_since`: since when this node
-    /// has been running and hearing a majority.
+    /// The members to exclude now. `is_leaving`: whether a member is about to be removed anyway.
+    /// `listening_since`: since when this node has been running and hearing a majority.
     pub(super) fn choose(
         &mut self,
         input: &ControllerInput<'_>,
@@ -186,11 +190,12 @@ impl Exclusion {
         listening_since: Time,
         now: Time,
     ) -> Vec<NodeId> {
-        // If this node has just started, has stood still or was cut off, a fault has just ended. Its peers need time to open their links
-        // again and to withdraw their reports.
+        // If this node has just started, has stood still or was cut off, a fault has just ended. Its peers
+        // need time to open their links again and to withdraw their reports.
         let is_settled = now.since(listening_since) >= report_lifetime(input);
         let links = self.broken_links(input, is_leaving, now);
-        // A controller that is cut off would take all others for the faulty ones, and fence them once it is back.
+        // A controller that is cut off would take all others for the faulty ones, and fence them once it is
+        // back.
         if links.is_empty()
             || !is_settled
             || !input.raft.voters.majority(|voter| input.is_alive(voter, now))
@@ -226,7 +231,8 @@ impl Exclusion {
         graph.cover(&graph.neighbours(own), cost)
     }
 
-    /// Pairs of members that cannot exchange data. A member without a majority of the voters is paired with itself.
+    /// Pairs of members that cannot exchange data. A member without a majority of the voters is paired with
+    /// itself.
     fn broken_links(
         &self,
         input: &ControllerInput<'_>,
@@ -249,7 +255,8 @@ impl Exclusion {
                 self.reports.iter().filter(|(from, _)| from.node == own || metadata.is_current(from));
             current.map(|(from, received)| (from.node, &received.report)).filter(|(node, _)| counts(*node))
         };
-        // Reports name only the node. For a while after it has joined, they may still concern its earlier process.
+        // Reports name only the node. For a while after it has joined, they may still concern its earlier
+        // process.
         let has_just_joined = |node: NodeId| {
             let is_new = |membership: &Membership| {
                 !membership.is_initial && now.since(membership.since) < report_lifetime(input)
@@ -267,8 +274,8 @@ impl Exclusion {
             );
             links.extend((report.lacks_majority && node != own).then_some((node, node)));
         }
-        // Overload also makes links unstable, and an exclusion adds to the load of the other nodes. So such links exclude one
-        // node, the one that has most of them, and only while no other node is excluded.
+        // Overload also makes links unstable, and an exclusion adds to the load of the other nodes. So such
+        // links exclude one node, the one that has most of them, and only while no other node is excluded.
         let unstable = || {
             let links =
                 reports().flat_map(|(node, report)| report.unstable.iter().map(move |other| (node, *other)));
@@ -281,7 +288,8 @@ impl Exclusion {
             && let Some(worst) =
                 BTreeSet::from_iter(unstable().flat_map(<[NodeId; 2]>::from)).into_iter().max_by_key(degree)
         {
-            // A node that keeps standing still reports nothing. So if only one end reports a link, the other end is at fault.
+            // A node that keeps standing still reports nothing. So if only one end reports a link, the other
+            // end is at fault.
             let is_mutual = |(from, to): (NodeId, NodeId)| unstable().any(|link| link == (to, from));
             let of_worst: Vec<_> = unstable().filter(|(from, to)| *from == worst || *to == worst).collect();
             match of_worst[..] {
@@ -297,9 +305,9 @@ impl Exclusion {
     }
 }
 
-/// Cost of excluding these nodes, which decides between sets of equal size. It compares, in this order: the number of
-/// partitions that lose all in-sync replicas, the number that keep too few, whether the controller has to change, and the
-/// number of partitions that need another leader.
+/// Cost of excluding these nodes, which decides between sets of equal size. It compares, in this order: the
+/// number of partitions that lose all in-sync replicas, the number that keep too few, whether the controller
+/// has to change, and the number of partitions that need another leader.
 fn cost(input: &ControllerInput<'_>, excluded: &[NodeId]) -> (usize, usize, bool, usize) {
     let records = || input.metadata.records().values();
     let left = |record: &PartitionRecord| {

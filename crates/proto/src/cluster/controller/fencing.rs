@@ -20,8 +20,8 @@ struct Fence {
     joined: u64,
     /// [`Departure::Stopped`] if it has given up its lease itself.
     reason: Departure,
-    /// Voters must fence the member even if they hear it: it is excluded, or some voters have already fenced it and their
-    /// votes must be decided.
+    /// Voters must fence the member even if they hear it: it is excluded, or some voters have already fenced
+    /// it and their votes must be decided.
     forced: bool,
     /// A voter has refused because it hears the member.
     is_disputed: bool,
@@ -119,8 +119,9 @@ impl Fencing {
         }
     }
 
-    /// The requests to send to one voter. This node's own vote, that of the disk `own`, is requested last. If this node is
-    /// cut off, its vote alone would decide nothing, but would get the member removed once this node is back.
+    /// The requests to send to one voter. This node's own vote, that of the disk `own`, is requested last. If
+    /// this node is cut off, its vote alone would decide nothing, but would get the member removed once this
+    /// node is back.
     pub(super) fn requests(&self, voters: &Voters, own: DiskId, voter: DiskId) -> Vec<FenceRequest> {
         let others_voted =
             |fence: &Fence| voters.majority(|voter| voter == own || fence.effective_at.contains_key(&voter));

@@ -19,8 +19,8 @@ pub(super) struct Partitions {
     assignment: Assignment,
     /// Epoch of metadata in which all records were found complete.
     settled: Option<u64>,
-    /// Partitions without an in-sync replica among the members, and since when this controller has seen that. A new generation waits
-    /// anew, also if its replicas fail before the controller has seen it online.
+    /// Partitions without an in-sync replica among the members, and since when this controller has seen that.
+    /// A new generation waits anew, also if its replicas fail before the controller has seen it online.
     offline: BTreeMap<(PartitionId, Generation), Time>,
     /// The offline partitions that an operator has abandoned, so that they do not wait any longer.
     abandoned: BTreeSet<(PartitionId, Generation)>,
@@ -33,14 +33,16 @@ impl Partitions {
         self.settled = None;
     }
 
-    /// Restarts the timers of offline partitions, because this node has not seen which nodes were members meanwhile.
+    /// Restarts the timers of offline partitions, because this node has not seen which nodes were members
+    /// meanwhile.
     pub(super) fn restart_offline(&mut self) {
         self.offline.clear();
         self.abandoned.clear();
         self.settled = None;
     }
 
-    /// Gives up the messages of all partitions without a replica among the members. Returns how many there are.
+    /// Gives up the messages of all partitions without a replica among the members. Returns how many there
+    /// are.
     pub(super) fn abandon_offline(&mut self, metadata: &ClusterMetadata) -> usize {
         let is_away = |record: &PartitionRecord| {
             record.leader.is_none() && !record.in_sync.iter().any(|replica| metadata.is_current(replica))
@@ -184,8 +186,8 @@ fn is_overdue(input: &ControllerInput<'_>, since: Time, now: Time) -> bool {
     input.config.abandon_after.is_some_and(|limit| now.since(since) >= limit)
 }
 
-/// Makes an in-sync replica the leader, if one is a member. Whether the others are still there is up to the new
-/// leader: it drops them from the set.
+/// Makes an in-sync replica the leader, if one is a member. Whether the others are still there is up to the
+/// new leader: it drops them from the set.
 fn elect(
     metadata: &ClusterMetadata,
     assignment: &Assignment,
@@ -198,8 +200,8 @@ fn elect(
     Some(Op::Elect { partition, if_epoch: record.partition_epoch, leader })
 }
 
-/// The nodes of the in-sync replicas that can be reached. After a recovery, the metadata may still name a process that ended while there
-/// was no quorum.
+/// The nodes of the in-sync replicas that can be reached. After a recovery, the metadata may still name a
+/// process that ended while there was no quorum.
 fn running_replicas(
     input: &ControllerInput<'_>,
     metadata: &ClusterMetadata,
@@ -214,7 +216,8 @@ fn running_replicas(
     record.in_sync.iter().filter(is_running).map(|replica| replica.node).collect()
 }
 
-/// Begins the first generation after a recovery with the log of the survivor that has committed most, so that the others can keep theirs.
+/// Begins the first generation after a recovery with the log of the survivor that has committed most, so that
+/// the others can keep theirs.
 fn renew_at_survivor(
     metadata: &ClusterMetadata,
     assignment: &Assignment,

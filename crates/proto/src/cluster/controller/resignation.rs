@@ -1,4 +1,5 @@
-//! Resignation: a controller that should not be one any more stops saying that it leads, so that another voter is elected.
+//! Resignation: a controller that should not be one any more stops saying that it leads, so that another
+//! voter is elected.
 
 use super::ControllerInput;
 use crate::time::Time;
@@ -34,8 +35,8 @@ impl Resignation {
         self.is_under_way(input, now)
     }
 
-    /// Resigns once in each term, however recent the last time was. This is for a disk that hangs. The node has stored
-    /// its vote since it last resigned, so this is a new fault.
+    /// Resigns once in each term, however recent the last time was. This is for a disk that hangs. The node
+    /// has stored its vote since it last resigned, so this is a new fault.
     pub(super) fn resign_from_term(&mut self, input: &ControllerInput<'_>, now: Time) {
         self.last.take_if(|last| last.term != input.raft.term);
         self.resign(input, now);
@@ -53,11 +54,11 @@ impl Resignation {
     }
 }
 
-/// Counts how often this process has stood still for so long that a majority of the voters closed their links to it, or while a link
-/// between members was broken.
+/// Counts how often this process has stood still for so long that a majority of the voters closed their links
+/// to it, or while a link between members was broken.
 ///
-/// A controller that keeps doing so is back each time before another voter is elected, but it is never connected for long enough to
-/// remove or exclude a member.
+/// A controller that keeps doing so is back each time before another voter is elected, but it is never
+/// connected for long enough to remove or exclude a member.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Dropouts {
     /// End of the last standstill that has not been counted.

@@ -1,10 +1,11 @@
-//! Changes of the set of voters: towards the configured number and an even spread over zones, and away from nodes that leave.
+//! Changes of the set of voters: towards the configured number and an even spread over zones, and away from
+//! nodes that leave.
 //!
 //! A candidate first gets the log as a learner. It votes only once it has nearly all of it and is heard: a
 //! dead voter could block every decision. The number of voters grows from one odd number to the next.
 //!
-//! Votes leave before their nodes do (R11). A node that stops waits for that if other members can take the votes; see
-//! [`may_stop`]. Only a voter that is gone for good makes the set smaller.
+//! Votes leave before their nodes do (R11). A node that stops waits for that if other members can take the
+//! votes; see [`may_stop`]. Only a voter that is gone for good makes the set smaller.
 
 use super::resignation::Resignation;
 use super::{Action, ControllerInput};
@@ -61,7 +62,8 @@ impl VoterChange {
             raft.matched.keys().filter(|disk| !voters.contains(disk) && !has_caught_up(input, **disk));
         self.lagging = lagging.map(|disk| (*disk, self.lagging.get(disk).copied().unwrap_or(now))).collect();
 
-        // An excluded node keeps its vote, but cannot announce a stop. So the majority should not depend on it either.
+        // An excluded node keeps its vote, but cannot announce a stop. So the majority should not depend on
+        // it either.
         let is_excluded =
             |disk| input.metadata.departed_with(disk).is_some_and(|gone| gone.reason == Departure::Excluded);
         let any_stops = voters.iter().any(|disk| is_stopping(input, *disk));
@@ -84,8 +86,8 @@ impl VoterChange {
         if wanted.contains(&input.own.disk) {
             return change_to(input, wanted);
         }
-        // A leader that dies while it removes itself may have the longest log, and no right to stand. Then no voter could win.
-        // So a successor makes the change, and gets a vote first if it has none.
+        // A leader that dies while it removes itself may have the longest log, and no right to stand. Then no
+        // voter could win. So a successor makes the change, and gets a vote first if it has none.
         let staying: Vec<DiskId> = wanted.iter().copied().filter(|disk| stays(input, *disk, now)).collect();
         if !staying.iter().any(|disk| voters.contains(disk)) {
             return change_to(
@@ -96,14 +98,16 @@ impl VoterChange {
         if resignation.resign(input, now) { None } else { change_to(input, wanted) }
     }
 
-    /// The voters without those that will not return. The set is smaller than the present one if too few members can take a vote.
+    /// The voters without those that will not return. The set is smaller than the present one if too few
+    /// members can take a vote.
     fn without_gone(&self, input: &ControllerInput<'_>, now: Time) -> Option<Vec<DiskId>> {
         let voters = input.raft.voters.present.disks();
         let others: Vec<DiskId> = voters.iter().copied().filter(|disk| !is_gone(input, *disk)).collect();
         (others.len() < voters.len()).then(|| self.filled(input, others, voters.len(), now))
     }
 
-    /// The voters with another member in place of one that has been silent for too long. Without a candidate it keeps its vote.
+    /// The voters with another member in place of one that has been silent for too long. Without a candidate
+    /// it keeps its vote.
     fn without_silent(&self, input: &ControllerInput<'_>, now: Time) -> Option<Vec<DiskId>> {
         let voters = input.raft.voters.present.disks();
         let (silent, _) =
@@ -165,7 +169,8 @@ impl VoterChange {
         wanted
     }
 
-    /// The member that should vote beside `others`: one from a zone that has fewest of them, and then the one with most of the log.
+    /// The member that should vote beside `others`: one from a zone that has fewest of them, and then the one
+    /// with most of the log.
     fn best_candidate(&self, input: &ControllerInput<'_>, others: &[DiskId], now: Time) -> Option<DiskId> {
         // A learner whose disk hangs would hold up the change for ever.
         let is_stuck = |disk| {
@@ -191,8 +196,8 @@ impl VoterChange {
     }
 }
 
-/// Whether this node, which has announced its stop, may end: it does not take the majority with it, or too few members stay to
-/// form one. `voters`: the newest committed ones.
+/// Whether this node, which has announced its stop, may end: it does not take the majority with it, or too
+/// few members stay to form one. `voters`: the newest committed ones.
 pub(in crate::cluster) fn may_stop(input: &ControllerInput<'_>, voters: &Voters, now: Time) -> bool {
     let own = input.own.disk;
     let others_suffice = voters.before.is_empty() && voters.majority(|disk| stays(input, disk, now));
@@ -204,8 +209,8 @@ pub(in crate::cluster) fn may_stop(input: &ControllerInput<'_>, voters: &Voters,
     is_stopping(input, own) && is_dispensable
 }
 
-/// Whether a stop can move the votes of so many voters. A single vote can move only by way of two voters. The cluster would then
-/// need both, because no stop lowers their number.
+/// Whether a stop can move the votes of so many voters. A single vote can move only by way of two voters. The
+/// cluster would then need both, because no stop lowers their number.
 const fn can_move_votes(voters: usize) -> bool {
     voters > 1
 }

@@ -18,7 +18,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Maximum number of open fencing votes: one for each possible member, and as many for nodes that joined later.
+/// Maximum number of open fencing votes: one for each possible member, and as many for nodes that joined
+/// later.
 const FENCES_MAX: usize = 2 * crate::cluster::placement::MEMBERS_MAX;
 
 /// The membership that a fence is about. Earlier memberships of the node, in any incarnation, are fenced with
@@ -60,8 +61,8 @@ pub struct DamagedFences;
 #[derive(Clone, Debug)]
 pub struct Grantor {
     lease: Duration,
-    /// Start of this process. It counts as the last grant to every node, since the previous process may have granted until
-    /// then.
+    /// Start of this process. It counts as the last grant to every node, since the previous process may have
+    /// granted until then.
     started: Time,
     /// Length of leases that earlier processes granted; zero once those have ended.
     lease_before: Duration,

@@ -5,8 +5,8 @@
 //!
 //! Of two sets, the one with the higher log index is the newer. Leaders of two terms may write different sets
 //! at one index, but only one of them is committed, and a grant names only a set that its voter has applied.
-//! So all grants that name an index name the same voters. A later set in the voter's log is *pending*: the grant
-//! lasts only as long as a majority of that set grants too.
+//! So all grants that name an index name the same voters. A later set in the voter's log is *pending*: the
+//! grant lasts only as long as a majority of that set grants too.
 
 use crate::cluster::with_clock_drift;
 use crate::mutations::{self, Mutation};
@@ -112,7 +112,8 @@ impl LeaseHolder {
         self.voters.retain(|_, voter| {
             !voter.grants.is_empty() || !voter.requests.is_empty() || voter.named.index > 0
         });
-        // Only a grant that counts may choose the set: with its epoch, this node knows all removals before that set.
+        // Only a grant that counts may choose the set: with its epoch, this node knows all removals before
+        // that set.
         let grants =
             self.voters.values().flat_map(|voter| &voter.grants).filter(|grant| grant.counts_in(epoch));
         let voters = grants.map(|grant| grant.voters).max_by_key(|voters| voters.index)?;
@@ -120,15 +121,16 @@ impl LeaseHolder {
             if grant.pending.is_empty() {
                 return Some(grant.until);
             }
-            // A voter with another pending set may be one change ahead, and the voters of that later set can fence this
-            // node.
+            // A voter with another pending set may be one change ahead, and the voters of that later set can
+            // fence this node.
             let confirms = |other: &Grant| {
                 (other.pending.is_empty() || other.pending == grant.pending).then_some(other.until)
             };
             Some(grant.until.min(self.majority_until(&grant.pending, epoch, confirms)?))
         };
         let present = self.majority_until(&voters.present, epoch, counts_until)?;
-        // A change of voters may end with either set, whose majority can then fence this node. So it needs both.
+        // A change of voters may end with either set, whose majority can then fence this node. So it needs
+        // both.
         let until = if voters.before.is_empty() {
             present
         } else {
@@ -231,7 +233,8 @@ mod tests {
         }
     }
 
-    /// The voters went from {1, 2, 3} to {1, 2, 4}, and on to {2, 4, 5}, of which 4 and 5 may have fenced the node.
+    /// The voters went from {1, 2, 3} to {1, 2, 4}, and on to {2, 4, 5}, of which 4 and 5 may have fenced the
+    /// node.
     #[test]
     fn grant_with_another_pending_set_confirms_no_pending_set() {
         let mut holder = LeaseHolder::new(LEASE);
@@ -243,7 +246,8 @@ mod tests {
         assert_eq!(holder.lease_until(EPOCH, ms(105)), None);
     }
 
-    /// Voters 1, 2 and 3 have fenced the node, which does not know yet that it was removed and has joined again.
+    /// Voters 1, 2 and 3 have fenced the node, which does not know yet that it was removed and has joined
+    /// again.
     #[test]
     fn grant_of_a_later_epoch_does_not_choose_the_set() {
         let mut holder = LeaseHolder::new(LEASE);

@@ -21,8 +21,9 @@ use std::sync::Arc;
 /// One change of the metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub enum Op {
-    /// Adds a node, or a later incarnation of a member. Replicas of its earlier incarnation are deleted, except
-    /// where one is the last. Those on disk are kept if the node has the same store as before (D6, D7).
+    /// Adds a node, or a later incarnation of a member. Replicas of its earlier incarnation are deleted,
+    /// except where one is the last. Those on disk are kept if the node has the same store as before (D6,
+    /// D7).
     Join {
         node: NodeId,
         incarnation: Incarnation,
@@ -47,8 +48,8 @@ pub enum Op {
     Remove {
         node: NodeId,
         incarnation: Incarnation,
-        /// [`Departure::Stopped`] is recorded as [`Departure::Drained`] if the member was draining and no in-sync set names it. A member
-        /// that has announced its stop is always recorded as stopped.
+        /// [`Departure::Stopped`] is recorded as [`Departure::Drained`] if the member was draining and no
+        /// in-sync set names it. A member that has announced its stop is always recorded as stopped.
         reason: Departure,
     },
     /// An operator declares a former member lost: its disk and its replicas will not return, and that
@@ -93,7 +94,8 @@ pub enum Op {
         leader: NodeId,
         /// Initial in-sync replicas. Their logs are empty, unless `kept` is set.
         in_sync: Vec<Replica>,
-        /// Set if the leader is the only replica, and keeps its log (D19). That log is known to be committed up to this position.
+        /// Set if the leader is the only replica, and keeps its log (D19). That log is known to be committed
+        /// up to this position.
         kept: Option<Position>,
         reason: RenewReason,
     },
@@ -103,8 +105,8 @@ pub enum Op {
     AddTicketKey(TicketKey),
     /// All nodes refuse the tokens that were issued to a subject so far.
     Revoke(Revocation),
-    /// If the batch makes an epoch, that is at least `to`. The controller ends each batch with the agreed time in
-    /// milliseconds, so that no epoch is used twice even if the metadata goes back to a backup (R13).
+    /// If the batch makes an epoch, that is at least `to`. The controller ends each batch with the agreed
+    /// time in milliseconds, so that no epoch is used twice even if the metadata goes back to a backup (R13).
     AdvanceEpoch { to: u64 },
     /// A member reports the state of its disk.
     SetDiskState { node: NodeId, incarnation: Incarnation, state: DiskState },
@@ -115,9 +117,11 @@ pub enum Op {
 pub enum RenewReason {
     /// All replicas are dead.
     Dead,
-    /// No process with a replica has been a member for `abandon_after`, or an operator does not want to wait for them.
+    /// No process with a replica has been a member for `abandon_after`, or an operator does not want to wait
+    /// for them.
     Away,
-    /// The cluster was recovered from a lost quorum, and the lost nodes may have continued this generation (D19).
+    /// The cluster was recovered from a lost quorum, and the lost nodes may have continued this generation
+    /// (D19).
     Recovered,
 }
 
@@ -239,8 +243,8 @@ impl ClusterMetadata {
         outcome
     }
 
-    /// Applies an operation in the epoch that its batch makes. Returns whether anything changed; an operation that has
-    /// been done already is no error.
+    /// Applies an operation in the epoch that its batch makes. Returns whether anything changed; an operation
+    /// that has been done already is no error.
     fn apply_op(&mut self, op: &Op) -> Result<bool, Refusal> {
         match op {
             Op::Join { node, incarnation, disk, store, address, clients, weight, zone, feature_level } => {
@@ -379,7 +383,8 @@ impl ClusterMetadata {
             self.departed.remove(&node).map(|gone| (gone.incarnation, gone.store, gone.predecessor));
         let earlier =
             self.members.get(&node).map(|before| (before.incarnation, before.store, before.predecessor));
-        // Replicas on disk pass to the new process only with the same store. Another one lacks their messages.
+        // Replicas on disk pass to the new process only with the same store. Another one lacks their
+        // messages.
         let earlier = earlier.or(departed).filter(|(_, store, _)| *store == member.store);
         let continued = earlier.map(|(incarnation, ..)| Replica { node, incarnation });
         member.predecessor = earlier.and_then(
@@ -393,8 +398,8 @@ impl ClusterMetadata {
         Ok(true)
     }
 
-    /// Updates the in-sync sets that name an earlier process of a node that has `joined`. Replicas on disk pass
-    /// to the new process if they are of the `continued` one, and all others are dead.
+    /// Updates the in-sync sets that name an earlier process of a node that has `joined`. Replicas on disk
+    /// pass to the new process if they are of the `continued` one, and all others are dead.
     fn update_replicas_of(&mut self, joined: Replica, continued: Option<Replica>) {
         let Replica { node, incarnation } = joined;
         for (partition, record) in &mut self.records {
@@ -411,7 +416,8 @@ impl ClusterMetadata {
             } else if record.in_sync.len() > 1 {
                 record.in_sync.remove(at);
             } else {
-                // An in-sync set is never empty. The dead replica shows the controller that a new generation is due.
+                // An in-sync set is never empty. The dead replica shows the controller that a new generation
+                // is due.
                 continue;
             }
             record.partition_epoch += 1;
@@ -439,7 +445,8 @@ impl ClusterMetadata {
         u8::try_from(self.lasting_nodes()).unwrap_or(u8::MAX).max(1)
     }
 
-    /// An operator has taken a node out of the cluster, so partitions cannot need more copies than there are nodes left.
+    /// An operator has taken a node out of the cluster, so partitions cannot need more copies than there are
+    /// nodes left.
     fn lower_min_in_sync(&mut self) {
         let copies_max = self.copies_max();
         self.records.values_mut().for_each(|record| record.min_in_sync = record.min_in_sync.min(copies_max));
@@ -478,8 +485,8 @@ impl ClusterMetadata {
                 reason,
             },
         );
-        // Its replicas stay in the in-sync sets: the process may still run, and have the only copy of the newest
-        // messages. Only a leader, which has its own copy, may drop them.
+        // Its replicas stay in the in-sync sets: the process may still run, and have the only copy of the
+        // newest messages. Only a leader, which has its own copy, may drop them.
         self.end_leadership(node);
         Ok(true)
     }
@@ -517,7 +524,8 @@ impl ClusterMetadata {
         Ok(true)
     }
 
-    /// Whether the operation expects a partition_epoch that is over, so that it would be refused (R1), or repeats a report.
+    /// Whether the operation expects a partition_epoch that is over, so that it would be refused (R1), or
+    /// repeats a report.
     #[must_use]
     pub fn is_obsolete(&self, op: &Op) -> bool {
         if let Op::SetDiskState { node, state, .. } = op {
@@ -534,8 +542,8 @@ impl ClusterMetadata {
         record.min_in_sync < record.in_sync.len() as u8 && record.min_in_sync < self.min_in_sync(partition)
     }
 
-    /// Minimum number of in-sync replicas of a partition. A cluster of two nodes has to continue with one. Nodes that are
-    /// only away count too.
+    /// Minimum number of in-sync replicas of a partition. A cluster of two nodes has to continue with one.
+    /// Nodes that are only away count too.
     pub(in crate::cluster) fn min_in_sync(&self, partition: PartitionId) -> u8 {
         let of_class = self.classes.as_ref().map_or(2, |classes| classes.class(partition.class).min_in_sync);
         if self.lasting_nodes() >= 3 { of_class } else { 1 }
@@ -593,8 +601,8 @@ impl ClusterMetadata {
         }
         self.check_leader(leader, &record.in_sync)?;
         let record = self.records.get_mut(&partition).ok_or(Refusal::NoSuchPartition)?;
-        // Absent replicas stay in the set, because the new leader may have crashed already. They would then be
-        // the only ones with the messages.
+        // Absent replicas stay in the set, because the new leader may have crashed already. They would then
+        // be the only ones with the messages.
         record.partition_epoch += 1;
         record.set_leader(Some(leader));
         Ok(true)
@@ -695,8 +703,8 @@ fn next_epoch(before: u64, batch: &Batch) -> u64 {
     advanced(before, batch.ops.iter().filter_map(least).max().filter(|_| !is_ignored).unwrap_or(0))
 }
 
-/// The first epoch after `before` that is at least `least`. The result is capped, so that even an absurd value leaves
-/// space for later epochs.
+/// The first epoch after `before` that is at least `least`. The result is capped, so that even an absurd
+/// value leaves space for later epochs.
 pub(super) fn advanced(before: u64, least: u64) -> u64 {
     least.min(EPOCH_MAX / 2).max(before + 1)
 }

@@ -5,8 +5,8 @@ use super::{Batch, ClusterMetadata, Undecodable};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// Most bytes of batches that are kept. A node that needs earlier ones gets all of the metadata, which has about 9 bytes
-/// for each partition.
+/// Most bytes of batches that are kept. A node that needs earlier ones gets all of the metadata, which has
+/// about 9 bytes for each partition.
 const CHANGES_BYTES_MAX: usize = 256 * 1024;
 
 /// The last batches that changed the metadata, each with the epoch that it was applied to.
@@ -28,7 +28,8 @@ impl RecentChanges {
         }
     }
 
-    /// All changes since that epoch, encoded for [`ClusterMetadata::apply_changes`]. `None` if some are not kept.
+    /// All changes since that epoch, encoded for [`ClusterMetadata::apply_changes`]. `None` if some are not
+    /// kept.
     #[must_use]
     pub fn since(&self, epoch: u64) -> Option<Vec<u8>> {
         let first = self.batches.iter().position(|(before, _)| *before == epoch)?;

@@ -1,5 +1,5 @@
-//! Metadata that does not come from the log: that of a cluster which is recovered from a lost quorum, or created from a
-//! backup.
+//! Metadata that does not come from the log: that of a cluster which is recovered from a lost quorum, or
+//! created from a backup.
 
 use super::apply::advanced;
 use super::codec::EPOCH_MAX;
@@ -14,8 +14,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// A recovery raises each partition epoch by this amount, so that it exceeds any epoch that a replica has seen from the lost
-/// majority.
+/// A recovery raises each partition epoch by this amount, so that it exceeds any epoch that a replica has
+/// seen from the lost majority.
 const PARTITION_EPOCHS_SKIPPED: u64 = 1 << 20;
 
 /// Format of a [`Backup`].
@@ -43,8 +43,8 @@ pub struct Recovery {
     pub time_ms: u64,
 }
 
-/// A backup of the metadata: classes, revocations and epoch. It contains no keys. It has no members, partitions or
-/// messages either.
+/// A backup of the metadata: classes, revocations and epoch. It contains no keys. It has no members,
+/// partitions or messages either.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Backup {
@@ -75,7 +75,8 @@ impl Backup {
         Self { checksum: backup.expected_checksum(), ..backup }
     }
 
-    /// A hash of the epoch, the classes and the revocations, as 16 hexadecimal digits. It detects damage, not forgery.
+    /// A hash of the epoch, the classes and the revocations, as 16 hexadecimal digits. It detects damage, not
+    /// forgery.
     ///
     /// # Panics
     /// Never: all sequences have a known length.
@@ -130,8 +131,8 @@ pub enum BadBackup {
 impl ClusterMetadata {
     /// Gives up all nodes but the survivors. No partition has a leader afterwards.
     ///
-    /// Each partition then begins a new generation, with the log of a survivor (D19). A survivor cannot know whether the lost
-    /// nodes went on without it, and would otherwise give their offsets to other messages.
+    /// Each partition then begins a new generation, with the log of a survivor (D19). A survivor cannot know
+    /// whether the lost nodes went on without it, and would otherwise give their offsets to other messages.
     pub fn recover(&mut self, recovery: &Recovery) {
         let from_epoch = self.epoch;
         let is_lost = |disk: &DiskId| !recovery.survivors.contains(disk);
@@ -172,8 +173,8 @@ impl ClusterMetadata {
         self.recovered.is_some_and(|recovered| generation.0 <= recovered.from_epoch)
     }
 
-    /// Whether a node of an earlier cluster may join the recovered cluster `own` as it is. `None` if this metadata is from
-    /// before that recovery.
+    /// Whether a node of an earlier cluster may join the recovered cluster `own` as it is. `None` if this
+    /// metadata is from before that recovery.
     pub(in crate::cluster) fn has_survived(&self, own: ClusterId, peer: &Identity) -> Option<bool> {
         let recovered = self.recovered.filter(|recovered| recovered.cluster == own)?;
         let is_member = self.members.get(&peer.node).is_some_and(|member| member.disk == peer.disk);
@@ -208,8 +209,8 @@ impl ClusterMetadata {
         Some(Backup { checksum: backup.expected_checksum(), ..backup })
     }
 
-    /// The first metadata of a cluster that is created from a backup. Its generations will be later than those of the
-    /// backup, whatever the clocks show.
+    /// The first metadata of a cluster that is created from a backup. Its generations will be later than
+    /// those of the backup, whatever the clocks show.
     ///
     /// # Errors
     /// See [`BadBackup`].
@@ -224,9 +225,9 @@ impl ClusterMetadata {
         })
     }
 
-    /// As [`ClusterMetadata::restored`], for a cluster that begins with one node, which has the messages of these `partitions` in its
-    /// store. They begin a new generation, because the former cluster may have used later offsets. `classes` are those of the backup
-    /// with their ids, and `time_ms` counts from 1970.
+    /// As [`ClusterMetadata::restored`], for a cluster that begins with one node, which has the messages of
+    /// these `partitions` in its store. They begin a new generation, because the former cluster may have used
+    /// later offsets. `classes` are those of the backup with their ids, and `time_ms` counts from 1970.
     ///
     /// # Errors
     /// See [`BadBackup`].
@@ -260,7 +261,8 @@ impl ClusterMetadata {
         if outcome.refused.is_empty() { Ok(metadata) } else { Err(BadBackup::Damaged) }
     }
 
-    /// Records what a partition of [`ClusterMetadata::restored_with_messages`] has in common with the former cluster, once it is loaded.
+    /// Records what a partition of [`ClusterMetadata::restored_with_messages`] has in common with the former
+    /// cluster, once it is loaded.
     pub fn set_restored_ancestors(&mut self, partition: PartitionId, ancestors: Ancestors) {
         self.records.entry(partition).and_modify(|record| record.ancestors = ancestors);
     }

@@ -372,7 +372,8 @@ impl Model {
             Op::Create { partition, in_sync, .. } | Op::Renew { partition, in_sync, .. } => {
                 self.holders.insert(*partition, in_sync.iter().copied().collect());
             }
-            // A replica is proposed once it has copied the history. One that was dropped misses later messages.
+            // A replica is proposed once it has copied the history. One that was dropped misses later
+            // messages.
             Op::Change { partition, in_sync, .. } => {
                 let Some(holders) = self.holders.get_mut(partition) else { return };
                 let old = &before.records[partition].in_sync;
@@ -642,7 +643,8 @@ proptest! {
     }
 }
 
-/// Nodes 1 and 2 have a partition on disk. Node 1 joins again with this store, and the in-sync set after that is returned.
+/// Nodes 1 and 2 have a partition on disk. Node 1 joins again with this store, and the in-sync set after that
+/// is returned.
 fn in_sync_after_restart(new_store: u64) -> Vec<Replica> {
     let classes = crate::class::built_in()
         .into_iter()

@@ -1,4 +1,5 @@
-//! Keys with which all nodes encrypt TLS session tickets, so that a client can resume its session at any of them.
+//! Keys with which all nodes encrypt TLS session tickets, so that a client can resume its session at any of
+//! them.
 
 use super::ClusterMetadata;
 use std::fmt;
@@ -30,7 +31,8 @@ impl ClusterMetadata {
         &self.ticket_keys
     }
 
-    /// Number of the key to add now, if one is due. A key from the future is replaced too, since a clock was wrong.
+    /// Number of the key to add now, if one is due. A key from the future is replaced too, since a clock was
+    /// wrong.
     #[must_use]
     pub fn due_ticket_key(&self, rotation: Duration, wall_ms: u64) -> Option<u64> {
         let is_fresh = |key: &TicketKey| Duration::from_millis(key.created_ms.abs_diff(wall_ms)) < rotation;

@@ -3,8 +3,8 @@
 use super::*;
 use multibeam_wire::link::{EntryId, Leadership};
 
-/// Times at which node 1, one of three voters, stands within six seconds. `reports`: what the nodes that it hears say. Its
-/// Raft begins a term each time, and never wins.
+/// Times at which node 1, one of three voters, stands within six seconds. `reports`: what the nodes that it
+/// hears say. Its Raft begins a term each time, and never wins.
 fn elections(reports: &[(u64, ConsensusReport)]) -> Vec<u64> {
     let mut agent = controller_of(3, &[1, 2, 3], &[]);
     let mut raft = RaftState { leads: false, is_controller: false, ..agent.raft_state().clone() };

@@ -79,7 +79,8 @@ fn node_that_does_not_report_its_unstable_link_is_the_one_to_exclude() {
     }
 }
 
-/// It could not store its own fencing vote, and its Raft notices nothing while the log does not grow (seed 142).
+/// It could not store its own fencing vote, and its Raft notices nothing while the log does not grow (seed
+/// 142).
 #[test]
 fn controller_whose_disk_hangs_resigns() {
     let mut agent = controller_of(5, &[1, 2, 3], &[]);

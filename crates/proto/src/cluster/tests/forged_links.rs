@@ -42,7 +42,8 @@ fn operations_until(agent: &mut Agent, disks: &[u64], from: u64, to: u64) -> Vec
     operations(agent)
 }
 
-/// A later incarnation would replace the real one in the metadata, and then no restart of the node would help.
+/// A later incarnation would replace the real one in the metadata, and then no restart of the node would
+/// help.
 #[test]
 fn forged_incarnation_replaces_neither_link_nor_member() {
     let mut agent = controller();

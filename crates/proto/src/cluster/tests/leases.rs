@@ -74,8 +74,8 @@ fn node_without_a_vote_grants_nothing() {
     );
 }
 
-/// A voter whose disk stalls gets nothing from Raft. Grants count only with the new epoch, and the lease that it has
-/// ends 400 ms after a heartbeat.
+/// A voter whose disk stalls gets nothing from Raft. Grants count only with the new epoch, and the lease that
+/// it has ends 400 ms after a heartbeat.
 #[test]
 fn voter_that_lags_gets_metadata_in_time_to_keep_its_lease() {
     let mut agent = agent();

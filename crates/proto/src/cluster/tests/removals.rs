@@ -157,7 +157,8 @@ fn controller_that_stood_still_listens_before_it_fences() {
     assert_eq!(count(&mut agent), 2);
 }
 
-/// Node 3 was the controller and has failed. Its successor heard nothing of it during the election, and removes it at once.
+/// Node 3 was the controller and has failed. Its successor heard nothing of it during the election, and
+/// removes it at once.
 #[test]
 fn new_controller_removes_a_member_that_was_silent_before_the_election() {
     for index_changes in [false, true] {

@@ -3,7 +3,8 @@
 use super::*;
 use crate::cluster::NotRecoverable;
 
-/// Node 1 of five voters, whose clocks show 0. Since 0 ms it has heard only node 2, which has its epoch if `is_equal`.
+/// Node 1 of five voters, whose clocks show 0. Since 0 ms it has heard only node 2, which has its epoch if
+/// `is_equal`.
 fn survivor(is_equal: bool, until_ms: u64) -> Agent {
     let mut agent = controller_of(5, &[1, 2, 3, 4, 5], &[]);
     if is_equal {

@@ -1,7 +1,7 @@
 //! The alert rules, both for the node itself and for Prometheus.
 //!
-//! `just docs` generates `deploy/monitoring/alerts.yml` from them. That file has one more rule, `MultibeamNodeDown`, because a node
-//! can't report that about itself.
+//! `just docs` generates `deploy/monitoring/alerts.yml` from them. That file has one more rule,
+//! `MultibeamNodeDown`, because a node can't report that about itself.
 
 use super::Scope::{Cluster, Node};
 use super::Severity::{Critical, Warning};

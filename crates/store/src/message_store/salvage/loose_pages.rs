@@ -1,8 +1,8 @@
 //! [`LoosePages`]: finds values in a damaged file without the tree that leads to them.
 //!
-//! A bad inner page of redb hides all pages below it, although they are intact. So this module looks at every page of the file, and
-//! takes it for a leaf if it has that layout. Our own checksums then show whether a value is real. Free pages may still have earlier
-//! versions of a value.
+//! A bad inner page of redb hides all pages below it, although they are intact. So this module looks at every
+//! page of the file, and takes it for a leaf if it has that layout. Our own checksums then show whether a
+//! value is real. Free pages may still have earlier versions of a value.
 //!
 //! | bytes | content of a leaf whose keys have a fixed length |
 //! | --- | --- |
@@ -54,7 +54,8 @@ impl LoosePages {
         for start in (0..found.disk.len()?).step_by(READ_BYTES) {
             let bytes = found.read(&(start..start + READ_BYTES as u64))?;
             for (offset, page) in (start..).step_by(PAGE_BYTES).zip(bytes.chunks(PAGE_BYTES)) {
-                // A page inside a block has the body of a message, which a client may have made to look like a leaf.
+                // A page inside a block has the body of a message, which a client may have made to look like
+                // a leaf.
                 if offset >= blocks_end {
                     blocks_end = found.add_page(offset, page)?;
                 }

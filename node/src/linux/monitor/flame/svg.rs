@@ -111,8 +111,9 @@ pub fn svg(folded: &Folded, heading: &Heading) -> String {
     )
 }
 
-/// Leaves out the frames that only add depth: closures, and library code between two of Multibeam's functions, such as iterators. Of the
-/// library code at the end of a stack, the function that was called and the one that ran remain.
+/// Leaves out the frames that only add depth: closures, and library code between two of Multibeam's
+/// functions, such as iterators. Of the library code at the end of a stack, the function that was called and
+/// the one that ran remain.
 fn shown_frames(stack: &str) -> Vec<&str> {
     let mut frames: Vec<&str> = stack.split(';').map(without_closures).collect();
     frames.dedup();

@@ -1,7 +1,7 @@
 //! Invoices (K5): a back end fills the budget for idempotency keys, and repeats earlier requests at any node.
 //!
-//! Within the window of its key, a repeated request gets its first receipts under all faults. New keys fit again once older ones are past
-//! their window.
+//! Within the window of its key, a repeated request gets its first receipts under all faults. New keys fit
+//! again once older ones are past their window.
 
 use super::{ORACLE, User};
 use crate::clients::workload::http::{place, read_json, send};

@@ -1,8 +1,10 @@
-//! Meters: one user fills the budgets for messages and topics, with readings and with topics that it uses only once.
+//! Meters: one user fills the budgets for messages and topics, with readings and with topics that it uses
+//! only once.
 //!
-//! - K1: its gateway also subscribes to the replies, and waits for each batch of them. So it keeps up, and must get them all.
-//! - K2: first it sends a command to a sleeping device, and abandons a logger that subscribes to all its topics. The command is then the
-//!   oldest message of the largest user, and only its mark keeps it.
+//! - K1: its gateway also subscribes to the replies, and waits for each batch of them. So it keeps up, and
+//!   must get them all.
+//! - K2: first it sends a command to a sleeping device, and abandons a logger that subscribes to all its
+//!   topics. The command is then the oldest message of the largest user, and only its mark keeps it.
 //! - K3: no publish is refused for a limit, although the inboxes on disk do not fit into the memory.
 
 use super::{ORACLE, User};
@@ -11,7 +13,8 @@ use multibeam_wire::mqtt::{Packet, Publish, Qos, Version, reason};
 
 const COMMAND: &str = "meters/valve/command";
 
-/// The topics of one batch that are used only once, by their second segments. A batch takes about a twentieth of each budget.
+/// The topics of one batch that are used only once, by their second segments. A batch takes about a twentieth
+/// of each budget.
 const REPLIES: usize = 140;
 const ONE_TIME_TOPICS: [(&str, usize); 3] = [("inbox", 50), ("event", 5), ("reply", REPLIES)];
 

@@ -1,6 +1,8 @@
-//! Visitors: clients that never return, and leave sessions or retained messages until their budget refuses them.
+//! Visitors: clients that never return, and leave sessions or retained messages until their budget refuses
+//! them.
 //!
-//! These budgets evict nothing. But all of it expires after a week, so after the faults there has to be room for new visitors.
+//! These budgets evict nothing. But all of it expires after a week, so after the faults there has to be room
+//! for new visitors.
 
 use super::User;
 use crate::clients::workload::mqtt::encode_numbers;
@@ -24,7 +26,8 @@ pub(super) async fn leave_values(user: &User) {
     visit(user, leave_value).await;
 }
 
-/// `leave` gets the number of a visitor, and returns `None` unless the node has stored all that this visitor leaves.
+/// `leave` gets the number of a visitor, and returns `None` unless the node has stored all that this visitor
+/// leaves.
 async fn visit(user: &User, leave: impl AsyncFn(&User, u32) -> Option<()>) {
     let visitors = Cell::new(0);
     let visit_once = async || {
@@ -39,7 +42,8 @@ async fn visit(user: &User, leave: impl AsyncFn(&User, u32) -> Option<()>) {
             visit_once().await;
         }
     };
-    // With five nodes and slow disks, fewer visitors would not fill a budget before their first sessions expire.
+    // With five nodes and slow disks, fewer visitors would not fill a budget before their first sessions
+    // expire.
     let fill_twice = async || tokio::join!(fill(), fill());
     tokio::join!(fill_twice(), fill_twice(), fill_twice(), fill_twice());
     user.shared().world.wait_for_phase(Phase::Healing).await;

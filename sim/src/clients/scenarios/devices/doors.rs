@@ -1,7 +1,8 @@
-//! Doors (P2): a door sends bursts of numbered events to several topics, and an alarm has a subscription for each of these.
+//! Doors (P2): a door sends bursts of numbered events to several topics, and an alarm has a subscription for
+//! each of these.
 //!
-//! The events of one connection of the door are stored in their order. So each connection of the alarm has to get them in that order, as
-//! far as they are in one partition.
+//! The events of one connection of the door are stored in their order. So each connection of the alarm has to
+//! get them in that order, as far as they are in one partition.
 
 use super::{Run, SUBSCRIBE_ID, Session};
 use crate::clients::workload::mqtt::{Link, parse_gap};

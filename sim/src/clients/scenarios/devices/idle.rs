@@ -1,4 +1,5 @@
-//! Idle devices: a small crowd with wills that only connects again when a fault has closed its connections, often all at once.
+//! Idle devices: a small crowd with wills that only connects again when a fault has closed its connections,
+//! often all at once.
 
 use super::{Run, Session};
 use crate::history::{DeviceEvent, MessageKind};
@@ -10,7 +11,8 @@ impl Run {
         let version = if index.is_multiple_of(2) { Version::V3 } else { Version::V5 };
         let mut client_id = format!("i{index}");
         let mut is_missing = true;
-        // A node may handle an abandoned CONNECT much later. That counts as a return of the client, and cancels its will.
+        // A node may handle an abandoned CONNECT much later. That counts as a return of the client, and
+        // cancels its will.
         let mut has_abandoned_connect = false;
         self.pending.borrow_mut().missing += 1;
         for number in 0.. {
@@ -31,7 +33,8 @@ impl Run {
                     self.pending.borrow_mut().missing -= 1;
                 }
             }
-            // A client that returns in time cancels its will. So half of them come back under another client id.
+            // A client that returns in time cancels its will. So half of them come back under another client
+            // id.
             if is_missing && self.stage.draw(0..=1) == 0 {
                 if !std::mem::take(&mut has_abandoned_connect) {
                     self.record(DeviceEvent::Due { payload: will });

@@ -1,4 +1,5 @@
-//! Pairs of clients with one client id and clean sessions. A client with a will has a record, and the others are transient.
+//! Pairs of clients with one client id and clean sessions. A client with a will has a record, and the others
+//! are transient.
 
 use super::{ORACLE, Run, Session};
 use crate::clients::workload::mqtt::Link;

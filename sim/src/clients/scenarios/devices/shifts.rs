@@ -1,6 +1,8 @@
-//! Shifts: a shared subscription whose only member leaves before the next one comes. A command from the time in between is for nobody.
+//! Shifts: a shared subscription whose only member leaves before the next one comes. A command from the time
+//! in between is for nobody.
 //!
-//! A fault can keep a session alive after its client has left. So only the rounds after the faults count, and one of them has to succeed.
+//! A fault can keep a session alive after its client has left. So only the rounds after the faults count, and
+//! one of them has to succeed.
 
 use super::{Run, Session};
 use multibeam_wire::mqtt::{Packet, Publish, Qos, Version, reason};

@@ -1,4 +1,5 @@
-//! Publishes through the HTTP API: one request for each burst, which is repeated at other nodes with its `Idempotency-Key`.
+//! Publishes through the HTTP API: one request for each burst, which is repeated at other nodes with its
+//! `Idempotency-Key`.
 
 use super::{HttpClient, place};
 use crate::clients::workload::publisher::Draft;
@@ -34,7 +35,8 @@ pub(in crate::clients::workload) async fn post(client: &mut HttpClient, drafts: 
         let until = deadline.min(Instant::now() + patience);
         let results = timeout_at(until, request(client, drafts, key.as_deref())).await.ok().flatten();
         if let Some(results) = results.filter(|_| !client.random.chance(LOST_PERCENT)) {
-            // A refusal says nothing about earlier attempts, and another attempt would repeat the refused messages too.
+            // A refusal says nothing about earlier attempts, and another attempt would repeat the refused
+            // messages too.
             let is_only_attempt = key.is_none() || (attempt == 0 && results.iter().all(is_refusal));
             let mut results = results.iter();
             for (draft, is_open) in drafts.iter().zip(&mut open) {
@@ -65,7 +67,8 @@ fn record(client: &HttpClient, draft: &Draft, results: &[&Value], is_only_attemp
     let period = Period::until(shared.time_us());
     let has_moved =
         |topic: &usize| Excuse::TopicLeft { topic: *topic, partition: None, period }.applies(shared.facts());
-    // A retry with the same key has to be able to store what earlier attempts have not, unless topics change their partitions.
+    // A retry with the same key has to be able to store what earlier attempts have not, unless topics change
+    // their partitions.
     if let Some(passed) = results.iter().find(|result| result["number"] == ErrorCode::NumberPassed as u16)
         && !draft.topics.iter().any(has_moved)
     {

@@ -1,7 +1,9 @@
-//! Subscribers that use HTTP: one follows a stream of server-sent events like `EventSource`, and one reads page after page of history.
+//! Subscribers that use HTTP: one follows a stream of server-sent events like `EventSource`, and one reads
+//! page after page of history.
 //!
-//! Cursors and event ids are opaque here. The application saves each together with the events before it, so the history shows one
-//! subscription without a break, whatever connections, nodes and processes have served it.
+//! Cursors and event ids are opaque here. The application saves each together with the events before it, so
+//! the history shows one subscription without a break, whatever connections, nodes and processes have served
+//! it.
 
 use super::{HttpClient, get, next_chunk, partition, place, position};
 use crate::history::{Places, What};
@@ -15,8 +17,8 @@ use serde_json::Value;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// Time without a byte after which a client gives up its connection. It takes the place of TCP keep-alive, which the simulated network
-/// lacks.
+/// Time without a byte after which a client gives up its connection. It takes the place of TCP keep-alive,
+/// which the simulated network lacks.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
 /// A subscriber and its subscriptions.
@@ -103,8 +105,8 @@ impl Reader {
         let (_, page) = self.client.finish(response).await?;
         let events = page["events"].as_array()?;
         self.save(subscription, page["cursor"].as_str()?);
-        // The first page of a filter leaves out what its topics have evicted, and does not say where that replay ends.
-        // So does that of a topic on disk.
+        // The first page of a filter leaves out what its topics have evicted, and does not say where that
+        // replay ends. So does that of a topic on disk.
         let plan = &self.client.shared.plan;
         if after.is_some()
             || matches!(self.target_and_start(subscription).0, Target::Topic(topic) if !plan.class(topic).is_on_disk)
@@ -132,7 +134,8 @@ impl Reader {
         let mut response =
             timeout(patience, self.client.send(CLIENT_PORT, request, String::new())).await.ok()??;
         if !response.status().is_success() {
-            // `EventSource` gives up after any other status than 200. Only for a token that has expired does an application begin anew.
+            // `EventSource` gives up after any other status than 200. Only for a token that has expired does
+            // an application begin anew.
             let (status, body) = timeout(patience, self.client.finish(response)).await.ok()??;
             if status != StatusCode::UNAUTHORIZED {
                 self.client.shared.fail(

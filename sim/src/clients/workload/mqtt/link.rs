@@ -15,7 +15,8 @@ use turmoil::net::TcpStream;
 pub(crate) const KEEP_ALIVE_S: u16 = 3;
 const PING_EACH: Duration = Duration::from_secs(1);
 
-/// The client gives up a connection on which it has heard nothing for this long. A slow cluster gets more time.
+/// The client gives up a connection on which it has heard nothing for this long. A slow cluster gets more
+/// time.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// Bytes per write: the simulated network limits segments, not bytes.
@@ -166,10 +167,12 @@ impl Link {
         Some(())
     }
 
-    /// The bytes of the next packet, if one arrives in time. The outer `None` means that the connection has failed.
+    /// The bytes of the next packet, if one arrives in time. The outer `None` means that the connection has
+    /// failed.
     pub(crate) async fn poll(&mut self, until: Instant) -> Option<Option<Vec<u8>>> {
         loop {
-            // A node that has read nothing of a client can't know its protocol, and closes it with a native frame.
+            // A node that has read nothing of a client can't know its protocol, and closes it with a native
+            // frame.
             if !self.is_accepted && self.input.first() == Some(&NATIVE_FIRST_BYTE) {
                 return None;
             }

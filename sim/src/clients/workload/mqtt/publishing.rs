@@ -1,4 +1,5 @@
-//! Publishes through MQTT. After a reconnect, the client repeats its unacknowledged packets in order, as the standard demands.
+//! Publishes through MQTT. After a reconnect, the client repeats its unacknowledged packets in order, as the
+//! standard demands.
 
 use super::{Link, MqttClient, encode_properties, mqtt_name};
 use crate::clients::workload::publisher::Draft;

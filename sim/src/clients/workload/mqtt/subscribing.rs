@@ -1,4 +1,5 @@
-//! Subscribes through MQTT. The client also subscribes to `$gap`, and saves its part of the session, so a later process goes on with it.
+//! Subscribes through MQTT. The client also subscribes to `$gap`, and saves its part of the session, so a
+//! later process goes on with it.
 //!
 //! A message has no position in MQTT. The oracles take that from what other clients have seen.
 
@@ -221,7 +222,8 @@ impl Subscriber {
     /// Returns `None` if the gap is invalid.
     fn handle_gap(&self, payload: &[u8]) -> Option<()> {
         let (topic, partition, [from, to], reason) = parse_gap(payload)?;
-        // The gap for the topic `a` of a filter `a/#` names that topic. No filter of the workload has such a topic with messages.
+        // The gap for the topic `a` of a filter `a/#` names that topic. No filter of the workload has such a
+        // topic with messages.
         let is_of = |filter: &str| filter.strip_suffix("/#") == Some(&topic);
         let is_of_parent =
             is_of(SPARE_FILTER) || self.subscriptions.iter().any(|(_, own)| is_of(&mqtt_name(own)));

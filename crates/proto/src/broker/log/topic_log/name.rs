@@ -13,7 +13,8 @@ pub struct TopicLogName {
     pub partition: PartitionId,
     /// Whether the log selects its messages from those of topics. That is so for a filter, and for a lane.
     pub filter: bool,
-    /// The part of the matching messages that the log has. Only consumer groups divide a partition into such *lanes*.
+    /// The part of the matching messages that the log has. Only consumer groups divide a partition into such
+    /// *lanes*.
     pub lane: Lane,
 }
 
@@ -31,7 +32,8 @@ impl TopicLogName {
 
     /// The log that a group on a topic or filter reads in one of its lanes.
     pub(crate) fn of_lane(text: SmolStr, LaneId { partition, lane }: LaneId) -> Self {
-        // A lane has only a part of the messages, so even for a single topic it cannot use the topic's own log.
+        // A lane has only a part of the messages, so even for a single topic it cannot use the topic's own
+        // log.
         Self { filter: !lane.is_whole() || TopicFilter::has_wildcard(&text), text, partition, lane }
     }
 
@@ -50,8 +52,8 @@ impl TopicLogName {
         if self.filter { Some(LaneId { partition: self.partition, lane: self.lane }) } else { None }
     }
 
-    /// Whether the topic or filter maps to this partition. The name may come from a thread with newer or older classes, for which
-    /// the answer is different.
+    /// Whether the topic or filter maps to this partition. The name may come from a thread with newer or
+    /// older classes, for which the answer is different.
     pub(crate) fn is_placed(&self, classes: &crate::class::ClassSet) -> bool {
         if self.filter {
             classes.filter_covers(&self.text, self.partition)

@@ -78,7 +78,8 @@ impl TopicLog {
 
     /// What a reader gets next, or `None` if it has caught up.
     pub(crate) fn next_sent(&self, reader: &ReaderCursor) -> Option<NextSent> {
-        // The `prev` of a message cannot tell of a new generation or of an uncertain range, so these are sent first.
+        // The `prev` of a message cannot tell of a new generation or of an uncertain range, so these are sent
+        // first.
         if reader.sent < self.lost() {
             return Some(NextSent::Lost(self.lost()));
         }
@@ -98,7 +99,8 @@ impl TopicLog {
         (reader.sent < self.passed()).then_some(NextSent::Progress(self.passed()))
     }
 
-    /// Records that `next` was sent to the reader at `at`. Returns whether more waits for it, in which case the caller has to queue it again.
+    /// Records that `next` was sent to the reader at `at`. Returns whether more waits for it, in which case
+    /// the caller has to queue it again.
     pub(crate) fn record_sent(&mut self, at: usize, next: NextSent) -> bool {
         let (sent, next_index) = match next {
             NextSent::Lost(to) => (to, self.readers()[at].next_index.max(self.first_index)),

@@ -1,7 +1,8 @@
 //! [`Value`]: one last value in a single allocation, and the orders in which the indexes keep values.
 //!
-//! A node has a session and a retained state for each device of the whole fleet, and most of them are shorter than an [`Entry`] is without
-//! its buffers. So a value has no buffers of its own, and each index refers to it with one word.
+//! A node has a session and a retained state for each device of the whole fleet, and most of them are shorter
+//! than an [`Entry`] is without its buffers. So a value has no buffers of its own, and each index refers to
+//! it with one word.
 
 use crate::broker::base::body::SharedBody;
 use crate::broker::base::entry::{Entry, Ingress, Properties};
@@ -13,11 +14,13 @@ use std::cmp::Ordering;
 use std::time::Duration;
 use triomphe::ThinArc;
 
-/// The reference count and the length at the beginning of the allocation, and what an allocator adds to that on average.
+/// The reference count and the length at the beginning of the allocation, and what an allocator adds to that
+/// on average.
 const ALLOCATION_BYTES: usize = 32;
 
-/// The entries of a value in the three indexes, with the unused capacity of their trees. A value without a time to live is in only two of
-/// them. It pays for the third as well, so that a full budget never refuses a replacement that only adds a time to live.
+/// The entries of a value in the three indexes, with the unused capacity of their trees. A value without a
+/// time to live is in only two of them. It pays for the third as well, so that a full budget never refuses a
+/// replacement that only adds a time to live.
 const INDEX_BYTES: usize = 56;
 
 /// The memory of a value beside its topic, sender, headers and body.
@@ -44,14 +47,15 @@ struct Fields {
     headers_len: u32,
 }
 
-/// The headers that a value keeps. The condition of a record has served its purpose once the record is stored.
+/// The headers that a value keeps. The condition of a record has served its purpose once the record is
+/// stored.
 fn kept_headers(entry: &Entry) -> &[u8] {
     if entry.has_only_condition() { &[] } else { &entry.properties.headers }
 }
 
 impl Value {
-    /// The value that the message at this offset sets. There is none if its body is empty, or if it is from a faulty node and has a topic
-    /// or a sender that is far beyond the limits.
+    /// The value that the message at this offset sets. There is none if its body is empty, or if it is from a
+    /// faulty node and has a topic or a sender that is far beyond the limits.
     pub(super) fn new(offset: Offset, entry: &Entry) -> Option<Self> {
         if entry.body.is_empty() {
             return None;

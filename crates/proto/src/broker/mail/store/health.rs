@@ -8,17 +8,19 @@ use std::time::Duration;
 /// A store is stalled once a write has waited this long.
 const STALLED_AFTER: Duration = Duration::from_millis(1500);
 
-/// Once a write has waited this long, other nodes begin to copy the store's replicas. That has to leave time for a copy within the
-/// 10 s of P12, because a partition may need it to accept publishes.
+/// Once a write has waited this long, other nodes begin to copy the store's replicas. That has to leave time
+/// for a copy within the 10 s of P12, because a partition may need it to accept publishes.
 const HANGING_AFTER: Duration = Duration::from_secs(4);
 
-/// A store has to be healthy for this long before partitions use it again. Otherwise they would move with each slow write.
+/// A store has to be healthy for this long before partitions use it again. Otherwise they would move with
+/// each slow write.
 const RECOVERED_AFTER: Duration = Duration::from_secs(5);
 
 /// Why partitions avoid a store, from the mildest cause to the worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum WriteFault {
-    /// It can write, but had one of the other faults a moment ago. Only partitions that lack other replicas use it.
+    /// It can write, but had one of the other faults a moment ago. Only partitions that lack other replicas
+    /// use it.
     Recovering,
     /// Only the reserve of its volume is left.
     Full,
@@ -75,7 +77,8 @@ pub struct WriteHealth {
 }
 
 impl WriteHealth {
-    /// Returns the present fault. `waiting_since` is when the oldest unfinished write began to wait for a flush or for its sync.
+    /// Returns the present fault. `waiting_since` is when the oldest unfinished write began to wait for a
+    /// flush or for its sync.
     pub fn update(&mut self, space: Space, waiting_since: Option<Time>, now: Time) -> Option<WriteFault> {
         // The earlier fault may have lasted until now, so the time of recovery counts from this call.
         if self.fault.is_some_and(WriteFault::prevents_writes) {

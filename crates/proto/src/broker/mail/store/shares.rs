@@ -1,14 +1,16 @@
 //! Shares of the disk: how many bytes each user has stored.
 //!
-//! A store may have millions of users, so they are not counted one by one. [`UserAmounts`] is a count-min sketch (Cormode and
-//! Muthukrishnan, 2005): each user adds to one cell in each row, and the smallest of these cells is an upper bound for its amount.
+//! A store may have millions of users, so they are not counted one by one. [`UserAmounts`] is a count-min
+//! sketch (Cormode and Muthukrishnan, 2005): each user adds to one cell in each row, and the smallest of
+//! these cells is an upper bound for its amount.
 
 use crate::broker::base::budget::{Budget, Usage};
 use crate::broker::base::identity::UserId;
 use multibeam_random::mix;
 use serde::{Deserialize, Serialize};
 
-/// One user in 32,768 has the same cells as another one, and shares its limits. A secret keeps users from choosing such a name.
+/// One user in 32,768 has the same cells as another one, and shares its limits. A secret keeps users from
+/// choosing such a name.
 const ROWS: usize = 3;
 const COLUMNS: usize = 32;
 
@@ -16,7 +18,8 @@ const COLUMNS: usize = 32;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct UserCells([u8; ROWS]);
 
-/// The secret from which a store derives the cells of users. It lasts as long as the store, because cells are stored.
+/// The secret from which a store derives the cells of users. It lasts as long as the store, because cells are
+/// stored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct CellKey(pub u64);
 
@@ -66,7 +69,8 @@ pub struct RefusedUsers {
 }
 
 impl RefusedUsers {
-    /// Applies the rule of [`Budget::lasting`]. `parts` has the amounts of each replica, and `used` is at least their sum.
+    /// Applies the rule of [`Budget::lasting`]. `parts` has the amounts of each replica, and `used` is at
+    /// least their sum.
     pub fn new<'a>(parts: impl Iterator<Item = &'a UserAmounts>, used: u64, free: u64) -> Self {
         let budget = Budget::lasting((used + free) as usize);
         let usage = |own: u64| Usage { own: own as usize, total: used as usize, ..Usage::default() };

@@ -19,7 +19,8 @@ pub(super) struct Reminders {
     /// The slots that the present pass has still to visit.
     slots: Range<ClientSlot>,
     present: Scope,
-    /// A further change waits for the next pass. If it restarted the present one, the high slots might never get their turn.
+    /// A further change waits for the next pass. If it restarted the present one, the high slots might never
+    /// get their turn.
     next: Scope,
 }
 

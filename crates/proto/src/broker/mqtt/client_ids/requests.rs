@@ -1,7 +1,8 @@
 //! [`Requests`]: decides which transient session reserves or releases its client id next.
 //!
-//! Users are served round-robin. Clients wait for their first request, so reminders and releases have queues and limits of their
-//! own. A partition that is offline refuses requests at once. So it can delay those for other partitions only until its failure is noticed.
+//! Users are served round-robin. Clients wait for their first request, so reminders and releases have queues
+//! and limits of their own. A partition that is offline refuses requests at once. So it can delay those for
+//! other partitions only until its failure is noticed.
 
 use crate::broker::base::fair_queue::{FairQueue, UserKey};
 use crate::broker::base::identity::UserId;
@@ -107,7 +108,8 @@ impl Requests {
     /// The caller has to pass the request to [`Requests::handle_done`] later.
     pub(super) fn begin_next(&mut self, now: Time) -> Option<Request> {
         let [is_first_due, is_reminder_due, is_release_due] = self.wakes().map(|wake| wake.is_due(now));
-        // A client that connects again at once would otherwise displace its own former holder, which costs an eviction.
+        // A client that connects again at once would otherwise displace its own former holder, which costs an
+        // eviction.
         let request = if is_release_due {
             let (key, holder_id) = self.releases.pop_front()?;
             // A burst of disconnects must not keep its memory for ever.

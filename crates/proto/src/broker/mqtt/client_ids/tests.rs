@@ -1,5 +1,5 @@
-//! A model in which connections with one client id race on three shards, while requests are delayed or fail, evictions are missed, and the
-//! leader changes.
+//! A model in which connections with one client id race on three shards, while requests are delayed or fail,
+//! evictions are missed, and the leader changes.
 
 use super::*;
 use crate::broker::base::ShardSetup;
@@ -145,7 +145,8 @@ impl Model {
         }
     }
 
-    /// Carries out the next task of a shard. A send may have no effect, and may be reported as failed although it had one.
+    /// Carries out the next task of a shard. A send may have no effect, and may be reported as failed
+    /// although it had one.
     fn run_task(&mut self, at: usize, is_run: bool, is_confirmed: bool) {
         let shard = &mut self.shards[at];
         let Some(task) = shard.topics.next_task(Priority::Services, self.now) else { return };

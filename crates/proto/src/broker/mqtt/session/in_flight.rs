@@ -5,8 +5,9 @@
 //!  QoS 2:  Reserved ──saved─► Sent ──PUBREC──► Received ──saved─► Released ──PUBCOMP──► done
 //! ```
 //!
-//! In a persistent session, the packet id of a message at QoS 2 is saved before the PUBLISH is sent, and its PUBREC before the PUBREL. So
-//! after a crash the message is never sent under another id, and never again after it was released.
+//! In a persistent session, the packet id of a message at QoS 2 is saved before the PUBLISH is sent, and its
+//! PUBREC before the PUBREL. So after a crash the message is never sent under another id, and never again
+//! after it was released.
 
 use super::{Cursor, Place};
 use crate::broker::base::numbers::DeliveryNumber;
@@ -18,8 +19,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use tracing::debug;
 
-/// Packet ids that may be used beyond the last one that is saved. A session that resumes from an inexact state skips as many, so that a
-/// late acknowledgement can't be taken for that of another message.
+/// Packet ids that may be used beyond the last one that is saved. A session that resumes from an inexact
+/// state skips as many, so that a late acknowledgement can't be taken for that of another message.
 const UNSAVED_IDS_MAX: u16 = 8192;
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -191,7 +192,8 @@ impl InFlight {
         self.packets.iter_mut().filter(|packet| packet.is_unsent()).find(matches)
     }
 
-    /// The numbers of the subscriptions that have an unsent packet for this message, other than as a retained one.
+    /// The numbers of the subscriptions that have an unsent packet for this message, other than as a retained
+    /// one.
     pub(in super::super) fn unsent_for(
         &self,
         partition: u32,
@@ -211,9 +213,11 @@ impl InFlight {
         self.packets.iter().any(|packet| packet.is_unsent() && packet.place == place && packet.after < to)
     }
 
-    /// A subscription has moved to a position, so its unsent packets before that are given up. Returns whether there were any.
+    /// A subscription has moved to a position, so its unsent packets before that are given up. Returns
+    /// whether there were any.
     ///
-    /// The notice of a gap that goes on after the position is kept for the rest of the gap, because the client may have missed it.
+    /// The notice of a gap that goes on after the position is kept for the rest of the gap, because the
+    /// client may have missed it.
     pub(in super::super) fn pass(&mut self, place: Place, to: Position) -> bool {
         for packet in &mut self.packets {
             if packet.is_unsent() && packet.place == place && packet.gap_end.is_some_and(|end| to < end) {
@@ -223,7 +227,8 @@ impl InFlight {
         self.give_up(|packet| packet.place == place && packet.after < to)
     }
 
-    /// Gives the packets of a place the positions that their messages have in another generation, if `moved` returns one.
+    /// Gives the packets of a place the positions that their messages have in another generation, if `moved`
+    /// returns one.
     pub(in super::super) fn move_messages(
         &mut self,
         place: Place,
@@ -241,8 +246,8 @@ impl InFlight {
         }
     }
 
-    /// Gives up unsent packets, whose messages will not be found again. The client may still have the id of one at QoS 2, so that is
-    /// released. Returns whether there were any.
+    /// Gives up unsent packets, whose messages will not be found again. The client may still have the id of
+    /// one at QoS 2, so that is released. Returns whether there were any.
     pub(in super::super) fn give_up(&mut self, matches: impl Fn(&Packet) -> bool) -> bool {
         let mut has_found = false;
         self.packets.retain_mut(|packet| {
@@ -282,7 +287,8 @@ impl InFlight {
         match (ack.kind, packet.qos, packet.stage) {
             // The client has not seen this packet, so it means an earlier one with the same id.
             (_, _, Stage::Reserved) => return Ok(Acknowledged::Unknown),
-            // Its subscription may not have passed the message yet, and would then take it for a new one. It is sent again under its id.
+            // Its subscription may not have passed the message yet, and would then take it for a new one. It
+            // is sent again under its id.
             (AckKind::PubRec, Qos::ExactlyOnce, Stage::Restored) => {}
             (AckKind::PubAck, Qos::AtLeastOnce, _)
             | (AckKind::PubComp, _, Stage::Received | Stage::Released) => {
@@ -293,8 +299,8 @@ impl InFlight {
                 _ = self.packets.remove(index)
             }
             (AckKind::PubRec, Qos::ExactlyOnce, _) => {
-                // Many clients pass a message on at its PUBREL, so those keep the order of the PUBRECs (MQTT-4.6.0-4). The ids may have
-                // been reserved in another order.
+                // Many clients pass a message on at its PUBREL, so those keep the order of the PUBRECs
+                // (MQTT-4.6.0-4). The ids may have been reserved in another order.
                 let received = Packet { stage: Stage::Received, version: save(), ..*packet };
                 self.packets.remove(index);
                 self.packets.push_back(received);

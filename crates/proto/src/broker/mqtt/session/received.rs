@@ -1,9 +1,10 @@
 //! [`Received`]: the messages that a client has published at QoS 2.
 //!
-//! A message that is stored, but not yet in the record of its session, is repeated on the next connection. It must then get the same
-//! sequence number as before, and another one than any earlier message with the same packet id. So the session counts how often each id was
-//! used. Counts for all ids would not fit into the record, so they begin again with each *epoch*. An epoch begins only while no message
-//! is in progress, and is saved before its first message.
+//! A message that is stored, but not yet in the record of its session, is repeated on the next connection. It
+//! must then get the same sequence number as before, and another one than any earlier message with the same
+//! packet id. So the session counts how often each id was used. Counts for all ids would not fit into the
+//! record, so they begin again with each *epoch*. An epoch begins only while no message is in progress, and
+//! is saved before its first message.
 
 use multibeam_wire::mqtt::{Ack, reason};
 use serde::{Deserialize, Serialize};
@@ -12,7 +13,8 @@ use std::collections::BTreeMap;
 /// Refused messages that a session remembers.
 const REFUSED_MAX: usize = 64;
 
-/// An epoch ends after a connection has added this many packet ids to it. By then, the client has repeated those of earlier connections.
+/// An epoch ends after a connection has added this many packet ids to it. By then, the client has repeated
+/// those of earlier connections.
 const IDS_PER_EPOCH: usize = 256;
 
 /// An epoch ends at this many packet ids, however short the connections are.
@@ -31,8 +33,8 @@ pub(in super::super) struct Received {
     pub(in super::super) epoch_version: u32,
     /// A bit set of the packet ids that the client has not released. The key is the id divided by 64.
     unreleased: BTreeMap<u16, u64>,
-    /// The last messages that were refused: packet id, fingerprint and reason. The client repeats one whose PUBREC it has missed, and
-    /// it must not be counted twice.
+    /// The last messages that were refused: packet id, fingerprint and reason. The client repeats one whose
+    /// PUBREC it has missed, and it must not be counted twice.
     refused: Vec<(u16, u32, u8)>,
 }
 

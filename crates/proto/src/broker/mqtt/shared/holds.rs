@@ -1,7 +1,7 @@
 //! [`Holds`]: the records that tell which sessions have a shared subscription.
 //!
-//! A connection owns the holds of its session. When it ends, they expire with the session. If its node leaves the cluster, another node
-//! closes them.
+//! A connection owns the holds of its session. When it ends, they expire with the session. If its node leaves
+//! the cluster, another node closes them.
 
 use crate::broker::base::budget::Budget;
 use crate::broker::base::routes::Routes;
@@ -29,7 +29,8 @@ use tracing::debug;
 pub(in crate::broker::mqtt) const HOLD_BYTES: usize =
     Records::<ClaimedHold>::CLAIM_BYTES + 2 * size_of::<(Member, Wanted)>() + TOPIC_BYTES_MAX;
 
-/// Claims that do not own their record yet. Their connections may have gone, so nothing else limits them while a partition is offline.
+/// Claims that do not own their record yet. Their connections may have gone, so nothing else limits them
+/// while a partition is offline.
 const TAKING: Budget = Budget::lasting(16 * 1024);
 
 /// The pause before a hold that was lost is claimed again.
@@ -210,7 +211,8 @@ impl Holds {
 }
 
 impl Hold {
-    /// The hold in a message. That of a node that has left the cluster counts until it is adopted, because the node may come back.
+    /// The hold in a message. That of a node that has left the cluster counts until it is adopted, because
+    /// the node may come back.
     pub(super) fn of_value(body: &[u8]) -> Option<Self> {
         let Record { owner, content, .. } = Record::<Self>::decode(body)?;
         (owner.is_some() || content.is_kept()).then_some(content)

@@ -1,5 +1,6 @@
 //! [`Restarts`]: reads the holds on the group of a new shared subscription, and restarts the group if there are none. It also
-//! stores the lanes that were deleted before the new hold was stored, and deletes the holds of sessions that no longer exist.
+//! stores the lanes that were deleted before the new hold was stored, and deletes the holds of sessions that
+//! no longer exist.
 
 use super::holds::Hold;
 use crate::broker::base::budget::{Budget, Shares};
@@ -19,8 +20,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use tracing::debug;
 
-/// Lanes that are being restarted, and holds that are being deleted. A user that is within its share may begin a further group, however
-/// many lanes that has.
+/// Lanes that are being restarted, and holds that are being deleted. A user that is within its share may
+/// begin a further group, however many lanes that has.
 const WRITES: Budget = Budget::lasting(4096);
 
 /// The pause before a group is read again, after another writer has come first.
@@ -36,23 +37,27 @@ struct TaskId(u64);
 #[derive(Clone, Copy, Debug)]
 enum Reading {
     Progress,
-    /// The holds that were stored when the read began. These may be outdated, and one that is replaced meanwhile may be left out.
+    /// The holds that were stored when the read began. These may be outdated, and one that is replaced
+    /// meanwhile may be left out.
     Holds,
-    /// The later holds, up to a message with this body that the task has published among them. It has then seen all earlier holds.
+    /// The later holds, up to a message with this body that the task has published among them. It has then
+    /// seen all earlier holds.
     UpToMarker([u8; 8]),
 }
 
 /// The two passes over the lanes of a new member's group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pass {
-    /// Before the hold of the member is stored. A hold with the same id is left from an earlier subscription, and does not count.
+    /// Before the hold of the member is stored. A hold with the same id is left from an earlier subscription,
+    /// and does not count.
     Restart { own_hold: u128 },
-    /// After that, when nothing can delete the progress any more. It creates the lanes that have none. It reads nothing first, because
-    /// only the leader knows for certain what was deleted.
+    /// After that, when nothing can delete the progress any more. It creates the lanes that have none. It
+    /// reads nothing first, because only the leader knows for certain what was deleted.
     Complete,
 }
 
-/// One pass over a group. It alternates between its reads and a batch of writes, until no write has a conflict.
+/// One pass over a group. It alternates between its reads and a batch of writes, until no write has a
+/// conflict.
 #[derive(Debug)]
 struct Task {
     /// `None` once the connection has ended or has got an error. The task then only waits for its writes.
@@ -175,8 +180,8 @@ impl Restarts {
         }
     }
 
-    /// Deletes a hold that has no owner. There is only one attempt, because a later one could delete a new hold of the same session. If it
-    /// fails, the hold ends when its session would have expired.
+    /// Deletes a hold that has no owner. There is only one attempt, because a later one could delete a new
+    /// hold of the same session. If it fails, the hold ends when its session would have expired.
     pub(super) fn delete_hold(&mut self, user: UserId, topic: SmolStr, topics: &mut ServiceTopics) {
         if WRITES.admits(self.counts.usage(user).with(1)) {
             self.counts.adjust(user, 0, 1);

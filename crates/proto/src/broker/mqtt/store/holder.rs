@@ -1,7 +1,7 @@
 //! [`StoredSession`]: what a claim on the record of a session does with it.
 //!
-//! A will is a due message of the record. All its copies have the same producer, so it is stored once, and never after a message of the
-//! next connection.
+//! A will is a due message of the record. All its copies have the same producer, so it is stored once, and
+//! never after a message of the next connection.
 
 use super::record::{SessionKey, SessionRecord, Will};
 use super::{Ending, Request, WILL_GRACE};
@@ -136,7 +136,8 @@ impl Holder for StoredSession {
         // delay is due if this claim breaks a connection that is still in use.
         let is_due = |will: &Will| if will.delay_s > 0 { self.is_clean } else { is_in_use };
         self.record.due = found.due.or(found.will.filter(|will| is_due(will)));
-        // A record without a state comes from a client that may have missed its CONNACK, and so may not know that an older one is lost.
+        // A record without a state comes from a client that may have missed its CONNACK, and so may not know
+        // that an older one is lost.
         let is_resumed = !self.is_clean && found.expiry_s > 0 && !found.state.is_empty();
         self.resumed = is_resumed.then_some(found.is_exact);
         if is_resumed {

@@ -1,4 +1,5 @@
-//! Reads a stored session without owning it: [`list_session`] for an operator, and [`session_cursors`] for a census.
+//! Reads a stored session without owning it: [`list_session`] for an operator, and [`session_cursors`] for a
+//! census.
 
 use super::holder::StoredSession;
 use super::record::{SessionKey, SessionRecord};
@@ -15,7 +16,8 @@ use crate::class::{Lane, LaneId, PartitionId, SESSION_SUFFIX};
 use crate::time::Time;
 use multibeam_wire::Position;
 
-/// Describes a last value, if it is the record of a persistent session and `is_wanted` accepts its name and its id.
+/// Describes a last value, if it is the record of a persistent session and `is_wanted` accepts its name and
+/// its id.
 pub(crate) fn list_session(
     value: &Value,
     routes: &Routes,

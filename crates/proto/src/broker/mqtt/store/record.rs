@@ -46,11 +46,13 @@ pub(crate) struct Will {
     pub(crate) right: Option<DeferredRight>,
     /// `None` if the class of its topic hides senders, because the mark would link the messages of a client.
     pub(crate) mark: Option<WillMark>,
-    /// Whether the node has failed or has sent the client away. A birth message of a later connection then cancels the will.
+    /// Whether the node has failed or has sent the client away. A birth message of a later connection then
+    /// cancels the will.
     pub(crate) is_client_expected: bool,
 }
 
-/// The topic whose last value is the stored session of this client. `subject` is that of its token. For checks.
+/// The topic whose last value is the stored session of this client. `subject` is that of its token. For
+/// checks.
 #[must_use]
 pub fn session_topic(subject: Option<&str>, client_id: &str) -> SmolStr {
     SessionKey::new(subject, client_id).topic()
@@ -84,8 +86,9 @@ impl SessionKey {
 }
 
 impl Will {
-    /// Whether its client may still publish it (P13). A will without a delay was due when its connection ended, which is before the
-    /// token expired, so the time that the node has taken since then does not count.
+    /// Whether its client may still publish it (P13). A will without a delay was due when its connection
+    /// ended, which is before the token expired, so the time that the node has taken since then does not
+    /// count.
     pub(super) fn is_allowed(&self, turn: &Turn) -> bool {
         let Message { topic, properties, .. } = &self.message;
         let (access, classes) = (&turn.config.access, &turn.config.classes);
@@ -104,8 +107,8 @@ impl Will {
             )
     }
 
-    /// The message to publish, with the mark if the client is expected back. That header is not part of the record,
-    /// because a record that grows is refused when its budget is full.
+    /// The message to publish, with the mark if the client is expected back. That header is not part of the
+    /// record, because a record that grows is refused when its budget is full.
     pub(super) fn to_message(&self) -> Message {
         let mut message = self.message.clone();
         if let Some(mark) = self.mark.filter(|_| self.is_client_expected) {

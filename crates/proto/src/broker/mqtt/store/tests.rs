@@ -64,7 +64,8 @@ impl Sessions {
 
 impl Application for Sessions {
     type Holder = StoredSession;
-    /// The state of the session on a connection that has got its CONNACK: the connections that have changed it.
+    /// The state of the session on a connection that has got its CONNACK: the connections that have changed
+    /// it.
     type User = Option<Vec<u8>>;
 
     fn holder(&self, at: usize) -> StoredSession {

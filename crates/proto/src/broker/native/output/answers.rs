@@ -51,7 +51,8 @@ impl Sender<'_> {
                     for parts in earlier.chunks(PARTS_MAX) {
                         output.frame(&Payload::Parts(Parts::new(parts)), Effect::Parts);
                     }
-                    // The request is done once this frame is sent, so the frame can acknowledge it, which saves an ACK.
+                    // The request is done once this frame is sent, so the frame can acknowledge it, which
+                    // saves an ACK.
                     if let Some(request) = request {
                         output.ack = Seq(client.done_with(RequestNumber(output.ack.0), request).0);
                     }
@@ -98,7 +99,8 @@ impl Sender<'_> {
             }
         }));
         for (at, ranges) in receipts.chunks(RECEIPT_RANGES_MAX).enumerate() {
-            // Only the last frame carries the new acknowledgement, or it would cover publishes whose receipts are still to come.
+            // Only the last frame carries the new acknowledgement, or it would cover publishes whose receipts
+            // are still to come.
             let is_last_frame = (at + 1) * RECEIPT_RANGES_MAX >= receipts.len();
             output.ack = if is_last_frame { ack } else { ack_before };
             output.frame(&Payload::Receipts(Receipts::new(ranges)), Effect::Receipts(ranges.len()));
@@ -139,7 +141,8 @@ impl Sender<'_> {
         output.frame(&Payload::GoAway(go_away), Effect::Redirect);
     }
 
-    /// Stages the last frame: REJECT for a client that was not admitted and should try again, and otherwise BYE.
+    /// Stages the last frame: REJECT for a client that was not admitted and should try again, and otherwise
+    /// BYE.
     pub(super) fn stage_close(&self, code: CloseCode, output: &mut OutputBuilder<'_>) {
         let detail = code.sentence();
         let code = code as u16;

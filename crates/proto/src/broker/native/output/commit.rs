@@ -1,6 +1,7 @@
 //! Commit: applies the effects of the staged frames that the socket has accepted.
 //!
-//! A frame counts as sent once the socket has accepted its first byte, because the event loop keeps the rest of it and sends that next. The frames after it are discarded, and are staged again later.
+//! A frame counts as sent once the socket has accepted its first byte, because the event loop keeps the rest
+//! of it and sends that next. The frames after it are discarded, and are staged again later.
 
 use super::Sender;
 use super::staged::{Effect, Staged};
@@ -33,7 +34,8 @@ impl Native<'_> {
 }
 
 impl Sender<'_> {
-    /// Applies the effects of the parts that begin within the first `taken` bytes. Returns where the last of these frames ends, which may be beyond `taken`.
+    /// Applies the effects of the parts that begin within the first `taken` bytes. Returns where the last of
+    /// these frames ends, which may be beyond `taken`.
     fn commit(&mut self, taken: usize, staged: &[Staged], jittered_interval: Duration) -> usize {
         if taken > 0 && !staged.is_empty() {
             self.restart_heartbeat(jittered_interval);
@@ -63,7 +65,8 @@ impl Sender<'_> {
                 Effect::Progress { sub, to } => self.out.progress_sent(sub, to),
                 Effect::Messages { sub, mut batch, credit_each } => {
                     let accepted = taken.saturating_sub(end);
-                    // Usually the socket has taken all messages and they have the same credit, so that they are charged without reading the log.
+                    // Usually the socket has taken all messages and they have the same credit, so that they
+                    // are charged without reading the log.
                     let is_charged = accepted >= bytes
                         && credit_each.is_some_and(|credit| self.out.try_charge_all(batch.count, credit));
                     if !is_charged {
@@ -79,7 +82,8 @@ impl Sender<'_> {
             }
         }
         self.requeue(staged, end);
-        // The client is only blocked once it has got all that fitted into its window. Without staged parts, only the rest of an earlier frame was sent, and the window was not checked.
+        // The client is only blocked once it has got all that fitted into its window. Without staged parts,
+        // only the rest of an earlier frame was sent, and the window was not checked.
         if is_all_sent && !staged.is_empty() {
             self.out.set_blocked(self.session.is_blocked_after_send);
         }
@@ -89,8 +93,8 @@ impl Sender<'_> {
 
     /// Sets the time of the next heartbeat. Every frame counts as one.
     fn restart_heartbeat(&mut self, jittered_interval: Duration) {
-        // After a heartbeat of its own, the node waits for the full interval. The client's next heartbeat comes earlier, because of its
-        // jitter, and is answered at once.
+        // After a heartbeat of its own, the node waits for the full interval. The client's next heartbeat
+        // comes earlier, because of its jitter, and is answered at once.
         let was_owed = std::mem::take(&mut self.session.is_heartbeat_owed);
         // In `Phase::Ending`, the same timer is the deadline for answers, and must not move.
         if self.out.client().phase() == Phase::Open {
@@ -100,8 +104,8 @@ impl Sender<'_> {
         }
     }
 
-    /// Charges the frames that begin within `accepted` bytes one by one, and at least one. Shortens the batch to them, and returns their
-    /// length.
+    /// Charges the frames that begin within `accepted` bytes one by one, and at least one. Shortens the batch
+    /// to them, and returns their length.
     fn charge_accepted(&mut self, sub: SubIndex, batch: &mut Batch, accepted: usize) -> usize {
         let log = self.out.log(sub);
         let framing = self.framing(sub, log);
@@ -119,8 +123,8 @@ impl Sender<'_> {
         bytes
     }
 
-    /// Requeues the subscriptions that were served. Only frames that were sent count, so that the order does not depend on how much was
-    /// staged.
+    /// Requeues the subscriptions that were served. Only frames that were sent count, so that the order does
+    /// not depend on how much was staged.
     fn requeue(&mut self, staged: &[Staged], end: usize) {
         let mut at = 0;
         // The parts of one subscription are consecutive.

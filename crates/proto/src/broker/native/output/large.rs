@@ -1,7 +1,8 @@
 //! Large messages: BODY frames with the pieces of the body, and then a DATA frame without a body.
 //!
-//! The message counts as sent with its first piece, so its cursor moves then. Until its DATA frame, the session sends nothing else and
-//! acknowledges no request. So the client gets everything in the same order as if the message had been one frame.
+//! The message counts as sent with its first piece, so its cursor moves then. Until its DATA frame, the
+//! session sends nothing else and acknowledges no request. So the client gets everything in the same order as
+//! if the message had been one frame.
 
 use super::Sender;
 use super::staged::{Effect, OutputBuilder, Staged};
@@ -44,7 +45,8 @@ impl Sender<'_> {
         output.frame(&Payload::Body(&body[..PIECE_BYTES]), Effect::FirstPiece { sub, batch });
     }
 
-    /// The socket has accepted that piece, at least in part. Moves the cursor past the message, and keeps its rest in the session, because the log may evict it before the last piece is sent.
+    /// The socket has accepted that piece, at least in part. Moves the cursor past the message, and keeps its
+    /// rest in the session, because the log may evict it before the last piece is sent.
     pub(super) fn commit_first_piece(&mut self, sub: SubIndex, batch: &Batch) {
         let log = self.out.log(sub);
         let frames = log.frames().expect("the log has not changed");
@@ -66,9 +68,11 @@ impl Sender<'_> {
     /// Stages further pieces, and the DATA frame after the last one.
     pub(super) fn stage_rest(&self, output: &mut OutputBuilder<'_>) {
         let message = &self.unsent[&self.out.id().slot];
-        // The message was counted as sent with its first piece, but it is the DATA frame that takes its sequence number.
+        // The message was counted as sent with its first piece, but it is the DATA frame that takes its
+        // sequence number.
         output.seq = Seq(output.seq.0.wrapping_sub(1));
-        // A new acknowledgement would overtake the receipts and answers that wait for the end of this message.
+        // A new acknowledgement would overtake the receipts and answers that wait for the end of this
+        // message.
         output.ack = output.sent_ack;
         for piece in message.body.rest().chunks(PIECE_BYTES) {
             if output.is_full() {

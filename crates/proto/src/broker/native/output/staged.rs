@@ -1,6 +1,7 @@
 //! Staged output: encoded, unsent frames and their effects.
 //!
-//! An *effect* is the change of state that follows once the socket has accepted a frame. A *compact* header leaves out the fields that have not changed since the previous frame.
+//! An *effect* is the change of state that follows once the socket has accepted a frame. A *compact* header
+//! leaves out the fields that have not changed since the previous frame.
 
 use super::FrameRange;
 use crate::broker::base::SubIndex;
@@ -31,14 +32,15 @@ pub(super) enum Effect {
     Header,
     /// Marks the latest change of the redirect as sent.
     Redirect,
-    /// Moves the cursor past a gap. If `is_joined`, the next frame has to be sent with it: on a slow connection
-    /// its message would otherwise be evicted first, and a gap would follow the gap.
+    /// Moves the cursor past a gap. If `is_joined`, the next frame has to be sent with it: on a slow
+    /// connection its message would otherwise be evicted first, and a gap would follow the gap.
     Gap { sub: SubIndex, to: Position, reason: GapReason, is_joined: bool },
     /// Moves the cursor past offsets without a matching message.
     Progress { sub: SubIndex, to: Position },
     /// No effect. The next frame has to be sent with it, because it completes the answer.
     Parts,
-    /// Moves the cursor past messages. `credit_each` is the credit of each of them, or `None` if their credits differ.
+    /// Moves the cursor past messages. `credit_each` is the credit of each of them, or `None` if their
+    /// credits differ.
     Messages { sub: SubIndex, batch: Batch, credit_each: Option<u32> },
     /// Moves the cursor past a large message, whose remaining frames have to follow.
     FirstPiece { sub: SubIndex, batch: Batch },
@@ -154,7 +156,8 @@ impl OutputBuilder<'_> {
         }
     }
 
-    /// Copies a stored message with the header and channel of this session. `skipped` sets the flag that says that the message stands for earlier ones. The caller records the effect.
+    /// Copies a stored message with the header and channel of this session. `skipped` sets the flag that says
+    /// that the message stands for earlier ones. The caller records the effect.
     pub(super) fn copy(&mut self, stored: &StoredFrame<'_>, channel: ChannelId, skipped: bool) {
         let len = varint_bytes(channel.0) + stored.rest.len();
         self.seq = self.seq.next();

@@ -7,7 +7,8 @@ use multibeam_wire::Offset;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A message may be this many seconds older than it seems, because its age leaves out the time on a link. No link survives such a delay.
+/// A message may be this many seconds older than it seems, because its age leaves out the time on a link. No
+/// link survives such a delay.
 const LINK_DELAY_S: u32 = 60;
 
 #[derive(Debug, Default)]
@@ -37,8 +38,9 @@ impl Evictions {
         if !attempt.is_resent_by_node {
             return attempt.retry_of.is_some();
         }
-        // This node has made the first attempt itself. If that was after all forgotten messages, it is none of them.
-        // The offset is exact, but a node without a replica may know only an old one. The time serves that node.
+        // This node has made the first attempt itself. If that was after all forgotten messages, it is none
+        // of them. The offset is exact, but a node without a replica may know only an old one. The time
+        // serves that node.
         let has_later_offset = self.offsets.get(&history).is_none_or(|to| *to <= attempt.sent_after);
         let has_later_time = seconds(entry.ingress.at_age(Duration::ZERO)) > self.newest_s + LINK_DELAY_S;
         !has_later_offset && !has_later_time

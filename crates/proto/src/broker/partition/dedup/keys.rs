@@ -1,7 +1,8 @@
 //! [`Keys`]: the messages that were published with idempotency keys (K5).
 //!
-//! A key is *young* for the time of the window. Older keys stay while the budget is at most three quarters full. If young keys fill it,
-//! leaders refuse new ones, first those of the largest user. A follower that is short of memory tells its leader so.
+//! A key is *young* for the time of the window. Older keys stay while the budget is at most three quarters
+//! full. If young keys fill it, leaders refuse new ones, first those of the largest user. A follower that is
+//! short of memory tells its leader so.
 
 use super::evictions::Evictions;
 use super::{History, Verdict, seconds};
@@ -23,7 +24,8 @@ use tracing::debug;
 /// Bytes for each message, with its entry in the index and the unused capacity of both.
 pub(crate) const KEY_BYTES: usize = size_of::<Keyed>() + 16;
 
-/// Messages that are accepted but not committed yet may exceed the budget by this much. Beyond that, young keys are evicted too.
+/// Messages that are accepted but not committed yet may exceed the budget by this much. Beyond that, young
+/// keys are evicted too.
 const OVERRUN_BYTES: usize = 1 << 20;
 
 /// The old keys that one call evicts, which bounds its time.
@@ -103,7 +105,8 @@ impl Keys {
         self.owners.total()
     }
 
-    /// Evicts old keys, and returns whether the leader of a partition may then store another message with a key of this producer's user.
+    /// Evicts old keys, and returns whether the leader of a partition may then store another message with a
+    /// key of this producer's user.
     pub(crate) fn try_make_capacity(
         &mut self,
         partition: PartitionId,
@@ -118,7 +121,8 @@ impl Keys {
         Budget::lasting(bytes_max.min(self.bytes_max)).admits(usage.with(KEY_BYTES))
     }
 
-    /// Evicts old keys, and returns what a follower reports to its leaders: the free bytes, if young keys have left only a few.
+    /// Evicts old keys, and returns what a follower reports to its leaders: the free bytes, if young keys
+    /// have left only a few.
     #[inline]
     pub(crate) fn evict_and_report(&mut self, now: Time) -> Option<u32> {
         self.evict(now);
@@ -158,8 +162,8 @@ impl Keys {
         }
     }
 
-    /// Looks up a message of a key. `content` is only called if its number was stored. `may_be_evicted` says that the
-    /// message may have been stored so long ago that its key is gone.
+    /// Looks up a message of a key. `content` is only called if its number was stored. `may_be_evicted` says
+    /// that the message may have been stored so long ago that its key is gone.
     pub(super) fn look_up(
         &self,
         history: History,
@@ -327,7 +331,8 @@ impl Queue {
         let len = self.messages.len();
         if let Some(at) = self.find(message.producer(), secret) {
             self.remove_from_index(at, secret);
-            // A number that does not increase means that the leader had evicted the key, which then begins anew.
+            // A number that does not increase means that the leader had evicted the key, which then begins
+            // anew.
             if self.messages[at].number < message.number {
                 message.distance = (len - at) as u32;
             }

@@ -1,8 +1,9 @@
 //! [`Producers`]: the last stored sequence numbers of each producer in each partition, with their offsets.
 //!
-//! All producers share one memory budget. When that is short, they first give up old numbers, because a retry needs only the latest ones.
-//! Then producers that have been idle for an hour are evicted. Those of a user with more than an eighth of the budget follow, so that a
-//! flood of new producers evicts its own, and then the least recently used.
+//! All producers share one memory budget. When that is short, they first give up old numbers, because a retry
+//! needs only the latest ones. Then producers that have been idle for an hour are evicted. Those of a user
+//! with more than an eighth of the budget follow, so that a flood of new producers evicts its own, and then
+//! the least recently used.
 
 use super::evictions::Evictions;
 use super::{History, Verdict, seconds};
@@ -46,13 +47,16 @@ pub(crate) struct Producers {
     hand: usize,
     /// The monotonic clock in seconds.
     now_s: u32,
-    /// Partitions from which a producer was evicted. In these, an unknown producer may have stored messages before.
+    /// Partitions from which a producer was evicted. In these, an unknown producer may have stored messages
+    /// before.
     evicted_from: BTreeSet<History>,
-    /// Partitions and users of evicted producers. They are kept separately so that a flood does not make the retries of other users uncertain.
+    /// Partitions and users of evicted producers. They are kept separately so that a flood does not make the
+    /// retries of other users uncertain.
     evicted_owners: BTreeSet<(History, u64)>,
 }
 
-/// A producer in one partition. It is linked into the LRU list, which is ordered by the time of the last message or retry.
+/// A producer in one partition. It is linked into the LRU list, which is ordered by the time of the last
+/// message or retry.
 #[derive(Debug)]
 struct Record {
     producer: ProducerId,
@@ -77,12 +81,14 @@ struct Record {
 struct Numbered {
     number: u64,
     offset: Offset,
-    /// [`crate::broker::partition::replication::Entry::content`] of the message, or `None` if this replica never had it.
+    /// [`crate::broker::partition::replication::Entry::content`] of the message, or `None` if this replica
+    /// never had it.
     content: Option<NonZeroU32>,
     stored_s: u32,
 }
 
-/// Bytes per producer for its record, its index entry and the entry of its user, without its sequence numbers.
+/// Bytes per producer for its record, its index entry and the entry of its user, without its sequence
+/// numbers.
 pub(crate) const PRODUCER_BYTES: usize = size_of::<Record>() + size_of::<u32>() + 1 + 32;
 
 /// Bytes per remembered sequence number.
@@ -91,11 +97,13 @@ pub(crate) const NUMBER_BYTES: usize = size_of::<Numbered>();
 /// A producer that has stored nothing for this many seconds is probably gone for good.
 const IDLE_S: u32 = 3600;
 
-/// A producer that is still publishing has long had the receipts for the messages that are this many seconds old.
+/// A producer that is still publishing has long had the receipts for the messages that are this many seconds
+/// old.
 const ANSWERED_S: u32 = 60;
 
-/// A producer gives up its old numbers before another one is evicted, unless that has been idle for this many times as long. Without such
-/// a bound, producers that are gone for good would take the numbers of publishes that are still in flight.
+/// A producer gives up its old numbers before another one is evicted, unless that has been idle for this many
+/// times as long. Without such a bound, producers that are gone for good would take the numbers of publishes
+/// that are still in flight.
 const IDLE_RATIO: u32 = 4;
 
 /// The producers that give up numbers for one message, which bounds its time.
@@ -104,7 +112,8 @@ const TRIMMED_MAX: usize = 4096;
 /// A user with more than this part of the budget loses producers before others do.
 const SHARE_PART: usize = 8;
 
-/// Users and partitions whose evictions are remembered separately. This is enough for one user in all partitions.
+/// Users and partitions whose evictions are remembered separately. This is enough for one user in all
+/// partitions.
 const EVICTED_OWNERS_MAX: usize = multibeam_wire::limits::PARTITIONS_MAX;
 
 /// The end of the LRU list. No record has this index, so `records.get_mut(NONE)` is `None`.
@@ -128,7 +137,8 @@ impl Record {
             return Err(Verdict::Fresh);
         }
         let found = self.stored.binary_search_by_key(&number, |stored| stored.number);
-        // A number between two stored ones was skipped. One before the first may have been stored and given up.
+        // A number between two stored ones was skipped. One before the first may have been stored and given
+        // up.
         found.map_err(|at| if at == 0 && !self.is_complete { Verdict::Expired } else { Verdict::Passed })
     }
 
@@ -197,8 +207,8 @@ impl Producers {
         Some(found)
     }
 
-    /// Looks up `number`; `may_be_evicted` means that an earlier attempt may have been stored and then evicted. `content` is only called if the number
-    /// was stored.
+    /// Looks up `number`; `may_be_evicted` means that an earlier attempt may have been stored and then
+    /// evicted. `content` is only called if the number was stored.
     pub(crate) fn look_up(
         &self,
         history: History,
@@ -223,7 +233,8 @@ impl Producers {
         }
     }
 
-    /// Whether the producer is known to have stored a message with this sequence number or, unless it is unordered, a higher one.
+    /// Whether the producer is known to have stored a message with this sequence number or, unless it is
+    /// unordered, a higher one.
     pub(crate) fn has_reached(&self, history: History, producer: ProducerId, number: u64) -> bool {
         self.find(history, producer).is_some_and(|at| self.records[at].find(number) != Err(Verdict::Fresh))
     }
@@ -237,7 +248,8 @@ impl Producers {
         }
     }
 
-    /// Remembers the sequence number of a stored message. This may trim or evict other producers to stay within the budget.
+    /// Remembers the sequence number of a stored message. This may trim or evict other producers to stay
+    /// within the budget.
     pub(crate) fn add_stored(
         &mut self,
         history: History,
@@ -260,14 +272,16 @@ impl Producers {
         }
         let before = record.bytes();
         record.last = number;
-        // A first message does not count, so that a flood of producers with one message each is evicted first.
+        // A first message does not count, so that a flood of producers with one message each is evicted
+        // first.
         record.is_active = !record.stored.is_empty();
         record.used_s = self.now_s;
         if record.stored.len() == numbers_kept_max(producer) {
             record.stored.pop_front();
             record.is_complete = false;
         } else if is_half_full && record.stored.len() == record.stored.capacity() {
-            // Memory is getting short, so instead of growing, the list drops the numbers that no retry will ask for.
+            // Memory is getting short, so instead of growing, the list drops the numbers that no retry will
+            // ask for.
             let answered = record.stored.partition_point(|stored| stored.stored_s + ANSWERED_S < self.now_s);
             record.keep_last((record.stored.len() - answered).max(numbers_kept_min(producer) - 1));
         }
@@ -398,8 +412,9 @@ impl Producers {
         self.owners.adjust(owner_of(producer), released, charged);
     }
 
-    /// The oldest producer, or one of the user with more than its share. That is found as by the clock algorithm, which needs no list
-    /// for each user: a new record takes the slot of the evicted one, and so is the last that the hand reaches again.
+    /// The oldest producer, or one of the user with more than its share. That is found as by the clock
+    /// algorithm, which needs no list for each user: a new record takes the slot of the evicted one, and so
+    /// is the last that the hand reaches again.
     fn next_evicted(&mut self) -> usize {
         let largest = self.owners.largest();
         let oldest = &self.records[self.oldest];

@@ -12,8 +12,8 @@ use multibeam_wire::link::{Incarnation, NodeId};
 use multibeam_wire::{Generation, Offset, Position};
 use std::sync::Arc;
 
-/// A replica takes no more entries while so many bytes wait for the disk. Commits never get this far ahead of a replica that they
-/// wait for, so this only stops one that is outside of the in-sync set.
+/// A replica takes no more entries while so many bytes wait for the disk. Commits never get this far ahead of
+/// a replica that they wait for, so this only stops one that is outside of the in-sync set.
 pub(super) const UNSYNCED_BYTES_MAX: usize = 3 * TAIL_BYTES_MAX;
 
 /// The state of a replica that only one on disk has.
@@ -31,7 +31,8 @@ pub(super) struct Durability {
     pub(super) readable: Position,
     /// The `leader_epoch` of the last OPEN that this replica has applied, or its own once it leads.
     pub(super) tail_epoch: u64,
-    /// Whether a leader has confirmed the log since this process started. Until then, the disk may have gone back to an earlier state.
+    /// Whether a leader has confirmed the log since this process started. Until then, the disk may have gone
+    /// back to an earlier state.
     pub(super) is_proven: bool,
     /// See [`crate::store::RestoredReplica::closed_by`].
     pub(super) closed_by: Option<Incarnation>,
@@ -53,7 +54,8 @@ pub(super) struct Durability {
     pub(super) leave: Option<Leave>,
 }
 
-/// What a replica needs to ask the leader whether it may delete its log, from a record that has no use for it.
+/// What a replica needs to ask the leader whether it may delete its log, from a record that has no use for
+/// it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Leave {
     pub(super) leader: NodeId,

@@ -1,8 +1,9 @@
 //! [`HandOver`]: tells a leader that has proposed a successor how long it can be sure that no later leader has committed.
 //!
-//! The proposal may be applied at any moment, and the leader may learn that late. But the next leader can only commit once this one
-//! has accepted it, has been fenced, or has been silent for [`REPLICA_STALL_MAX`]. That time begins after the next leader has
-//! acknowledged its last entry as a follower. So every entry that all replicas acknowledge works like the renewal of a lease (decision 34).
+//! The proposal may be applied at any moment, and the leader may learn that late. But the next leader can
+//! only commit once this one has accepted it, has been fenced, or has been silent for [`REPLICA_STALL_MAX`].
+//! That time begins after the next leader has acknowledged its last entry as a follower. So every entry that
+//! all replicas acknowledge works like the renewal of a lease (decision 34).
 
 use super::leader::REPLICA_STALL_MAX;
 use crate::time::Time;
@@ -13,7 +14,8 @@ use std::time::Duration;
 /// Time after such an entry was appended in which the leader may commit.
 const COMMITS_WITHIN: Duration = Duration::from_millis(1200);
 
-// The time must end before the successor can drop this leader, although the rates of clocks differ by up to 10 %.
+// The time must end before the successor can drop this leader, although the rates of clocks differ by up to
+// 10 %.
 const _: () = assert!(COMMITS_WITHIN.as_millis() * 12 / 10 <= REPLICA_STALL_MAX.as_millis());
 
 /// When the leader appended the entry at an offset.
@@ -27,7 +29,8 @@ pub(super) struct Appended {
 #[derive(Debug)]
 pub(super) struct HandOver {
     may_commit_until: Time,
-    /// When entries were appended, from the last one before the proposal on, until all replicas have acknowledged them.
+    /// When entries were appended, from the last one before the proposal on, until all replicas have
+    /// acknowledged them.
     unacked: VecDeque<Appended>,
 }
 

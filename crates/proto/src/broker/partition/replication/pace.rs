@@ -4,8 +4,9 @@
 //!  Probe (one for each follower) ─► Sample ─► SlowReplicas (one for each shard) ─► all its leaders
 //! ```
 //!
-//! Slowness affects a whole node, and a single partition may have too few messages to detect it, so the leaders of a shard share
-//! their samples and the verdict. The verdict only affects which in-sync set a leader proposes; no safety rule depends on it.
+//! Slowness affects a whole node, and a single partition may have too few messages to detect it, so the
+//! leaders of a shard share their samples and the verdict. The verdict only affects which in-sync set a
+//! leader proposes; no safety rule depends on it.
 
 use crate::ids::Replica;
 use crate::time::Time;
@@ -13,26 +14,29 @@ use multibeam_wire::Offset;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// A leader checks a probe at least this often. A longer interval means that the leader itself was paused, and does not count.
+/// A leader checks a probe at least this often. A longer interval means that the leader itself was paused,
+/// and does not count.
 pub const STEP: Duration = Duration::from_millis(25);
 
 /// A probe that has waited this long needs no more timers.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// An acknowledgement is late if it takes twice the expected time and this much more. A busy machine causes shorter delays.
+/// An acknowledgement is late if it takes twice the expected time and this much more. A busy machine causes
+/// shorter delays.
 const MARGIN: Duration = Duration::from_millis(75);
 
 /// A replica is expected to take at most this many times as long as the others.
 const SPREAD_IN_MEMORY: u32 = 2;
 
-/// The same on disk. An entry may wait for the write that its shard has in flight, and each write may wait for the batch of other shards.
-/// So it takes between one and four syncs on equal disks.
+/// The same on disk. An entry may wait for the write that its shard has in flight, and each write may wait
+/// for the batch of other shards. So it takes between one and four syncs on equal disks.
 const SPREAD_ON_DISK: u32 = 4;
 
 /// Upper limit for the normal latency of a replica. It is above the longest supported round trip.
 const NORMAL_MAX: Duration = Duration::from_millis(250);
 
-/// A late acknowledgement counts as a new delay only if its entry was appended at least this long after the previous delay.
+/// A late acknowledgement counts as a new delay only if its entry was appended at least this long after the
+/// previous delay.
 const DELAYS_APART_MIN: Duration = Duration::from_millis(200);
 
 /// A replica is slow after this many delays in a series.
@@ -47,8 +51,8 @@ const PROBATION_MIN: Duration = Duration::from_secs(5);
 /// Upper limit for the probation time.
 pub const PROBATION_MAX: Duration = Duration::from_secs(300);
 
-/// The probation time is reset once a replica has not been slow for this long. A replica without samples for this long is
-/// evicted.
+/// The probation time is reset once a replica has not been slow for this long. A replica without samples for
+/// this long is evicted.
 const REMEMBERED_FOR: Duration = Duration::from_secs(600);
 
 /// The time that one replica takes to acknowledge one entry.
@@ -86,7 +90,8 @@ impl Probe {
     }
 
     pub(super) fn end(self, Ending { is_answered, has_others, is_on_disk }: Ending) -> Sample {
-        // A sync may take longer than any round trip, so a replica on disk can only be judged against other replicas.
+        // A sync may take longer than any round trip, so a replica on disk can only be judged against other
+        // replicas.
         let is_relative = has_others || is_on_disk;
         let others = match self.others {
             Some(others) => others,
@@ -224,7 +229,8 @@ impl Pace {
         self.probation = match self.slow_until {
             // The replica is still slow, so its probation only starts again.
             Some(until) if now < until => self.probation,
-            // It has relapsed. A longer probation keeps it from joining and leaving the in-sync set all the time.
+            // It has relapsed. A longer probation keeps it from joining and leaving the in-sync set all the
+            // time.
             Some(until) if now.since(until) < REMEMBERED_FOR => (self.probation * 2).min(PROBATION_MAX),
             Some(_) | None => PROBATION_MIN,
         };
@@ -278,7 +284,8 @@ impl SlowReplicas {
 mod tests {
     use super::*;
 
-    /// Whether an entry is late at a replica on disk that needs this many syncs of 300 ms, while the others need one.
+    /// Whether an entry is late at a replica on disk that needs this many syncs of 300 ms, while the others
+    /// need one.
     fn is_late_after(syncs: u32) -> bool {
         let sync = Duration::from_millis(300);
         let probe = Probe { waited: sync * syncs, others: Some(sync), ..Probe::new(Offset(1), Time(0)) };

@@ -1,7 +1,8 @@
 //! [`Transfer`]: the flow control of a snapshot for a replica on disk.
 //!
-//! The leader keeps several chunks in flight, so that each sync of the replica stores more than one sync of the leader can add. If the
-//! replica still does not catch up, the leader first lifts the rate limit of snapshots, and then slows its publishers down.
+//! The leader keeps several chunks in flight, so that each sync of the replica stores more than one sync of
+//! the leader can add. If the replica still does not catch up, the leader first lifts the rate limit of
+//! snapshots, and then slows its publishers down.
 
 use super::TAIL_BYTES_MAX;
 use super::durability::UNSYNCED_BYTES_MAX;
@@ -16,7 +17,8 @@ const CHUNK_BYTES_MIN: usize = 4096;
 /// Interval in which the progress of the replica is compared with that of the leader.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The brake ends by itself after this time without a review, because then the replica has stopped making progress.
+/// The brake ends by itself after this time without a review, because then the replica has stopped making
+/// progress.
 const BRAKE_MAX: Duration = Duration::from_secs(12);
 
 /// What the leader does to let the replica catch up.
@@ -150,8 +152,9 @@ impl Transfer {
 mod tests {
     use super::*;
 
-    /// Publishers offer 1,000 entries per second to a leader that is 20,000 ahead of a replica with this rate. Returns the transfer, the
-    /// rate that the publishers have got, and whether the replica has caught up within 100 s.
+    /// Publishers offer 1,000 entries per second to a leader that is 20,000 ahead of a replica with this
+    /// rate. Returns the transfer, the rate that the publishers have got, and whether the replica has caught
+    /// up within 100 s.
     fn copy_at(per_second: u64) -> (Transfer, u64, bool) {
         let mut transfer = Transfer::default();
         let mut applied = 20_000;

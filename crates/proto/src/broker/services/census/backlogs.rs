@@ -1,8 +1,9 @@
 //! [`Backlogs`]: decides which backlogs of one census are protected, and marks their logs.
 //!
-//! A *backlog* is all that the topics of a subscription hold after its cursor. Each user's backlogs are sorted by size, and all are
-//! admitted in the order of these running totals while they fit into half of both budgets. This is max-min fairness: the largest backlog
-//! of the largest user is the first that counts as mere history. Bytes that several backlogs share count once.
+//! A *backlog* is all that the topics of a subscription hold after its cursor. Each user's backlogs are
+//! sorted by size, and all are admitted in the order of these running totals while they fit into half of both
+//! budgets. This is max-min fairness: the largest backlog of the largest user is the first that counts as
+//! mere history. Bytes that several backlogs share count once.
 //!
 //! A backlog that does not fit gets a second try without the topics that have only messages with QoS 0 (K6).
 
@@ -22,21 +23,26 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The topics that one step examines.
 const STEP: usize = 16;
 
-/// The filters of one user may examine each topic of the shard this often, beside one step each. That suffices for a group with all
-/// its lanes. The user's further backlogs are not protected, so that it can't delay the census of others for long.
+/// The filters of one user may examine each topic of the shard this often, beside one step each. That
+/// suffices for a group with all its lanes. The user's further backlogs are not protected, so that it can't
+/// delay the census of others for long.
 const PASSES_PER_USER: usize = 32;
 
-/// The memory of a backlog without its name, with its entry in [`Backlogs::ids`], and that for each user who has it.
+/// The memory of a backlog without its name, with its entry in [`Backlogs::ids`], and that for each user who
+/// has it.
 const BACKLOG_BYTES: usize = 176;
 const READER_BYTES: usize = 64;
 
-/// A census takes at most one part in this many of the budget for topics, which suffices for a backlog in each topic that it can protect.
+/// A census takes at most one part in this many of the budget for topics, which suffices for a backlog in
+/// each topic that it can protect.
 const MEMORY_PART: usize = 2;
 
-/// A backlog within this part of the budgets is marked as soon as it is admitted. Larger ones wait for the end of the census.
+/// A backlog within this part of the budgets is marked as soon as it is admitted. Larger ones wait for the
+/// end of the census.
 const SMALL_PART: usize = 64;
 
-/// Those early marks may add this part of the budgets to the former ones, which is what a shard stores between two censuses.
+/// Those early marks may add this part of the budgets to the former ones, which is what a shard stores
+/// between two censuses.
 const EARLY_PART: usize = super::STORED_PART;
 
 /// The backlogs that one census has not protected.
@@ -52,12 +58,15 @@ type BacklogId = usize;
 
 #[derive(Debug)]
 pub(super) struct Backlogs {
-    /// The cursors of the last record that are not added yet, each with its user and the end of its partition.
+    /// The cursors of the last record that are not added yet, each with its user and the end of its
+    /// partition.
     incoming: Vec<(UserId, StoredPosition, Offset)>,
     all: Vec<Backlog>,
-    /// Cursors share a backlog if they have the same name and generation, and the same binary logarithm of their lag.
+    /// Cursors share a backlog if they have the same name and generation, and the same binary logarithm of
+    /// their lag.
     ids: BTreeMap<(TopicLogName, Generation, Option<u32>), BacklogId>,
-    /// The backlogs of each user pass through these three sets in turn. Each step moves one, so none has to sort them all.
+    /// The backlogs of each user pass through these three sets in turn. Each step moves one, so none has to
+    /// sort them all.
     unmeasured: BTreeSet<(UserId, BacklogId)>,
     by_size: BTreeSet<(UserId, u64, BacklogId)>,
     by_total: BTreeSet<(u64, BacklogId)>,
@@ -155,7 +164,8 @@ impl Backlogs {
         self.incoming.push((user, cursor, end));
     }
 
-    /// Adds the backlog of one queued cursor, unless it is plainly empty. Returns false if no cursor was queued.
+    /// Adds the backlog of one queued cursor, unless it is plainly empty. Returns false if no cursor was
+    /// queued.
     pub(super) fn add_next(&mut self, logs: &Logs, turn: &mut Turn) -> bool {
         let Some((user, cursor, end)) = self.incoming.pop() else { return false };
         let TopicSearch { examined, rest } = logs.find_topics(&cursor.name, "", STEP, &mut self.found);

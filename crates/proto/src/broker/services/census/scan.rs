@@ -16,10 +16,12 @@ use tracing::debug;
 /// It matches the topics of all records.
 const RECORDS: SmolStr = SmolStr::new_static("$.>");
 
-/// After this many failed requests, a scan skips each partition that fails, so that the sessions in the others are still protected.
+/// After this many failed requests, a scan skips each partition that fails, so that the sessions in the
+/// others are still protected.
 const FAILURES_MAX: u8 = 4;
 
-/// Each save moves a record to the end of its partition, so busy sessions can outrun a scan. It follows them for this long.
+/// Each save moves a record to the end of its partition, so busy sessions can outrun a scan. It follows them
+/// for this long.
 const CHASE_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]

@@ -1,12 +1,12 @@
-//! Divides the lanes of a group among its members. Each shard computes this independently, so the result must depend only on
-//! the sets of lanes and members.
+//! Divides the lanes of a group among its members. Each shard computes this independently, so the result must
+//! depend only on the sets of lanes and members.
 
 use crate::class::LaneId;
 use multibeam_random::mix;
 use std::collections::BTreeMap;
 
-/// Rendezvous hashing with equal loads: the members' lane counts differ by at most one, and most lanes stay with their
-/// member when another one joins or leaves.
+/// Rendezvous hashing with equal loads: the members' lane counts differ by at most one, and most lanes stay
+/// with their member when another one joins or leaves.
 pub(super) fn assign(lanes: &[LaneId], mut members: Vec<u64>) -> BTreeMap<LaneId, u64> {
     members.sort_unstable();
     members.dedup();

@@ -20,28 +20,31 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use tracing::debug;
 
-/// Time for a member to acknowledge the messages of a revoked lane. Afterwards the next member gets them again.
+/// Time for a member to acknowledge the messages of a revoked lane. Afterwards the next member gets them
+/// again.
 const REVOKED_MAX: Duration = Duration::from_secs(5);
 
-/// The record of a lane is read this often before it is taken from its owner. That takes about twice [`REVOKED_MAX`].
+/// The record of a lane is read this often before it is taken from its owner. That takes about twice
+/// [`REVOKED_MAX`].
 const PATIENCE: u8 = 56;
 
 /// The pause after a claim or a write has failed for a reason that does not go away at once.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// Maximum number of unacknowledged sends that are tracked separately; later ones are merged. A member's window holds fewer
-/// messages, but gaps use no credit.
+/// Maximum number of unacknowledged sends that are tracked separately; later ones are merged. A member's
+/// window holds fewer messages, but gaps use no credit.
 const SENDS_MAX: usize = 4096;
 
 /// The progress is stored at least this often within its time to live.
 const RENEWALS: u32 = 16;
 
-/// Progress that has only passed over the messages of other lanes is stored after this time. One message would otherwise cause a write
-/// for each lane of its topic.
+/// Progress that has only passed over the messages of other lanes is stored after this time. One message
+/// would otherwise cause a write for each lane of its topic.
 const PASSED_DELAY_MAX: Duration = Duration::from_mins(1);
 
-/// That delay is also at most this part of the time for which the class keeps each message. If the node fails, the next owner would
-/// otherwise find the messages after the stored position evicted, and report a gap for them.
+/// That delay is also at most this part of the time for which the class keeps each message. If the node
+/// fails, the next owner would otherwise find the messages after the stored position evicted, and report a
+/// gap for them.
 const PASSED_DELAY_PART: u32 = 4;
 
 /// For this long, a new consumer may still be passing over old messages, which can be evicted at any time.
@@ -52,13 +55,16 @@ pub(super) struct ClaimedLane {
     ownership: Ownership,
     /// The group has not read the lane before, so it begins with the oldest message and without a gap.
     is_new: bool,
-    /// The group had begun with other lanes before this one was claimed. It then gets a gap here if messages were evicted.
+    /// The group had begun with other lanes before this one was claimed. It then gets a gap here if messages
+    /// were evicted.
     is_late: bool,
-    /// The highest position that any member is known to have acknowledged. It outlives a claim, because the record may have been lost.
+    /// The highest position that any member is known to have acknowledged. It outlives a claim, because the
+    /// record may have been lost.
     progress: Option<Position>,
     /// The position that the claim has read, or was last asked to save.
     saving: Option<Position>,
-    /// The progress up to here is saved without a delay, because a member would otherwise get its deliveries again after a failure.
+    /// The progress up to here is saved without a delay, because a member would otherwise get its deliveries
+    /// again after a failure.
     urgent_to: Option<Position>,
     /// Since when the progress has been past `saving` and `urgent_to`.
     passed_at: Option<Time>,
@@ -256,11 +262,13 @@ impl ClaimedLane {
         }
     }
 
-    /// Gives a lane without stored progress its first one, so that the group gets a gap for whatever it misses from now on.
+    /// Gives a lane without stored progress its first one, so that the group gets a gap for whatever it
+    /// misses from now on.
     ///
-    /// If the partition that stores the progress has ever lost its messages, a new group can't be told from one that has lost its
-    /// progress. The group then resumes at the very beginning, and also gets a gap for what it may have missed before. So does a group
-    /// whose partitions were replaced by a change of the classes.
+    /// If the partition that stores the progress has ever lost its messages, a new group can't be told from
+    /// one that has lost its progress. The group then resumes at the very beginning, and also gets a gap for
+    /// what it may have missed before. So does a group whose partitions were replaced by a change of the
+    /// classes.
     fn begin_progress(&mut self, turn: &Turn, lane: LaneId, history: History) {
         let of_messages = turn.routes().partition(lane.partition);
         self.is_new = !(self.is_late || history.may_be_lost || history.has_moved);
@@ -281,7 +289,8 @@ struct History {
 }
 
 impl Services<'_> {
-    /// Takes the next steps for a lane. Returns when it has to be checked again, unless the news of its claim will cause that.
+    /// Takes the next steps for a lane. Returns when it has to be checked again, unless the news of its claim
+    /// will cause that.
     pub(super) fn advance_claim(
         &mut self,
         key: &GroupKey,

@@ -1,8 +1,9 @@
 //! [`EndedGroups`]: deletes the progress of a shared subscription after its last hold has gone.
 //!
-//! All values of a group are in one partition. Each replica notes the groups whose values have changed, so that a new leader goes on where
-//! the former one has stopped. The leader deletes the progress if the group has no hold, no owner of a lane, and has never had a native
-//! member. Each deletion is conditional on its record being unchanged and on there being no hold, so it can't hit a new member.
+//! All values of a group are in one partition. Each replica notes the groups whose values have changed, so
+//! that a new leader goes on where the former one has stopped. The leader deletes the progress if the group
+//! has no hold, no owner of a lane, and has never had a native member. Each deletion is conditional on its
+//! record being unchanged and on there being no hold, so it can't hit a new member.
 
 use super::GroupKey;
 use super::names::{hold_topic_of, holds_prefix, is_hold_topic, key_in, order_of, progress_prefix};
@@ -20,20 +21,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tracing::debug;
 
-/// A group is checked again after this time while it has progress but no hold. The pause doubles up to [`GRACE`].
+/// A group is checked again after this time while it has progress but no hold. The pause doubles up to
+/// [`GRACE`].
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 
-/// The time for which a group may lack its hold although a session has it. A new member stores its hold after the progress, and a session
-/// that is resumed just before its expiry may find that its hold has expired. Both take at most one CONNECT or SUBSCRIBE.
+/// The time for which a group may lack its hold although a session has it. A new member stores its hold after
+/// the progress, and a session that is resumed just before its expiry may find that its hold has expired.
+/// Both take at most one CONNECT or SUBSCRIBE.
 const GRACE: Duration = Duration::from_secs(16);
 
-/// No further group is checked while this many deletions have no result, so that they leave the internal client to the members.
+/// No further group is checked while this many deletions have no result, so that they leave the internal
+/// client to the members.
 const DELETIONS_MAX: usize = 64;
 
 #[derive(Debug)]
 pub(in crate::broker::services) struct EndedGroups {
     mailbox: Mailbox,
-    /// The groups that may have ended. One that has no values left is removed at its next check, so the budget for values bounds them.
+    /// The groups that may have ended. One that has no values left is removed at its next check, so the
+    /// budget for values bounds them.
     candidates: BTreeMap<GroupKey, Candidate>,
     due: BTreeSet<(Time, GroupKey)>,
     /// The number of deletions without a result.
@@ -124,7 +129,8 @@ impl EndedGroups {
             // The grace period of another hold that has expired still applies.
             (true, ValueChange::Deleted) => (grace_until.max(now + PAUSE_MIN), grace_until),
             (true, ValueChange::Expired) => (now + GRACE, now + GRACE),
-            // Its member may fail before it stores a hold. This also finds the groups of a replica that is restored or copied.
+            // Its member may fail before it stores a hold. This also finds the groups of a replica that is
+            // restored or copied.
             (false, ValueChange::Created) if candidate.is_none() => (now + GRACE, grace_until),
             (true, ValueChange::Created) | (false, _) => return,
         };

@@ -25,7 +25,8 @@ pub(super) fn key_of(
     if name.contains('.') || name.len() > GROUP_BYTES_MAX || TopicName::check(name).is_err() {
         return Err(ErrorCode::GroupInvalid);
     }
-    // A user who could find another text with the same hash would change the progress of a group on topics that it may not read.
+    // A user who could find another text with the same hash would change the progress of a group on topics
+    // that it may not read.
     let hash = match kind {
         MemberKind::Native | MemberKind::Shared => digest(&[text.as_bytes()]),
         MemberKind::SharedParent => digest(&[text.as_bytes(), b"/#"]),
@@ -56,7 +57,8 @@ pub(super) fn name_of(key: &str) -> &str {
     segment.rsplit_once('-').map_or(segment, |(name, _hash)| name)
 }
 
-/// The name tells how the partition is divided, because progress means nothing in a lane that has other messages.
+/// The name tells how the partition is divided, because progress means nothing in a lane that has other
+/// messages.
 pub(super) fn progress_topic(key: &GroupKey, LaneId { partition, lane }: LaneId) -> SmolStr {
     let partition = partition.number();
     if lane.is_whole() {
@@ -66,7 +68,8 @@ pub(super) fn progress_topic(key: &GroupKey, LaneId { partition, lane }: LaneId)
     format_smolstr!("{key}.cursor.{partition}-{index}-{count}-{spread}")
 }
 
-/// The topic of one hold on the unordered group `name`, see [`MemberKind::Shared`]. `None` if the group is invalid.
+/// The topic of one hold on the unordered group `name`, see [`MemberKind::Shared`]. `None` if the group is
+/// invalid.
 pub(crate) fn hold_topic(name: &str, text: &str, kind: MemberKind, hold: u128) -> Option<SmolStr> {
     Some(hold_topic_of(&key_of(name, text, GroupOrder::Unordered, kind).ok()?, hold))
 }
@@ -101,8 +104,9 @@ pub(crate) fn is_hold_topic(topic: &str) -> bool {
     topic.split('.').nth(2) == Some("hold")
 }
 
-/// The topics whose last values are the progress of the groups `name` on a topic or filter, in either order. Deleting these values deletes
-/// the groups. For a filter `a.>`, they include the group that the shared subscription `a/#` has for the topic `a`.
+/// The topics whose last values are the progress of the groups `name` on a topic or filter, in either order.
+/// Deleting these values deletes the groups. For a filter `a.>`, they include the group that the shared
+/// subscription `a/#` has for the topic `a`.
 ///
 /// # Errors
 /// If the name, topic or filter is invalid for a group.

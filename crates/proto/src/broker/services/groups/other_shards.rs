@@ -1,7 +1,8 @@
 //! [`OtherShards`]: the last roster of each other shard that has members of a group.
 //!
-//! A roster can be evicted or lost before this shard has read it, and it may have been the one in which a member left. After a gap, this
-//! shard therefore has the others publish their rosters again, and drops those that do not come.
+//! A roster can be evicted or lost before this shard has read it, and it may have been the one in which a
+//! member left. After a gap, this shard therefore has the others publish their rosters again, and drops those
+//! that do not come.
 
 use super::Roster;
 use crate::broker::base::routes::Routes;
@@ -10,7 +11,8 @@ use multibeam_wire::link::NodeId;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// Time for the other shards to publish their rosters again. A slow one may lose partitions until its roster has come.
+/// Time for the other shards to publish their rosters again. A slow one may lose partitions until its roster
+/// has come.
 const DOUBT_MAX: Duration = Duration::from_secs(5);
 
 /// A node, and the number of one of its shards.
@@ -36,7 +38,8 @@ enum Doubt {
 /// What a roster has changed.
 pub(super) struct Changes {
     pub(super) have_members_changed: bool,
-    /// Its shard is new or has had a gap, and needs the roster of this one again. A new shard can't tell whether that was evicted before it came.
+    /// Its shard is new or has had a gap, and needs the roster of this one again. A new shard can't tell
+    /// whether that was evicted before it came.
     pub(super) needs_own_roster: bool,
 }
 

@@ -18,11 +18,13 @@ use std::time::Duration;
 const HAS_POSITION: u8 = 1;
 const HAS_NATIVE_MEMBER: u8 = 2;
 
-/// Its encoded length depends only on the text, so that a full budget for values does not refuse later progress.
+/// Its encoded length depends only on the text, so that a full budget for values does not refuse later
+/// progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct LaneProgress {
     pub(super) lane: LaneId,
-    /// Members have acknowledged everything up to here. It is `None` until the first owner has decided where the group begins.
+    /// Members have acknowledged everything up to here. It is `None` until the first owner has decided where
+    /// the group begins.
     pub(super) position: Option<Position>,
     /// The topic or filter, which `multibeam groups` shows for a group without members.
     pub(super) text: SmolStr,
@@ -118,7 +120,8 @@ impl Holder for HeldProgress {
         &self.progress
     }
 
-    /// The owner writes the record again before it expires. So it needs no adoption if its node leaves the cluster.
+    /// The owner writes the record again before it expires. So it needs no adoption if its node leaves the
+    /// cluster.
     fn ttl(&self, _record: &Record<LaneProgress>, turn: &Turn) -> Option<Duration> {
         Some(turn.config.group_expiry)
     }

@@ -17,8 +17,8 @@ impl Services<'_> {
         self.state.topics.is_sending()
     }
 
-    /// Lists the groups with members here, and those whose progress is in a partition that this shard leads. With `only`, it lists those
-    /// of that name.
+    /// Lists the groups with members here, and those whose progress is in a partition that this shard leads.
+    /// With `only`, it lists those of that name.
     pub(crate) fn list_groups(&mut self, only: Option<&str>) -> GroupList {
         let prefix = only.map_or(SmolStr::new_static(GROUP_KEY_PREFIX), |name| {
             format_smolstr!("{GROUP_KEY_PREFIX}{name}-")

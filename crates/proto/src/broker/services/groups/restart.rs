@@ -1,7 +1,8 @@
 //! [`Restart`]: the writes that make an unordered group begin at given positions, whatever progress it had before.
 //!
-//! A shared subscription of MQTT uses this when its first member arrives. Each write is conditional on the version that was read, and only
-//! moves a lane forwards. So the write fails if a member has begun to read the lane in the meantime.
+//! A shared subscription of MQTT uses this when its first member arrives. Each write is conditional on the
+//! version that was read, and only moves a lane forwards. So the write fails if a member has begun to read
+//! the lane in the meantime.
 
 use super::GroupKey;
 use super::names::{hold_topic_of, holds_filter, progress_filter, progress_topic};
@@ -50,7 +51,8 @@ impl Restart {
         size_of::<Self>() + 2 * self.lanes.len() * size_of::<(LaneId, LaneStart)>()
     }
 
-    /// The filter for the progress of the group. Its values have to be passed to [`Restart::handle_progress`].
+    /// The filter for the progress of the group. Its values have to be passed to
+    /// [`Restart::handle_progress`].
     pub(crate) fn progress_filter(&self) -> SmolStr {
         progress_filter(&self.key)
     }
@@ -73,8 +75,8 @@ impl Restart {
     }
 
     /// The writes for the values that were passed since the last call. If one of them is refused with
-    /// [`multibeam_wire::ErrorCode::ValueChanged`], the values have to be read again. A group that `is_held` only gets the lanes
-    /// that it lacks.
+    /// [`multibeam_wire::ErrorCode::ValueChanged`], the values have to be read again. A group that `is_held`
+    /// only gets the lanes that it lacks.
     pub(crate) fn take_writes(&mut self, is_held: bool, user: UserId, turn: &mut Turn) -> Vec<Message> {
         let mut writes = Vec::new();
         for (lane, start) in &mut self.lanes {

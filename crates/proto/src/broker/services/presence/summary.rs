@@ -4,9 +4,10 @@
 //!  $presence.TOPIC.summary    {"count": 81234, "users": [{"sub": "42", "info": {"name": "Ann"}}, …]}
 //! ```
 //!
-//! All values of a topic are in one partition, whose leader counts them. Their names begin with the user, so the values of one user are
-//! neighbours. A summary exists only while it has readers, each of whom has a value too. The more users a topic has, the longer
-//! is the pause after each count, so its cost per second does not grow with them.
+//! All values of a topic are in one partition, whose leader counts them. Their names begin with the user, so
+//! the values of one user are neighbours. A summary exists only while it has readers, each of whom has a
+//! value too. The more users a topic has, the longer is the pause after each count, so its cost per second
+//! does not grow with them.
 
 use super::SUMMARY_READERS;
 use crate::broker::base::entry::Properties;
@@ -33,7 +34,8 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 /// Values that are examined in one step.
 const STEP_VALUES: usize = 64;
 
-/// No further topic is counted while this many summaries have no result, so that they leave the internal client to the others.
+/// No further topic is counted while this many summaries have no result, so that they leave the internal
+/// client to the others.
 const SENDING_MAX: usize = 32;
 
 /// The length of the user in the name of a value.
@@ -42,8 +44,8 @@ const USER_DIGITS: usize = 16;
 #[derive(Debug)]
 pub(in crate::broker::services) struct Summaries {
     mailbox: Mailbox,
-    /// The topics that wait for a count or are in their pause, each with whether it has changed since its last count began. Each has or
-    /// has just had a value, so the budget for values bounds them.
+    /// The topics that wait for a count or are in their pause, each with whether it has changed since its
+    /// last count began. Each has or has just had a value, so the budget for values bounds them.
     topics: BTreeMap<SmolStr, bool>,
     /// When each of them is looked at again, except for the one that is being counted.
     due: BTreeSet<(Time, SmolStr)>,
@@ -61,8 +63,9 @@ struct Count {
     users: u64,
     last_user: u64,
     listed: Vec<String>,
-    /// The reader who will pay for the summary, and the bytes of its values. It is the one with the fewest, so that the summary is refused
-    /// only if no reader has space for it. `None` while no reader has been found.
+    /// The reader who will pay for the summary, and the bytes of its values. It is the one with the fewest,
+    /// so that the summary is refused only if no reader has space for it. `None` while no reader has been
+    /// found.
     payer: Option<(usize, UserId)>,
     /// Whether the user who has paid for the present summary still reads it.
     is_paid_by_reader: bool,
@@ -148,7 +151,8 @@ impl Summaries {
         self.due.first().map(|(at, _)| *at).filter(|_| self.sending.len() < SENDING_MAX)
     }
 
-    /// Schedules a count of a topic that may have changed, if this node leads it and it has a summary or needs one.
+    /// Schedules a count of a topic that may have changed, if this node leads it and it has a summary or
+    /// needs one.
     fn mark(&mut self, topic: &str, values: &Values, turn: &mut Turn) {
         turn.work += work::SUBSCRIPTION;
         if let Some(has_changed) = self.topics.get_mut(topic) {

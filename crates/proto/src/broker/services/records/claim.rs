@@ -12,9 +12,10 @@
 //!
 //! Three rules give the guarantees:
 //!
-//! 1. Each write is conditional on the version that the writer has last read or written. So a former owner can't write, and learns of its
-//!    successor at its next attempt.
-//! 2. A message is only published after a write has marked it as due. So an owner that has been replaced sends none.
+//! 1. Each write is conditional on the version that the writer has last read or written. So a former owner
+//!    can't write, and learns of its successor at its next attempt.
+//! 2. A message is only published after a write has marked it as due. So an owner that has been replaced
+//!    sends none.
 //! 3. A new owner publishes a due message, and removes it from the record, before its claim opens.
 
 use super::Holder;
@@ -24,8 +25,9 @@ use crate::broker::mail::command::PublishRefusal;
 use crate::broker::services::topics::SendResult;
 use multibeam_wire::{ErrorCode, Generation, Outcome};
 
-/// A due message is given up after so many refusals for lack of topics or of memory for values, which take about an hour. Its own record
-/// takes some of that capacity, so the messages of many records could otherwise wait for each other for ever.
+/// A due message is given up after so many refusals for lack of topics or of memory for values, which take
+/// about an hour. Its own record takes some of that capacity, so the messages of many records could otherwise
+/// wait for each other for ever.
 const REFUSALS_MAX: u16 = 3_600;
 
 /// An operation that a claim requests. Only one is in progress at a time.
@@ -53,18 +55,20 @@ pub(crate) enum News {
     Adopted,
     /// The first write of the claim is stored.
     Taken,
-    /// The claim is open, and its holder has the content of the former owner. The record is stored in this generation of its partition.
+    /// The claim is open, and its holder has the content of the former owner. The record is stored in this
+    /// generation of its partition.
     Opened(Generation),
     /// The change with this version is stored.
     Saved(u32),
     /// Another claim wants the record of this open claim, or has taken it.
     Wanted,
-    /// Another claim has won the race for the record, or may have taken it after a write with an unknown outcome.
+    /// Another claim has won the race for the record, or may have taken it after a write with an unknown
+    /// outcome.
     Outrun,
     /// The record has changed. Another claim has taken it, or it was deleted or lost.
     Lost,
-    /// There is no capacity for the record. An open claim stays open, but its last change is not stored. A new claim goes on only if
-    /// an earlier attempt may have been stored.
+    /// There is no capacity for the record. An open claim stays open, but its last change is not stored. A
+    /// new claim goes on only if an earlier attempt may have been stored.
     Refused(ErrorCode),
     /// The message that was due is stored.
     Published,
@@ -113,7 +117,8 @@ pub(crate) struct Claim<H: Holder> {
     id: u64,
     holder: H,
     phase: Phase,
-    /// How many more times it waits for an owner that uses the record, before it takes the record from that owner.
+    /// How many more times it waits for an owner that uses the record, before it takes the record from that
+    /// owner.
     patience: u8,
     /// The id of the claim that it has waited for.
     awaited: Option<u64>,
@@ -182,14 +187,17 @@ impl<H: Holder> Claim<H> {
         self.is_owner
     }
 
-    /// Whether it waits for another owner or repeats an operation, so that the next one should come after a pause.
+    /// Whether it waits for another owner or repeats an operation, so that the next one should come after a
+    /// pause.
     pub(crate) fn is_repeating(&self) -> bool {
         self.phase == Phase::Reading || self.pending.as_ref().is_some_and(|pending| !pending.is_sent)
     }
 
-    /// The next operation, unless one is in progress or nothing has to be done. The claim runs on `shard` of a member.
+    /// The next operation, unless one is in progress or nothing has to be done. The claim runs on `shard` of
+    /// a member.
     pub(crate) fn poll(&mut self, membership: Membership, shard: u16) -> Option<Operation<H::Content>> {
-        // A successor may have given up the message, so a refused one is not repeated before the record is verified.
+        // A successor may have given up the message, so a refused one is not repeated before the record is
+        // verified.
         let is_refused = |pending: &mut Box<Pending<_>>| {
             pending.operation == Operation::Publish && !pending.is_sent && !pending.is_in_doubt
         };
@@ -230,7 +238,8 @@ impl<H: Holder> Claim<H> {
         Some(Operation::Write(Write { expected: self.tag, record }))
     }
 
-    /// Handles the result of [`Operation::Read`]. It may be outdated. `has_ended` tells whether a node has left the cluster.
+    /// Handles the result of [`Operation::Read`]. It may be outdated. `has_ended` tells whether a node has
+    /// left the cluster.
     pub(crate) fn handle_read(
         &mut self,
         found: Option<Record<H::Content>>,
@@ -400,8 +409,9 @@ impl<H: Holder> Claim<H> {
         self.is_dirty = true;
     }
 
-    /// Writes the record again, which shows whether this claim still owns it, and stores the present membership of its node.
-    /// A first write that is still in progress may name an earlier membership, so it is followed by another one too.
+    /// Writes the record again, which shows whether this claim still owns it, and stores the present
+    /// membership of its node. A first write that is still in progress may name an earlier membership, so it
+    /// is followed by another one too.
     pub(crate) fn verify(&mut self) {
         let is_writing =
             self.pending.as_ref().is_some_and(|pending| matches!(pending.operation, Operation::Write(_)));
@@ -419,7 +429,8 @@ impl<H: Holder> Claim<H> {
         }
     }
 
-    /// Begins to release the record. `change` makes the last change of the content, unless the claim can't have stored anything.
+    /// Begins to release the record. `change` makes the last change of the content, unless the claim can't
+    /// have stored anything.
     pub(crate) fn close(&mut self, change: impl FnOnce(&mut H)) {
         let may_be_stored =
             self.pending.as_ref().is_some_and(|pending| pending.is_sent || pending.is_in_doubt);

@@ -4,8 +4,9 @@
 //!  $.NAME-NODE-SHARD.live.CLAIM     for a claim on that shard; NAME is that of the kind of record
 //! ```
 //!
-//! For a record, an eviction only speeds things up, and safety comes from the conditional writes. The holder of a
-//! [reservation](crate::broker::base::reservations) writes nothing, so it has to ask again after a gap in its evictions.
+//! For a record, an eviction only speeds things up, and safety comes from the conditional writes. The holder
+//! of a [reservation](crate::broker::base::reservations) writes nothing, so it has to ask again after a gap
+//! in its evictions.
 
 use super::ClaimId;
 use super::record::Owner;
@@ -28,7 +29,8 @@ const RETRY: Duration = Duration::from_secs(1);
 /// No holder of a reservation is evicted while this many evictions are in progress.
 const SENDING_MAX: usize = 64;
 
-/// Evictions are repeated only while fewer than this many are in progress, so that an unavailable partition leaves space for new ones.
+/// Evictions are repeated only while fewer than this many are in progress, so that an unavailable partition
+/// leaves space for new ones.
 const REPEATING_MAX: usize = SENDING_MAX / 2;
 
 /// Evictions that wait to be repeated. Further ones are sent only once.
@@ -41,8 +43,8 @@ pub(crate) struct Eviction {
     pub(crate) owner: Owner,
     /// The user of the claim that sends it.
     pub(crate) user: UserId,
-    /// The record is taken already. Such an eviction is repeated until it is stored, because an idle former owner would otherwise never
-    /// learn of its successor.
+    /// The record is taken already. Such an eviction is repeated until it is stored, because an idle former
+    /// owner would otherwise never learn of its successor.
     pub(crate) is_replaced: bool,
 }
 
@@ -76,7 +78,8 @@ pub(crate) struct Evictions {
     inbox: Option<Inbox>,
 }
 
-/// The topic and the body of the message that evicts the owner of a record. `name` is that of the kind of record.
+/// The topic and the body of the message that evicts the owner of a record. `name` is that of the kind of
+/// record.
 pub(crate) fn eviction_of(name: &str, Owner { membership, shard, claim }: Owner) -> (SmolStr, Vec<u8>) {
     (format_smolstr!("$.{name}-{:x}-{shard}.live.{claim:x}", membership.node.0), claim.to_be_bytes().into())
 }

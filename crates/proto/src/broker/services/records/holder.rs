@@ -17,7 +17,8 @@ pub(crate) trait Holder: Debug + Sized {
     /// Tells the topics for the evictions of this kind from those of other kinds.
     const NAME: &'static str;
 
-    /// Whether an owner is evicted while a claim waits for it. That is of no use if the owner learns by other means when to release.
+    /// Whether an owner is evicted while a claim waits for it. That is of no use if the owner learns by other
+    /// means when to release.
     const EVICTS_WHILE_WAITING: bool;
 
     /// The pause before an operation is repeated begins at 4 ms, and doubles up to this.
@@ -26,7 +27,8 @@ pub(crate) trait Holder: Debug + Sized {
     /// The counter for its writes.
     const WRITES: Option<Stat> = None;
 
-    /// Which records are adopted after their node has left the cluster. Otherwise they wait for their next claim.
+    /// Which records are adopted after their node has left the cluster. Otherwise they wait for their next
+    /// claim.
     const ORPHANS: Option<Rules> = None;
 
     /// The topic whose last value is the record.
@@ -38,8 +40,9 @@ pub(crate) trait Holder: Debug + Sized {
     /// The time to live of a record that is written now.
     fn ttl(&self, record: &Record<Self::Content>, turn: &Turn) -> Option<Duration>;
 
-    /// Takes what it needs from the record that the claim is about to replace. `is_in_use` is true if its owner has not given it up,
-    /// although its node is in the cluster. If the record changes first, a later call has to replace the effect of this one.
+    /// Takes what it needs from the record that the claim is about to replace. `is_in_use` is true if its
+    /// owner has not given it up, although its node is in the cluster. If the record changes first, a later
+    /// call has to replace the effect of this one.
     fn inherit(&mut self, found: Self::Content, is_in_use: bool);
 
     /// The holder that closes an orphan, see [`Holder::ORPHANS`].
@@ -50,12 +53,14 @@ pub(crate) trait Holder: Debug + Sized {
     /// This content is stored. The holder may have changed since.
     fn handle_stored(&mut self, _content: Self::Content) {}
 
-    /// There is no capacity for the last write of a closed claim. Returns whether the content was made smaller.
+    /// There is no capacity for the last write of a closed claim. Returns whether the content was made
+    /// smaller.
     fn shrink(&mut self) -> bool {
         false
     }
 
-    /// Lets a closed claim mark a message as due, see [`Content::has_due_message`]. Returns whether it has done so.
+    /// Lets a closed claim mark a message as due, see [`Content::has_due_message`]. Returns whether it has
+    /// done so.
     fn mark_due_message(&mut self) -> bool {
         false
     }

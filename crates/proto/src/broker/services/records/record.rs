@@ -4,7 +4,8 @@
 //!  tag (8 bytes) │ state (1) │ owner: node (8), epoch of its membership (8), shard (2), claim (8) │ content
 //! ```
 //!
-//! The prefix has the same length with and without an owner, so that a full budget for values never refuses a change of the owner.
+//! The prefix has the same length with and without an owner, so that a full budget for values never refuses a
+//! change of the owner.
 
 use crate::broker::base::entry::{Properties, condition};
 use crate::broker::base::identity::UserId;
@@ -19,7 +20,8 @@ use std::hash::Hash;
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-/// Identifies one version of a record. It is the first eight bytes of the stored value, so a conditional publish can refer to it.
+/// Identifies one version of a record. It is the first eight bytes of the stored value, so a conditional
+/// publish can refer to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Tag {
     bits: NonZeroU64,
@@ -140,7 +142,8 @@ impl<C: Content> Record<C> {
         body
     }
 
-    /// Returns `None` for a deleted record. A value that is invalid after its tag counts as empty, so that a claim can replace it.
+    /// Returns `None` for a deleted record. A value that is invalid after its tag counts as empty, so that a
+    /// claim can replace it.
     pub(crate) fn decode(body: &[u8]) -> Option<Self> {
         let tag = Tag { bits: NonZeroU64::new(u64::from_be_bytes(*body.first_chunk()?))? };
         let (prefix, rest) = postcard::take_from_bytes::<Prefix>(body).unwrap_or_default();
@@ -150,15 +153,17 @@ impl<C: Content> Record<C> {
 }
 
 impl<C: Content> Write<C> {
-    /// Turns a write that creates a record into one that succeeds only if an earlier attempt has done so. Otherwise a repetition would
-    /// create the record a second time, after another claim has taken and deleted it.
+    /// Turns a write that creates a record into one that succeeds only if an earlier attempt has done so.
+    /// Otherwise a repetition would create the record a second time, after another claim has taken and
+    /// deleted it.
     pub(super) fn forbid_creation(&mut self) {
         // The write now expects its own result. The leader accepts a write that would change nothing, and
         // refuses any other.
         self.expected = self.expected.or(self.record.as_ref().map(|record| record.tag));
     }
 
-    /// The message that carries out the write. The record is stored in the share of `user`, and expires after `ttl`.
+    /// The message that carries out the write. The record is stored in the share of `user`, and expires after
+    /// `ttl`.
     pub(crate) fn message(&self, topic: SmolStr, user: UserId, ttl: Option<Duration>) -> Message {
         let properties = Properties {
             ttl_ms: ttl.map_or(0, ttl_ms),

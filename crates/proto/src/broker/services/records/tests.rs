@@ -1,6 +1,6 @@
-//! A model of one record. It explores all interleavings of real claims with a store that delays, loses and repeats their operations and
-//! answers reads with an old value, while evictions are lost and nodes crash. Each kind of record adds its users and its checks as an
-//! [`Application`].
+//! A model of one record. It explores all interleavings of real claims with a store that delays, loses and
+//! repeats their operations and answers reads with an old value, while evictions are lost and nodes crash.
+//! Each kind of record adds its users and its checks as an [`Application`].
 
 use super::claim::{Claim, Event, Operation};
 use super::{ClaimId, Holder, News, Record, Records, Write};
@@ -90,7 +90,8 @@ impl<A: Application> Hash for Actor<A> {
 
 /// A hasher that numbers the tags in their order of appearance, because only their equality matters.
 ///
-/// The hasher of the standard library is not optimised in a test build, and would take two thirds of the time of a search.
+/// The hasher of the standard library is not optimised in a test build, and would take two thirds of the time
+/// of a search.
 #[derive(Default)]
 struct Renumbering {
     tags: Vec<u64>,
@@ -372,7 +373,8 @@ pub(crate) fn after_writes(holder: impl Holder, results: &[SendResult]) -> (bool
     (claim.is_done(), news)
 }
 
-/// Closes an open claim with this change, and gives its next operations these results. Returns the news since it was closed.
+/// Closes an open claim with this change, and gives its next operations these results. Returns the news since
+/// it was closed.
 pub(crate) fn after_close<H: Holder>(
     holder: H,
     change: impl FnOnce(&mut H),
@@ -393,7 +395,8 @@ pub(crate) fn after_close<H: Holder>(
         .collect()
 }
 
-/// Checks that reads go on completing when their queue is so long that each reaches its deadline before its answer.
+/// Checks that reads go on completing when their queue is so long that each reaches its deadline before its
+/// answer.
 pub(crate) fn check_long_queue_of_reads_makes_progress<H: Holder>() {
     const INTERVAL: Duration = Duration::from_millis(20);
     const ANSWER_TIME: Duration = Duration::from_millis(200);

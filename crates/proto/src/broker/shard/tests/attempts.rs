@@ -73,8 +73,8 @@ fn history(nodes: &mut Nodes, node: u64) -> Vec<String> {
     messages.map(|(_, delivery)| String::from_utf8(delivery.body.to_vec()).unwrap()).collect()
 }
 
-/// B gets the tail of A on two connections, that of the first one last. Both have acknowledged a message that the
-/// earlier tail lacks.
+/// B gets the tail of A on two connections, that of the first one last. Both have acknowledged a message that
+/// the earlier tail lacks.
 #[test]
 fn messages_of_an_earlier_connection_are_discarded() {
     let mut nodes = unlinked(&[A, B], 1);
@@ -93,8 +93,8 @@ fn messages_of_an_earlier_connection_are_discarded() {
     assert_eq!(history(&mut nodes, B), ["1"]);
 }
 
-/// B forwards a publish to A, which refuses it. Before the answer arrives, B has sent the publish again, because the
-/// leader has changed meanwhile. That attempt may still be stored.
+/// B forwards a publish to A, which refuses it. Before the answer arrives, B has sent the publish again,
+/// because the leader has changed meanwhile. That attempt may still be stored.
 #[test]
 fn refusal_of_an_earlier_attempt_says_nothing_of_the_next() {
     let mut nodes = unlinked(&[A], 1);
@@ -114,8 +114,8 @@ fn refusal_of_an_earlier_attempt_says_nothing_of_the_next() {
     assert_eq!(refusal.outcome, Outcome::Unknown);
 }
 
-/// A message was stored, and its receipt got lost. Then the partition lost its history, and with it the sequence numbers
-/// of producers. The retry could deliver the message a second time.
+/// A message was stored, and its receipt got lost. Then the partition lost its history, and with it the
+/// sequence numbers of producers. The retry could deliver the message a second time.
 #[test]
 fn attempt_of_an_earlier_generation_is_not_stored_again() {
     let mut nodes = unlinked(&[A], 2);
@@ -136,7 +136,8 @@ fn retry_of_a_client_that_knows_no_generation_is_stored_in_the_first_one() {
     assert_eq!(history(&mut nodes, A), ["1"]);
 }
 
-/// Node B was cut off with the first attempt. The retry was stored at another node, in the generation that is lost.
+/// Node B was cut off with the first attempt. The retry was stored at another node, in the generation that is
+/// lost.
 #[test]
 fn first_attempt_at_a_removed_node_is_not_stored_in_a_new_generation() {
     for (removed_in, expected) in [(3, &[][..]), (5, &["1"])] {
@@ -149,8 +150,8 @@ fn first_attempt_at_a_removed_node_is_not_stored_in_a_new_generation() {
     }
 }
 
-/// B takes a publish and learns of a new generation. It forwards the publish on two links, the first of which loses it.
-/// Returns what A has stored.
+/// B takes a publish and learns of a new generation. It forwards the publish on two links, the first of which
+/// loses it. Returns what A has stored.
 fn history_after_forwarding_twice(removed_in: Option<u64>) -> Vec<String> {
     let mut nodes = unlinked(&[A], 1);
     publish(&mut nodes, B, request(1));
@@ -177,7 +178,8 @@ fn removed_node_does_not_get_its_publish_stored_by_sending_it_again() {
     assert_eq!(history_after_forwarding_twice(Some(3)), [""; 0]);
 }
 
-/// A request with an idempotency key is not marked as a retry. It arrives in the turn in which the new generation begins.
+/// A request with an idempotency key is not marked as a retry. It arrives in the turn in which the new
+/// generation begins.
 #[test]
 fn sequence_number_of_the_lost_generation_is_not_taken_for_a_duplicate() {
     let mut nodes = unlinked(&[A], 1);
@@ -204,7 +206,8 @@ fn forwarded_publish_is_refused_until_its_predecessor_is_stored() {
     assert_eq!(history(&mut nodes, A), ["1", "2"]);
 }
 
-/// An MQTT client repeats a publish on its next connection, which gives it other headers. It gets PUBREC for `NumberReused`.
+/// An MQTT client repeats a publish on its next connection, which gives it other headers. It gets PUBREC for
+/// `NumberReused`.
 #[test]
 fn repetition_at_qos_2_does_not_count_as_stored_before_the_commit() {
     let attempt = |mark| {

@@ -13,7 +13,8 @@ fn probe_routes(epoch: u64, in_sync: [u64; 2], absent: &[u64]) -> Arc<Routes> {
     routes(1, epoch, classes().partitions().map(|id| (id, info.clone())).collect::<BTreeMap<_, _>>())
 }
 
-/// Returns the result of a probe during which the nodes in `leaving` leave the cluster. The first of `in_sync` leads.
+/// Returns the result of a probe during which the nodes in `leaving` leave the cluster. The first of
+/// `in_sync` leads.
 fn probe(in_sync: [u64; 2], leaving: &[u64]) -> Option<Probed> {
     let mut shard = shard(config(), routes(1, 0, []));
     let steps = [

@@ -30,7 +30,8 @@ fn told(commands: Vec<(ShardId, Command)>) -> Vec<(u32, Result<u64, u64>)> {
     told.collect()
 }
 
-/// How many messages pass the ring before that of a neighbour, after two publishes that match 2,000 filters of one user.
+/// How many messages pass the ring before that of a neighbour, after two publishes that match 2,000 filters
+/// of one user.
 fn sent_before_neighbour() -> usize {
     let mut shard = alone(config());
     let partition = partition().0;
@@ -224,7 +225,8 @@ fn requests_for_pages_are_answered_while_the_disk_hangs() {
     assert_eq!((refused(Vec::new(), 600), refused(vec![read(8)], 600)), (vec![7], vec![8]));
 }
 
-/// A home shard keeps a request to follow while it has other topic classes, until the reader gives that request up.
+/// A home shard keeps a request to follow while it has other topic classes, until the reader gives that
+/// request up.
 #[test]
 fn unfollow_passes_requests_that_wait_for_a_reply_slot() {
     let mut shard = alone(ShardConfig { ring_replies: 4, ..config() });

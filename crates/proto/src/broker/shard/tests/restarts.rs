@@ -9,7 +9,8 @@ use crate::class::Storage;
 use crate::ids::ConnectionId;
 use multibeam_wire::{Start, Subscribe, SubscriptionId, SystemStart};
 
-/// A leader with three messages in its restored tail, and a reader that has asked for their topic. Its first write is not synced yet.
+/// A leader with three messages in its restored tail, and a reader that has asked for their topic. Its first
+/// write is not synced yet.
 fn restarted_node() -> Nodes {
     let mut nodes = Nodes::new(1);
     let restored = RestoredReplica {
@@ -92,7 +93,8 @@ fn reader_does_not_wait_for_ever_if_the_tail_cannot_be_committed() {
     assert_eq!(reported_head(&nodes), Some(Offset(0)));
 }
 
-/// The leader has committed the message and lost its power. It can't send a copy now, because its block is damaged.
+/// The leader has committed the message and lost its power. It can't send a copy now, because its block is
+/// damaged.
 #[test]
 fn follower_that_has_not_restarted_repairs_a_block_of_its_leader_from_its_tail() {
     let mut nodes = Nodes::new(1);

@@ -96,7 +96,8 @@ fn catch_up(evicted: Offset) {
     );
 }
 
-/// Node 2 copies a partition whose first and last messages are in one topic, with 2,000 other topics between them. Returns that topic.
+/// Node 2 copies a partition whose first and last messages are in one topic, with 2,000 other topics between
+/// them. Returns that topic.
 fn copy_with_first_and_last(nodes: &mut Nodes, user: UserId) -> String {
     let mut topics = partition().1;
     let command = topics.next().unwrap();

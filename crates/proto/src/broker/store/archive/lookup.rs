@@ -1,7 +1,8 @@
 //! Finds the heads of topics by name, whether they are in memory or archived.
 //!
-//! The file is never read while the replica is locked. So a caller asks which heads are missing, reads their blocks without the lock, and
-//! asks again, because heads may have moved meanwhile. It does its work under the same lock under which nothing was missing.
+//! The file is never read while the replica is locked. So a caller asks which heads are missing, reads their
+//! blocks without the lock, and asks again, because heads may have moved meanwhile. It does its work under
+//! the same lock under which nothing was missing.
 
 use super::{HeadBlock, HeadBlockId};
 use crate::broker::mail::store::Change;
@@ -62,7 +63,8 @@ impl FetchedHeads {
 }
 
 impl StoredLog {
-    /// Brings the heads that a change needs into memory, and adds those that are not fetched yet to `missing`.
+    /// Brings the heads that a change needs into memory, and adds those that are not fetched yet to
+    /// `missing`.
     pub fn load_heads_for(&mut self, change: &Change, fetched: &FetchedHeads, missing: &mut MissingHeads) {
         if self.archive.is_empty() {
             return;
@@ -72,8 +74,8 @@ impl StoredLog {
             Change::Append(entries) | Change::Open { entries, .. } => {
                 entries.iter().map(|entry| entry.topic.clone()).collect()
             }
-            // A restart leaves entries in the tail whose heads no append has loaded, and a move may have archived a head
-            // since its append.
+            // A restart leaves entries in the tail whose heads no append has loaded, and a move may have
+            // archived a head since its append.
             Change::Commit(_) => self.header.tail.iter().map(|entry| entry.topic.clone()).collect(),
             Change::Snapshot(chunk) => {
                 let retained = chunk.retained.iter().map(|retained| retained.entry.topic.clone());
@@ -155,7 +157,8 @@ pub(in crate::broker::store) fn read_head<S: Source>(
     with_heads(source, std::iter::once(topic), |log, fetched| log.head(topic, fetched))
 }
 
-/// Brings the heads of these topics into memory, where they stay until the next call of [`super::archive_heads`].
+/// Brings the heads of these topics into memory, where they stay until the next call of
+/// [`super::archive_heads`].
 pub(in crate::broker::store) fn load_heads<'a, S: Source>(
     source: &mut S,
     topics: impl Iterator<Item = &'a str> + Clone,

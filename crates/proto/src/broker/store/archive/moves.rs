@@ -1,9 +1,9 @@
 //! Moves heads from memory to the archive, and deletes those that have long had no messages.
 //!
-//! A *hand* goes round the names in order, as in the clock algorithm. It takes all idle heads in the range of one group at a time, and
-//! adds them to the recent block of that group. When that block is full, the group is *compacted*: all its heads go into new base blocks.
-//! A *group* is a range of names with several *base* blocks, and one *recent* block for later heads; see the
-//! parent module.
+//! A *hand* goes round the names in order, as in the clock algorithm. It takes all idle heads in the range of
+//! one group at a time, and adds them to the recent block of that group. When that block is full, the group
+//! is *compacted*: all its heads go into new base blocks. A *group* is a range of names with several *base*
+//! blocks, and one *recent* block for later heads; see the parent module.
 
 use super::{Archive, DirectoryKey, HeadBlock, HeadBlockId, Level, Listing};
 use crate::broker::store::reader::{BLOCK_OVERHEAD, Source};
@@ -17,19 +17,23 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// In a class without an age limit, a topic without messages keeps its head for this long. A cursor from before a deleted head gets a gap.
+/// In a class without an age limit, a topic without messages keeps its head for this long. A cursor from
+/// before a deleted head gets a gap.
 const EMPTY_KEPT_FOR: Duration = Duration::from_hours(7 * 24);
 
 /// A head block has up to one head for this many bytes of a block of messages. That makes 250 by default.
 const BLOCK_BYTES_PER_HEAD: usize = 16;
 
-/// In a very large archive it has one head for this many blocks, so that the directory grows only with the square root of the topics.
+/// In a very large archive it has one head for this many blocks, so that the directory grows only with the
+/// square root of the topics.
 const BLOCKS_PER_HEAD: usize = 64;
 
-/// One move takes the heads for at most this many new blocks, which together with the size of a group bounds the time for which the replica is locked.
+/// One move takes the heads for at most this many new blocks, which together with the size of a group bounds
+/// the time for which the replica is locked.
 const NEW_BLOCKS_MAX: usize = 8;
 
-/// A group has up to this many base blocks. Larger groups get more heads with each step, but each compaction rewrites more.
+/// A group has up to this many base blocks. Larger groups get more heads with each step, but each compaction
+/// rewrites more.
 const GROUP_BLOCKS_MAX: usize = 10;
 
 /// One step of the hand.
@@ -87,8 +91,9 @@ fn equal_parts<T>(items: &[T], length_max: usize) -> impl Iterator<Item = &[T]> 
     items.chunks(items.len().div_ceil(parts).max(1))
 }
 
-/// Advances the hand by one step, and returns about the number of bytes that the next flush has to write for that. Ages are measured at
-/// `horizon_ms`. Neither a flush nor another call of this function may run meanwhile.
+/// Advances the hand by one step, and returns about the number of bytes that the next flush has to write for
+/// that. Ages are measured at `horizon_ms`. Neither a flush nor another call of this function may run
+/// meanwhile.
 ///
 /// # Errors
 /// Those of the source.
@@ -123,7 +128,8 @@ impl Archive {
         Sizes { heads_per_block_max, blocks_per_group_max }
     }
 
-    /// The group at the hand. If it has lost most of its heads, then also the following ones with which it can be merged.
+    /// The group at the hand. If it has lost most of its heads, then also the following ones with which it
+    /// can be merged.
     fn groups_at_hand(&self, sizes: Sizes) -> Vec<Group<'_>> {
         let mut groups = Vec::new();
         let mut heads = 0;
@@ -145,7 +151,8 @@ impl Archive {
 }
 
 impl StoredLog {
-    /// Whether archived heads are overdue for deletion at `horizon_ms`, so that the hand has to go round although memory is not short.
+    /// Whether archived heads are overdue for deletion at `horizon_ms`, so that the hand has to go round
+    /// although memory is not short.
     #[must_use]
     pub fn has_obsolete_heads(&self, retention: Retention, horizon_ms: u64) -> bool {
         self.archive.oldest_empty_ms.is_some_and(|time_ms| time_ms < overdue_before_ms(retention, horizon_ms))
@@ -204,7 +211,8 @@ impl StoredLog {
             let (key, _) = &step.blocks[0];
             return self.add_head_block(key.clone(), &Vec::from_iter(heads));
         }
-        // Only here are all copies of a head at hand. Deleting the newest one alone would bring back an older one.
+        // Only here are all copies of a head at hand. Deleting the newest one alone would bring back an older
+        // one.
         for (topic, head) in heads.extract_if(.., |_, head| head.is_empty() && head.time_ms <= deleted_to_ms)
         {
             self.handle_deleted_head(&topic, &head);

@@ -1,7 +1,8 @@
 //! Explores rule D22: the committed log alone decides what a replica retains, and what is gone stays gone.
 //!
-//! The model removes each message at the moment at which it is displaced or too old. A leader and a follower remove nothing until they
-//! sweep. The follower misses any part of the log, and catches up by entries or by chunks, with a clock that is a year ahead.
+//! The model removes each message at the moment at which it is displaced or too old. A leader and a follower
+//! remove nothing until they sweep. The follower misses any part of the log, and catches up by entries or by
+//! chunks, with a clock that is a year ahead.
 
 use super::{BODY_BYTES, Disk, PARTITION, START_MS, TICK_MS, any_retention, classes_with, topic_name};
 use crate::broker::base::entry::{Clock, Entry, Properties, QOS_HEADER, is_at_most_once};
@@ -61,7 +62,8 @@ struct Model {
     /// The entry at offset 1 comes first.
     log: Vec<Arc<Entry>>,
     retained: Vec<Offset>,
-    /// Messages that have exceeded a limit. Those with QoS 0 stay for as long as an earlier one does, even if the limit is raised.
+    /// Messages that have exceeded a limit. Those with QoS 0 stay for as long as an earlier one does, even if
+    /// the limit is raised.
     displaced: BTreeSet<Offset>,
     limits: Limits,
     /// The messages up to here were too old for a burst at the time of a trim.

@@ -1,14 +1,14 @@
 //! Minimum vertex cover: the fewest nodes that touch every link of a graph.
 //!
-//! The search branches on the node with most links: either it is in the cover, or all its neighbours are (Cygan et al.,
-//! *Parameterized Algorithms*, section 3.1).
+//! The search branches on the node with most links: either it is in the cover, or all its neighbours are
+//! (Cygan et al., *Parameterized Algorithms*, section 3.1).
 
 use crate::cluster::placement::MEMBERS_MAX;
 use multibeam_wire::link::NodeId;
 use std::collections::BTreeSet;
 
-/// Maximum number of covers that are compared. The problem is NP-hard, but the first cover is the greedy one, and the
-/// graphs of real faults have few others that are as small.
+/// Maximum number of covers that are compared. The problem is NP-hard, but the first cover is the greedy one,
+/// and the graphs of real faults have few others that are as small.
 const COVERS_MAX: u32 = 64;
 
 /// Maximum number of search steps, each of which visits all nodes.
@@ -54,7 +54,8 @@ impl Graph {
         self.nodes.binary_search(&node).map_or(Vec::new(), |at| self.nodes_of(self.neighbours[at]))
     }
 
-    /// A smallest cover that contains the nodes of `forced` that have links; of several, the one with the lowest cost.
+    /// A smallest cover that contains the nodes of `forced` that have links; of several, the one with the
+    /// lowest cost.
     pub(super) fn cover<C: Ord>(&self, forced: &[NodeId], cost: impl Fn(&[NodeId]) -> C) -> Vec<NodeId> {
         let loops = (0..self.nodes.len()).fold(0, |set, at| set | (self.neighbours[at] & (1 << at)));
         let mut search = Search { graph: self, cost, best: None, steps: 0, covers: 0 };

@@ -86,7 +86,8 @@ impl Follower {
             replica,
             phase: if is_linked { Phase::Linked } else { Phase::Unlinked },
             acked: None,
-            // Nothing is committed until it has acknowledged the OPEN, so it can stall even if the log is idle.
+            // Nothing is committed until it has acknowledged the OPEN, so it can stall even if the log is
+            // idle.
             behind_since: Some(now),
             fault: None,
             transfer: Transfer::default(),

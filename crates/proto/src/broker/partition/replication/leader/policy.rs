@@ -127,7 +127,8 @@ impl Policy<'_> {
         if replica == self.own { self.own_fault } else { self.followers.get(replica)?.fault() }
     }
 
-    /// Whether a replica is slow or its store has a fault, and enough healthy replicas are in sync without it.
+    /// Whether a replica is slow or its store has a fault, and enough healthy replicas are in sync without
+    /// it.
     fn is_left_out(&self, replica: Replica) -> bool {
         // A fault can stop all commits, so it justifies fewer copies than mere latency does.
         let copies_min = if self.fault_of(replica).is_some() {
