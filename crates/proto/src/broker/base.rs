@@ -7,6 +7,7 @@ pub(crate) mod body;
 pub(crate) mod budget;
 pub(crate) mod columns;
 pub(crate) mod config;
+pub(crate) mod console;
 pub(crate) mod entry;
 pub(crate) mod fair_queue;
 pub(crate) mod identity;
@@ -173,7 +174,7 @@ impl Turn {
         let own_ms = self.config.access.wall_ms(now);
         match self.agreed_ms(now) {
             Some(agreed_ms) if agreed_ms.abs_diff(own_ms) > CLOCK_ERROR_MAX_MS => agreed_ms,
-            // The own clock is preferred, because the agreed time is only accurate to about a second.
+            // This node's clock is preferred, because the agreed time is only accurate to about a second.
             Some(_) | None => own_ms,
         }
     }

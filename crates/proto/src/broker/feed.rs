@@ -33,6 +33,7 @@ pub(crate) mod shared_entries;
 mod upstream;
 mod watermarks;
 
+use crate::broker::base::console::topic_for_log;
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{LogSlot, Turn};
@@ -211,7 +212,10 @@ impl Feeds<'_> {
     fn open_copy(&mut self, name: &TopicLogName, source: Source, opener: Opener) -> LogSlot {
         let slot = self.logs.open_copy(name, name.partition.home(self.turn.setup.shards), source);
         debug!(
-            partition = %name.partition, topic = %name.text, ?source, copy = ?self.logs.id(slot),
+            partition = %name.partition,
+            topic = topic_for_log(&name.text),
+            ?source,
+            copy = ?self.logs.id(slot),
             "opened a copy of a topic log"
         );
         if opener.bytes >= LARGE_USER_BYTES {
@@ -252,7 +256,7 @@ impl Feeds<'_> {
         );
         let log = &self.logs[slot];
         debug!(
-            partition = %log.partition, topic = %log.text, head = %log.head(),
+            partition = %log.partition, topic = topic_for_log(&log.text), head = %log.head(),
             "removing a topic log whose topic has moved to another partition"
         );
         self.end_node_readers(slot);

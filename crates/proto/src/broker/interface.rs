@@ -39,6 +39,7 @@ pub(crate) use class_change::ClassChange;
 pub(crate) use publish::Author;
 pub(crate) use publish_order::{Ordered, PublishOrder, Retry};
 
+use crate::broker::base::console::topic_for_log;
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::identity::{ClientAddress, User};
 use crate::broker::base::numbers::RequestNumber;
@@ -46,7 +47,7 @@ use crate::broker::base::stats::Stat;
 use crate::broker::base::{Turn, work};
 use crate::broker::clients::requests::Answer;
 use crate::broker::clients::{
-    Admitted, ClientView, CloseDetail, Credentials, Exceeded, RetrySchedule, Stall, topic_for_log,
+    Admitted, ClientView, CloseDetail, Credentials, Exceeded, RetrySchedule, Stall,
 };
 use crate::broker::services::groups::MemberKind;
 use crate::broker::services::{Services, is_without_presence};

@@ -1,4 +1,5 @@
-//! [`Logs`]: the topic logs of a shard, with the indexes for filters, last values, retention, and the memory budget.
+//! [`Logs`]: the topic logs of a shard, with the indexes for filters, last values, retention, and the memory
+//! budget.
 //!
 //! A log is found by its name or its slot. This module knows nothing about replication, so callers pass in a
 //! partition's end.
@@ -41,6 +42,7 @@ pub use topic_log::{TopicLogName, TopicLogState};
 use crate::broker::base::LogSlot;
 use crate::broker::base::columns::Table;
 use crate::broker::base::config::ShardConfig;
+use crate::broker::base::console::topic_for_log;
 use crate::broker::base::entry::Entry;
 use crate::broker::base::slot_index::SlotIndex;
 use crate::broker::base::wake::Wake;
@@ -504,7 +506,10 @@ impl Logs {
     pub(crate) fn restart(&mut self, slot: LogSlot, generation: Generation) {
         let log = &self[slot];
         debug!(
-            partition = %log.partition, topic = %log.text, last = %log.last(), generation = generation.0,
+            partition = %log.partition,
+            topic = topic_for_log(&log.text),
+            last = %log.last(),
+            generation = generation.0,
             "restarting a topic log in a new generation"
         );
         self.clear(slot, |topic_log| topic_log.restart(generation));
@@ -514,8 +519,13 @@ impl Logs {
     pub(crate) fn lose(&mut self, slot: LogSlot, lost: Offset) {
         let log = &self[slot];
         debug!(
-            partition = %log.partition, topic = %log.text, source = ?log.source, last = %log.last(),
-            lost_to = lost.0, discarded = log.len(), "topic log has lost a range of messages"
+            partition = %log.partition,
+            topic = topic_for_log(&log.text),
+            source = ?log.source,
+            last = %log.last(),
+            lost_to = lost.0,
+            discarded = log.len(),
+            "topic log has lost a range of messages"
         );
         if log.is_original_topic() {
             // Pages of filters find the losses of topics through the index of names, also of topics without a

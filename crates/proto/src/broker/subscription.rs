@@ -1,4 +1,5 @@
-//! [`Subscriptions`]: starts and ends the cursors of clients in topic logs, and decides what each of them gets next.
+//! [`Subscriptions`]: starts and ends the cursors of clients in topic logs, and decides what each of them
+//! gets next.
 //!
 //! A subscription has one *cursor* in each partition that it reads. The cursor is stored in the row of its
 //! client, and is listed as a subscriber in the topic log. It is *waiting* until its start position is known,
@@ -41,12 +42,13 @@ pub(crate) use catch_up::Unavailable;
 pub use missed::Loss;
 pub(crate) use start::partitions_of;
 
+use crate::broker::base::console::topic_for_log;
 use crate::broker::base::identity::UserId;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, LogSlot, SubIndex, Turn, work};
 use crate::broker::clients::cursors::{Sub, SubState};
-use crate::broker::clients::{Client, Clients, ClientsState, topic_for_log};
+use crate::broker::clients::{Client, Clients, ClientsState};
 use crate::broker::feed::{Feeds, FeedsState};
 use crate::broker::log::idle::log_bytes;
 use crate::broker::log::topic_log::{SubscriberRef, TopicLog};

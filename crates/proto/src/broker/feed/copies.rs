@@ -7,6 +7,7 @@
 use super::pages::Requester;
 use super::scans::Task;
 use super::{Feeds, FeedsState};
+use crate::broker::base::console::topic_for_log;
 use crate::broker::base::entry::Entry;
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::stats::Stat;
@@ -114,7 +115,7 @@ impl Feeds<'_> {
         let home = self.logs[slot].home;
         let name = self.logs[slot].name();
         debug!(
-            partition = %name.partition, topic = %name.text, copy = ?id,
+            partition = %name.partition, topic = topic_for_log(&name.text), copy = ?id,
             "removing an unused copy of a topic log"
         );
         self.state.unreachable.remove(&(name.partition, id));
@@ -207,7 +208,11 @@ impl Feeds<'_> {
     /// The home shard can't reach any node with the partition of a copy, and will say when it can.
     pub(crate) fn note_unreachable(&mut self, slot: LogSlot) {
         let log = &self.logs[slot];
-        debug!(partition = %log.partition, topic = %log.text, "copy waits for an unreachable partition");
+        debug!(
+            partition = %log.partition,
+            topic = topic_for_log(&log.text),
+            "copy waits for an unreachable partition"
+        );
         self.state.unreachable.insert((self.logs[slot].partition, self.logs.id(slot)));
     }
 
@@ -272,7 +277,7 @@ impl Feeds<'_> {
 #[cold]
 fn log_repeated(copy: &TopicLog, position: Position) {
     debug!(
-        partition = %copy.partition, topic = %copy.text, %position, last = %copy.last(),
+        partition = %copy.partition, topic = topic_for_log(&copy.text), %position, last = %copy.last(),
         "ignoring a message that a copy has passed"
     );
 }
@@ -280,7 +285,10 @@ fn log_repeated(copy: &TopicLog, position: Position) {
 #[cold]
 fn log_missed(copy: &TopicLog, missed_to: Offset) {
     debug!(
-        partition = %copy.partition, topic = %copy.text, last = %copy.last(), missed_to = missed_to.0,
+        partition = %copy.partition,
+        topic = topic_for_log(&copy.text),
+        last = %copy.last(),
+        missed_to = missed_to.0,
         "copy has missed messages of the log that it follows"
     );
 }

@@ -8,6 +8,7 @@ use super::readers::Follow;
 use super::scans::Task;
 use super::shared_entries::copy_entry;
 use super::{Feeds, FeedsState};
+use crate::broker::base::console::topic_for_log;
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::{LogSlot, work};
 use crate::broker::log::topic_log::{NextSent, Reader, ReaderCursor};
@@ -222,7 +223,11 @@ impl Feeds<'_> {
             let index = match next {
                 NextSent::Lost(to) => {
                     debug!(
-                        %partition, topic = %log.text, peer = %node, %to, "telling a node of lost messages"
+                        %partition,
+                        topic = topic_for_log(&log.text),
+                        peer = %node,
+                        %to,
+                        "telling a node of lost messages"
                     );
                     return Some((partition, PeerMessage::Lost { topic_log: copy, to }));
                 }
@@ -307,7 +312,7 @@ impl Feeds<'_> {
             if let Reader::Node(number) = cursor.reader {
                 let log = &self.logs[slot];
                 debug!(
-                    partition = %log.partition, topic = %log.text, reader = ?cursor.reader,
+                    partition = %log.partition, topic = topic_for_log(&log.text), reader = ?cursor.reader,
                     "telling a node to follow a topic log again"
                 );
                 // The last reader takes this index, so `at` does not advance.

@@ -43,7 +43,7 @@ struct ReturnAddress {
     partition: PartitionId,
 }
 
-/// Why a request gets no page. Its sender is not told, and repeats the request after a pause.
+/// Why a request gets no page. Its sender is not told the reason, and repeats the request after a pause.
 #[derive(Clone, Copy, Debug)]
 enum Refusal {
     /// The sender has newer or older classes, in which the topic or filter is in this partition.

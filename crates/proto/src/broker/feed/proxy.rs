@@ -11,6 +11,7 @@ use super::scans::Task;
 use super::upstream::Interest;
 use super::{Feeds, FeedsState, Opener};
 use crate::broker::base::LogSlot;
+use crate::broker::base::console::topic_for_log;
 use crate::broker::log::TopicLogName;
 use crate::broker::log::topic_log::{Reader, ReaderCursor, Source, TopicLog};
 use crate::broker::mail::command::ShardCommand;
@@ -96,7 +97,10 @@ impl Feeds<'_> {
     pub(crate) fn accepts(&self, partition: PartitionId, from: NodeId, message: &PeerMessage) -> bool {
         let Err(reason) = self.check_message(partition, from, message) else { return true };
         debug!(
-            %partition, peer = %from, upstream = self.state.upstream_node(partition).map(tracing::field::display), ?reason,
+            %partition,
+            peer = %from,
+            upstream = self.state.upstream_node(partition).map(tracing::field::display),
+            ?reason,
             "ignoring a message of another node"
         );
         false
@@ -196,7 +200,7 @@ impl Feeds<'_> {
     pub(crate) fn refuse_readers(&mut self, slot: LogSlot, code: ErrorCode) {
         let name = self.logs[slot].name();
         debug!(
-            partition = %name.partition, topic = %name.text, ?code,
+            partition = %name.partition, topic = topic_for_log(&name.text), ?code,
             "upstream node has refused a request to follow"
         );
         for follow in std::mem::take(&mut self.state.unanswered) {
@@ -236,7 +240,7 @@ impl Feeds<'_> {
         let id = self.logs.id(slot);
         let name = self.logs[slot].name();
         let partition = name.partition;
-        debug!(%partition, topic = %name.text, copy = ?id, "removing a proxied topic log");
+        debug!(%partition, topic = topic_for_log(&name.text), copy = ?id, "removing a proxied topic log");
         self.state.large_openers.remove(&slot);
         self.logs.remove(slot);
         self.state.upstreams.entry(partition).or_default().unfollow(id, name);
@@ -257,7 +261,10 @@ impl Feeds<'_> {
             return;
         }
         debug!(
-            %partition, ?former, upstream = upstream.node().map(tracing::field::display), leader = record.leader.map(tracing::field::display),
+            %partition,
+            former = former.map(tracing::field::display),
+            upstream = upstream.node().map(tracing::field::display),
+            leader = record.leader.map(tracing::field::display),
             "upstream node has changed"
         );
         if let Some(former) = former {
@@ -310,7 +317,7 @@ impl Feeds<'_> {
                         self.predecessor(slot).map_or(Position::default(), |log| log.position(Offset(0)));
                     let after = log.last().max(begin);
                     debug!(
-                        %partition, topic = %log.text, upstream = %to, copy = ?id, %after,
+                        %partition, topic = topic_for_log(&log.text), upstream = %to, copy = ?id, %after,
                         "asking the upstream node for a topic log"
                     );
                     (id, log.name(), Some(after))
@@ -379,7 +386,7 @@ impl Feeds<'_> {
             return None;
         }
         debug!(
-            partition = %name.partition, topic = %name.text, to_source = ?self.logs[to].source,
+            partition = %name.partition, topic = topic_for_log(&name.text), to_source = ?self.logs[to].source,
             from_last = %self.logs[from].last(), to_last = %self.logs[to].last(),
             "moving the readers of a topic log to its other source"
         );

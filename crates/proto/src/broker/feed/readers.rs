@@ -5,6 +5,7 @@
 
 use super::proxy::Reach;
 use super::{Feeds, Opener};
+use crate::broker::base::console::topic_for_log;
 use crate::broker::base::entry::Entry;
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::stats::Stat;
@@ -129,7 +130,7 @@ impl Feeds<'_> {
         let Follow { reader, copy: topic_log, ref name, .. } = *follow;
         if let Err(code) = result {
             debug!(
-                partition = %name.partition, topic = %name.text, ?reader, ?code,
+                partition = %name.partition, topic = topic_for_log(&name.text), ?reader, ?code,
                 "refusing a request to follow"
             );
         }
@@ -169,7 +170,7 @@ impl Feeds<'_> {
         let cursor = ReaderCursor { reader, topic_log: copy, share, sent, next_index, queued: false };
         log.add_reader(cursor);
         debug!(
-            partition = %log.partition, topic = %log.text, ?reader, ?copy, is_new, %after,
+            partition = %log.partition, topic = topic_for_log(&log.text), ?reader, ?copy, is_new, %after,
             next_offset = ?log.offset(next_index), last = %log.last(), "added a reader to a topic log"
         );
         if log.next_sent(&cursor).is_some() {
@@ -198,7 +199,7 @@ impl Feeds<'_> {
             // log of this name.
             if let Some(at) = log.find_copy(reader, copy) {
                 debug!(
-                    partition = %name.partition, topic = %name.text, ?reader, ?copy,
+                    partition = %name.partition, topic = topic_for_log(&name.text), ?reader, ?copy,
                     "removing a reader from a topic log"
                 );
                 self.logs[slot].remove_reader(at);
@@ -354,7 +355,7 @@ impl Feeds<'_> {
 #[cold]
 fn log_loss(log: &TopicLog, shard: ShardId, to: Position) {
     debug!(
-        partition = %log.partition, topic = %log.text, shard = shard.0, %to,
+        partition = %log.partition, topic = topic_for_log(&log.text), shard = shard.0, %to,
         "telling a shard of lost messages"
     );
 }

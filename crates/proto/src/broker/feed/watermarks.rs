@@ -1,4 +1,5 @@
-//! [`Watermarks`]: for each partition, the position before which the topic logs of this shard have received all their messages.
+//! [`Watermarks`]: for each partition, the position before which the topic logs of this shard have received
+//! all their messages.
 //!
 //! Each copy of a topic log is fed separately, so one copy can get a message while an earlier message for
 //! another copy still waits for a ring or a link. A client that reads several logs in one order may therefore
@@ -15,6 +16,7 @@
 
 use super::{Feeds, FeedsState};
 use crate::broker::base::LogSlot;
+use crate::broker::base::console::topic_for_log;
 use crate::broker::mail::command::ShardCommand;
 use crate::broker::mail::peer_message::PeerMessage;
 use crate::broker::partition::PartitionsState;
@@ -143,7 +145,7 @@ impl Feeds<'_> {
                 self.outbox.answer(node, log.partition, PeerMessage::RequestProgress(log.name()));
             } else {
                 debug!(
-                    partition = %log.partition, topic = %log.text,
+                    partition = %log.partition, topic = topic_for_log(&log.text),
                     "dropping a request for progress that cannot be sent upstream"
                 );
             }

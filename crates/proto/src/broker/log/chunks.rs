@@ -9,6 +9,7 @@ use super::blocks::Block;
 use super::copy_times::CopiedRange;
 use super::losses::Losses;
 use crate::broker::base::LogSlot;
+use crate::broker::base::console::topic_for_log;
 use crate::class::PartitionId;
 use multibeam_wire::Offset;
 use tracing::debug;
@@ -125,8 +126,12 @@ impl Logs {
         if is_adopted {
             let log = &self[slot];
             debug!(
-                partition = %log.partition, topic = %log.text, head = head.0, start = losses.to.0,
-                discarded = log.len(), "adopting the leader's start of a topic log"
+                partition = %log.partition,
+                topic = topic_for_log(&log.text),
+                head = head.0,
+                start = losses.to.0,
+                discarded = log.len(),
+                "adopting the leader's start of a topic log"
             );
             // This replica may lead later, and then has to find the start for its own chunks.
             self.index_block(slot, Block::of(listed_at));

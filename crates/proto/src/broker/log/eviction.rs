@@ -14,6 +14,7 @@ use super::idle::Kept;
 use super::memory::PoolKind;
 use super::topic_log::TopicLog;
 use crate::broker::base::LogSlot;
+use crate::broker::base::console::topic_for_log;
 use crate::time::Time;
 use tracing::debug;
 
@@ -191,14 +192,23 @@ impl Logs {
         let log = &self[slot];
         if log.len() == 0 {
             debug!(
-                partition = %log.partition, topic = %log.text, head = %log.head(), ?pool, evicted,
+                partition = %log.partition,
+                topic = topic_for_log(&log.text),
+                head = %log.head(),
+                ?pool,
+                evicted,
                 "memory budget has evicted the last messages of a topic"
             );
         }
         if total_before.div_ceil(EVICTED_PER_LOG_LINE) != total.div_ceil(EVICTED_PER_LOG_LINE) {
             debug!(
-                total, total_young = self.evictions.young_by_budget, budget_bytes = self.budgets.messages,
-                partition = %log.partition, topic = %log.text, evicted_to = %log.first_prev(), ?pool,
+                total,
+                total_young = self.evictions.young_by_budget,
+                budget_bytes = self.budgets.messages,
+                partition = %log.partition,
+                topic = topic_for_log(&log.text),
+                evicted_to = %log.first_prev(),
+                ?pool,
                 "memory budget is evicting messages"
             );
         }
@@ -223,8 +233,14 @@ impl Logs {
         let is_cache = log.pool == PoolKind::Cache;
         let is_young = log.kept == Kept::Idle(PoolKind::Young);
         debug!(
-            partition = %log.partition, topic = %log.text, head = %log.head(), messages, is_cache, is_young,
-            budget_bytes = self.budgets.topics, "memory budget evicts an idle topic"
+            partition = %log.partition,
+            topic = topic_for_log(&log.text),
+            head = %log.head(),
+            messages,
+            is_cache,
+            is_young,
+            budget_bytes = self.budgets.topics,
+            "memory budget evicts an idle topic"
         );
         if !is_cache {
             self.evictions.with_topics += messages;

@@ -11,6 +11,7 @@ use super::matching::candidates;
 use super::memory::PoolKind;
 use super::topic_log::{TopicLog, TopicLogName};
 use crate::broker::base::LogSlot;
+use crate::broker::base::console::topic_for_log;
 use crate::time::Time;
 use multibeam_wire::{Offset, Position};
 use smol_str::SmolStr;
@@ -222,7 +223,7 @@ impl Logs {
     pub(super) fn revoke_mark(&mut self, slot: LogSlot) {
         let log = &self[slot];
         debug!(
-            partition = %log.partition, topic = %log.text, owed_from = log.marks().present.0,
+            partition = %log.partition, topic = topic_for_log(&log.text), owed_from = log.marks().present.0,
             head = %log.head(),
             "memory budget no longer protects the owed messages of a topic"
         );

@@ -17,6 +17,7 @@ use super::matching::{Listing, candidates, list_matches, seek_in};
 use super::seek::{Seek, Sought};
 use super::values::ValuesRead;
 use crate::broker::base::LogSlot;
+use crate::broker::base::console::topic_for_log;
 use crate::broker::base::entry::Entry;
 use crate::broker::log::topic_log::{TopicLog, TopicLogName};
 use crate::class::PartitionId;
@@ -505,7 +506,9 @@ impl Logs {
         self.trackers_opened += 1;
         self.trackers.entry(slot).or_insert_with(|| {
             debug!(
-                partition = %name.partition, filter = %name.text, "beginning to track the losses of a filter"
+                partition = %name.partition,
+                filter = topic_for_log(&name.text),
+                "beginning to track the losses of a filter"
             );
             LossTracker::new(mix(self.secret ^ mix(self.trackers_opened)))
         });
@@ -573,7 +576,7 @@ impl Logs {
         let log = &self[slot];
         let partition = log.partition;
         debug!(
-            %partition, topic = %log.text, last = %log.last(), missed_to = missed_to.0,
+            %partition, topic = topic_for_log(&log.text), last = %log.last(), missed_to = missed_to.0,
             "replica may have missed messages of a topic"
         );
         let index = &mut self.partitions.entry(partition).or_default().topics;

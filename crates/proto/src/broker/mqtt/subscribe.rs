@@ -15,6 +15,7 @@ use super::session::{
 };
 use super::shared::{AT_ONCE, member_kind};
 use super::{Mqtt, counters, reasons};
+use crate::broker::base::console::topic_for_log;
 use crate::broker::base::work;
 use crate::broker::interface::Halted;
 use crate::broker::services::groups::GROUPS_PER_CLIENT_MAX;
@@ -87,7 +88,12 @@ impl Mqtt<'_> {
     fn remove_subscription(&mut self, id: ConnectionId, index: usize) {
         let removed = self.connection(id).session.remove(index);
         let number = removed.number;
-        debug!(client = ?id, number, filter = %removed.filter, "removing an mqtt subscription");
+        debug!(
+            client = ?id,
+            number,
+            filter = topic_for_log(&removed.filter),
+            "removing an mqtt subscription"
+        );
         // A subscription that is refused while its session is restored has not claimed its holds yet.
         if !self.connection(id).is_acknowledged {
             self.delete_holds(id, &[removed]);
@@ -280,7 +286,15 @@ impl Mqtt<'_> {
         subscription.owes_retained |= wants_retained && !subscription.is_starting;
         let number = subscription.number;
         let owes_retained = subscription.owes_retained;
-        debug!(client = ?id, number, filter, ?qos, is_new, wants_retained, "adding an mqtt subscription");
+        debug!(
+            client = ?id,
+            number,
+            filter = topic_for_log(filter),
+            ?qos,
+            is_new,
+            wants_retained,
+            "adding an mqtt subscription"
+        );
         let connection = self.connection(id);
         connection.setup().results.push(FilterResult { reason: qos as u8, subscription: Some(number) });
         if owes_retained {
@@ -500,7 +514,7 @@ impl Mqtt<'_> {
                 let ResumePoint { position, replay_to } = session.in_flight.resume_point(&cursor);
                 debug!(
                     client = ?id,
-                    topic = %text,
+                    topic = topic_for_log(&text),
                     %partition,
                     %position,
                     sent = %cursor.sent,

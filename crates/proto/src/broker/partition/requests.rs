@@ -9,6 +9,7 @@
 use super::intake::Entering;
 use super::state;
 use super::{Origin, Partitions};
+use crate::broker::base::console::topic_for_log;
 use crate::broker::base::entry::{Entry, PropertiesRef};
 use crate::broker::base::identity::ClientId;
 use crate::broker::base::numbers::RequestNumber;
@@ -258,7 +259,7 @@ impl Partitions<'_> {
                 %partition,
                 client = %ClientId::from(publish.entry.producer),
                 number = publish.entry.number,
-                topic = %publish.entry.topic,
+                topic = topic_for_log(&publish.entry.topic),
                 code = ?refusal.code,
                 outcome = ?refusal.outcome,
                 "refusing a publish"

@@ -19,6 +19,7 @@ pub use backlogs::UnprotectedBacklogs;
 
 use super::Services;
 use super::groups::group_cursor;
+use crate::broker::base::console::topic_for_log;
 use crate::broker::base::entry::Entry;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::wake::Wake;
@@ -157,7 +158,11 @@ impl Census {
     }
 
     fn handle_refused(&mut self, refused: UnprotectedBacklogs, now: Time) {
-        debug!(count = refused.count, topic = %refused.topic, "census leaves backlogs unprotected");
+        debug!(
+            count = refused.count,
+            topic = topic_for_log(&refused.topic),
+            "census leaves backlogs unprotected"
+        );
         self.refused += refused.count;
         if now >= self.next_report_at {
             self.next_report_at = now + REPORT_INTERVAL;

@@ -6,6 +6,7 @@
 
 use super::topics::{Event, Mailbox, Message, Priority, SendId, ServiceTopics, ttl_ms};
 use crate::broker::base::Turn;
+use crate::broker::base::console::topic_for_log;
 use crate::broker::base::entry::{Entry, MOVED_HEADER};
 use crate::broker::base::stats::Stat;
 use crate::broker::base::wake::Wake;
@@ -95,7 +96,7 @@ impl MovedValues {
             } else {
                 if has_failed {
                     debug!(
-                        topic = %value.topic,
+                        topic = topic_for_log(&value.topic),
                         ?result,
                         "dropping a moved value that its new partition refuses"
                     );

@@ -8,11 +8,11 @@
 
 use super::Subscriptions;
 use super::broadcasts::is_large;
+use crate::broker::base::console::topic_for_log;
 use crate::broker::base::entry::Entry;
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::identity::UserId;
 use crate::broker::base::{LogSlot, work};
-use crate::broker::clients::topic_for_log;
 use crate::broker::log::frames::ENTRY_BYTES;
 use crate::broker::log::topic_log::Arrival;
 use crate::broker::mail::replica_message::TopicStart;

@@ -11,12 +11,12 @@
 use super::catch_up::reads_of;
 use super::lookahead::Reads;
 use super::{SUBSCRIBER_BYTES, Subscriptions, shared_bytes};
+use crate::broker::base::console::topic_for_log;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{LogSlot, SubIndex, Turn, work};
 use crate::broker::clients::cursors::{StartKind, Sub, SubState, Waiting};
 use crate::broker::clients::requests::Answer;
-use crate::broker::clients::topic_for_log;
 use crate::broker::feed::Opener;
 use crate::broker::feed::scans::{SCANS_SHARE, Visited};
 use crate::broker::log::pages::{Replay, ReplayKind};
@@ -592,7 +592,7 @@ impl Subscriptions<'_> {
     /// Starts the waiting subscriptions of a topic log whose state is known now, or refuses them. Many are
     /// started over several turns.
     pub(super) fn start_waiting(&mut self, slot: LogSlot, result: Result<(), ErrorCode>) {
-        // Starting a crowd at once would make one turn very long.
+        // Starting many subscriptions at once would make one turn very long.
         if result.is_ok() && self.iter_waiting(slot).nth(self.turn.config.small_fan_out_max).is_some() {
             self.state.starting.insert(slot, SubscriberRef::default());
             return;

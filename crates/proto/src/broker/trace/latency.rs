@@ -1,7 +1,7 @@
 //! Latencies of messages on one shard: histograms by class and stage, and the slowest message of each second.
 //!
 //! ```text
-//!  accepted ──Stored──► committed ──Sent──► accepted by a socket ──Acknowledged──► acknowledged by the client
+//!  accepted ──Stored──► committed ──Sent──► accepted by a socket ──Acknowledged──► acknowledged by a client
 //! ```
 //!
 //! The publisher's node times every publish. The later stages are sampled, so that their cost does not grow
