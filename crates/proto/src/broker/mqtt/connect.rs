@@ -151,7 +151,7 @@ impl Mqtt<'_> {
         connection.received_at = now;
         debug!(
             client = ?id,
-            name = %connection.name,
+            name = connection.name.as_str(),
             topic = %key.topic(),
             is_clean = connect.is_clean,
             expiry_s,

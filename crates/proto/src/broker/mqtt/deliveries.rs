@@ -83,7 +83,7 @@ impl Sink for Deliveries<'_> {
     fn gap(&mut self, from: &mut Outgoing<'_>, _source: &CursorView<'_>, gap: Gap) -> Result<(), Blocked> {
         self.report_gap(from, gap).map_err(|Waits| self.refuse())?;
         debug!(
-            name = %self.connection.name,
+            client = ?from.id(),
             partition = %self.source.partition,
             from = %gap.from,
             to = %gap.to,
@@ -304,7 +304,7 @@ impl<'a> Deliveries<'a> {
         let mut publish = Publish { qos, topic: GAP_FILTER, payload: &payload, ..Publish::default() };
         if self.is_too_long(&publish) {
             debug!(
-                name = %self.connection.name,
+                client = ?from.id(),
                 "dropping a notice of a gap that is larger than the mqtt client allows"
             );
             return Ok(());
@@ -340,7 +340,7 @@ impl<'a> Deliveries<'a> {
             let to = message.position();
             self.report_gap(from, Gap { from: to.previous(), to, reason: GapReason::Overflow })?;
             debug!(
-                name = %self.connection.name,
+                client = ?from.id(),
                 partition = %self.source.partition,
                 position = %to,
                 "dropping a message that is larger than the mqtt client allows"
