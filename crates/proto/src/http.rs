@@ -423,7 +423,10 @@ mod tests {
         let reason = "expired";
         assert_eq!(
             parsed(Event::Gap { topic: "a.>", partition: partitions[0], from, to, reason }),
-            json!({ "type": "gap", "topic": "a.>", "partition": "1/2", "from": "1:2", "to": "1:5", "reason": "expired" })
+            json!({
+                "type": "gap", "topic": "a.>", "partition": "1/2", "from": "1:2", "to": "1:5",
+                "reason": "expired",
+            })
         );
         assert_eq!(
             parsed(Event::Unreachable { topic: "a.>", partitions: &partitions }),
@@ -440,12 +443,14 @@ mod tests {
             let metadata = Metadata { time_ms: 1, sender: Some(&text), headers, is_last_value: true };
             let partition = PartitionId::default();
             let position = Position::new(1, 2);
-            let (field, value) = if is_binary { ("base64", STANDARD.encode(&body)) } else { ("text", text.clone()) };
+            let (field, value) =
+                if is_binary { ("base64", STANDARD.encode(&body)) } else { ("text", text.clone()) };
             prop_assert_eq!(
                 parsed(Event::Message(Message { topic: &text, partition, position, metadata, body: &body })),
                 json!({
-                    "type": "message", "topic": text, "partition": "0/0", "position": "1:2", "time": "1970-01-01T00:00:00.001Z",
-                    "sender": text, "headers": { "a": text, "b": "" }, "last_value": true, field: value,
+                    "type": "message", "topic": text, "partition": "0/0", "position": "1:2",
+                    "time": "1970-01-01T00:00:00.001Z", "sender": text, "headers": { "a": text, "b": "" },
+                    "last_value": true, field: value,
                 })
             );
         }

@@ -1,4 +1,5 @@
-//! [`Passwords`]: user names with the hashes of their passwords, in the format that `mosquitto_passwd` writes.
+//! [`Passwords`]: user names with the hashes of their passwords, in the format that `mosquitto_passwd`
+//! writes.
 //!
 //! | line | hash |
 //! | --- | --- |
@@ -175,8 +176,10 @@ mod tests {
 
     /// `mosquitto_passwd` has written these lines. Both users have the password `secret`.
     const FILE: &str = "\
-ann:$7$101$cIJb852mt7Jbd2ak$8VUaRsB9hmMxq3zk7Am/myixIuik2CIJ6Y1oAlQBKPzFwKvgM2jOst+MEgvKPPtpuZla2MIL4zGsOdJdJDiXbw==
-bob:$6$hu9SiiNZC+TTU9X9$2N1Jksc4olVJXGrWVfnvKtTJHFzVksXG3gwvuJRVNI4G+lFVMWO3U9KXICiiclkGDoD2s1SJzfskVICCqvZy9w==";
+ann:$7$101$cIJb852mt7Jbd2ak$8VUaRsB9hmMxq3zk7Am/myixIuik2CIJ6Y1oAlQBKPzFwKvgM2jOst+MEgv\
+KPPtpuZla2MIL4zGsOdJdJDiXbw==
+bob:$6$hu9SiiNZC+TTU9X9$2N1Jksc4olVJXGrWVfnvKtTJHFzVksXG3gwvuJRVNI4G+lFVMWO3U9KX\
+ICiiclkGDoD2s1SJzfskVICCqvZy9w==";
 
     #[test]
     fn passwords_of_mosquitto_are_verified() {

@@ -174,10 +174,10 @@ fn control(opcode: Opcode, header: &Header, input: &mut [u8]) -> Result<Option<P
 }
 
 fn check_close(payload: &[u8]) -> Result<(), Violation> {
+    let is_valid = |status| matches!(status, 1000..=1003 | 1007..=1014 | 3000..=4999);
     match payload {
         [] => Ok(()),
-        [high, low, reason @ ..] if matches!(u16::from_be_bytes([*high, *low]), 1000..=1003 | 1007..=1014 | 3000..=4999) =>
-        {
+        [high, low, reason @ ..] if is_valid(u16::from_be_bytes([*high, *low])) => {
             let detail = "the reason in a close frame is not UTF-8";
             str::from_utf8(reason).map(|_| ()).map_err(|_| Violation { status: status::INVALID_DATA, detail })
         }

@@ -11,7 +11,9 @@ pub const VERSION: u8 = 1;
 pub const HEADER_BYTES: usize = 16;
 
 macro_rules! frame_types {
-    ($($(#[$doc:meta])* $name:ident = $number:literal $label:literal $sequenced:literal $compact:literal,)*) => {
+    ($(
+        $(#[$doc:meta])* $name:ident = $number:literal $label:literal $sequenced:literal $compact:literal,
+    )*) => {
         /// Type of a frame between client and node. The numbers are the header's `type` byte.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[repr(u8)]

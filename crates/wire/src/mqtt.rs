@@ -5,7 +5,7 @@
 //! single packet.
 //!
 //! ```text
-//!  type and flags, 1 byte │ remaining length, 1 to 4 bytes │ variable header │ properties (5.0 only) │ payload
+//!  type and flags, 1 byte │ remaining length, 1 to 4 bytes │ variable header │ properties (5.0) │ payload
 //! ```
 
 mod decode;

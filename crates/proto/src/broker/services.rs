@@ -1,5 +1,5 @@
-//! [`Services`]: the features that a shard builds on ordinary topics: consumer groups, presence, connection events, the readiness probe,
-//! the census of what is owed, and the move of last values to other classes.
+//! [`Services`]: the features that a shard builds on ordinary topics: consumer groups, presence, connection
+//! events, the readiness probe, the census of what is owed, and the move of last values to other classes.
 //!
 //! They reach other nodes by publishing and subscribing through the internal client. So they get the order,
 //! replication and failover of partitions, and need no messages of their own between nodes. A protocol can
@@ -337,8 +337,8 @@ impl Services<'_> {
     /// A client has been admitted, or is about to be removed.
     pub(crate) fn note_connection(&mut self, id: ConnectionId, is_open: bool) {
         let client = &self.clients[id.slot];
-        // A client without a socket is the server's own, and one that was never admitted has had no event for
-        // its connect.
+        // The internal client and those of the HTTP API are not connections. A client that was never admitted
+        // has had no event for its connect.
         if self.turn.config.connection_events && id.has_socket() && client.was_connected() {
             self.state.connection_events.handle_client(self.turn, id, client, is_open);
         }

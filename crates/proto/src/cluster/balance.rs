@@ -1,7 +1,7 @@
 //! Balance of clients: which node has more than its share, and where clients should go.
 //!
 //! ```text
-//!  each member, every second ─► number of clients ─► controller ─► how many should leave now, and to which nodes
+//!  each member, every second ─► number of clients ─► controller ─► how many should leave now, and where to
 //! ```
 //!
 //! Without it a node that was restarted would stay empty, since its clients have found others.

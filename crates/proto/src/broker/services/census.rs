@@ -1,8 +1,9 @@
-//! [`Census`]: finds the messages in memory that stored sessions and groups have not acknowledged, so that they are evicted last (K2).
+//! [`Census`]: finds the messages in memory that stored sessions and groups have not acknowledged, so that
+//! they are evicted last (K2).
 //!
 //! ```text
-//!  read all records by pages ─► measure each backlog ─► rank them ─► admit those that fit ─► release the others ─► mark
-//!           `scan`                                        `backlogs`
+//!  read all records ─► measure each backlog ─► rank ─► admit those that fit ─► release the others ─► mark
+//!       `scan`                              `backlogs`
 //! ```
 //!
 //! Each home shard takes its own census, whether it leads its partitions or follows, so a failover changes

@@ -7,7 +7,7 @@
 //!
 //! ```text
 //!  $.group-NAME-HASH.shard.NODE-SHARD   the roster of a shard
-//!  $.group-NAME-HASH.cursor.LANE        a record with the progress: members have acknowledged everything up to this position
+//!  $.group-NAME-HASH.cursor.LANE        a record with the progress: everything up to it is acknowledged
 //! ```
 //!
 //! The assignment only says which shard should read a lane. Before a shard delivers anything, it has to own
@@ -15,7 +15,7 @@
 //!
 //! ```text
 //!  former shard   stop sending ─► await acknowledgements ─► release the record with the final progress ─┐
-//!  next shard     await the release ◄──────────────────────────────────────────────────────────────────┘─► take the record ─► send
+//!  next shard     send ◄─ take the record ◄─ await the release ◄────────────────────────────────────────┘
 //! ```
 //!
 //! A shard takes the record without a release if its owner has left the cluster, or does not release it in
