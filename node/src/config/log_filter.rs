@@ -55,7 +55,10 @@ pub struct LogFilter {
 pub enum LogFilterError {
     #[error("{0:?} is not a level; use off, error, warn, info, debug or trace")]
     UnknownLevel(String),
-    #[error("there is no module {0:?}; use one of {names}, or a Rust path such as multibeam_node::http", names = module_names())]
+    #[error(
+        "there is no module {0:?}; use one of {names}, or a Rust path such as multibeam_node::http",
+        names = module_names()
+    )]
     UnknownModule(String),
 }
 
@@ -78,24 +81,35 @@ fn targets_of(module: &str) -> Option<&'static [&'static str]> {
 }
 
 impl LogFilter {
-    /// Parses the variable `RUST_LOG`. Other programs read it too, so it may name any crate.
+    /// Parses the variable `RUST_LOG`. Other programs read it too, so it may name any crate. A name without
+    /// a level stands for all lines of that crate, as it does for those programs.
     ///
     /// # Errors
     /// A level is unknown.
     pub fn from_rust_log(text: &str) -> Result<Self, LogFilterError> {
+        let mut filter = Self::default();
+        for entry in text.split(',').map(str::trim).filter(|entry| !entry.is_empty()) {
+            if entry.contains('=') || entry.parse::<LevelFilter>().is_ok() {
+                filter.add_entry(entry)?;
+            } else {
+                filter.modules.insert(entry.to_owned(), LevelFilter::TRACE);
+            }
+        }
+        Ok(filter)
+    }
+
+    /// Applies an entry of the form `LEVEL` or `MODULE=LEVEL`.
+    fn add_entry(&mut self, entry: &str) -> Result<(), LogFilterError> {
         let parse_level = |level: &str| match level.parse() {
             // `tracing` takes an empty text for `error`, which would hide a mistake.
             Ok(parsed) if !level.is_empty() => Ok(parsed),
             _ => Err(LogFilterError::UnknownLevel(level.to_owned())),
         };
-        let mut filter = Self::default();
-        for entry in text.split(',').map(str::trim) {
-            match entry.split_once('=') {
-                Some((module, level)) => _ = filter.modules.insert(module.to_owned(), parse_level(level)?),
-                None => filter.level = Some(parse_level(entry)?),
-            }
+        match entry.split_once('=') {
+            Some((module, level)) => _ = self.modules.insert(module.to_owned(), parse_level(level)?),
+            None => self.level = Some(parse_level(entry)?),
         }
-        Ok(filter)
+        Ok(())
     }
 
     /// This filter, with the levels of `change` in place of its own for the same modules.
@@ -132,7 +146,8 @@ impl FromStr for LogFilter {
 
     /// Refuses unknown names of modules, because a misspelt one would silently log nothing.
     fn from_str(text: &str) -> Result<Self, LogFilterError> {
-        let filter = Self::from_rust_log(text)?;
+        let mut filter = Self::default();
+        text.split(',').try_for_each(|entry| filter.add_entry(entry.trim()))?;
         let is_valid = |module: &str| targets_of(module).is_some() || module.starts_with(OWN_TARGET);
         match filter.modules.keys().find(|module| !is_valid(module)) {
             Some(module) => Err(LogFilterError::UnknownModule(module.clone())),
@@ -177,6 +192,12 @@ mod tests {
         assert_eq!(error("mqqt=debug"), LogFilterError::UnknownModule("mqqt".to_owned()));
         assert_eq!(error("mqtt=loud"), LogFilterError::UnknownLevel("loud".to_owned()));
         assert_eq!(error("mqtt="), LogFilterError::UnknownLevel(String::new()));
-        assert!(LogFilter::from_rust_log("hyper=debug").is_ok());
+        assert_eq!(error("loud"), LogFilterError::UnknownLevel("loud".to_owned()));
+    }
+
+    #[test]
+    fn variable_that_is_meant_for_another_program_is_accepted() {
+        let filter = LogFilter::from_rust_log("warn,hyper=debug,shop,").unwrap();
+        assert_eq!(filter.to_string(), "warn,hyper=debug,shop=trace");
     }
 }
