@@ -422,9 +422,9 @@ mod tests {
             zone: String::new(),
             input: Vec::new(),
         };
-        links.register(&established(3), &Outbox::new(now));
+        links.register(&established(3), &Outbox::new(NodeId(3), now));
         assert!(links.last_rejected(now).is_some(), "another one");
-        links.register(&established(2), &Outbox::new(now));
+        links.register(&established(2), &Outbox::new(NodeId(2), now));
         assert_eq!(links.last_rejected(now), None);
     }
 }

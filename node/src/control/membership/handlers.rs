@@ -59,7 +59,7 @@ impl<P: Platform> ControlPlane for Rc<Membership<P>> {
     async fn handle_request(&self, peer: &Identity, kind: u16, bytes: &[u8]) -> Reply {
         // A node without a cluster does not vote.
         if self.base.agent.borrow().node_identity().cluster == ClusterId::default() {
-            tracing::debug!(peer = %hex(peer.node.0), kind, "ignoring a request: no cluster yet");
+            tracing::debug!(peer = %peer.node, kind, "ignoring a request: no cluster yet");
             return Reply::None;
         }
         match kind {

@@ -88,7 +88,7 @@ impl<M: Mailbox> Router<M> {
         let shards = vec![ShardLink::default(); self.unanswered.len()];
         let peer = self.peers.entry(replica.node).or_insert(Peer { replica, port: None, shards });
         if peer.port.is_some() && peer.replica.incarnation > replica.incarnation {
-            debug!(peer = ?replica, "refusing a data connection to an earlier incarnation");
+            debug!(peer = %replica.node, "refusing a data connection to an earlier incarnation");
             return None;
         }
         self.last_link += 1;

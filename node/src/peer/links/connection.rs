@@ -165,7 +165,7 @@ pub(super) async fn run<C: ControlPlane>(
         || control.is_withdrawn();
     if has_moved || !matches!(checked, LinkCheck::Accepted(_)) {
         // During this handshake the peer has restarted, or this node has left the peer's cluster.
-        tracing::debug!(peer = ?established.peer.node, ?checked, has_moved, "closing an outdated connection");
+        tracing::debug!(peer = %established.peer.node, ?checked, has_moved, "closing an outdated connection");
         return Ended::ByThisNode;
     }
     match established.purpose {
@@ -180,7 +180,7 @@ async fn run_control<C: ControlPlane>(
     mut established: Established,
 ) -> Ended {
     let now = control.links().platform.now();
-    let outbox = Outbox::new(now);
+    let outbox = Outbox::new(established.peer.node, now);
     let direction = if established.dialled { LinkDirection::ToDialler } else { LinkDirection::ToAcceptor };
     let mut decoder = LinkDecoder::new(direction);
     decoder.established();
@@ -461,7 +461,7 @@ impl<C: ControlPlane> Connection<C> {
         let mut metadata = Arc::clone(self.control.agent().borrow().metadata());
         // Each voter sends the same changes, so another one has usually been faster.
         if !last.snapshot && metadata.epoch() >= epoch {
-            tracing::debug!(?peer, epoch, "ignoring changes of the metadata that this node has already");
+            tracing::debug!(%peer, epoch, "ignoring changes of the metadata that this node has already");
             return Ok(());
         }
         let decoded = if last.snapshot {
@@ -477,7 +477,7 @@ impl<C: ControlPlane> Connection<C> {
             return Err(Ended::violation(CloseCode::BadPayload, "metadata has another epoch than announced"));
         }
         if !self.accepts_metadata() {
-            tracing::debug!(?peer, epoch, "ignoring metadata from a peer that may not send it to this node");
+            tracing::debug!(%peer, epoch, "ignoring metadata from a peer that may not send it to this node");
             return Ok(());
         }
         self.control.agent().borrow_mut().handle_metadata(metadata, self.control.links().platform.now());
@@ -501,7 +501,7 @@ impl<C: ControlPlane> Connection<C> {
     fn respond(&self, number: u64, kind: u16, bytes: Vec<u8>) {
         if self.is_busy() {
             let peer = self.established.peer.node;
-            tracing::debug!(?peer, kind, "ignoring a request because too many are in progress");
+            tracing::debug!(%peer, kind, "ignoring a request because too many are in progress");
             return;
         }
         let control = self.control.clone();
@@ -520,11 +520,11 @@ impl<C: ControlPlane> Connection<C> {
                 Reply::Bytes(bytes) => {
                     outbox.respond(number, bytes);
                 }
-                Reply::None => tracing::debug!(peer = ?peer.node, kind, "leaving a request unanswered"),
-Reply::Close => {
-tracing::debug!(peer = ?peer.node, kind, "closing a link after a malformed or forbidden request");
-outbox.close();
-}
+                Reply::None => tracing::debug!(peer = %peer.node, kind, "leaving a request unanswered"),
+                Reply::Close => {
+                    tracing::debug!(peer = %peer.node, kind, "closing a link after an invalid request");
+                    outbox.close();
+                }
             }
             in_progress.set(in_progress.get() - 1);
             outbox.wake();

@@ -20,7 +20,7 @@ pub(super) async fn run<C: ControlPlane>(
     let patience = settings.times.silent_after;
     if platform.timeout(patience, await_metadata(control, peer.epoch)).await.is_none() {
         let epoch = peer.epoch.0;
-        tracing::debug!(peer = ?peer.node, epoch, "closing a data link to a peer with later metadata");
+        tracing::debug!(peer = %peer.node, epoch, "closing a data link to a peer with later metadata");
         return Ended::ByThisNode;
     }
     let key = (peer.disk, dialled);

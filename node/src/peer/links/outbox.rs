@@ -7,7 +7,7 @@ use multibeam_consensus::{RPC_BYTES_MAX, Unreachable};
 use multibeam_proto::Time;
 use multibeam_wire::Seq;
 use multibeam_wire::limits::LINK_PART_BYTES_MAX;
-use multibeam_wire::link::{Epoch, LinkPayload, Part, Request, Response, State};
+use multibeam_wire::link::{Epoch, LinkPayload, NodeId, Part, Request, Response, State};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
@@ -75,6 +75,8 @@ type ResponseSender = oneshot::Sender<Result<Vec<u8>, Unreachable>>;
 /// See [the module](self).
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
+    /// Only for the log.
+    peer: NodeId,
     changed: Notify,
     closed: Cell<bool>,
     /// When the last frame arrived.
@@ -94,8 +96,9 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
-    pub(super) fn new(now: Time) -> Rc<Self> {
-        let outbox = Self::default();
+    pub(super) fn new(peer: NodeId, now: Time) -> Rc<Self> {
+        let mut outbox = Self::default();
+        outbox.peer = peer;
         outbox.heard.set(now);
         Rc::new(outbox)
     }
@@ -125,7 +128,7 @@ impl Outbox {
             urgent.push_back(frame);
             self.changed.notify_one();
         } else {
-            tracing::debug!("dropping a heartbeat or lease because the peer does not read");
+            tracing::debug!(peer = %self.peer, "dropping a heartbeat or lease because the peer does not read");
         }
     }
 
@@ -148,6 +151,7 @@ impl Outbox {
         let full = !self.has_capacity(BulkKind::Request, bytes.len());
         if pending.len() >= PENDING_MAX || full || self.is_closed() {
             tracing::debug!(
+                peer = %self.peer,
                 kind,
                 pending = pending.len(),
                 full,
@@ -170,7 +174,12 @@ impl Outbox {
             self.bulk.borrow_mut().push_back((Bulk::Response { number }, bytes, 0));
             self.changed.notify_one();
         } else {
-            tracing::debug!(number, bytes = bytes.len(), "dropping a response because the queue is full");
+            tracing::debug!(
+                peer = %self.peer,
+                number,
+                bytes = bytes.len(),
+                "dropping a response because the queue is full"
+            );
         }
         room
     }
@@ -315,7 +324,7 @@ mod tests {
 
     #[test]
     fn queued_requests_do_not_displace_responses() {
-        let outbox = Outbox::new(Time(0));
+        let outbox = Outbox::new(NodeId(1), Time(0));
         let mut asked: Vec<_> = (0..REQUESTS_MAX).map(|_| request(&outbox, 10)).collect();
         assert!(asked.iter_mut().all(|response| response.try_recv().is_err()), "all wait");
         assert_eq!(request(&outbox, 10).try_recv(), Ok(Err(Unreachable)));
@@ -329,7 +338,7 @@ mod tests {
 
     #[test]
     fn queued_bytes_are_limited() {
-        let outbox = Outbox::new(Time(0));
+        let outbox = Outbox::new(NodeId(1), Time(0));
         let waits = [request(&outbox, RPC_BYTES_MAX), request(&outbox, RPC_BYTES_MAX)];
         assert_eq!(request(&outbox, 1).try_recv(), Ok(Err(Unreachable)));
         assert!(outbox.respond(1, vec![0; RPC_BYTES_MAX]));
