@@ -1,7 +1,7 @@
 //! Store thread: takes the writes and reads of the shards, and runs them where they may wait for the disk.
 //!
 //! ```text
-//!  home shards ◄── mailbox ──► StoreTask ──► writer of the journal     one batch at a time, of all writes that have waited
+//!  home shards ◄── mailbox ──► StoreTask ──► writer of the journal     all waiting writes as one batch
 //!                                        ──► writer of the messages    flushes, sweeps, checkpoints, repairs
 //!                                        ──► readers
 //! ```

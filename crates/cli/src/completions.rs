@@ -20,5 +20,5 @@ pub(super) fn completions(args: &CompletionsArgs) -> Result<()> {
     // `generate` panics if a write fails.
     let mut script = Vec::new();
     generate(args.shell, &mut super::command(), "multibeam", &mut script);
-    Ok(std::io::stdout().write_all(&script).context("can't print the script")?)
+    std::io::stdout().write_all(&script).context("can't print the script")
 }

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //!   epoll ─► Client (frames, rules of the SDK) ─► Chain    is this the next message, unchanged?
-//!     ▲         ▲                            └──► Traffic  what is published next, how many deliveries are missing
+//!     ▲         ▲                            └──► Traffic  what is published next, and what is still missing
 //!     └─ Timers ┘
 //! ```
 

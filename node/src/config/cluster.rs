@@ -224,7 +224,9 @@ impl<'de> Deserialize<'de> for Address {
 macro_rules! cluster_settings {
     (
         words { $($(#[doc = $help:literal])* $word:ident: $type:ty, $none:literal, $values:literal;)* }
-        numbers { $($(#[doc = $doc:literal])* $key:ident: $low:literal to $high:literal => $($field:ident).+;)* }
+        numbers {
+            $($(#[doc = $doc:literal])* $key:ident: $low:literal to $high:literal => $($field:ident).+;)*
+        }
     ) => {
         /// The section as it stands in the file. An absent key keeps its default.
         #[derive(Clone, Debug, Default, Deserialize)]
@@ -259,7 +261,11 @@ macro_rules! cluster_settings {
             &[$((stringify!($key), |settings| Setting::number(&settings.$($field).+)),)*];
 
         impl ClusterFile {
-            fn apply_numbers(&self, source: Source<'_>, settings: &mut ClusterSettings) -> Result<(), ConfigError> {
+            fn apply_numbers(
+                &self,
+                source: Source<'_>,
+                settings: &mut ClusterSettings,
+            ) -> Result<(), ConfigError> {
                 $(if let Some(value) = self.$key {
                     source.check_range(concat!("cluster.", stringify!($key)), Some(value), $low..=$high)?;
                     settings.$($field).+ = Setting::from_number(value);

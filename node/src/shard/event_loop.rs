@@ -2,7 +2,8 @@
 //!
 //! ```text
 //!  turn(now)     disarm ─► sweeps ─► events ─► commands ─► accept ─► read ─► timers
-//!  release(now)  commit publishes ─► send commands ─► stage and send output ─► close ─► send commands ─► arm ─► Next
+//!  release(now)  commit publishes ─► send commands ─► stage and send output ─► close
+//!                ─► send commands ─► arm ─► Next
 //! ```
 //!
 //! A turn never blocks and never reads a clock; the driver does both between turns. All work has a budget,

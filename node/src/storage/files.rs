@@ -28,7 +28,10 @@ pub enum FilesError {
         directory.display()
     )]
     Damaged { directory: PathBuf, advice: String },
-    #[error("the file {MESSAGES_FILE} in {} is missing or empty; put it back, or {advice}", directory.display())]
+    #[error(
+        "the file {MESSAGES_FILE} in {} is missing or empty; put it back, or {advice}",
+        directory.display()
+    )]
     MessagesMissing { directory: PathBuf, advice: String },
     #[error(
         "the file {CONSENSUS_FILE} in {} is missing or empty; put it back, or save the messages \

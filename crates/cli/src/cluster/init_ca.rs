@@ -214,10 +214,13 @@ fn loads(out: &Path, ca: &str, issued: &Issued) -> Result<()> {
     let certificate = issued.certificate.as_bytes();
     let key = issued.key.as_bytes();
     let loaded = LinkTls::from_pem(ca, certificate, key, Arc::new(DefaultTimeProvider));
-    loaded.map(drop).map_err(|error: LinkTlsError| anyhow!(
-        "ca.pem and ca.key in {} are not a pair that this command created ({error}); choose another --out, \
-         or issue the certificates with the tool that created that CA",
-            out.display()))
+    loaded.map(drop).map_err(|error: LinkTlsError| {
+        anyhow!(
+            "ca.pem and ca.key in {} are not a pair that this command created ({error}); choose another \
+             --out, or issue the certificates with the tool that created that CA",
+            out.display()
+        )
+    })
 }
 
 fn validity(now: UnixTime, days: u32) -> Validity {

@@ -1,7 +1,7 @@
 //! Traffic: which message is published next and when, and how many deliveries are still missing.
 //!
 //! ```text
-//!   without a rate:  publish a round ─► all subscribers have it, all publishes are acknowledged ─► next round
+//!   without a rate:  publish a round ─► it is delivered to all, and acknowledged ─► next round
 //!   with a rate:     publish each message when it is due, whatever is still on its way
 //! ```
 //!

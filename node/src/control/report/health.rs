@@ -205,8 +205,14 @@ fn risks(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<((&'static str
     if is_alone || voters == 0 || metadata.is_excluded(own.node) {
         return Vec::new();
     }
-    let Health { failures_tolerated, missing_voters, lagging_voters, critical_zones, slow_links, slow_disks } =
-        agent.health(now);
+    let Health {
+        failures_tolerated,
+        missing_voters,
+        lagging_voters,
+        critical_zones: zones,
+        slow_links,
+        slow_disks,
+    } = agent.health(now);
     let name = |disk: DiskId| {
         metadata.address_of(disk).map_or_else(|| format!("with disk id {}", hex(disk.0)), str::to_owned)
     };
@@ -224,12 +230,12 @@ fn risks(agent: &Agent, config: &ClusterConfig, now: Time) -> Vec<((&'static str
             ),
         ),
         Some(0) => add("tolerance", all, no_tolerance(present, voters)),
-        Some(_) if !critical_zones.is_empty() => add(
+        Some(_) if !zones.is_empty() => add(
             "zones",
             all,
             format!(
                 "The loss of zone {} would stop the cluster. Run nodes in at least three zones.",
-                critical_zones.join(" or ")
+                zones.join(" or ")
             ),
         ),
         Some(_) => {}

@@ -128,7 +128,7 @@ impl Outbox {
             urgent.push_back(frame);
             self.changed.notify_one();
         } else {
-            tracing::debug!(peer = %self.peer, "dropping a heartbeat or lease because the peer does not read");
+            tracing::debug!(peer = %self.peer, "dropping a heartbeat or lease: the peer does not read");
         }
     }
 

@@ -21,7 +21,8 @@ const HOW_TO_READ: &str = "Each box is a function, and the boxes below it are th
 const STYLE: &str = "
 text { font: 13px system-ui, sans-serif; fill: #171b24 }
 g text { font: 12px ui-monospace, Menlo, Consolas, monospace; pointer-events: none }
-.page { fill: #fff } .title { font-size: 16px; font-weight: 600 } .note { fill: #5b6474 } .warning { fill: #8a5300; font-weight: 600 }
+.page { fill: #fff } .title { font-size: 16px; font-weight: 600 } \
+.note { fill: #5b6474 } .warning { fill: #8a5300; font-weight: 600 }
 .own { fill: #f9c08a } .library { fill: #dfe2e9 } .kernel { fill: #a5ddb8 } .waiting { fill: #a9c4fb }
 @media (prefers-color-scheme: dark) {
   text { fill: #e7eaf0 } .page { fill: #161a22 } .note { fill: #9aa3b4 } .warning { fill: #f0b95a }
@@ -257,7 +258,8 @@ mod tests {
 
     #[test]
     fn closures_and_library_code_between_own_functions_are_hidden() {
-        let stack = "multibeam::a;core::fold;multibeam::a::{{closure}};multibeam::b;std::write;std::inner;libc::send;[kernel]";
+        let stack = "multibeam::a;core::fold;multibeam::a::{{closure}};multibeam::b;\
+                     std::write;std::inner;libc::send;[kernel]";
         assert_eq!(
             shown_frames(stack),
             ["multibeam::a", "multibeam::b", "std::write", "libc::send", "[kernel]"]
