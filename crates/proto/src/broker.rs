@@ -46,6 +46,7 @@ pub mod store;
 mod subscription;
 mod trace;
 
+pub use base::CONSOLE_PREFIX;
 pub use base::ShardSetup;
 pub use base::budget::{Budget, Usage};
 pub use base::columns::{Column, Table};
@@ -60,7 +61,7 @@ pub use base::scheduler::Scheduler;
 pub use base::shedding_queue::SheddingQueue;
 pub use base::stats::{NodeCounters, Stat, StatKind, Stats};
 pub use base::wake::Wake;
-pub use clients::{CONSOLE_PREFIX, Denial, RESERVE_PART, Stall};
+pub use clients::{Denial, RESERVE_PART, Stall};
 pub use footprint::{Footprint, footprint};
 pub use interface::socket::{Needs, Received};
 pub use log::budgets::StoredBytes;

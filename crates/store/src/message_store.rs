@@ -26,7 +26,7 @@ use crate::journal::{Batch, Journal};
 use crate::settings::{BACKLOG_JOURNALS_MAX, StoreSettings};
 use heads::Pressure;
 use multibeam_proto::Time;
-use multibeam_proto::class::{ClassId, PartitionId};
+use multibeam_proto::class::ClassId;
 use multibeam_proto::store::{self, LogExtents, Read, ReadResult, Space, StoreStatus, Write};
 use multibeam_wire::link::StoreId;
 use redb::Database;
@@ -62,11 +62,6 @@ pub struct MessageStore {
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     // After a panic, the node stops and acknowledges nothing more.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// A partition in the form that the log shows.
-const fn for_log(partition: PartitionId) -> multibeam_wire::PartitionId {
-    multibeam_wire::PartitionId(partition.number())
 }
 
 impl MessageStore {
@@ -171,7 +166,7 @@ impl MessageStore {
             ReplicaSource::new(self, read.partition).filter(|source| source.generation == read.generation)
         else {
             debug!(
-                partition = %for_log(read.partition),
+                partition = %read.partition,
                 generation = read.generation.0,
                 "refusing a read of a generation that the store does not have"
             );
@@ -183,7 +178,7 @@ impl MessageStore {
             Err(Unreadable::NeedsRepair) => Ok(ReadResult::Damaged),
             Err(Unreadable::Gone) => {
                 debug!(
-                    partition = %for_log(read.partition),
+                    partition = %read.partition,
                     generation = read.generation.0,
                     "abandoning a read, because its replica was deleted or has another generation"
                 );

@@ -30,10 +30,14 @@ use crate::time::Time;
 use config::ShardConfig;
 use entry::Clock;
 use multibeam_random::{Random, mix};
+use multibeam_wire::limits::TOPIC_BYTES_MAX;
 use multibeam_wire::{Generation, Position, SubscriptionId};
 use routes::Routes;
 use stats::Stats;
 use std::sync::Arc;
+
+/// Start of the topic of the console. The rest is a secret that the admin server tells.
+pub const CONSOLE_PREFIX: &str = "$.console-";
 
 /// The fewest turns between two checks of the invariants.
 const CHECK_TURNS_MIN: usize = 32;
@@ -49,6 +53,16 @@ pub(crate) type ClientSlot = u32;
 
 /// Index of a cursor among those of its client.
 pub(crate) type SubIndex = u32;
+
+/// A topic or filter in the form in which it may be logged: without the secret of the console, and no longer
+/// than a valid name.
+pub(crate) fn topic_for_log(text: &str) -> &str {
+    if text.contains(CONSOLE_PREFIX) {
+        CONSOLE_PREFIX
+    } else {
+        &text[..text.floor_char_boundary(TOPIC_BYTES_MAX)]
+    }
+}
 
 /// Properties of one shard.
 #[derive(Clone, Debug)]

@@ -50,8 +50,8 @@ mod user_windows;
 mod view;
 pub(crate) mod window;
 
-pub use access::{CONSOLE_PREFIX, Denial};
-pub(crate) use access::{Renewed, SubscriptionTokenError, topic_for_log};
+pub use access::Denial;
+pub(crate) use access::{Renewed, SubscriptionTokenError};
 pub(crate) use admission::{Admitted, Credentials, RetrySchedule};
 pub use client::Stall;
 pub(crate) use client::{Client, CloseDetail, Phase};

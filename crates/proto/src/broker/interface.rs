@@ -43,10 +43,10 @@ use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::identity::{ClientAddress, User};
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
-use crate::broker::base::{Turn, work};
+use crate::broker::base::{Turn, topic_for_log, work};
 use crate::broker::clients::requests::Answer;
 use crate::broker::clients::{
-    Admitted, ClientView, CloseDetail, Credentials, Exceeded, RetrySchedule, Stall, topic_for_log,
+    Admitted, ClientView, CloseDetail, Credentials, Exceeded, RetrySchedule, Stall,
 };
 use crate::broker::services::groups::MemberKind;
 use crate::broker::services::{Services, is_without_presence};

@@ -4,8 +4,8 @@
 //! the store, not on a shard.
 //!
 //! ```text
-//!  Change ──► StoredLog ── flush ──► blocks:    the messages, by offset. A damaged one is repaired from another replica.
-//!              heads                 summaries: tail, heads, sequence numbers and last values. Each is stored twice.
+//!  Change ──► StoredLog ── flush ──► blocks:    the messages, by offset; repaired from another replica
+//!              heads                 summaries: tail, heads, sequence numbers and last values; stored twice
 //! ```
 //!
 //! There is no index of messages by topic. Each record names the one before it in its topic, and the *head*

@@ -5,7 +5,7 @@
 //! replacements come after the end of the backup.
 
 use super::source::ReplicaSource;
-use super::{MessageStore, for_log, lock};
+use super::{MessageStore, lock};
 use crate::backup::{Cursor, Page, Section};
 use crate::error::StorageError;
 use multibeam_proto::Time;
@@ -139,7 +139,7 @@ impl MessageStore {
             lock(&self.state).failure.get_or_insert_with(|| error.clone());
         }
         if page.as_ref().is_ok_and(|page| page.next.is_none()) {
-            debug!(partition = %for_log(cursor.partition), "resuming sweeps after the last page of a backup");
+            debug!(partition = %cursor.partition, "resuming sweeps after the last page of a backup");
             lock(&self.state).exported.remove(&cursor.partition);
         }
         // The replica may have been emptied during the read, and the page would then silently lack messages.
@@ -155,7 +155,7 @@ impl MessageStore {
         // A step of a sweep that is running holds this lock.
         let _catalog = lock(&self.catalog);
         let since = self.commit(cursor.partition, cursor.generation).ok_or(ExportError::Gone)?;
-        debug!(partition = %for_log(cursor.partition), since = since.0, "pausing sweeps for a backup");
+        debug!(partition = %cursor.partition, since = since.0, "pausing sweeps for a backup");
         lock(&self.state).exported.insert(cursor.partition, SweepPause { since, until: None });
         Ok(since)
     }

@@ -7,7 +7,7 @@
 
 use super::heads::Pressure;
 use super::source::{ReplicaSource, Unreadable};
-use super::{MessageStore, SPACE_INTERVAL, for_log, lock};
+use super::{MessageStore, SPACE_INTERVAL, lock};
 use crate::catalog::{Catalog, Listed, head_block_key};
 use crate::error::{StorageError, catch_damage};
 use crate::settings::{SWEPT_PER_FLUSHED, StoreSettings};
@@ -62,7 +62,7 @@ impl MessageStore {
             let continues = pause.poll_is_active(now) && !is_full;
             if !continues {
                 debug!(
-                    partition = %for_log(*partition),
+                    %partition,
                     is_full,
                     "resuming sweeps before the end of a backup"
                 );
@@ -208,7 +208,7 @@ impl MessageStore {
         let mut repairs = Repairs::default();
         for (damage @ Damage { partition, from, .. }, chunk) in received {
             let log_ignored = |reason: &str| {
-                debug!(partition = %for_log(partition), after = from.0, reason, "ignoring a repair");
+                debug!(%partition, after = from.0, reason, "ignoring a repair");
             };
             // The source comes first, so that it is of the damaged generation if the damage is still listed
             // afterwards.
@@ -232,7 +232,6 @@ impl MessageStore {
             }
             let mut state = lock(&self.state);
             repairs.partitions.push(partition);
-            let partition = for_log(partition);
             let after = from.0;
             let to = chunk.to.0;
             if chunk.evicted_to > from && chunk.retained.is_empty() {
@@ -293,7 +292,7 @@ impl MessageStore {
                 let was_sweeping = log.is_sweeping();
                 let is_sweeping = log.begin_sweep_if_due(horizon_ms, &limits);
                 if is_sweeping && !was_sweeping {
-                    debug!(partition = %for_log(partition), bytes = log.bytes(), "beginning a sweep");
+                    debug!(%partition, bytes = log.bytes(), "beginning a sweep");
                 }
                 is_sweeping
             });
@@ -307,7 +306,7 @@ impl MessageStore {
                 // The blocks before one that needs a repair are swept, and their heads already say so.
                 Ok(()) | Err(Unreadable::NeedsRepair) if !rewrite.removed.is_empty() => {
                     debug!(
-                        partition = %for_log(partition),
+                        %partition,
                         blocks = rewrite.removed.len(),
                         to = rewrite.removed.last().map(|to| to.0),
                         kept_bytes,
@@ -345,7 +344,7 @@ impl MessageStore {
                     self.settings.numbers_max / partitions,
                     self.settings.idempotency_window,
                 );
-                debug!(partition = %for_log(listed.partition), "writing a checkpoint");
+                debug!(partition = %listed.partition, "writing a checkpoint");
                 listed.set_checkpoint(transaction, *number, &merged)?;
             }
         }

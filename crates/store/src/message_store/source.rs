@@ -5,7 +5,7 @@
 //! such as a key or a page of redb, the damage is *fatal*: the node stops, and needs a salvage.
 
 use super::state::Replica;
-use super::{MessageStore, for_log, lock};
+use super::{MessageStore, lock};
 use crate::catalog::head_block_key;
 use crate::error::{StorageError, catch_damage};
 use crate::tables::{self, BLOCKS, Document};
@@ -145,7 +145,7 @@ impl Source for ReplicaSource<'_> {
                 // copy.
                 if has_damaged_copy {
                     tracing::debug!(
-                        partition = %for_log(self.partition),
+                        partition = %self.partition,
                         head_block = id.0,
                         "storing a head block again, because one of its copies is damaged"
                     );

@@ -1,6 +1,5 @@
 //! [`State`]: what the store keeps in memory.
 
-use super::for_log;
 use super::horizon::Horizon;
 use crate::catalog::Catalog;
 use crate::disk::Usage;
@@ -178,7 +177,7 @@ impl State {
         // A salvage leaves out the replicas whose summaries are lost, and still replays the journal.
         let Some(Replica { log, .. }) = self.replicas.get_mut(&partition) else {
             debug!(
-                partition = %for_log(partition),
+                %partition,
                 "ignoring a change of a replica that the store does not have"
             );
             return;
@@ -200,7 +199,7 @@ impl State {
         if !self.is_damaged(damage.partition) {
             let Damage { partition, from, to, .. } = damage;
             tracing::warn!(
-                partition = %for_log(partition),
+                %partition,
                 after = from.0,
                 to = to.0,
                 "a block of messages on disk is damaged, and will be repaired if another replica has it; \
@@ -339,7 +338,6 @@ impl State {
 
 /// Logs a change, unless it is one of those that each message causes.
 fn log_change(partition: PartitionId, change: &Change) {
-    let partition = for_log(partition);
     match change {
         Change::Append(_) | Change::Commit(_) => {}
         Change::Reset(generation) => {

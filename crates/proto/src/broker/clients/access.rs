@@ -8,7 +8,7 @@ use super::{Clients, ClientsState, CloseDetail, Phase};
 use crate::broker::base::columns::has_socket;
 use crate::broker::base::config::Access;
 use crate::broker::base::stats::Stat;
-use crate::broker::base::{ClientSlot, Turn, work};
+use crate::broker::base::{CONSOLE_PREFIX, ClientSlot, Turn, topic_for_log, work};
 use crate::class::NOTICE_PATTERN;
 use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
@@ -18,9 +18,6 @@ use multibeam_wire::limits::{DETAIL_BYTES_MAX, TOPIC_BYTES_MAX};
 use multibeam_wire::{CloseCode, ErrorCode, PRESENCE_PREFIX, PRESENCE_SUMMARY_SUFFIX, SubscriptionId};
 use std::collections::VecDeque;
 use tracing::debug;
-
-/// Start of the topic of the console. The rest is a secret that the admin server tells.
-pub const CONSOLE_PREFIX: &str = "$.console-";
 
 /// A client that was refused, for the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,16 +77,6 @@ pub(super) struct AccessChecks {
     checked_in: u64,
     /// For each client: its first missing right, its close, and each message that is too large.
     denials: VecDeque<Denial>,
-}
-
-/// A topic or filter in the form in which it may be logged: without the secret of the console, and no longer
-/// than a valid name.
-pub(crate) fn topic_for_log(text: &str) -> &str {
-    if text.contains(CONSOLE_PREFIX) {
-        CONSOLE_PREFIX
-    } else {
-        &text[..text.floor_char_boundary(TOPIC_BYTES_MAX)]
-    }
 }
 
 /// Whether a topic or filter needs no right. Every client can ask for the notices when it connects, so it may

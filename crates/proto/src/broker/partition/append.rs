@@ -263,7 +263,7 @@ impl Partitions<'_> {
     fn record_duplicate(&mut self, id: PartitionId, entry: &Entry, offset: Offset) {
         debug!(
             partition = %id,
-            client = %ClientId::from(entry.producer),
+            publisher = %ClientId::from(entry.producer),
             number = entry.number,
             offset = offset.0,
             "answering a duplicate publish with the offset of its first attempt"

@@ -13,7 +13,7 @@ use super::restored_tail::RestoredTail;
 use super::state::{AppliedSnapshot, Publish, PublishStage};
 use super::{Origin, Partitions, PartitionsState, Reply};
 use crate::broker::base::stats::Stat;
-use crate::broker::base::{LogSlot, work};
+use crate::broker::base::{LogSlot, topic_for_log, work};
 use crate::broker::log::TopicLogName;
 use crate::broker::log::topic_log::Arrival;
 use crate::broker::mail::command::{RuntimeCommand, Stored};
@@ -143,7 +143,12 @@ impl Partitions<'_> {
         let slot = slot.filter(|slot| self.logs[*slot].partition == id);
         if slot.is_none() {
             let position = Position { generation: self.state.partition(id).generation(), offset };
-            debug!(partition = %id, %position, %topic, "dropping a committed message whose topic has moved");
+            debug!(
+                partition = %id,
+                %position,
+                topic = topic_for_log(topic),
+                "dropping a committed message whose topic has moved"
+            );
             self.logs.note_evicted(id, position);
         }
         slot
@@ -165,7 +170,7 @@ impl Partitions<'_> {
         if offset <= head.offset {
             debug!(
                 partition = %log.partition,
-                topic = %entry.topic,
+                topic = topic_for_log(&entry.topic),
                 offset = offset.0,
                 %head,
                 "dropping a committed message that is not after the head of its topic"
@@ -321,7 +326,6 @@ impl PartitionsState {
         let Some(proposal) = replication.poll_proposal(may_hand_over, &mut self.slow_replicas, now) else {
             return;
         };
-        debug!(partition = %id, ?proposal, "proposing a change of the partition record");
         if replication.is_handing_over() {
             self.handing_over.insert(id);
         }

@@ -16,7 +16,7 @@ use super::Partitions;
 use crate::broker::base::entry::{ABSENCE_HEADER, Entry, is_moved_value};
 use crate::broker::base::reservations::{Action, Displaced, Request, Reserved};
 use crate::broker::base::version_mark::{SUPERSEDABLE_HEADER, VersionMark};
-use crate::broker::base::work;
+use crate::broker::base::{topic_for_log, work};
 use crate::broker::log::values::Value;
 use crate::class::PartitionId;
 use crate::time::Time;
@@ -139,7 +139,7 @@ impl Partitions<'_> {
             Action::Reserve if !has_capacity => {
                 debug!(
                     partition = %id,
-                    topic = %entry.topic,
+                    topic = topic_for_log(&entry.topic),
                     "too many displaced holders to reserve a topic"
                 );
                 return Err(ErrorCode::Offline);
@@ -149,7 +149,7 @@ impl Partitions<'_> {
                 Reserved::TakenFrom(holder) => {
                     debug!(
                         partition = %id,
-                        topic = %entry.topic,
+                        topic = topic_for_log(&entry.topic),
                         ?holder,
                         "a later holder takes a reservation"
                     );
@@ -166,7 +166,12 @@ impl Partitions<'_> {
     #[cold]
     pub(super) fn end_reservation(&mut self, id: PartitionId, entry: &Entry) {
         if let Some(holder) = self.state.partition_mut(id).reservations.displace(&entry.topic) {
-            debug!(partition = %id, topic = %entry.topic, ?holder, "a first value ends a reservation");
+            debug!(
+                partition = %id,
+                topic = topic_for_log(&entry.topic),
+                ?holder,
+                "a first value ends a reservation"
+            );
             self.state.displaced.push_back(Displaced { holder, by: entry.properties.user });
         }
     }

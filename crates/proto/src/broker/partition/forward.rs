@@ -5,6 +5,7 @@ use super::replication::ReplicaMessage;
 use super::state::{Publish, PublishStage};
 use super::{Origin, Partitions, Reply};
 use crate::broker::base::config::ShardConfig;
+use crate::broker::base::topic_for_log;
 use crate::broker::mail::command::{PeerMessages, PublishRefusal, Stored};
 use crate::broker::mail::peer_message::{ForwardResult, ForwardedPublish, PeerMessage};
 use crate::broker::trace::trace_event::TraceEvent;
@@ -55,7 +56,7 @@ impl Partitions<'_> {
             debug!(
                 partition = %id,
                 %peer,
-                topic = %entry.topic,
+                topic = topic_for_log(&entry.topic),
                 "refusing a forwarded publish of another partition"
             );
             self.outbox.return_result(peer, from.link, id, *number, ForwardResult::OFFLINE);

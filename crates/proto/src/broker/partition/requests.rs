@@ -12,7 +12,7 @@ use super::{Origin, Partitions};
 use crate::broker::base::entry::{Entry, PropertiesRef};
 use crate::broker::base::identity::ClientId;
 use crate::broker::base::numbers::RequestNumber;
-use crate::broker::base::work;
+use crate::broker::base::{topic_for_log, work};
 use crate::broker::mail::command::{
     Attempt, Predecessor, PublishRefusal, PublishRequest, PublishResult, ShardCommand,
 };
@@ -256,9 +256,9 @@ impl Partitions<'_> {
         if let Err(refusal) = result {
             debug!(
                 %partition,
-                client = %ClientId::from(publish.entry.producer),
+                publisher = %ClientId::from(publish.entry.producer),
                 number = publish.entry.number,
-                topic = %publish.entry.topic,
+                topic = topic_for_log(&publish.entry.topic),
                 code = ?refusal.code,
                 outcome = ?refusal.outcome,
                 "refusing a publish"

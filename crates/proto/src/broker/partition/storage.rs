@@ -321,7 +321,12 @@ impl PartitionsState {
     pub(crate) fn set_store_status(&mut self, status: Arc<StoreStatus>, turn: &Turn) {
         let before = &self.storage.status;
         if before.fault != status.fault || before.space != status.space {
-            debug!(fault = ?status.fault, space = ?status.space, "the store's ability to write has changed");
+            debug!(
+                shard = turn.setup.id.0,
+                fault = ?status.fault,
+                space = ?status.space,
+                "the store's ability to write has changed"
+            );
         }
         let wall_ms = turn.wall_ms(turn.now);
         self.storage.status = Arc::clone(&status);

@@ -1,9 +1,9 @@
 //! Lets the leader of a partition on disk append the trims that apply the retention of its class (D22).
 //!
 //! ```text
-//!  a check is due ──► the store finds what has aged ──┬─ it removes something ──► an entry with only a trim
-//!                                                     └─ it does not ───────────► the next message carries it
-//!  the limits have changed ─────────────────────────────────────────────────────► the next message carries them
+//!  a check is due ─► the store finds what has aged ─┬─ it removes something ─► an entry with only a trim
+//!                                                   └─ it does not ──────────► the next message carries it
+//!  the limits have changed ──────────────────────────────────────────────────► the next message carries them
 //! ```
 //!
 //! A *trim* is a statement in the log of which messages are still retained. Replicas remove messages only by
@@ -72,8 +72,8 @@ impl TrimSchedule {
         self.unsent = None;
     }
 
-    /// The *horizon* of the store, which is its clock for ages, may have jumped, so a check that is due need
-    /// not wait for its interval.
+    /// Lets a check that is due begin without waiting for its interval, because the *horizon* of the store
+    /// may have jumped. That is the time at which the store measures the age of messages.
     pub(super) fn handle_store_status(&mut self, wall_ms: u64) {
         self.checked.take_if(|checked| checked.next_ms.is_some_and(|next_ms| next_ms <= wall_ms));
     }

@@ -69,7 +69,7 @@ impl Shard {
         // Replication starts anew on each link. A late OPEN of an earlier one could replace entries that this
         // replica has acknowledged since.
         if !self.outbox.is_current(&input.messages) {
-            debug!(%peer, link = input.messages.link, "dropping the messages of an earlier link");
+            debug!(%peer, link = input.messages.link, "dropping the messages of a link that has ended");
             return Handled::All;
         }
         // The messages of one link have to stay in order.
@@ -93,6 +93,7 @@ impl Shard {
                     return Handled::Partly;
                 }
                 let Some(message) = PeerMessage::decode(bytes, now, self.outbox.entries()) else {
+                    debug!(%partition, %peer, "ending a link because of a malformed message");
                     return Handled::Malformed;
                 };
                 self.check_and_handle(&input.messages, partition, message, now);

@@ -91,7 +91,7 @@ impl<S: Source> Reader<'_, S> {
         let evicted_to = self.source.with_log(|log| log.header.evicted_to)?;
         if listed_to < end && is_repair {
             debug!(
-                partition = %self.partition(),
+                partition = %self.read.partition,
                 from = chunk.from.0,
                 to = chunk.to.0,
                 "marking a repair as incomplete, because too many topics have lost messages"

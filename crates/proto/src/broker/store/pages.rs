@@ -326,7 +326,7 @@ impl<S: Source> Reader<'_, S> {
                 // A sweep has just removed the record, or its topic now belongs to another partition.
                 Some(_) | None => {
                     debug!(
-                        partition = %self.partition(),
+                        partition = %self.read.partition,
                         offset = offset.0,
                         "leaving a message out of a page, because it was swept or its topic has moved"
                     );
@@ -351,7 +351,7 @@ impl<S: Source> Reader<'_, S> {
         counter: &mut LossCounter<'_>,
     ) -> Result<Page, S::Error> {
         let read = self.read;
-        let partition = self.partition();
+        let partition = self.read.partition;
         let rule = self.rule;
         let bytes_max = self.page_bytes_max();
         let mut bytes = 0;

@@ -81,7 +81,7 @@ pub fn read<S: Source>(source: &mut S, read: &Read, horizon_ms: u64) -> Result<R
             return Ok(result);
         }
         debug!(
-            partition = %multibeam_wire::PartitionId(read.partition.number()),
+            partition = %read.partition,
             "repeating a read, because the limits of retention have changed meanwhile"
         );
     }
@@ -127,11 +127,6 @@ pub(super) enum ChainEnd {
 }
 
 impl<S: Source> Reader<'_, S> {
-    /// The partition, in the form that the log shows.
-    pub(super) const fn partition(&self) -> multibeam_wire::PartitionId {
-        multibeam_wire::PartitionId(self.read.partition.number())
-    }
-
     /// Visits the retained records of a topic that come after an offset, newest first. It begins with its
     /// record at `from`.
     pub(super) fn follow(

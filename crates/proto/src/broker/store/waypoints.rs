@@ -39,8 +39,8 @@ impl Waypoints {
             bytes += size;
             ends.extend((bytes >= page_bytes).then_some(*offset));
         }
-        // Following less than two pages again costs little, so it gets no entry that would displace a long
-        // backlog.
+        // A backlog of less than two pages is cheap to follow again, so it must not displace the waypoints
+        // of a long one.
         if ends.len() < 2 {
             return;
         }

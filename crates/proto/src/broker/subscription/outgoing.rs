@@ -13,13 +13,11 @@ use super::missed::{self, Loss, Missed};
 use super::order_waits::OrderWaits;
 use crate::broker::base::numbers::DeliveryNumber;
 use crate::broker::base::stats::Stat;
-use crate::broker::base::{LogSlot, SubIndex, Turn};
+use crate::broker::base::{LogSlot, SubIndex, Turn, topic_for_log};
 use crate::broker::clients::cursors::{Sub, SubState};
 use crate::broker::clients::requests::Answer;
 use crate::broker::clients::window::Runs;
-use crate::broker::clients::{
-    Advice, Client, ClientOutput, ClientView, CloseDetail, Redirects, topic_for_log,
-};
+use crate::broker::clients::{Advice, Client, ClientOutput, ClientView, CloseDetail, Redirects};
 use crate::broker::feed::FeedsState;
 use crate::broker::log::Logs;
 use crate::broker::log::pages::Replay;

@@ -282,7 +282,8 @@ impl Keys {
             && let Some((young_until_s, history)) = self.by_age.first().copied()
         {
             let is_young = seconds(now) < young_until_s;
-            // Publishers may rely on a young key, so leaders refuse new keys instead, up to the overrun.
+            // Publishers may rely on a young key, so leaders refuse new keys instead of evicting it. It is
+            // evicted only if the budget is exceeded by more than `OVERRUN_BYTES` all the same.
             let is_overrun = self.bytes() > self.bytes_max + OVERRUN_BYTES;
             if is_young && !is_overrun && !mutations::on(Mutation::YoungKeyEvicted) {
                 break;

@@ -85,11 +85,11 @@ pub(super) enum RejectedAck {
     /// Stale: the record has no use for that process any more.
     #[error("its sender is not a follower")]
     NotAFollower,
-    /// A protocol error, because a leader's log only grows during its epoch. If the ACK counted, the leader
-    /// would later commit entries at those offsets that the replica has never got.
+    /// A leader's log only grows during its epoch, so this ACK is not about that log. If it counted, the
+    /// leader would later commit entries at those offsets that the replica has never got.
     ///
-    /// It is no reason to end the link. A replica that has learnt of this epoch from REFUSED or from its
-    /// record states it even for a tail that it has got from this node in an earlier epoch.
+    /// A correct replica can send it: one that has learnt of this epoch from REFUSED or from its record
+    /// states that epoch even for a tail that it has got from this node earlier.
     #[error("it is beyond the end of the log")]
     BeyondEnd,
 }
