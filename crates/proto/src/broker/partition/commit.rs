@@ -327,7 +327,6 @@ impl PartitionsState {
         let Some(proposal) = replication.poll_proposal(may_hand_over, &mut self.slow_replicas, now) else {
             return;
         };
-        debug!(partition = %id, ?proposal, "proposing a change of the partition record");
         if replication.is_handing_over() {
             self.handing_over.insert(id);
         }

@@ -13,7 +13,7 @@ use crate::broker::base::console::topic_for_log;
 use crate::broker::base::entry::{Entry, PropertiesRef};
 use crate::broker::base::identity::ClientId;
 use crate::broker::base::numbers::RequestNumber;
-use crate::broker::base::work;
+use crate::broker::base::{work};
 use crate::broker::mail::command::{
     Attempt, Predecessor, PublishRefusal, PublishRequest, PublishResult, ShardCommand,
 };
@@ -257,7 +257,7 @@ impl Partitions<'_> {
         if let Err(refusal) = result {
             debug!(
                 %partition,
-                client = %ClientId::from(publish.entry.producer),
+                publisher = %ClientId::from(publish.entry.producer),
                 number = publish.entry.number,
                 topic = topic_for_log(&publish.entry.topic),
                 code = ?refusal.code,
