@@ -5,21 +5,57 @@
 //! so that groups, sessions and cursors go on from where they were (D21).
 
 use crate::config::NodeConfig;
-use crate::control;
+use crate::control::{self, IdentityError};
 use crate::platform::Platform;
 use crate::storage::{CONSENSUS_FILE, JOURNAL_FILE, MESSAGES_FILE, Storage};
 use multibeam_proto::class::{ClassSet, PartitionId};
-use multibeam_proto::cluster::metadata::ClusterMetadata;
+use multibeam_proto::cluster::metadata::{BadBackup, ClusterMetadata};
 use multibeam_proto::store::{Change, Clock, Context, Space, Write};
-use multibeam_store::MessageStore;
 use multibeam_store::backup::{Counts, Manifest, Page, read_frame, read_manifest};
+use multibeam_store::{MessageStore, StorageError};
 use multibeam_wire::link::StoreId;
 use multibeam_wire::{Offset, Position};
 
 use std::collections::BTreeMap;
-use std::error::Error;
 use std::io::{self, Read};
+use std::path::PathBuf;
 use std::sync::Arc;
+
+/// Why a backup can't be checked or restored, or a data directory can't be marked as restored. The field
+/// `backup` is the name that was given to [`BackupFile::open`].
+#[derive(Debug, thiserror::Error)]
+pub enum OfflineRestoreError {
+    #[error("there is no backup")]
+    NoBackup,
+    #[error("can't read {backup}: {error}")]
+    Unreadable { backup: String, error: io::Error },
+    #[error("the pages of {backup} are incomplete or out of order")]
+    BrokenPages { backup: String },
+    #[error("{backup} has more data after its backup; list several backups as separate files")]
+    TrailingData { backup: String },
+    #[error("{backup} is from another cluster than the other backups, or has other topic classes")]
+    ForeignBackup { backup: String },
+    #[error("{} already has the file {file}; restore into an empty data directory", directory.display())]
+    DirectoryNotEmpty { directory: PathBuf, file: &'static str },
+    #[error(
+        "{} has no file {MESSAGES_FILE}; name the restored data directory with --config or --data-dir",
+        directory.display()
+    )]
+    NoStore { directory: PathBuf },
+    #[error("the volume of the data directory is too small for the backup")]
+    VolumeTooSmall,
+    /// The restore has failed after it began to write, so the directory may have a part of the backup.
+    #[error("{error}; empty {} before you use it again", directory.display())]
+    Unfinished { directory: PathBuf, error: Box<OfflineRestoreError> },
+    #[error(transparent)]
+    Metadata(#[from] BadBackup),
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+    #[error(transparent)]
+    Store(#[from] StorageError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
 
 /// A backup whose manifest has been read.
 #[derive(Debug)]
@@ -43,7 +79,7 @@ impl<R: Read> BackupFile<R> {
     ///
     /// # Errors
     /// The backup can't be read, is incomplete, or is damaged.
-    pub fn check(self, progress: impl Fn(u64)) -> Result<Counts, Box<dyn Error>> {
+    pub fn check(self, progress: impl Fn(u64)) -> Result<Counts, OfflineRestoreError> {
         ClusterMetadata::restored(&self.manifest.metadata)?;
         let classes = self.manifest.classes.clone();
         let mut counts = Counts::new(&classes, self.manifest.partitions.len());
@@ -58,15 +94,15 @@ impl<R: Read> BackupFile<R> {
     /// Reads all pages, and checks that those of each partition continue each other.
     fn for_each_page(
         self,
-        mut visit: impl FnMut(PartitionId, Page) -> Result<(), Box<dyn Error>>,
-    ) -> Result<(), Box<dyn Error>> {
+        mut visit: impl FnMut(PartitionId, Page) -> Result<(), OfflineRestoreError>,
+    ) -> Result<(), OfflineRestoreError> {
         let Self { name, manifest, mut pages } = self;
         for (partition, commit) in manifest.partitions {
             let mut reached = Offset(0);
             let mut has_more = true;
             while has_more {
-                let page: Page =
-                    read_frame(&mut pages).map_err(|error| format!("can't read {name}: {error}"))?;
+                let page: Page = read_frame(&mut pages)
+                    .map_err(|error| OfflineRestoreError::Unreadable { backup: name.clone(), error })?;
                 has_more = page.next.is_some();
                 let is_in_order = page.chunks.iter().all(|chunk| {
                     let is_valid =
@@ -74,16 +110,13 @@ impl<R: Read> BackupFile<R> {
                     is_valid && std::mem::replace(&mut reached, chunk.to) == chunk.from
                 });
                 if !is_in_order || (!has_more && reached < commit.offset) {
-                    return Err(format!("the pages of {name} are incomplete or out of order").into());
+                    return Err(OfflineRestoreError::BrokenPages { backup: name });
                 }
                 visit(partition, page)?;
             }
         }
         if pages.read(&mut [0])? > 0 {
-            return Err(format!(
-                "{name} has more data after its backup; list several backups as separate files"
-            )
-            .into());
+            return Err(OfflineRestoreError::TrailingData { backup: name });
         }
         Ok(())
     }
@@ -99,34 +132,29 @@ pub fn restore<P: Platform, R: Read>(
     config: &NodeConfig,
     backups: Vec<BackupFile<R>>,
     progress: impl Fn(u64),
-) -> Result<Counts, Box<dyn Error>> {
-    let directory = config.data_dir.display();
+) -> Result<Counts, OfflineRestoreError> {
     let newest = backups
         .iter()
         .map(|backup| &backup.manifest)
         .max_by_key(|manifest| manifest.metadata.epoch)
-        .ok_or("there is no backup")?
+        .ok_or(OfflineRestoreError::NoBackup)?
         .clone();
     let is_foreign = |backup: &&BackupFile<R>| {
         (&backup.manifest.metadata.cluster, &backup.manifest.classes)
             != (&newest.metadata.cluster, &newest.classes)
     };
     if let Some(BackupFile { name, .. }) = backups.iter().find(is_foreign) {
-        return Err(format!(
-            "{name} is from another cluster than the other backups, or has other topic classes"
-        )
-        .into());
+        return Err(OfflineRestoreError::ForeignBackup { backup: name.clone() });
     }
-    for name in [CONSENSUS_FILE, JOURNAL_FILE, MESSAGES_FILE] {
-        if platform.has_disk(name)? {
-            return Err(format!(
-                "{directory} already has the file {name}; restore into an empty data directory"
-            )
-            .into());
+    for file in [CONSENSUS_FILE, JOURNAL_FILE, MESSAGES_FILE] {
+        if platform.has_disk(file)? {
+            return Err(OfflineRestoreError::DirectoryNotEmpty { directory: config.data_dir.clone(), file });
         }
     }
-    load(platform, config, &newest, backups, progress)
-        .map_err(|error| format!("{error}; empty {directory} before you use it again").into())
+    load(platform, config, &newest, backups, progress).map_err(|error| OfflineRestoreError::Unfinished {
+        directory: config.data_dir.clone(),
+        error: Box::new(error),
+    })
 }
 
 /// Marks the data directory of a stopped node as restored from a snapshot of its volume. Once all nodes have
@@ -135,14 +163,9 @@ pub fn restore<P: Platform, R: Read>(
 ///
 /// # Errors
 /// The directory has no store, the store is damaged, or the disk fails.
-pub fn mark_restored<P: Platform>(platform: &P, config: &NodeConfig) -> Result<usize, Box<dyn Error>> {
+pub fn mark_restored<P: Platform>(platform: &P, config: &NodeConfig) -> Result<usize, OfflineRestoreError> {
     if !platform.has_disk(MESSAGES_FILE)? {
-        let directory = config.data_dir.display();
-        return Err(format!(
-            "{directory} has no file {MESSAGES_FILE}; name the restored data directory with --config or \
-             --data-dir"
-        )
-        .into());
+        return Err(OfflineRestoreError::NoStore { directory: config.data_dir.clone() });
     }
     let store = Storage::open(platform, config.store)?.0.store;
     store.replace_id(StoreId(platform.random()))?;
@@ -155,7 +178,7 @@ fn load<P: Platform, R: Read>(
     newest: &Manifest,
     backups: Vec<BackupFile<R>>,
     progress: impl Fn(u64),
-) -> Result<Counts, Box<dyn Error>> {
+) -> Result<Counts, OfflineRestoreError> {
     let opened = control::open(platform, &config.cluster)?;
     // A node must not start with a part of the messages, if the restore is interrupted.
     opened.begin_restore()?;
@@ -225,7 +248,7 @@ struct Loader<'a, P> {
 }
 
 impl<P: Platform> Loader<'_, P> {
-    fn write(&mut self, partition: PartitionId, page: Page) -> Result<(), Box<dyn Error>> {
+    fn write(&mut self, partition: PartitionId, page: Page) -> Result<(), OfflineRestoreError> {
         let mut changes = Vec::new();
         let end = self.ends.entry(partition).or_insert_with(|| {
             changes.push((partition, Change::Reset(self.metadata.records()[&partition].generation)));
@@ -250,7 +273,7 @@ impl<P: Platform> Loader<'_, P> {
         };
         self.store.write(vec![Write { context, changes, repairs: Vec::new() }])?;
         if self.store.status().space > Space::Enough {
-            return Err("the volume of the data directory is too small for the backup".into());
+            return Err(OfflineRestoreError::VolumeTooSmall);
         }
         if self.store.next_maintenance().is_some_and(|at| at <= clock.now) {
             self.store.maintain(clock.now)?;

@@ -14,6 +14,7 @@ pub use sweep::in_parallel;
 
 use crate::plan::{FaultEvent, Plan, PlanKind};
 use crate::run::{Options, Outcome, run_plan};
+use anyhow::{Context as _, Result, bail};
 use clap::{Parser, Subcommand};
 use multibeam_node::config::LogFilter;
 use multibeam_testkit::core::mutations::Mutation;
@@ -137,16 +138,14 @@ enum Command {
     },
 }
 
-fn seeds(text: &str) -> Result<Range<u64>, String> {
+fn seeds(text: &str) -> Result<Range<u64>> {
     let parts = text.split_once("..").and_then(|(a, b)| Some(a.parse().ok()?..b.parse().ok()?));
-    parts
-        .filter(|range| !range.is_empty())
-        .ok_or_else(|| "expected a range of seeds such as 0..300".to_owned())
+    parts.filter(|range| !range.is_empty()).context("expected a range of seeds such as 0..300")
 }
 
-fn mutation(name: &str) -> Result<Mutation, String> {
+fn mutation(name: &str) -> Result<Mutation> {
     let names = || Mutation::ALL.iter().map(|mutation| mutation.name()).collect::<Vec<_>>().join(", ");
-    Mutation::by_name(name).ok_or_else(|| format!("unknown mutation; expected one of {}", names()))
+    Mutation::by_name(name).with_context(|| format!("unknown mutation; expected one of {}", names()))
 }
 
 fn jobs(wanted: Option<usize>) -> usize {
@@ -187,7 +186,7 @@ pub fn main() -> ExitCode {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::FAILURE,
         Err(error) => {
-            eprintln!("multibeam-sim: {error}");
+            eprintln!("multibeam-sim: {error:#}");
             ExitCode::from(2)
         }
     }
@@ -199,22 +198,22 @@ pub fn run_seed(seed: u64, options: Options) -> Outcome {
     run_plan(&crate::draw::plan(seed), options)
 }
 
-fn load(seed: Option<u64>, path: Option<PathBuf>) -> Result<Plan, String> {
+fn load(seed: Option<u64>, path: Option<PathBuf>) -> Result<Plan> {
     match (seed, path) {
         (Some(seed), None) => Ok(crate::draw::plan(seed)),
         (seed, Some(path)) => {
             let plan = read_plan(&path)?;
             Ok(Plan { seed: seed.unwrap_or(plan.seed), ..plan })
         }
-        (None, None) => Err("--seed or --plan is required".to_owned()),
+        (None, None) => bail!("--seed or --plan is required"),
     }
 }
 
-fn read_plan(path: &Path) -> Result<Plan, String> {
-    let text = std::fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
-    let plan = serde_json::from_str(&text).map_err(|error| format!("{}: {error}", path.display()))?;
+fn read_plan(path: &Path) -> Result<Plan> {
+    let text = std::fs::read_to_string(path).with_context(|| path.display().to_string())?;
+    let plan = serde_json::from_str(&text).with_context(|| path.display().to_string())?;
     match find_mistake(&plan) {
-        Some(mistake) => Err(format!("{}: {mistake}", path.display())),
+        Some(mistake) => bail!("{}: {mistake}", path.display()),
         None => Ok(plan),
     }
 }
@@ -235,30 +234,28 @@ fn find_mistake(plan: &Plan) -> Option<String> {
     })
 }
 
-fn to_json<T: serde::Serialize>(value: &T) -> Result<String, String> {
-    serde_json::to_string_pretty(value).map_err(|error| error.to_string())
+fn to_json<T: serde::Serialize>(value: &T) -> Result<String> {
+    Ok(serde_json::to_string_pretty(value)?)
 }
 
 /// Writes to standard output. It is not an error if the reader has stopped reading, as `head` does.
-fn print_text(text: &str) -> Result<(), String> {
+fn print_text(text: &str) -> Result<()> {
     match std::io::stdout().write_all(text.as_bytes()) {
-        Err(error) if error.kind() != ErrorKind::BrokenPipe => {
-            Err(format!("can't print the result: {error}"))
-        }
+        Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(error).context("can't print the result"),
         Ok(()) | Err(_) => Ok(()),
     }
 }
 
 /// Prints a plan as JSON with one line for each field, which keeps the files in `sim/plans` short.
-fn print(plan: &Plan) -> Result<bool, String> {
-    let value = serde_json::to_value(plan).map_err(|error| error.to_string())?;
-    let fields = value.as_object().ok_or("a plan is not a JSON object")?;
+fn print(plan: &Plan) -> Result<bool> {
+    let value = serde_json::to_value(plan)?;
+    let fields = value.as_object().context("a plan is not a JSON object")?;
     let lines: Vec<String> = fields.iter().map(|(name, value)| format!("  \"{name}\": {value}")).collect();
     print_text(&format!("{{\n{}\n}}\n", lines.join(",\n")))?;
     Ok(true)
 }
 
-fn run(plan: &Plan, options: Options, json: bool, svg: Option<&Path>) -> Result<bool, String> {
+fn run(plan: &Plan, options: Options, json: bool, svg: Option<&Path>) -> Result<bool> {
     let outcome = run_plan(plan, options);
     let result =
         if json { to_json(&outcome)? } else { format!("{}\n{}", describe(plan, &outcome), outcome.line()) };

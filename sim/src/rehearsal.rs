@@ -30,6 +30,7 @@ pub use results::{EventRun, Report, Row};
 
 use crate::plan::Plan;
 use crate::run::{Options, run_plan};
+use anyhow::{Result, bail};
 use multibeam_node::config::NodeConfig;
 use multibeam_testkit::core::Class;
 
@@ -49,23 +50,23 @@ impl Rehearsal {
     ///
     /// # Errors
     /// The settings are invalid, they do not fit the setup, or a pattern is not that of a class.
-    pub fn new(settings: Settings, setup: Setup, patterns: &[String]) -> Result<Self, String> {
+    pub fn new(settings: Settings, setup: Setup, patterns: &[String]) -> Result<Self> {
         let config = settings.load()?;
         if setup.zones > setup.nodes {
-            return Err(format!("{} zones need at least as many nodes; raise --nodes", setup.zones));
+            bail!("{} zones need at least as many nodes; raise --nodes", setup.zones);
         }
         let average_max = config.shard.message_bytes_max / 3;
         if setup.message_bytes > average_max {
-            return Err(format!(
+            bail!(
                 "some messages would exceed the setting message_bytes_max; lower --message-bytes to {average_max}"
-            ));
+            );
         }
         let mut rehearsal = Self { settings, config, setup, classes: Vec::new() };
         rehearsal.classes = rehearsal.select_classes(patterns)?;
         Ok(rehearsal)
     }
 
-    fn select_classes(&self, patterns: &[String]) -> Result<Vec<usize>, String> {
+    fn select_classes(&self, patterns: &[String]) -> Result<Vec<usize>> {
         let all = 0..self.config.shard.classes.iter().count();
         let pattern_of = |class: &usize| self.class(*class).pattern.as_str();
         let mut classes: Vec<usize> = all
@@ -73,10 +74,7 @@ impl Rehearsal {
             .collect();
         let known: Vec<&str> = classes.iter().map(pattern_of).collect();
         if let Some(unknown) = patterns.iter().find(|pattern| !known.contains(&pattern.as_str())) {
-            return Err(format!(
-                "there is no class '{unknown}' to rehearse; choose from '{}'",
-                known.join("', '")
-            ));
+            bail!("there is no class '{unknown}' to rehearse; choose from '{}'", known.join("', '"));
         }
         classes.retain(|class| patterns.is_empty() || patterns.iter().any(|it| it == pattern_of(class)));
         Ok(classes)

@@ -74,5 +74,6 @@ fn settings_load_without_the_files_that_they_name_and_for_a_fixed_machine() {
 #[test]
 fn error_in_the_settings_names_the_line() {
     let error = Settings::parse("node.toml", "[cluster]\n\nvoters = 99").unwrap().load().unwrap_err();
+    let error = format!("{error:#}");
     assert!(error.starts_with("node.toml, line 3: cluster.voters = 99 is out of range"), "{error}");
 }

@@ -15,6 +15,7 @@
 mod report;
 
 use crate::cores::Cores;
+use crate::processes::new_folder;
 use crate::progress::Progress;
 use crate::replication::Jetstream;
 use crate::report::print;
@@ -128,15 +129,13 @@ pub(crate) fn failover(args: &FailoverArgs) -> Result<()> {
 fn measure_nats(args: &FailoverArgs, program: &Path) -> Result<Vec<(Fault, Vec<Duration>)>> {
     let progress = Progress::new();
     let runs = usize::from(args.runs);
-    let folder = std::env::temp_dir().join(format!("multibeam-bench-nats-{}", std::process::id()));
     let measure = |(fault, signal): (Fault, Signal)| {
         progress.case(&format!("NATS, {}", fault.label()), 10.0 * runs as f64);
         let run = |run| {
             progress.run(run, runs);
-            let time = Jetstream::start(program, NATS_PORT, &folder, false, &Cores::NONE)
-                .and_then(|it| it.fail_leader(signal));
-            let _ = std::fs::remove_dir_all(&folder);
-            time
+            let folder = new_folder()?;
+            let cluster = Jetstream::start(program, NATS_PORT, folder.path(), false, &Cores::NONE)?;
+            cluster.fail_leader(signal)
         };
         Ok((fault, (0..runs).map(run).collect::<Result<_, _>>()?))
     };

@@ -65,7 +65,7 @@ pub(crate) fn inboxes(args: &InboxesArgs) -> Result<()> {
     let server = Server::node_with_disk(this_program()?, &cores, SHARDS, &settings)?;
     let stored_per_second = runtime.block_on(fill(&server, args))?;
     let data_dir = server.kill().context("the node has no data directory")?;
-    evict_from_cache(&data_dir)?;
+    evict_from_cache(data_dir.path())?;
     let watch = Stopwatch::start();
     let server = Server::node_in(this_program()?, &cores, SHARDS, data_dir)?;
     runtime.block_on(async { publish(&connect(&server), vec![args.inboxes]).await })?;

@@ -5,7 +5,7 @@
 //! noisy the machine is.
 
 use crate::BODY_BYTES;
-use crate::processes::this_program;
+use crate::processes::{new_folder, this_program};
 use crate::report::print;
 use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
@@ -63,7 +63,8 @@ struct Report {
 
 /// Fails if the count has risen, or has fallen so far that a later rise would go unnoticed.
 pub(crate) fn instructions(args: &InstructionsArgs) -> Result<()> {
-    let temporary = std::env::temp_dir().join(format!("multibeam-bench-{}.callgrind", std::process::id()));
+    let folder = new_folder()?;
+    let temporary = folder.path().join("profile.callgrind");
     let file = args.profile.as_ref().unwrap_or(&temporary);
     let status = Command::new("valgrind")
         .args(["--tool=callgrind", "--quiet", "--toggle-collect=*counted_turn"])
@@ -73,7 +74,6 @@ pub(crate) fn instructions(args: &InstructionsArgs) -> Result<()> {
         .status()
         .map_err(|error| anyhow!("can't run valgrind: {error}; install the package valgrind"))?;
     let profile = std::fs::read_to_string(file).unwrap_or_default();
-    let _ = std::fs::remove_file(&temporary);
     let total = profile.lines().find_map(|line| line.strip_prefix("summary: ")?.parse::<u64>().ok());
     let total = total.filter(|total| status.success() && *total > 0);
     let count = total.context("valgrind has counted nothing")? / (COUNTED_ROUNDS * ROUND_MESSAGES) as u64;

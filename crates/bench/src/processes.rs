@@ -14,11 +14,11 @@ use multibeam::local_cluster::IN_MEMORY;
 use serde::Serialize;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
+use tempfile::TempDir;
 
 /// A generator replies at least once a second while it publishes, and for every 500 clients that it connects.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -45,7 +45,7 @@ pub(crate) struct Server {
     admin: Option<SocketAddr>,
     /// The port for HTTP publishes, if the server is set up for the [path of a web application](crate::web).
     api: Option<SocketAddr>,
-    data_dir: Option<PathBuf>,
+    data_dir: Option<TempDir>,
 }
 
 impl Server {
@@ -76,14 +76,14 @@ impl Server {
         settings: &str,
     ) -> Result<Self> {
         let data_dir = new_folder()?;
-        write(&data_dir.join("node.toml"), settings)?;
+        write(&data_dir.path().join("node.toml"), settings)?;
         Self::node_in(command, cores, shards, data_dir)
     }
 
     /// As [`Server::node_with_disk`], for the [path of a web application](crate::web).
     pub(crate) fn web_node(command: Command, cores: &Cores, shards: usize, settings: &str) -> Result<Self> {
         let data_dir = new_folder()?;
-        write(&data_dir.join("node.toml"), &(web::node_settings(&data_dir)? + settings))?;
+        write(&data_dir.path().join("node.toml"), &(web::node_settings(data_dir.path())? + settings))?;
         let mut server = Self::node_in(command, cores, shards, data_dir)?;
         server.api = server.admin;
         Ok(server)
@@ -94,19 +94,19 @@ impl Server {
         mut command: Command,
         cores: &Cores,
         shards: usize,
-        data_dir: PathBuf,
+        data_dir: TempDir,
     ) -> Result<Self> {
         command.args(["serve", "--with-parent", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0"]);
         command
             .args(["--log-level", "warn", "--shards", &shards.to_string()])
             .arg("--data-dir")
-            .arg(&data_dir);
-        command.arg("--config").arg(data_dir.join("node.toml"));
+            .arg(data_dir.path());
+        command.arg("--config").arg(data_dir.path().join("node.toml"));
         Self::start(cores, command, Some(data_dir))
     }
 
-    /// Kills the server, and keeps its data directory if it is a node.
-    pub(crate) fn kill(mut self) -> Option<PathBuf> {
+    /// Kills the server, and returns its data directory if it is a node.
+    pub(crate) fn kill(mut self) -> Option<TempDir> {
         self.data_dir.take()
     }
 
@@ -119,8 +119,8 @@ impl Server {
         let mut command = Command::new(path);
         let (api, data_dir) = if *peer == Peer::Nchan {
             let (api, folder) = (second_address?, new_folder()?);
-            write(&folder.join("nginx.conf"), &web::nginx_settings(&folder, address, api)?)?;
-            command.arg("-p").arg(&folder).args(["-c", "nginx.conf"]);
+            write(&folder.path().join("nginx.conf"), &web::nginx_settings(folder.path(), address, api)?)?;
+            command.arg("-p").arg(folder.path()).args(["-c", "nginx.conf"]);
             (Some(api), Some(folder))
         } else {
             command.args(peer.arguments(&address.port().to_string())).stderr(Stdio::null());
@@ -141,7 +141,7 @@ impl Server {
         Ok(server)
     }
 
-    fn start(cores: &Cores, mut command: Command, data_dir: Option<PathBuf>) -> Result<Self> {
+    fn start(cores: &Cores, mut command: Command, data_dir: Option<TempDir>) -> Result<Self> {
         let child = cores.spawn(Side::Server, &mut command);
         let mut child = child.context("can't start a server")?;
         let lines = child.stdout.take().map(|out| BufReader::new(out).lines());
@@ -186,13 +186,9 @@ impl Server {
     }
 }
 
-/// Creates a folder for the files of one server.
-fn new_folder() -> Result<PathBuf> {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    let number = NEXT.fetch_add(1, Ordering::Relaxed);
-    let folder = std::env::temp_dir().join(format!("multibeam-bench-{}-{number}", std::process::id()));
-    std::fs::create_dir_all(&folder).with_context(|| format!("can't create {}", folder.display()))?;
-    Ok(folder)
+/// Creates a temporary folder, which is deleted when the result is dropped.
+pub(crate) fn new_folder() -> Result<TempDir> {
+    TempDir::with_prefix("multibeam-bench-").context("can't create a temporary folder")
 }
 
 fn write(file: &Path, text: &str) -> Result<()> {
@@ -208,9 +204,6 @@ impl Drop for Server {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
-        if let Some(data_dir) = &self.data_dir {
-            let _ = std::fs::remove_dir_all(data_dir);
-        }
     }
 }
 

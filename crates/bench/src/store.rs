@@ -3,7 +3,7 @@
 
 use crate::report::print;
 use crate::statistics::quantile;
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result};
 use clap::Args;
 use multibeam_node::linux::clock::Clock as Monotonic;
 use multibeam_node::linux::os::DataDir;
@@ -19,7 +19,6 @@ use multibeam_wire::{Generation, Offset, ProducerId};
 use rustix::fs::{Advice, fadvise};
 use serde::Serialize;
 use std::collections::BTreeMap;
-use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -64,7 +63,7 @@ struct StoreReport {
 pub(crate) fn store(args: &StoreArgs) -> Result<()> {
     std::fs::create_dir(&args.data_dir)
         .with_context(|| format!("can't create {}", args.data_dir.display()))?;
-    let report = measure(args).map_err(|error| anyhow!("{error}"));
+    let report = measure(args);
     std::fs::remove_dir_all(&args.data_dir)
         .with_context(|| format!("can't remove {}", args.data_dir.display()))?;
     let report = report?;
@@ -79,11 +78,11 @@ pub(crate) fn store(args: &StoreArgs) -> Result<()> {
     print(&report, args.json, &text)
 }
 
-fn measure(args: &StoreArgs) -> Result<StoreReport, Box<dyn Error>> {
+fn measure(args: &StoreArgs) -> Result<StoreReport> {
     let directory = DataDir::open(&args.data_dir)?;
     let clock = Monotonic::start();
     let mut random = Random::new(1);
-    let open = || -> Result<MessageStore, Box<dyn Error>> {
+    let open = || -> Result<MessageStore> {
         let file = |name| directory.open_disk(name).map(|file| Arc::new(file) as Arc<dyn Disk>);
         Ok(MessageStore::open(
             file(JOURNAL_FILE)?,

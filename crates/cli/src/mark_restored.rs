@@ -2,7 +2,7 @@
 //! volumes.
 
 use crate::output::print_result;
-use anyhow::{Result, anyhow};
+use anyhow::Result;
 use clap::Args;
 use multibeam_node::config::{NodeConfig, Overrides};
 use multibeam_node::linux::os::OsPlatform;
@@ -49,7 +49,7 @@ pub(super) fn mark_restored(args: &MarkRestoredArgs) -> Result<()> {
     }
     let config = NodeConfig::load(args.config.as_deref(), overrides, |name| std::env::var_os(name))?;
     let platform = OsPlatform::open(&config.data_dir)?;
-    let partitions = restore::mark_restored(&platform, &config).map_err(|error| anyhow!("{error}"))?;
+    let partitions = restore::mark_restored(&platform, &config)?;
     print_result(&Marked { partitions }, args.json, || {
         format!(
             "marked {} as restored; it has messages of {partitions} partitions\nMark all other nodes too \

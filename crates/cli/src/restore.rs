@@ -101,7 +101,7 @@ fn check_messages(args: &RestoreArgs, file: &str, backup: BackupFile<Input>) -> 
     let progress = ProgressBar::new(None);
     let checked = backup.check(|messages| progress.set_position(messages));
     progress.clear();
-    let counts = checked.map_err(|error| anyhow!("{error}"))?;
+    let counts = checked?;
     print_result(&counts, args.json, || format!("{file} is intact, and has {counts}\n"));
     check_complete(counts)
 }
@@ -122,7 +122,7 @@ fn restore_messages(args: &RestoreArgs, backups: Vec<BackupFile<Input>>) -> Resu
     let progress = ProgressBar::new(None);
     let restored = restore::restore(&platform, &config, backups, |messages| progress.set_position(messages));
     progress.clear();
-    let counts = restored.map_err(|error| anyhow!("{error}"))?;
+    let counts = restored?;
     print_result(&counts, args.json, || {
         let warning = "The other partitions are in none of the backups, and begin empty.\n";
         format!(

@@ -116,10 +116,7 @@ fn back_up(job: &Job<'_, impl Fn(u64)>, file: &Path) -> Result<(Salvage, String)
     }
     let scratch = file.with_added_extension(format!("{}.scratch", std::process::id()));
     let wall_ms = SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64);
-    let saved = save(file, |output| {
-        let written = job.back_up(&scratch, wall_ms, &mut BufWriter::new(output));
-        written.map_err(|error| anyhow!("{error}"))
-    });
+    let saved = save(file, |output| Ok(job.back_up(&scratch, wall_ms, &mut BufWriter::new(output))?));
     let _ = std::fs::remove_dir_all(&scratch);
     let report = saved.with_context(|| format!("can't back up to {name}"))?;
     let advice = format!(

@@ -12,6 +12,7 @@ mod slow_nodes;
 use super::read_plan;
 use super::sweep::in_parallel;
 use crate::run::{Options, TESTS_TOO_LITTLE, run_plan};
+use anyhow::{Context as _, Result, anyhow, bail};
 use std::path::{Path, PathBuf};
 
 /// The folders are read when the cases run, so a new plan needs no build.
@@ -50,12 +51,12 @@ impl Job {
     }
 
     /// Returns the last words of its line in the report.
-    fn run(&self) -> Result<String, String> {
+    fn run(&self) -> Result<String> {
         let path = match self {
             Self::Handwritten(case) => {
                 return std::panic::catch_unwind(case.run)
                     .map(|()| "ok".to_owned())
-                    .map_err(|_| "see the panic above".to_owned());
+                    .map_err(|_| anyhow!("see the panic above"));
             }
             Self::FormerBug(path) | Self::KnownFailure(path) => path,
         };
@@ -64,7 +65,7 @@ impl Job {
         let failure = outcome.failures.iter().find(|failure| failure.oracle != TESTS_TOO_LITTLE);
         match (matches!(self, Self::KnownFailure(_)), failure) {
             (false, None) => Ok("ok".to_owned()),
-            (false, Some(_)) => Err(outcome.line()),
+            (false, Some(_)) => bail!(outcome.line()),
             (true, Some(failure)) => Ok(format!("still fails, {}: {}", failure.oracle, failure.detail)),
             // Any change of the code may let a plan take another course, so this does not show that the bug
             // is fixed.
@@ -74,12 +75,12 @@ impl Job {
 }
 
 /// The plans in a folder of this package, ordered by name.
-fn plans_in(folder: &str) -> Result<Vec<PathBuf>, String> {
+fn plans_in(folder: &str) -> Result<Vec<PathBuf>> {
     let folder = Path::new(PACKAGE).join(folder);
-    let describe = |error: std::io::Error| format!("{}: {error}", folder.display());
+    let describe = || folder.display().to_string();
     let mut paths = Vec::new();
-    for entry in std::fs::read_dir(&folder).map_err(describe)? {
-        let path = entry.map_err(describe)?.path();
+    for entry in std::fs::read_dir(&folder).with_context(describe)? {
+        let path = entry.with_context(describe)?.path();
         if path.extension().is_some_and(|extension| extension == "json") {
             paths.push(path);
         }
@@ -89,7 +90,7 @@ fn plans_in(folder: &str) -> Result<Vec<PathBuf>, String> {
 }
 
 /// Runs the cases whose names contain `filter`, and returns whether all passed.
-pub(super) fn run_cases(filter: &str, jobs: usize) -> Result<bool, String> {
+pub(super) fn run_cases(filter: &str, jobs: usize) -> Result<bool> {
     // A handwritten case has several runs, so these start first and the short plans fill the cores at the
     // end.
     let handwritten =
@@ -111,13 +112,13 @@ pub(super) fn run_cases(filter: &str, jobs: usize) -> Result<bool, String> {
                 passed += 1;
             }
             Err(error) => {
-                println!("{name} ... FAILED: {error}");
+                println!("{name} ... FAILED: {error:#}");
                 failed += 1;
             }
         },
     );
     if passed + failed == 0 {
-        return Err(format!("no case has {filter:?} in its name"));
+        bail!("no case has {filter:?} in its name");
     }
     println!("{passed} cases passed, {failed} failed");
     Ok(failed == 0)

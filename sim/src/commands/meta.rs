@@ -4,11 +4,12 @@ use super::sweep::{cpu_seconds, speed};
 use crate::commands::run_seed;
 use crate::run::Options;
 use crate::run::Outcome;
+use anyhow::{Context as _, Result};
 use std::ops::Range;
 use std::process::Command;
 
 /// Returns whether all runs of each seed were identical.
-pub(super) fn meta(seeds: Range<u64>) -> Result<bool, String> {
+pub(super) fn meta(seeds: Range<u64>) -> Result<bool> {
     let mut hashes = std::collections::BTreeSet::new();
     let count = seeds.end - seeds.start;
     let mut same = true;
@@ -39,20 +40,19 @@ pub(super) fn meta(seeds: Range<u64>) -> Result<bool, String> {
     Ok(same && hashes.len() as u64 == count)
 }
 
-fn child(seed: u64, flag: &str) -> Result<Vec<u8>, String> {
-    let program = std::env::current_exe().map_err(|error| error.to_string())?;
+fn child(seed: u64, flag: &str) -> Result<Vec<u8>> {
+    let program = std::env::current_exe()?;
     let arguments = ["run", "--seed", &seed.to_string(), flag];
-    let output = Command::new(program).args(arguments).output().map_err(|error| error.to_string())?;
+    let output = Command::new(program).args(arguments).output()?;
     Ok(output.stdout)
 }
 
-fn fresh(seed: u64) -> Result<Outcome, String> {
-    serde_json::from_slice(&child(seed, "--json")?)
-        .map_err(|error| format!("seed {seed} in a fresh process: {error}"))
+fn fresh(seed: u64) -> Result<Outcome> {
+    serde_json::from_slice(&child(seed, "--json")?).with_context(|| format!("seed {seed} in a fresh process"))
 }
 
 /// Repeats both runs with a trace and describes the first difference.
-fn first_difference(seed: u64) -> Result<String, String> {
+fn first_difference(seed: u64) -> Result<String> {
     let child = String::from_utf8_lossy(&child(seed, "--trace")?).into_owned();
     let here = run_seed(seed, Options { keep_trace: true, ..Options::default() });
     let theirs: Vec<&str> = child.lines().collect();

@@ -2,7 +2,7 @@
 //!
 //! The tables list each mutation that random plans can show, by the kind of plan that it needs. The command
 //! searches for seeds that detect it, and keeps those beside its executable, so that the next search tries
-//! them first. `docs/internals/mutations.md` names the tests that detect the other mutations.
+//! them first. The other mutations are switched on by scenarios and by the tests of models.
 
 use super::sweep::{for_minutes, in_parallel};
 use crate::draw::{self, Feature};
@@ -10,6 +10,7 @@ use crate::plan::{
     Disaster, Flood, HostileKind, HostilePlan, LastingFault, LastingKind, NodeFault, Plan, PlanKind,
 };
 use crate::run::{Options, TESTS_TOO_LITTLE, run_plan};
+use anyhow::{Context as _, Result, bail};
 use multibeam_testkit::core::mutations::Mutation;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -158,9 +159,8 @@ fn search(listed: Listed, cached: &[u64], seeds: &Range<u64>, catches: usize) ->
     search
 }
 
-fn cache_path() -> Result<PathBuf, String> {
-    let executable =
-        std::env::current_exe().map_err(|error| format!("can't find this executable: {error}"))?;
+fn cache_path() -> Result<PathBuf> {
+    let executable = std::env::current_exe().context("can't find this executable")?;
     Ok(executable.with_file_name("mutation-seeds.json"))
 }
 
@@ -172,15 +172,15 @@ pub(super) fn check_mutations(
     first: usize,
     minutes: Option<u64>,
     jobs: usize,
-) -> Result<bool, String> {
+) -> Result<bool> {
     let mut listed = listed();
     if let Some(only) = only {
         listed.retain(|listed| listed.mutation == only);
         if listed.is_empty() {
-            return Err(format!(
-                "random plans do not show {}; see docs/internals/mutations.md for its test",
+            bail!(
+                "random plans do not show {}; see docs/internals/testing.md#mutations for its test",
                 only.name()
-            ));
+            );
         }
     }
     let path = cache_path()?;

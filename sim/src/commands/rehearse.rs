@@ -3,6 +3,7 @@
 use super::{in_parallel, print_text, to_json};
 use crate::rehearsal::{Event, EventRun, Limits, Rehearsal, Report, Settings, Setup};
 use crate::run::Options;
+use anyhow::{Context as _, Result, bail};
 use clap::ValueEnum;
 use multibeam_node::config::LogFilter;
 use multibeam_node::config::class_settings;
@@ -48,13 +49,13 @@ pub(super) struct RehearseArgs {
 const JOBS_DEFAULT_MAX: usize = 4;
 
 /// Returns whether all limits are met.
-pub(super) fn rehearse(args: &RehearseArgs) -> Result<bool, String> {
+pub(super) fn rehearse(args: &RehearseArgs) -> Result<bool> {
     let rehearsal = Rehearsal::new(args.settings()?, args.setup.clone(), &args.class)?;
     let events = args.events()?;
-    let unwritable = |path: &Path, error| format!("can't write the report {}: {error}", path.display());
+    let unwritable = |path: &Path| format!("can't write the report {}", path.display());
     if let Some(path) = &args.report {
         // A wrong path should not cost the whole rehearsal.
-        File::options().create(true).append(true).open(path).map_err(|error| unwritable(path, error))?;
+        File::options().create(true).append(true).open(path).with_context(|| unwritable(path))?;
     }
     let name =
         args.config.as_ref().map_or("the default settings".to_owned(), |path| path.display().to_string());
@@ -62,7 +63,7 @@ pub(super) fn rehearse(args: &RehearseArgs) -> Result<bool, String> {
     let text = if args.json { to_json(&report)? + "\n" } else { logs(&report) + &report.to_string() };
     print_text(&text)?;
     if let Some(path) = &args.report {
-        std::fs::write(path, report.html()).map_err(|error| unwritable(path, error))?;
+        std::fs::write(path, report.html()).with_context(|| unwritable(path))?;
         eprintln!("The report is in {}.", path.display());
     }
     Ok(report.failures.is_empty())
@@ -74,33 +75,31 @@ fn logs(report: &Report) -> String {
 }
 
 impl RehearseArgs {
-    fn settings(&self) -> Result<Settings, String> {
+    fn settings(&self) -> Result<Settings> {
         let mut settings = Settings::default();
         if let Some(path) = &self.config {
             let name = path.display().to_string();
             let text = std::fs::read_to_string(path)
-                .map_err(|error| format!("can't read the configuration file {name}: {error}"))?;
+                .with_context(|| format!("can't read the configuration file {name}"))?;
             settings = Settings::parse(&name, &text)?;
         }
         for assignment in &self.set {
             let (key, value) = assignment
                 .split_once('=')
-                .ok_or_else(|| format!("--set {assignment}: expected KEY=VALUE, such as storage=disk"))?;
+                .with_context(|| format!("--set {assignment}: expected KEY=VALUE, such as storage=disk"))?;
             let is_of_class = key.starts_with("class.") || class_settings().iter().any(|it| it.key == key);
             if is_of_class && key != "storage" {
-                return Err(format!(
-                    "--set {key}: the keys of a class can only be changed in the file, under [[class]]"
-                ));
+                bail!("--set {key}: the keys of a class can only be changed in the file, under [[class]]");
             }
             settings.set("--set", key, value);
         }
         Ok(settings)
     }
 
-    fn events(&self) -> Result<Vec<Event>, String> {
+    fn events(&self) -> Result<Vec<Event>> {
         let is_possible = |event: &Event| self.setup.nodes > 1 || !event.needs_other_nodes();
         if let Some(event) = self.event.iter().find(|event| !is_possible(event)) {
-            return Err(format!("the event {} needs several nodes; raise --nodes", event.name()));
+            bail!("the event {} needs several nodes; raise --nodes", event.name());
         }
         let is_chosen = |event: &Event| {
             (self.event.is_empty() || self.event.contains(event)) && !self.skip.contains(event)
@@ -108,7 +107,7 @@ impl RehearseArgs {
         let events: Vec<Event> =
             Event::value_variants().iter().copied().filter(is_possible).filter(is_chosen).collect();
         if events.is_empty() {
-            return Err("--skip leaves no event to rehearse".to_owned());
+            bail!("--skip leaves no event to rehearse");
         }
         Ok(events)
     }

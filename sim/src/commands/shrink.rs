@@ -3,6 +3,7 @@
 use super::{picture, print};
 use crate::plan::Plan;
 use crate::run::{Options, run_plan};
+use anyhow::{Result, bail};
 use multibeam_node::config::LogFilter;
 use multibeam_testkit::core::mutations::Mutation;
 use std::path::Path;
@@ -13,10 +14,10 @@ pub(super) fn shrink(
     mutation: Option<Mutation>,
     log: &LogFilter,
     svg: Option<&Path>,
-) -> Result<bool, String> {
+) -> Result<bool> {
     let options = Options { mutation, ..Options::default() };
     let Some(oracle) = oracle_of(&plan, options) else {
-        return Err(format!("seed {} does not fail", plan.seed));
+        bail!("seed {} does not fail", plan.seed);
     };
     let fails = |plan: &Plan| oracle_of(plan, options).as_deref() == Some(oracle.as_str());
     loop {

@@ -4,6 +4,7 @@ use super::to_json;
 use crate::commands::Summary;
 use crate::commands::run_seed;
 use crate::run::Options;
+use anyhow::Result;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use multibeam_testkit::core::mutations::Mutation;
 use std::io::IsTerminal;
@@ -59,7 +60,7 @@ pub(super) fn sweep(
     jobs: usize,
     mutation: Option<Mutation>,
     json: bool,
-) -> Result<bool, String> {
+) -> Result<bool> {
     let count = seeds.end - seeds.start;
     let bar = if std::io::stderr().is_terminal() {
         ProgressBar::with_draw_target(Some(count), ProgressDrawTarget::stderr())

@@ -69,7 +69,7 @@ fn settings(random: &mut Random) -> Settings {
             Settings::parse("deploy/kubernetes.yaml", &lines.collect::<Vec<_>>().join("\n"))
         }
     };
-    parsed.unwrap_or_else(|error| panic!("{error}"))
+    parsed.unwrap_or_else(|error| panic!("{error:#}"))
 }
 
 fn add_machines(plan: &mut Plan, random: &mut Random) {

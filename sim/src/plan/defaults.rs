@@ -16,7 +16,7 @@ impl Plan {
     /// If the settings are invalid.
     #[must_use]
     pub fn with_settings(seed: u64, settings: Settings, nodes: usize) -> Self {
-        let config = settings.load().unwrap_or_else(|error| panic!("{error}"));
+        let config = settings.load().unwrap_or_else(|error| panic!("{error:#}"));
         Self {
             settings: Some(settings),
             ..Self::with_knobs(seed, NodeKnobs::of(&config), ClusterPlan::of(&config, nodes))

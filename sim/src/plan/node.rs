@@ -172,7 +172,7 @@ impl Plan {
     pub fn node_config(&self) -> NodeConfig {
         let mut config = match &self.settings {
             Some(settings) => {
-                let mut config = settings.load().unwrap_or_else(|error| panic!("{error}"));
+                let mut config = settings.load().unwrap_or_else(|error| panic!("{error:#}"));
                 // The publishers also stand for back ends.
                 change_classes(&mut config, |class| {
                     class.clients_publish |= !class.pattern.as_str().starts_with('$')

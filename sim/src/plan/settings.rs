@@ -3,6 +3,7 @@
 //! The node's own loader checks them and fills in the defaults. It gets them as overrides, so that a file can
 //! be rehearsed on a machine that lacks the addresses, keys and certificates that the file names.
 
+use anyhow::{Context as _, Result};
 use multibeam_node::config::{NodeConfig, Overrides, capacity, keys};
 use serde::{Deserialize, Serialize};
 use toml::Spanned;
@@ -54,8 +55,8 @@ impl Settings {
     ///
     /// # Errors
     /// The text is not TOML.
-    pub fn parse(name: &str, text: &str) -> Result<Self, String> {
-        let table = DeTable::parse(text).map_err(|error| format!("{name}: {error}"))?;
+    pub fn parse(name: &str, text: &str) -> Result<Self> {
+        let table = DeTable::parse(text).with_context(|| name.to_owned())?;
         let mut settings = Self::default();
         settings.add_section(name, text, "", table.get_ref());
         Ok(settings)
@@ -90,23 +91,21 @@ impl Settings {
     ///
     /// # Errors
     /// A key is unknown, or a value is invalid.
-    pub fn load(&self) -> Result<NodeConfig, String> {
+    pub fn load(&self) -> Result<NodeConfig> {
         let mut overrides = Overrides::default();
-        overrides.set("", "shards", SHARDS).map_err(|error| error.to_string())?;
+        overrides.set("", "shards", SHARDS)?;
         // Ignored keys have to exist too, because a misspelt key may be meant as one that matters.
         let mut ignored = Overrides::default();
         for Setting { origin, key, value } in &self.0 {
             let target = if is_ignored(key) { &mut ignored } else { &mut overrides };
-            target.set(origin, key, value).map_err(|error| format!("{origin}: {error}"))?;
+            target.set(origin, key, value).with_context(|| origin.clone())?;
         }
-        let load = |overrides| NodeConfig::load(None, overrides, |_| None).map_err(|error| error.to_string());
+        let load = |overrides| NodeConfig::load(None, overrides, |_| None);
         let mut sized = load(overrides.clone())?;
         capacity::choose_sizes(&mut sized, MEMORY_BYTES);
         for key in keys() {
             if key.name.strip_prefix("limits.").is_some_and(|name| capacity::SIZED_KEYS.contains(&name)) {
-                overrides
-                    .set("", &key.name, &key.value(&sized).to_string())
-                    .map_err(|error| error.to_string())?;
+                overrides.set("", &key.name, &key.value(&sized).to_string())?;
             }
         }
         Ok(NodeConfig { memory_bytes: Some(MEMORY_BYTES), ..load(overrides)? })

@@ -254,7 +254,7 @@ impl RealEvent<'_> {
     /// A node that leads a topic, and if possible the controller.
     async fn worst_node(&self) -> Result<usize> {
         let plan = &self.world.plan;
-        let classes = plan.settings.as_ref().unwrap().load().map_err(|error| anyhow!(error))?.shard.classes;
+        let classes = plan.settings.as_ref().unwrap().load()?.shard.classes;
         let partitions = plan.workload.topics.iter().map(|topic| classes.partition_of(topic));
         let partitions: Vec<Value> =
             partitions.map(|id| format!("{}/{}", id.class.0, id.index).into()).collect();

@@ -7,20 +7,44 @@ use multibeam_proto::Time;
 use multibeam_proto::cluster::metadata::{Backup, FEATURE_LEVEL};
 use multibeam_proto::store::Clock;
 use multibeam_store::backup::{Cursor, MAGIC, Manifest, frame};
-use multibeam_store::{Disk, Entropy, MemoryDisk, MessageStore, Salvage, StoreSettings};
+use multibeam_store::{
+    Disk, Entropy, ExportError, MemoryDisk, MessageStore, Salvage, StorageError, StoreSettings,
+};
 use multibeam_wire::Position;
-use std::error::Error;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The directory in the data directory in which [`repair`] keeps the former files.
+/// The directory in the data directory in which [`Job::repair`] keeps the former files.
 const FORMER_FILES: &str = "before-salvage";
 
 /// The name of the copy until it replaces the file of messages.
 const COPY_FILE: &str = "salvaged";
+
+/// Why a store can't be salvaged.
+#[derive(Debug, thiserror::Error)]
+pub enum SalvageError {
+    #[error(
+        "{} has no file {MESSAGES_FILE}; name the data directory with --config or --data-dir",
+        directory.display()
+    )]
+    NoStore { directory: PathBuf },
+    /// The cluster metadata is lost, and there is no other node that has it.
+    #[error("a single node cannot use its messages without the file {CONSENSUS_FILE}; add --backup FILE")]
+    NoMetadata,
+    #[error("{} has the files of an earlier salvage; delete it or move it away", directory.display())]
+    EarlierSalvage { directory: PathBuf },
+    #[error("the store has never had a message")]
+    NeverWritten,
+    #[error(transparent)]
+    Store(#[from] StorageError),
+    #[error(transparent)]
+    Export(#[from] ExportError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
 
 /// What a salvage needs from its caller.
 #[derive(Debug)]
@@ -43,22 +67,15 @@ impl<F: Fn(u64)> Job<'_, F> {
     /// # Errors
     /// The directory is in use or has no store, too much of the store is damaged, or the disk fails or is
     /// full.
-    pub fn repair(&self) -> Result<(Salvage, PathBuf), Box<dyn Error>> {
+    pub fn repair(&self) -> Result<(Salvage, PathBuf), SalvageError> {
         let directory = self.open()?;
         let path = |name| self.data_dir.join(name);
         let former = path(FORMER_FILES);
         if self.is_single && !directory.has_disk(CONSENSUS_FILE)? {
-            return Err(format!(
-                "a single node cannot use its messages without the file {CONSENSUS_FILE}; add --backup FILE"
-            )
-            .into());
+            return Err(SalvageError::NoMetadata);
         }
         if former.exists() {
-            return Err(format!(
-                "{} has the files of an earlier salvage; delete it or move it away",
-                former.display()
-            )
-            .into());
+            return Err(SalvageError::EarlierSalvage { directory: former });
         }
         remove_if_present(&path(COPY_FILE))?;
         let copy: Arc<dyn Disk> = Arc::new(directory.open_disk(COPY_FILE)?);
@@ -89,7 +106,7 @@ impl<F: Fn(u64)> Job<'_, F> {
         scratch: &Path,
         wall_ms: u64,
         output: &mut impl io::Write,
-    ) -> Result<Salvage, Box<dyn Error>> {
+    ) -> Result<Salvage, SalvageError> {
         let directory = self.open()?;
         let scratch = DataDir::open(scratch)?;
         let copy: Arc<dyn Disk> = Arc::new(scratch.open_disk(MESSAGES_FILE)?);
@@ -97,7 +114,7 @@ impl<F: Fn(u64)> Job<'_, F> {
         let journal = Arc::new(scratch.open_disk(JOURNAL_FILE)?);
         let (store, _) = MessageStore::open(journal, copy, self.settings, self.entropy)?;
         let context = store.begin_offline_export(Clock { now: Time(0), wall_ms })?;
-        let context = context.ok_or("the store has never had a message")?;
+        let context = context.ok_or(SalvageError::NeverWritten)?;
         let extents = store.extents().into_iter().filter(|(id, _)| context.classes.contains(*id));
         let manifest = Manifest {
             metadata: Backup::of_classes(context.origin, context.epoch, &context.classes),
@@ -120,13 +137,9 @@ impl<F: Fn(u64)> Job<'_, F> {
         Ok(report)
     }
 
-    fn open(&self) -> Result<DataDir, Box<dyn Error>> {
+    fn open(&self) -> Result<DataDir, SalvageError> {
         if !self.data_dir.join(MESSAGES_FILE).exists() {
-            let directory = self.data_dir.display();
-            return Err(format!(
-                "{directory} has no file {MESSAGES_FILE}; name the data directory with --config or --data-dir"
-            )
-            .into());
+            return Err(SalvageError::NoStore { directory: self.data_dir.to_owned() });
         }
         Ok(version::open_compatible(self.data_dir, FEATURE_LEVEL)?)
     }
@@ -136,7 +149,7 @@ impl<F: Fn(u64)> Job<'_, F> {
         &self,
         directory: &DataDir,
         copy: &Arc<dyn Disk>,
-    ) -> Result<(Salvage, Arc<dyn Disk>), Box<dyn Error>> {
+    ) -> Result<(Salvage, Arc<dyn Disk>), SalvageError> {
         let messages: Arc<dyn Disk> = Arc::new(directory.open_disk(MESSAGES_FILE)?);
         let journal: Arc<dyn Disk> = if directory.has_disk(JOURNAL_FILE)? {
             Arc::new(directory.open_disk(JOURNAL_FILE)?)

@@ -5,6 +5,7 @@
 
 use super::{Operator, Place};
 use crate::platform::SimPlatform;
+use anyhow::{Context as _, bail};
 use multibeam_node::platform::Platform;
 use multibeam_node::restore::{BackupFile, restore};
 use multibeam_node::storage::Storage;
@@ -14,7 +15,6 @@ use multibeam_testkit::core::store::{Clock, Context, Write};
 use multibeam_wire::{Generation, Offset, Position};
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::error::Error;
 use std::sync::Arc;
 
 const TOPIC: &str = "operator.saved";
@@ -78,7 +78,7 @@ fn restore_and_compare(
     manifest: &Manifest,
     file: &[u8],
     saved: &BTreeMap<Place, String>,
-) -> Result<(), Box<dyn Error>> {
+) -> anyhow::Result<()> {
     let platform = SimPlatform::on_spare_disks(&operator.shared().world);
     let config = operator.shared().plan.node_config();
     restore(&platform, &config, vec![BackupFile::open("backup".to_owned(), file)?], |_| {})?;
@@ -88,9 +88,9 @@ fn restore_and_compare(
     let context = Context { epoch: 0, origin: 0, classes: Arc::new(manifest.classes.clone()), clock };
     storage.store.write(vec![Write { context, changes: Vec::new(), repairs: Vec::new() }])?;
     for (partition, commit) in &manifest.partitions {
-        let generation = replicas.get(partition).ok_or("a partition was not restored")?.generation();
+        let generation = replicas.get(partition).context("a partition was not restored")?.generation();
         if generation <= commit.generation {
-            return Err(format!("{partition:?} was restored without a new generation").into());
+            bail!("{partition:?} was restored without a new generation");
         }
         let is_due = |((of, at), _): &(&Place, &String)| {
             *of == partition.number() && at.generation == commit.generation
@@ -101,7 +101,7 @@ fn restore_and_compare(
         let restored = read_bodies(&storage, *partition, generation)?;
         for ((_, position), text) in saved.iter().filter(is_due) {
             if restored.get(&position.offset).map(Vec::as_slice) != Some(text.as_bytes()) {
-                return Err(format!("it ends at {commit}, and lacks {text:?} at {position}").into());
+                bail!("it ends at {commit}, and lacks {text:?} at {position}");
             }
         }
     }
@@ -112,7 +112,7 @@ fn read_bodies(
     storage: &Storage,
     partition: PartitionId,
     generation: Generation,
-) -> Result<BTreeMap<Offset, Vec<u8>>, Box<dyn Error>> {
+) -> anyhow::Result<BTreeMap<Offset, Vec<u8>>> {
     let mut bodies = BTreeMap::new();
     let mut next = Some(Cursor::first(partition, Position { generation, offset: Offset(0) }));
     while let Some(cursor) = next {

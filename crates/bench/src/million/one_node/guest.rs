@@ -5,6 +5,7 @@
 
 use crate::cores::{Cores, Side};
 use crate::million::MillionArgs;
+use crate::processes::new_folder;
 use anyhow::{Context as _, Result, anyhow, bail};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
@@ -36,16 +37,15 @@ pub(super) fn run(args: &MillionArgs, cores: &Cores) -> Result<()> {
     if mappings_max.is_some_and(|max: u32| max < mappings) {
         bail!("it needs more memory mappings; run sysctl vm.max_map_count={mappings}");
     }
-    let folder = std::env::temp_dir().join(format!("multibeam-bench-guest-{}", std::process::id()));
-    let report = boot(args, cores, &folder);
-    let _ = fs::remove_dir_all(&folder);
-    io::Write::write_all(&mut io::stdout(), &report?).context("can't print the report")
+    let folder = new_folder()?;
+    let report = boot(args, cores, folder.path())?;
+    io::Write::write_all(&mut io::stdout(), &report).context("can't print the report")
 }
 
 fn boot(args: &MillionArgs, cores: &Cores, folder: &Path) -> Result<Vec<u8>> {
     let init = folder.join("init");
-    fs::create_dir(folder)
-        .and_then(|()| fs::write(&init, init_script(args, folder)?))
+    init_script(args, folder)
+        .and_then(|script| fs::write(&init, script))
         .and_then(|()| fs::set_permissions(&init, fs::Permissions::from_mode(0o700)))
         .with_context(|| format!("can't write {}", init.display()))?;
     let mut kernel = Command::new("linux.uml");
