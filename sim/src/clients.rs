@@ -13,7 +13,7 @@ mod stage;
 pub mod transport;
 pub mod workload;
 
-pub use progress::{Progress, SubscriptionState};
+pub use progress::{SubscriptionState, WorkloadTracker};
 
 use crate::history::{End, Facts, PublishId, What};
 use crate::monitors::client_connections::ClientMonitor;
@@ -39,7 +39,7 @@ pub struct Shared {
     /// The classes with which the run begins.
     classes: Arc<ClassSet>,
     pub monitor: ClientMonitor,
-    pub progress: Progress,
+    pub progress: WorkloadTracker,
     pub(crate) controls: Controls,
     pub(crate) processes: Processes,
     saved: Saved,
@@ -138,7 +138,7 @@ impl Shared {
             plan: Rc::clone(&world.plan),
             classes: world.plan.node.class_set(),
             monitor: ClientMonitor::default(),
-            progress: Progress::new(&world.plan),
+            progress: WorkloadTracker::new(&world.plan),
             controls,
             processes,
             saved,

@@ -148,6 +148,7 @@ mod tests {
     #[test]
     fn ended_process_is_an_error() {
         let accounts = Accounts::of(0);
-        assert!(accounts.cpu_ns().is_err() && accounts.resident_bytes().is_err());
+        assert!(accounts.cpu_ns().is_err());
+        assert!(accounts.resident_bytes().is_err());
     }
 }

@@ -5,7 +5,7 @@ use crate::cores::Cores;
 use crate::full;
 use crate::peer::{Peer, Program};
 use crate::processes::{Server, piped, this_program};
-use crate::progress::Progress;
+use crate::progress::ProgressDisplay;
 use crate::protocol::{Arrivals, ServerKind};
 use crate::report::{CaseReport, Comparison};
 use anyhow::Result;
@@ -163,7 +163,7 @@ impl Case {
 /// How cases are run.
 pub(crate) struct Setting<'a> {
     pub(crate) cores: &'a Cores,
-    pub(crate) progress: &'a Progress,
+    pub(crate) progress: &'a ProgressDisplay,
     /// Shards of each node.
     pub(crate) shards: &'a [usize],
     /// The servers that the node is compared with: another build, other brokers, this build without

@@ -8,7 +8,7 @@ use crate::BODY_BYTES;
 use crate::accounting::Accounts;
 use crate::cores::Cores;
 use crate::processes::{Generator, Server};
-use crate::progress::Progress;
+use crate::progress::ProgressDisplay;
 use crate::protocol::{Arrivals, Order, Reply, ServerKind, Setup};
 use crate::report::{Comparison, ContenderReport, Series, Shared};
 use crate::statistics::Summary;
@@ -159,7 +159,11 @@ impl Contender {
 }
 
 /// Connects all clients, and warms the servers up.
-pub(crate) fn prepare(contenders: &mut [Contender], effort: Effort, progress: &Progress) -> Result<()> {
+pub(crate) fn prepare(
+    contenders: &mut [Contender],
+    effort: Effort,
+    progress: &ProgressDisplay,
+) -> Result<()> {
     let most = contenders.iter().map(|contender| contender.subscribers).max().unwrap_or(0);
     for step in 0..most.div_ceil(CONNECT_STEP) {
         progress.connecting("the servers", (step * CONNECT_STEP) as u64, most);

@@ -16,7 +16,7 @@ mod report;
 
 use crate::cores::Cores;
 use crate::processes::new_folder;
-use crate::progress::Progress;
+use crate::progress::ProgressDisplay;
 use crate::replication::Jetstream;
 use crate::report::print;
 use crate::sdk_load::{Load, Recovery, Served, Topics, connect, partition_of, servers_of};
@@ -127,7 +127,7 @@ pub(crate) fn failover(args: &FailoverArgs) -> Result<()> {
 
 /// For each fault, the times until a publish at a surviving server was acknowledged.
 fn measure_nats(args: &FailoverArgs, program: &Path) -> Result<Vec<(Fault, Vec<Duration>)>> {
-    let progress = Progress::new();
+    let progress = ProgressDisplay::new();
     let runs = usize::from(args.runs);
     let measure = |(fault, signal): (Fault, Signal)| {
         progress.case(&format!("NATS, {}", fault.label()), 10.0 * runs as f64);
@@ -148,7 +148,7 @@ fn measure_nats(args: &FailoverArgs, program: &Path) -> Result<Vec<(Fault, Vec<D
 }
 
 async fn measure_all(args: &FailoverArgs, layout: &Layout, nodes: &mut Nodes<'_>) -> Result<Vec<Measured>> {
-    let progress = Progress::new();
+    let progress = ProgressDisplay::new();
     begin(layout, nodes, STEP_TIMEOUT).await?;
     let partitions = partitions(layout).await?;
     let chosen = |list: &[Fault], fault| list.is_empty() || list.contains(&fault);

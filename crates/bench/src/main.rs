@@ -42,7 +42,7 @@ use clap::{Args, Parser, Subcommand};
 use cores::Cores;
 use idle::IdleCase;
 use multibeam::load::{Amount, Pattern, reserve_descriptors};
-use progress::Progress;
+use progress::ProgressDisplay;
 use protocol::Arrivals;
 use report::{Machine, Report, print};
 use std::path::PathBuf;
@@ -322,7 +322,7 @@ fn run(options: &Options, jobs: &[Job], rounds: Option<u32>, shards: &[usize]) -
     let given: Vec<usize> = options.shards.iter().copied().map(usize::from).collect();
     let shards = if given.is_empty() { shards } else { &given };
     let cores = Cores::choose();
-    let progress = Progress::new();
+    let progress = ProgressDisplay::new();
     if cores.server.is_none() {
         progress.say("servers and load share the only processor, so ratios are less reliable");
     }

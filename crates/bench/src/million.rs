@@ -19,7 +19,7 @@ use crate::accounting::{Accounts, cpu_ns_of, kernel_bytes};
 use crate::cores::Cores;
 use crate::hosts::{measure, settled, status};
 use crate::processes::Generator;
-use crate::progress::Progress;
+use crate::progress::ProgressDisplay;
 use crate::protocol::{Order, Reply, ServerKind, Setup};
 use crate::report::{Machine, print};
 use anyhow::{Result, bail};
@@ -150,7 +150,7 @@ fn cluster_size(connections: usize) -> Result<usize> {
 struct Run<'a> {
     args: &'a MillionArgs,
     layout: &'a Layout,
-    progress: Progress,
+    progress: ProgressDisplay,
     nodes: Vec<Accounts>,
     generators: Vec<Generator>,
     /// Clients of each generator.
@@ -167,7 +167,7 @@ struct Begun {
 
 impl<'a> Run<'a> {
     async fn start(args: &'a MillionArgs, layout: &'a Layout, nodes: &mut Nodes<'_>) -> Result<Self> {
-        let progress = Progress::new();
+        let progress = ProgressDisplay::new();
         let size = layout.places.len();
         let estimate = f64::from(args.connections) / 6000.0 + 2.0 * f64::from(args.seconds) + size as f64;
         progress.case(&format!("{} clients at {size} nodes", args.connections), estimate);

@@ -17,7 +17,7 @@ use crate::BODY_BYTES;
 use crate::accounting::{Accounts, cpu_ns_of};
 use crate::comparison::turn_of;
 use crate::cores::Cores;
-use crate::progress::Progress;
+use crate::progress::ProgressDisplay;
 use crate::report::print;
 use anyhow::{Result, anyhow};
 use clap::Args;
@@ -127,7 +127,7 @@ async fn measure(
     cores: Cores,
     nodes: &mut Nodes<'_>,
 ) -> Result<ReplicationReport> {
-    let progress = Progress::new();
+    let progress = ProgressDisplay::new();
     let pairs = usize::from(args.pairs);
     progress.case("replication: 3 nodes", 8.0 + 4.0 * pairs as f64);
     begin(layout, nodes, START_TIMEOUT).await?;

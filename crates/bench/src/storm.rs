@@ -88,7 +88,7 @@ pub(crate) fn storm(args: &StormArgs) -> Result<()> {
 }
 
 async fn kill_one(args: &StormArgs, layout: &Layout, nodes: &mut Nodes<'_>) -> Result<StormReport> {
-    let progress = crate::progress::Progress::new();
+    let progress = crate::progress::ProgressDisplay::new();
     begin(layout, nodes, STEP_MAX).await?;
     let status = settled(layout, nodes, 3).await?;
     let servers: Vec<String> = layout.places.iter().map(|place| place.clients.to_string()).collect();

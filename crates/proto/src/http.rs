@@ -399,7 +399,8 @@ mod tests {
     fn parsed(event: Event<'_>) -> Value {
         let mut out = Vec::new();
         event.write(&mut out);
-        assert!(!out.contains(&b'\n') && !out.contains(&b'\r'));
+        assert!(!out.contains(&b'\n'));
+        assert!(!out.contains(&b'\r'));
         serde_json::from_slice(&out).unwrap()
     }
 

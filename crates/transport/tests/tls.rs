@@ -81,7 +81,9 @@ fn incomplete_handshake_message_after_the_handshake_ends_the_connection() {
     let end = server.decode(&mut transport, &mut [&header[..], &sealed].concat()).end;
     server.encode(&mut transport, b"MB");
     assert_eq!(number, 0);
-    assert!(end.is_some_and(|end| end.code == CloseCode::BadTls && end.detail.contains("incomplete")));
+    let end = end.expect("the connection has ended");
+    assert_eq!(end.code, CloseCode::BadTls);
+    assert!(end.detail.contains("incomplete"), "{}", end.detail);
 }
 
 #[test]

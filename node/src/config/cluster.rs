@@ -351,7 +351,10 @@ cluster_settings! {
 }
 
 // The values of the table below match the checks.
-const _: () = assert!(WEIGHT_MAX == 8 && VOTERS_MAX == 7 && SEEDS_MAX == 32 && ZONE_BYTES_MAX == 63);
+const _: () = assert!(WEIGHT_MAX == 8);
+const _: () = assert!(VOTERS_MAX == 7);
+const _: () = assert!(SEEDS_MAX == 32);
+const _: () = assert!(ZONE_BYTES_MAX == 63);
 const _: () = assert!(CLUSTER_NAME_BYTES_MAX == 63);
 
 impl ClusterFile {

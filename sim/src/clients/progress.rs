@@ -39,7 +39,8 @@ struct Last {
     place: Option<(u32, Position)>,
 }
 
-pub struct Progress {
+/// Tracks the open publishes and the position of each subscription, from the events of the clients.
+pub struct WorkloadTracker {
     pub subscriptions: RefCell<Vec<SubscriptionState>>,
     /// Publishes of running processes without a result, and the time of each call.
     pub open: RefCell<BTreeMap<PublishId, u64>>,
@@ -58,7 +59,7 @@ pub struct Progress {
     pub proxied: Cell<u64>,
 }
 
-impl Progress {
+impl WorkloadTracker {
     pub(super) fn new(plan: &Plan) -> Self {
         let mut subscriptions = Vec::new();
         for (subscriber, own) in plan.workload.subscribers.iter().enumerate() {

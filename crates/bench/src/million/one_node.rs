@@ -12,7 +12,7 @@ use crate::BODY_BYTES;
 use crate::accounting::kernel_bytes;
 use crate::cores::Cores;
 use crate::processes::{Server, piped, this_program};
-use crate::progress::Progress;
+use crate::progress::ProgressDisplay;
 use crate::report::{Machine, print, table};
 use anyhow::{Context as _, Result, anyhow, bail};
 use crowd::Crowd;
@@ -94,7 +94,7 @@ pub(super) fn one_node(args: &MillionArgs) -> Result<()> {
     let node = Server::node_of(program, &cores, 1, &limits)?;
     let probe = Probe::start(node.address())?;
     let crowd = Crowd::new(node.address())?;
-    let mut run = Run { node, probe, crowd, progress: Progress::new(), phases: Vec::new() };
+    let mut run = Run { node, probe, crowd, progress: ProgressDisplay::new(), phases: Vec::new() };
     let kernel_before = kernel_bytes();
     let steady = Duration::from_secs(args.seconds.into());
     run.phase("connect", |run| run.crowd.connect(args.connections as usize, args.mqtt, &run.progress))?;
@@ -120,7 +120,7 @@ struct Run {
     node: Server,
     probe: Probe,
     crowd: Crowd,
-    progress: Progress,
+    progress: ProgressDisplay,
     phases: Vec<Phase>,
 }
 

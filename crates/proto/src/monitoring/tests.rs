@@ -176,5 +176,6 @@ fn thread_that_stays_saturated_is_named_in_its_alert_and_in_the_samples() {
     assert_eq!(busiest(&node), ThreadLoad { name: "links".into(), percent: 95 });
     let active = node.recording().alerts;
     let [alert] = &Alert::merge(&[(NodeId(1), &active[0])])[..] else { panic!("{active:?}") };
-    assert!(alert.is_firing() && alert.summary().ends_with("The thread is `links`."), "{alert:?}");
+    assert!(alert.is_firing(), "{alert:?}");
+    assert!(alert.summary().ends_with("The thread is `links`."), "{alert:?}");
 }

@@ -342,7 +342,7 @@ mod tests {
         assert_eq!(track.spans.len(), SPANS_MAX);
         let full_ms = track.full_ms.expect("the limit was reached");
         let last = track.spans.iter().map(|span| span.from_ms).max();
-        assert!(last.is_some_and(|last| last <= full_ms && full_ms < last + 10), "{last:?} {full_ms}");
+        assert!(last.is_some_and(|last| (last..last + 10).contains(&full_ms)), "{last:?} {full_ms}");
         // States that were current when the limit was reached end when they ended, not with the run.
         assert!(track.spans.iter().all(|span| span.until_ms <= full_ms + 10));
     }

@@ -2,7 +2,7 @@
 //! they are [devices](Device).
 
 use super::device::Device;
-use crate::progress::Progress;
+use crate::progress::ProgressDisplay;
 use anyhow::{Result, anyhow, bail};
 use multibeam::load::Stopwatch;
 use multibeam_wire::mqtt::Qos;
@@ -204,7 +204,7 @@ impl Crowd {
         self.expects_closes = true;
     }
 
-    pub(super) fn connect(&mut self, count: usize, is_mqtt: bool, progress: &Progress) -> Result<()> {
+    pub(super) fn connect(&mut self, count: usize, is_mqtt: bool, progress: &ProgressDisplay) -> Result<()> {
         self.clients.reserve_exact(count);
         for number in 0..count {
             let client = if is_mqtt {

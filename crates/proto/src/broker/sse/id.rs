@@ -21,8 +21,8 @@ const ID_BYTES_MAX: usize = 2048;
 /// Kept free for each further topic: separator, tag, and one position in either form.
 const TOPIC_BYTES: usize = 1 + 13 + 41;
 
-const _: () =
-    assert!(ShortCursor::ENTRY_BYTES_MAX <= 41 && TOKEN_TOPICS_MAX * TOPIC_BYTES < ID_BYTES_MAX / 2);
+const _: () = assert!(ShortCursor::ENTRY_BYTES_MAX <= 41);
+const _: () = assert!(TOKEN_TOPICS_MAX * TOPIC_BYTES < ID_BYTES_MAX / 2);
 
 /// A hash of 48 bits, which is written as 12 hexadecimal digits.
 fn tag(topic: &str) -> u64 {
