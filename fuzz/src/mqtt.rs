@@ -24,7 +24,10 @@ pub fn mqtt(bytes: &[u8]) {
         let whole = rest.split_off(..length).unwrap_or_default();
         let version = if matches!(packet, Packet::Connect(_)) { connect_version(whole) } else { version };
         for cut in [0, 1, length / 2, length - 1] {
-            let is_partial = matches!(step(&whole[..cut], version), Ok(Step::Partial(needed)) if cut < needed && needed <= length);
+            let is_partial = matches!(
+                step(&whole[..cut], version),
+                Ok(Step::Partial(needed)) if cut < needed && needed <= length
+            );
             assert!(is_partial, "{cut} bytes of {packet:?} are not incomplete");
         }
         let mut encoded = Vec::new();

@@ -154,8 +154,10 @@ fn dead_citations_are_found() {
         files: ["/crates/proto/src/time.rs", "/docs/internals/cluster.md"].map(str::to_owned).into(),
     };
     for alive in [
-        "/// R1, R-flow, (P1), P99; decision 11, docs/internals/decisions/0011; `time.rs`, proto/src/time.rs, docs/internals/cluster.md.",
-        "open(\"https://example.org/a.rs\", \"b/c.rs\"); // https://example.org/a.rs, DIR/a.toml, one.toml, *.rs",
+        "/// R1, R-flow, (P1), P99; decision 11, docs/internals/decisions/0011; `time.rs`, \
+         proto/src/time.rs, docs/internals/cluster.md.",
+        "open(\"https://example.org/a.rs\", \"b/c.rs\"); // https://example.org/a.rs, DIR/a.toml, one.toml, \
+         *.rs",
     ] {
         assert_eq!(known.dead(alive, true), Vec::<String>::new());
     }

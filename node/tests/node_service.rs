@@ -62,7 +62,8 @@ impl Node {
     fn post(&self, path: &str, body: &str) -> (u16, String) {
         let length = body.len();
         self.ask(&format!(
-            "POST {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Type: application/json\r\n\
+            "POST {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\
+             Content-Type: application/json\r\n\
              Content-Length: {length}\r\n\r\n{body}"
         ))
     }

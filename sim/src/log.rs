@@ -213,10 +213,21 @@ mod tests {
         let log = RunLog::new(&"mqtt=debug".parse().unwrap());
         tracing::subscriber::with_default(log.clone(), || {
             event(2_500, "fault: Stop");
-            tracing::info!(target: "multibeam_node", at_ms = 1_234_u64, node = %"10.0.0.2", epoch = 17, "lease lost");
+            tracing::info!(
+                target: "multibeam_node",
+                at_ms = 1_234_u64,
+                node = %"10.0.0.2",
+                epoch = 17,
+                "lease lost"
+            );
             tracing::debug!(target: "multibeam_node", "not at this level");
             tracing::info!(target: "openraft", "not ours");
-            tracing::debug!(target: "multibeam_proto::broker::mqtt::store", at_ms = 3_000_u64, node = %"b", "saved");
+            tracing::debug!(
+                target: "multibeam_proto::broker::mqtt::store",
+                at_ms = 3_000_u64,
+                node = %"b",
+                "saved"
+            );
         });
         assert_eq!(
             log.lines(),

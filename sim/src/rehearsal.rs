@@ -58,7 +58,8 @@ impl Rehearsal {
         let average_max = config.shard.message_bytes_max / 3;
         if setup.message_bytes > average_max {
             bail!(
-                "some messages would exceed the setting message_bytes_max; lower --message-bytes to {average_max}"
+                "some messages would exceed the setting message_bytes_max; lower --message-bytes to \
+                 {average_max}"
             );
         }
         let mut rehearsal = Self { settings, config, setup, classes: Vec::new() };

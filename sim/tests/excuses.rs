@@ -6,7 +6,8 @@ use std::fmt::Write as _;
 
 const SIMULATION: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/simulation.md");
 const GUARANTEES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/guarantees.md");
-const HEAD: &str = "| Excuse | Oracles | In production plans | Anomaly and fact | Permitted by |\n| --- | --- | --- | --- | --- |\n";
+const HEAD: &str = "| Excuse | Oracles | In production plans | Anomaly and fact | Permitted by |\n\
+    | --- | --- | --- | --- | --- |\n";
 
 #[test]
 fn each_excuse_cites_the_guarantees() {

@@ -44,7 +44,12 @@ pub(super) struct DuringArgs {
     #[arg(long, value_name = "IP:PORT,…", required = true, value_delimiter = ',')]
     admin: Vec<SocketAddr>,
     /// Clients, each with a topic of its own that it publishes and subscribes to.
-    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1000,
+        value_parser = clap::value_parser!(u32).range(1..=10_000)
+    )]
     clients: u32,
     /// New connections per second at one node, above which the run fails.
     #[arg(long, value_name = "N")]
@@ -186,8 +191,9 @@ impl Report {
     fn text(&self) -> String {
         let Self { clients, longest_wait_ms, accepts, accepts_peak, accepts_max, .. } = self;
         format!(
-            "{clients} clients, each without service for at most {longest_wait_ms} ms\n{}\
-             new connections by node: {accepts:?}, at most {accepts_peak:?} per second; {accepts_max} are allowed\n{}\n",
+            "{clients} clients, each without service for at most {longest_wait_ms} ms\n\
+             {}new connections by node: {accepts:?}, at most {accepts_peak:?} per second; {accepts_max} are \
+             allowed\n{}\n",
             self.served.text(),
             if self.is_met { "met" } else { "missed" }
         )

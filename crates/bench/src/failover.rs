@@ -43,8 +43,8 @@ const TOPICS: usize = 24;
 
 /// The heartbeat interval of clients, by which they notice a node that is silent, and messages that are kept
 /// until they have another one.
-const SETTINGS: &str = "\n[limits]\nheartbeat_interval_ms = 1000\n\n[[class]]\npattern = \"failover.*\"\npartitions = 16\nretain_messages = 65536\n\
-     retain_bytes = 67108864\n";
+const SETTINGS: &str = "\n[limits]\nheartbeat_interval_ms = 1000\n\n[[class]]\npattern = \"failover.*\"\n\
+    partitions = 16\nretain_messages = 65536\nretain_bytes = 67108864\n";
 
 /// Pause between two looks at the cluster or the clients.
 const LOOK_EACH: Duration = Duration::from_millis(20);
@@ -65,7 +65,12 @@ const BEFORE: Duration = Duration::from_millis(300);
 #[derive(Debug, Args)]
 pub(super) struct FailoverArgs {
     /// Runs of each case; each takes some seconds.
-    #[arg(long, value_name = "N", default_value_t = 30, value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 30,
+        value_parser = clap::value_parser!(u16).range(1..=10_000)
+    )]
     runs: u16,
     /// Only these faults.
     #[arg(long, value_enum, num_args = 1..)]

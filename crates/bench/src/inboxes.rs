@@ -33,10 +33,20 @@ const LIVE_PAUSE: Duration = Duration::from_millis(1);
 #[derive(Debug, Args)]
 pub(super) struct InboxesArgs {
     /// Number of users. Each has ten messages.
-    #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(10_000..))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1_000_000,
+        value_parser = clap::value_parser!(u32).range(10_000..)
+    )]
     inboxes: u32,
     /// Number of users that catch up at the same time. Each has 210 messages.
-    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1000,
+        value_parser = clap::value_parser!(u32).range(1..=10_000)
+    )]
     readers: u32,
     /// Prints one JSON document.
     #[arg(long)]

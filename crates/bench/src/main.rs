@@ -116,10 +116,20 @@ struct Options {
     #[arg(long, value_name = "N", num_args = 1.., value_parser = clap::value_parser!(u8).range(1..=16))]
     shards: Vec<u8>,
     /// Times that the servers are started anew, and measured.
-    #[arg(long, value_name = "N", default_value_t = 15, value_parser = clap::value_parser!(u16).range(1..=1000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 15,
+        value_parser = clap::value_parser!(u16).range(1..=1000)
+    )]
     pairs: u16,
     /// Turns of each server in a pair. Four times as many halve the intervals.
-    #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=200))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 16,
+        value_parser = clap::value_parser!(u16).range(1..=200)
+    )]
     turns: u16,
     /// Compares the CPU time with that of this other `multibeam`, such as an earlier build.
     #[arg(long, value_name = "FILE")]
@@ -138,7 +148,12 @@ struct Options {
     #[arg(long)]
     disk: bool,
     /// Bodies are longer by 0 to this many bytes, in turn, so that consecutive messages differ in length.
-    #[arg(long, value_name = "BYTES", default_value_t = 0, value_parser = clap::value_parser!(u16).range(..=64))]
+    #[arg(
+        long,
+        value_name = "BYTES",
+        default_value_t = 0,
+        value_parser = clap::value_parser!(u16).range(..=64)
+    )]
     spread: u16,
     /// Publishes this many messages per second, without waiting for deliveries. Latencies count from when a
     /// message was due.
@@ -182,7 +197,12 @@ struct ConnectArgs {
     #[command(flatten)]
     of: RoundsArgs,
     /// Clients that connect at a time.
-    #[arg(long, value_name = "N", default_value_t = Arrivals::DEFAULT.outstanding as u16, value_parser = clap::value_parser!(u16).range(1..=1024))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = Arrivals::DEFAULT.outstanding as u16,
+        value_parser = clap::value_parser!(u16).range(1..=1024)
+    )]
     outstanding: u16,
     /// Clients leave by RST instead of FIN.
     #[arg(long)]
@@ -194,10 +214,20 @@ struct IdleArgs {
     #[command(flatten)]
     options: Options,
     /// Clients; memory is measured with all of them and with two sevenths.
-    #[arg(long, value_name = "N", default_value_t = 14_000, value_parser = clap::value_parser!(u32).range(7..=1_000_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 14_000,
+        value_parser = clap::value_parser!(u32).range(7..=1_000_000)
+    )]
     subscribers: u32,
     /// Seconds during which heartbeats are measured.
-    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..=3600))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 20,
+        value_parser = clap::value_parser!(u16).range(1..=3600)
+    )]
     seconds: u16,
 }
 

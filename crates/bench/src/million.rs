@@ -59,7 +59,12 @@ const ACKS_WITHIN: Duration = Duration::from_millis(700);
 #[derive(Debug, Args)]
 pub(super) struct MillionArgs {
     /// Clients that subscribe. With both ends on this machine, each takes about 10 KB.
-    #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(MEMBERS_MAX as i64..))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1_000_000,
+        value_parser = clap::value_parser!(u32).range(MEMBERS_MAX as i64..)
+    )]
     connections: u32,
     /// Connects all clients to one node, and reports how long another client waits in each phase. If the
     /// limit of open files is too low, this runs in a guest kernel, which needs the packages user-mode-linux
@@ -73,24 +78,49 @@ pub(super) struct MillionArgs {
     #[arg(long, value_name = "FILE", requires = "one_node")]
     program: Option<std::path::PathBuf>,
     /// Nodes, if more than the limit of open files demands.
-    #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u16).range(4..=MEMBERS_MAX as i64))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 4,
+        value_parser = clap::value_parser!(u16).range(4..=MEMBERS_MAX as i64)
+    )]
     nodes: u16,
     /// Unicast messages per second.
-    #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=10_000_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 10_000,
+        value_parser = clap::value_parser!(u32).range(1..=10_000_000)
+    )]
     rate: u32,
     /// Seconds for which the connections are held idle, and for which messages are sent at a steady rate.
-    #[arg(long, value_name = "N", default_value_t = 30, value_parser = clap::value_parser!(u16).range(1..=150))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 30,
+        value_parser = clap::value_parser!(u16).range(1..=150)
+    )]
     seconds: u16,
     /// Heartbeat interval of the clients. This machine sends and answers all heartbeats, so it is longer than
     /// that of a node.
-    #[arg(long, value_name = "N", default_value_t = 300_000, value_parser = clap::value_parser!(u32).range(1000..=600_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 300_000,
+        value_parser = clap::value_parser!(u32).range(1000..=600_000)
+    )]
     heartbeat_interval_ms: u32,
     /// Multiplies the heartbeat interval and the time-outs between nodes [default: 1 for each five nodes of a
     /// processor].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=20))]
     patience: Option<u32>,
     /// First of the ports of the nodes, which take 20 each.
-    #[arg(long, value_name = "PORT", default_value_t = 17_400, value_parser = clap::value_parser!(u16).range(1024..=63_000))]
+    #[arg(
+        long,
+        value_name = "PORT",
+        default_value_t = 17_400,
+        value_parser = clap::value_parser!(u16).range(1024..=63_000)
+    )]
     base_port: u16,
     /// Prints one JSON document.
     #[arg(long)]
@@ -140,8 +170,8 @@ fn cluster_size(connections: usize) -> Result<usize> {
         + 1;
     if size > MEMBERS_MAX {
         bail!(
-            "{connections} clients need {size} nodes with {files_max} open files each, and a cluster has at most \
-             {MEMBERS_MAX}: raise the limit (ulimit -Hn) or start fewer clients"
+            "{connections} clients need {size} nodes with {files_max} open files each, and a cluster has at \
+             most {MEMBERS_MAX}: raise the limit (ulimit -Hn) or start fewer clients"
         );
     }
     Ok(size)

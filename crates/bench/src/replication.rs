@@ -51,22 +51,47 @@ pub(super) struct ReplicationArgs {
     #[arg(long)]
     disk: bool,
     /// Turns of each cluster.
-    #[arg(long, value_name = "N", default_value_t = 15, value_parser = clap::value_parser!(u16).range(1..=1000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 15,
+        value_parser = clap::value_parser!(u16).range(1..=1000)
+    )]
     pairs: u16,
     /// Publishes that each of the three publishers keeps unanswered.
-    #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=256))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 64,
+        value_parser = clap::value_parser!(u16).range(1..=256)
+    )]
     outstanding: u16,
     /// Publishes of a turn.
-    #[arg(long, value_name = "N", default_value_t = 30_000, value_parser = clap::value_parser!(u32).range(3..=10_000_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 30_000,
+        value_parser = clap::value_parser!(u32).range(3..=10_000_000)
+    )]
     publishes: u32,
     /// Publishes per second while latency is measured.
-    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(3..=100_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1000,
+        value_parser = clap::value_parser!(u32).range(3..=100_000)
+    )]
     rate: u32,
     /// Shards of each node. All nodes run on one processor.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..))]
     shards: u8,
     /// First port of the nodes, as for 'multibeam dev'. Those of the NATS servers begin 1000 higher.
-    #[arg(long, value_name = "P", default_value_t = 17_400, value_parser = clap::value_parser!(u16).range(BASE_PORTS))]
+    #[arg(
+        long,
+        value_name = "P",
+        default_value_t = 17_400,
+        value_parser = clap::value_parser!(u16).range(BASE_PORTS)
+    )]
     base_port: u16,
     /// Prints one JSON document.
     #[arg(long)]

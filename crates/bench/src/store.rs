@@ -71,8 +71,10 @@ pub(crate) fn store(args: &StoreArgs) -> Result<()> {
         report;
     let text = format!(
         "{messages} messages of {message_bytes} bytes in all, in a file of {file_bytes} bytes\n\
-         milliseconds, as median, 99th percentile and maximum:\n  sync of {BATCH_MESSAGES} messages  {sync_ms:.1?}\n  \
-         flush                  {flush_ms:.1?}\n  cold read of a block   {cold_read_ms:.2?}\n\
+         milliseconds, as median, 99th percentile and maximum:\n  \
+         sync of {BATCH_MESSAGES} messages  {sync_ms:.1?}\n  \
+         flush                  {flush_ms:.1?}\n  \
+         cold read of a block   {cold_read_ms:.2?}\n\
          cold start after a crash: {cold_start_ms:.0} ms\n"
     );
     print(&report, args.json, &text)

@@ -31,13 +31,28 @@ const PING_EACH: Duration = Duration::from_millis(5);
 #[derive(Debug, Args)]
 pub(super) struct StormArgs {
     /// Clients that lose their node.
-    #[arg(long, value_name = "N", default_value_t = 15_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 15_000,
+        value_parser = clap::value_parser!(u32).range(1..=1_000_000)
+    )]
     clients: u32,
     /// Clients that each node admits per second.
-    #[arg(long, value_name = "N", default_value_t = 2000, value_parser = clap::value_parser!(u32).range(2..=1_000_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 2000,
+        value_parser = clap::value_parser!(u32).range(2..=1_000_000)
+    )]
     rate: u32,
     /// First of the ports of the nodes.
-    #[arg(long, value_name = "PORT", default_value_t = 17_400, value_parser = clap::value_parser!(u16).range(BASE_PORTS))]
+    #[arg(
+        long,
+        value_name = "PORT",
+        default_value_t = 17_400,
+        value_parser = clap::value_parser!(u16).range(BASE_PORTS)
+    )]
     base_port: u16,
     /// Prints one JSON document.
     #[arg(long)]
@@ -181,18 +196,21 @@ fn ping(clients: [(String, String); 2], stopped: &mpsc::Receiver<()>) -> Result<
         let mut round_trips = Vec::new();
         while stopped.try_recv() == Err(mpsc::TryRecvError::Empty) || round_trips.len() < sent {
             tokio::select! {
-                biased;
-                event = subscription.next() => match event {
-                    Some(Event::Message(_)) => round_trips.push(watch.elapsed().saturating_sub(PING_EACH * round_trips.len() as u32)),
-                    other => bail!("a client that stays got {other:?}"),
-                },
-                _ = ticks.tick() => if stopped.try_recv() == Err(mpsc::TryRecvError::Empty) {
-                    tokio::spawn(client.publish(&*topic, ""));
-                    sent += 1;
-                } else if watch.elapsed() > STEP_MAX {
-                    bail!("a message of a client that stays has not arrived");
-                },
+                            biased;
+                            event = subscription.next() => match event {
+                                Some(Event::Message(_)) => {
+            let due = PING_EACH * round_trips.len() as u32;
+            round_trips.push(watch.elapsed().saturating_sub(due));
             }
+                                other => bail!("a client that stays got {other:?}"),
+                            },
+                            _ = ticks.tick() => if stopped.try_recv() == Err(mpsc::TryRecvError::Empty) {
+                                tokio::spawn(client.publish(&*topic, ""));
+                                sent += 1;
+                            } else if watch.elapsed() > STEP_MAX {
+                                bail!("a message of a client that stays has not arrived");
+                            },
+                        }
         }
         Ok(round_trips)
     };

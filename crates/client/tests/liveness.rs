@@ -203,7 +203,8 @@ fn close_code_of_node_is_reported_with_its_class() {
     assert_eq!(error.close_class(), Some(CloseClass::Incompatible));
     assert_eq!(
         error.to_string(),
-        "node:1 closed the connection: The unit of the flow-control window must be between 16 B and 32 KiB. (BAD_WINDOW_UNIT)"
+        "node:1 closed the connection: The unit of the flow-control window must be between 16 B and 32 KiB. \
+         (BAD_WINDOW_UNIT)"
     );
     assert_eq!(rig.session.status().state, State::Waiting);
 }

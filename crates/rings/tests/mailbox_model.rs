@@ -40,7 +40,8 @@ enum Step {
 fn step() -> impl Strategy<Value = Step> {
     let participant = 0..PARTICIPANTS;
     prop_oneof![
-        4 => (participant.clone(), participant.clone(), 1..20_usize).prop_map(|(from, to, count)| Step::Push { from, to, count }),
+        4 => (participant.clone(), participant.clone(), 1..20_usize)
+            .prop_map(|(from, to, count)| Step::Push { from, to, count }),
         1 => (participant.clone(), participant.clone()).prop_map(|(from, to)| Step::Reply { from, to }),
         2 => participant.clone().prop_map(|from| Step::Flush { from }),
         3 => (participant.clone(), 1..30_usize).prop_map(|(at, count)| Step::Pop { at, count }),

@@ -398,9 +398,11 @@ fn stream_has_the_rights_of_its_token_until_that_is_revoked_or_expires() {
     let [mut revoked, mut expiring] = [&header, &cookie].map(|headers| Stream::open(&mut node, "", headers));
     assert_eq!(
         expiring.events(&mut node),
-        [
-            json!({ "type": "subscribed", "topic": "user.43.msg", "history_since": "1970-01-01T00:00:00.003Z" })
-        ]
+        [json!({
+            "type": "subscribed",
+            "topic": "user.43.msg",
+            "history_since": "1970-01-01T00:00:00.003Z"
+        })]
     );
     tokens::revoke(&mut node, "42");
     assert_eq!(revoked.summary(&mut node), ["subscribed", "TOKEN_REVOKED"]);

@@ -232,7 +232,9 @@ fn filter_equals_its_topics_from_any_start() {
                 // No gap goes beyond the last message that is lost.
                 assert_eq!(filter.gaps.last().map(|(_, to, _)| to), lost.last(), "seed {seed}, {of_topic:?}");
             }
-            assert!(filter.gaps.iter().all(|(.., reason)| (*reason == GapReason::Conflated) == (overflow == Overflow::Conflate)));
+            for (.., reason) in &filter.gaps {
+                assert_eq!(*reason == GapReason::Conflated, overflow == Overflow::Conflate);
+            }
         }
     }
 }

@@ -101,7 +101,8 @@ proptest! {
             } else {
                 header.to_bytes().to_vec()
             };
-            prop_assert_eq!(&compact.bytes[at..at + expected.len()], &expected[..], "{:?} after {:?}", header, last);
+            let written = &compact.bytes[at..at + expected.len()];
+            prop_assert_eq!(written, &expected[..], "{:?} after {:?}", header, last);
             at += expected.len() + usize::from(header.len);
             last = *header;
         }

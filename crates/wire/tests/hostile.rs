@@ -113,7 +113,8 @@ proptest! {
         for direction in [Direction::ToNode, Direction::ToClient] {
             for input in [&bytes, &framed] {
                 for is_compact in [false, true] {
-                    let decoder = if established { decoder(direction, is_compact) } else { Decoder::new(direction) };
+                    let decoder =
+                        if established { decoder(direction, is_compact) } else { Decoder::new(direction) };
                     read_all(decoder, input, assert_canonical);
                 }
             }

@@ -51,7 +51,8 @@ proptest! {
     /// The decoder gets no more bytes than it asked for, and decodes each input twice.
     #[test]
     fn encoded_stream_is_decoded_to_the_same_frames(
-        (direction, sent) in direction().prop_flat_map(|d| (Just(d), vec((payload(d), any::<(u32, u32, u16)>()), 0..8))),
+        (direction, sent) in direction()
+            .prop_flat_map(|d| (Just(d), vec((payload(d), any::<(u32, u32, u16)>()), 0..8))),
     ) {
         let (mut bytes, mut lens) = (Vec::new(), Vec::new());
         for (payload, (seq, ack, window)) in &sent {

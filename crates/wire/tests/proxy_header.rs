@@ -89,7 +89,10 @@ proptest! {
     #[test]
     fn malformed_headers_never_panic(
         version_command in prop_oneof![8 => 0x20..=0x21_u8, 1 => any::<u8>()],
-        family in prop_oneof![8 => (0..=3_u8, 0..=2_u8).prop_map(|(kind, transport)| kind << 4 | transport), 1 => any::<u8>()],
+        family in prop_oneof![
+            8 => (0..=3_u8, 0..=2_u8).prop_map(|(kind, transport)| kind << 4 | transport),
+            1 => any::<u8>(),
+        ],
         length in prop_oneof![8 => 0..300_u16, 1 => any::<u16>()],
         rest in vec(any::<u8>(), 0..300),
     ) {

@@ -56,7 +56,8 @@ fn text() -> impl Strategy<Value = String> {
         3 => segments(&["a", "bc", "*"]).prop_map(|segments| segments.join(".")),
         1 => (0..20usize).prop_map(|count| vec!["a"; count].join(".")),
         1 => (TOPIC_BYTES_MAX - 2..TOPIC_BYTES_MAX + 2).prop_map(|len| "x".repeat(len)),
-        1 => (TOPIC_BYTES_MAX - 2..TOPIC_BYTES_MAX + 2).prop_map(|len| "*.".to_owned() + &"x".repeat(len - 2)),
+        1 => (TOPIC_BYTES_MAX - 2..TOPIC_BYTES_MAX + 2)
+            .prop_map(|len| "*.".to_owned() + &"x".repeat(len - 2)),
     ]
 }
 

@@ -117,7 +117,8 @@ pub(super) fn sweep(
         }
         if !tests_proxies {
             println!(
-                "FAILED: only {proxied} % of the deliveries in clusters with more nodes than replicas went through a proxy"
+                "FAILED: only {proxied} % of the deliveries in clusters with more nodes than replicas went \
+                 through a proxy"
             );
         }
         let seeds: Vec<String> = failed.iter().map(|outcome| outcome.seed.to_string()).collect();
@@ -137,7 +138,9 @@ fn totals(summary: &Summary, cpu: Option<f64>) -> String {
     let simulated = summary.simulated_ms as f64 / 1000.0;
     let speed = speed(simulated, cpu);
     format!(
-        "{} of {} seeds clean: {} deliveries, {} % through a proxy where there are more nodes than replicas, {} faults hit, {} events, {simulated:.0} simulated seconds{speed}\nfingerprint of all traces: {:016x}\nexternal fingerprint (client sockets and links): {:016x}",
+        "{} of {} seeds clean: {} deliveries, {} % through a proxy where there are more nodes than replicas, \
+         {} faults hit, {} events, {simulated:.0} simulated seconds{speed}\n\
+         fingerprint of all traces: {:016x}\nexternal fingerprint (client sockets and links): {:016x}",
         summary.clean,
         summary.seeds,
         summary.deliveries,

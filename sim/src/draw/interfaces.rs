@@ -58,7 +58,10 @@ fn distinct_subscriptions(plan: &Plan, subscriber: usize, random: &mut Random) -
     let all = &plan.workload.subscribers[subscriber].subscriptions;
     let is_filter = |own: &&SubscriptionPlan| matches!(own.target, Target::Filter(_));
     let filter = all.iter().find(is_filter).filter(|_| random.chance(70));
-    let is_distinct = |own: &&SubscriptionPlan| matches!(own.target, Target::Topic(topic) if filter.is_none_or(|it| !plan.wants(&it.target, topic)));
+    let is_distinct = |own: &&SubscriptionPlan| {
+        let Target::Topic(topic) = own.target else { return false };
+        filter.is_none_or(|it| !plan.wants(&it.target, topic))
+    };
     let start = if filter.is_some() { StartPlan::New } else { all[0].start };
     let plain =
         |plan: &SubscriptionPlan| SubscriptionPlan { target: plan.target.clone(), start, manual_acks: false };

@@ -573,7 +573,8 @@ impl ClusterMonitor {
                 })
                 .collect();
             format!(
-                "{name}: {} of term {}, epoch {}, lease {} ms, links [{}], link errors {:?}, proposal error {:?}",
+                "{name}: {} of term {}, epoch {}, lease {} ms, links [{}], link errors {:?}, proposal error \
+                 {:?}",
                 status.role,
                 status.term,
                 status.epoch,

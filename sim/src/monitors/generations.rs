@@ -90,7 +90,13 @@ impl Processes {
         if let Some(survivor) = old.in_sync.iter().find(|replica| !is_lost(replica)) {
             let place = if is_on_disk { "on disk" } else { "in memory" };
             let next = record.generation.0;
-            world.fail(ORACLE, format!("{id:?} has begun the generation {next} at {now_us} us, although {survivor:?} has its messages {place}"));
+            world.fail(
+                ORACLE,
+                format!(
+                    "{id:?} has begun the generation {next} at {now_us} us, although {survivor:?} has \
+                     its messages {place}"
+                ),
+            );
         }
     }
 
@@ -132,7 +138,10 @@ impl Processes {
 
 /// When the monitors saw a generation begin, or 0 if it is the first one of its partition.
 fn generation_began_us(world: &World, id: PartitionId, record: &PartitionRecord) -> u64 {
-    let is_own = |fact| matches!(fact, Fact::GenerationEnded { partition, next, .. } if partition == id.number() && next == record.generation);
+    let is_own = |fact| {
+        let Fact::GenerationEnded { partition, next, .. } = fact else { return false };
+        partition == id.number() && next == record.generation
+    };
     world
         .history
         .facts

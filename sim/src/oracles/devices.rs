@@ -218,7 +218,8 @@ impl<'a> Ledger<'a> {
                 {
                     let Message { sent_us, positions, .. } = message;
                     missing.push(format!(
-                        "receiver {receiver} has got neither {payload:?} (sent at {sent_us} us, stored at {positions:?}) nor a true gap"
+                        "receiver {receiver} has got neither {payload:?} (sent at {sent_us} us, stored at \
+                         {positions:?}) nor a true gap"
                     ));
                 }
             }

@@ -74,18 +74,21 @@ excuses! {
     /// A replica in memory is lost, because its process has ended.
     ProcessEnded { process: Replica },
     oracles: "P1", in_production: true,
-    permitted_by: "If all of the replicas are lost, the partition starts again empty, in a new generation, and every subscriber gets a gap.";
+    permitted_by: "If all of the replicas are lost, the partition starts again empty, in a new generation, \
+        and every subscriber gets a gap.";
 
     /// A replica in memory is given up, because its node has had no lease for `abandon_after_ms`.
     ReplicaAbandoned { node: usize, period: Period },
     oracles: "P1", in_production: false,
-    permitted_by: "A replica in memory also counts as lost when its node has been out of the cluster for `abandon_after_ms`.";
+    permitted_by: "A replica in memory also counts as lost when its node has been out of the cluster for \
+        `abandon_after_ms`.";
 
     /// A replica on disk is lost, because that disk was emptied or its node was removed after the replica was
     /// last confirmed.
     DiskLost { node: usize, period: Period },
     oracles: "P1", in_production: false,
-    permitted_by: "A replica then survives as long as its files do, so a power loss of all nodes loses nothing.";
+    permitted_by: "A replica then survives as long as its files do, so a power loss of all nodes loses \
+        nothing.";
 
     /// A generation ends or a revocation is lost, because an operator has since restored all disks or
     /// recovered a lost quorum.
@@ -96,28 +99,33 @@ excuses! {
     /// A partition is removed, because an operator has changed the classes.
     ClassesChanged { period: Period },
     oracles: "P1", in_production: false,
-    permitted_by: "A change of the topic classes can remove a partition, and the cursor of a filter then drops its position in that partition.";
+    permitted_by: "A change of the topic classes can remove a partition, and the cursor of a filter then \
+        drops its position in that partition.";
 
     /// A cursor lacks a partition, because that partition was removed.
     PartitionRemoved { partition: u32, period: Period },
     oracles: "P4", in_production: false,
-    permitted_by: "A change of the topic classes can remove a partition, and the cursor of a filter then drops its position in that partition.";
+    permitted_by: "A change of the topic classes can remove a partition, and the cursor of a filter then \
+        drops its position in that partition.";
 
     /// The messages of a topic are gone from a partition, because the topic has left it.
     TopicLeft { topic: usize, partition: Option<u32>, period: Period },
     oracles: "P2, P3, P4", in_production: false,
-    permitted_by: "A change of the topic classes can move a topic to another partition, which has positions of its own.";
+    permitted_by: "A change of the topic classes can move a topic to another partition, which has positions \
+        of its own.";
 
     /// A message is in another partition than earlier ones of its topic, because the topic has moved there.
     TopicArrived { topic: usize, partition: u32, period: Period },
     oracles: "P2", in_production: false,
-    permitted_by: "A change of the topic classes can move a topic to another partition, which has positions of its own.";
+    permitted_by: "A change of the topic classes can move a topic to another partition, which has positions \
+        of its own.";
 
     /// A message is evicted early, because a replica of its partition had a full budget after the message was
     /// published.
     BudgetFull { partition: u32, period: Period },
     oracles: "P3", in_production: false,
-    permitted_by: "When memory is short, a topic class or a user that holds more than an equal share of the memory can lose the excess.";
+    permitted_by: "When memory is short, a topic class or a user that holds more than an equal share of the \
+        memory can lose the excess.";
 
     /// A message has the same offset in two generations, because its partition has continued with a copy
     /// between them.
@@ -141,13 +149,15 @@ excuses! {
     /// was published.
     GenerationEnded { partition: u32, period: Period },
     oracles: "P3, P4", in_production: false,
-    permitted_by: "If all of the replicas are lost, the partition starts again empty, in a new generation, and every subscriber gets a gap.";
+    permitted_by: "If all of the replicas are lost, the partition starts again empty, in a new generation, \
+        and every subscriber gets a gap.";
 
     /// An MQTT session or its will is lost, because its partition has begun a generation since the session
     /// began.
     SessionLost { partition: u32, period: Period },
     oracles: "P1", in_production: false,
-    permitted_by: "If all of the replicas are lost, the partition starts again empty, in a new generation, and every subscriber gets a gap.";
+    permitted_by: "If all of the replicas are lost, the partition starts again empty, in a new generation, \
+        and every subscriber gets a gap.";
 
     /// An MQTT session repeats or drops a message, because its partition has meanwhile gone back to an
     /// earlier copy.
@@ -159,7 +169,8 @@ excuses! {
     /// long.
     HeldBetweenNodes { period: Period, late_us: u64 },
     oracles: "P3", in_production: true,
-    permitted_by: "The time that a message spends on its way between two nodes does not count towards its age.";
+    permitted_by: "The time that a message spends on its way between two nodes does not count towards its \
+        age.";
 
     /// A publish fails in a production plan, because its partition had too few replicas while it waited for
     /// its result.
@@ -171,19 +182,22 @@ excuses! {
     /// voters was running, less than 10 s before it.
     Failover { period: Period },
     oracles: "P12", in_production: true,
-    permitted_by: "As long as a majority of the voting nodes can reach each other, at least one node is ready to serve clients within 10 s of a fault.";
+    permitted_by: "As long as a majority of the voting nodes can reach each other, at least one node is \
+        ready to serve clients within 10 s of a fault.";
 
     /// A node is removed from the cluster, because a fault has acted on it or on one of its links within the
     /// last 5 s.
     NodeDisturbed { node: usize, at_us: u64 },
     oracles: "P8", in_production: true,
-    permitted_by: "If two nodes cannot reach each other, either may be excluded from the cluster until the network is repaired.";
+    permitted_by: "If two nodes cannot reach each other, either may be excluded from the cluster until the \
+        network is repaired.";
 
     /// A node stops before its partitions have moved, because another stop or a fault of nodes has happened
     /// since it was asked to stop.
     StopDisturbed { process: Replica, at_us: u64 },
     oracles: "P10", in_production: true,
-    permitted_by: "A drain waits if too few replicas would be left while another node is away, until that node is back or removed.";
+    permitted_by: "A drain waits if too few replicas would be left while another node is away, until that \
+        node is back or removed.";
 
     /// The number of voters has dropped, because for each drop an operator has removed a node, or a disk was
     /// emptied or set back.
@@ -195,19 +209,22 @@ excuses! {
     /// rebuilt.
     IdentityOutdated { node: usize, period: Period },
     oracles: "P1", in_production: true,
-    permitted_by: "A disk that went back to an earlier state is noticed only by another node that is reachable and has the later state.";
+    permitted_by: "A disk that went back to an earlier state is noticed only by another node that is \
+        reachable and has the later state.";
 
     /// A hostile connection ends before its first frame, because the kernel of its node has refused a socket
     /// meanwhile.
     SocketRefused { node: usize, period: Period },
     oracles: "P9", in_production: true,
-    permitted_by: "A connection may end without a close code if its TLS or WebSocket layer fails, if the node has no free connections or file descriptors, or if the client keeps sending after the close.";
+    permitted_by: "A connection may end without a close code if its TLS or WebSocket layer fails, if the \
+        node has no free connections or file descriptors, or if the client keeps sending after the close.";
 
     /// A hostile connection ends late or without a close code, because a fault has meanwhile acted on any
     /// node or on the network.
     ConnectionDisturbed { node: usize, period: Period },
     oracles: "P8, P9", in_production: true,
-    permitted_by: "A node reads nothing while it is suspended, and may stop reading while a request of that connection is unanswered.";
+    permitted_by: "A node reads nothing while it is suspended, and may stop reading while a request of that \
+        connection is unanswered.";
 }
 
 impl Excuse {

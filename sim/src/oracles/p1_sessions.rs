@@ -28,7 +28,8 @@ pub fn check(history: &[Entry], facts: &Facts) -> Vec<Failure> {
                 let period = Period::new(lost.began_us, *time_us);
                 if !(Excuse::SessionLost { partition, period }).applies(facts) {
                     let detail = format!(
-                        "at {time_us} us: the MQTT session of {client_id} is lost, although its partition {partition:#x} is not"
+                        "at {time_us} us: the MQTT session of {client_id} is lost, although its partition \
+                         {partition:#x} is not"
                     );
                     return vec![Failure::new(ORACLE, detail)];
                 }

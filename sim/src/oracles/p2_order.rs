@@ -109,7 +109,8 @@ impl<'a> Checker<'a> {
                         ) => {}
                     (_, _) => {
                         return Err(format!(
-                            "subscription {subscription} received a message at {position} that was never published"
+                            "subscription {subscription} received a message at {position} that was never \
+                             published"
                         ));
                     }
                 }
@@ -184,7 +185,8 @@ impl<'a> Checker<'a> {
         }
         match self.by_position.insert((partition, position), (publish, topic)) {
             Some(other) if other != (publish, topic) => Err(format!(
-                "two different messages have the position {position} in partition {partition}: {other:?} and {:?}",
+                "two different messages have the position {position} in partition {partition}: {other:?} and \
+                 {:?}",
                 (publish, topic)
             )),
             Some(_) | None => Ok(()),

@@ -35,8 +35,10 @@ const LIMITS: [(&str, u64); 5] = [
 /// messages for the whole run.
 pub(crate) fn settings() -> Settings {
     let classes = format!(
-        "[[class]]\npattern = 'meters.event.*'\nstorage = 'memory'\nretain_seconds = {WEEK_S}\nburst_seconds = {BURST_S}\n\
-         [[class]]\npattern = 'meters.inbox.*'\nstorage = 'disk'\nretain_seconds = {WEEK_S}\nburst_seconds = {BURST_S}\n\
+        "[[class]]\npattern = 'meters.event.*'\nstorage = 'memory'\nretain_seconds = {WEEK_S}\n\
+         burst_seconds = {BURST_S}\n\
+         [[class]]\npattern = 'meters.inbox.*'\nstorage = 'disk'\nretain_seconds = {WEEK_S}\n\
+         burst_seconds = {BURST_S}\n\
          [[class]]\npattern = '>'\nretain_messages = {RETAIN_MESSAGES}\nburst_seconds = {BURST_S}\n"
     );
     let mut settings = Settings::parse("the plan", &classes).expect("the text is TOML");

@@ -21,28 +21,68 @@ pub struct RehearsalPlan {
 #[command(next_help_heading = "Machines and load")]
 pub struct Setup {
     /// Number of nodes
-    #[arg(long, value_name = "N", default_value_t = Self::DEFAULT.nodes, value_parser = within(1..=super::NODES_MAX as u64))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = Self::DEFAULT.nodes,
+        value_parser = within(1..=super::NODES_MAX as u64)
+    )]
     pub nodes: usize,
     /// Number of zones, over which the nodes are spread evenly
-    #[arg(long, value_name = "N", default_value_t = Self::DEFAULT.zones, value_parser = within(1..=super::NODES_MAX as u64))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = Self::DEFAULT.zones,
+        value_parser = within(1..=super::NODES_MAX as u64)
+    )]
     pub zones: usize,
     /// Round trip between two nodes
-    #[arg(long, value_name = "MS", default_value_t = Self::DEFAULT.round_trip_ms, value_parser = clap::value_parser!(u64).range(0..=1_000))]
+    #[arg(
+        long,
+        value_name = "MS",
+        default_value_t = Self::DEFAULT.round_trip_ms,
+        value_parser = clap::value_parser!(u64).range(0..=1_000)
+    )]
     pub round_trip_ms: u64,
     /// Time that a disk needs to sync a write
-    #[arg(long, value_name = "MS", default_value_t = Self::DEFAULT.sync_ms, value_parser = clap::value_parser!(u64).range(0..=1_000))]
+    #[arg(
+        long,
+        value_name = "MS",
+        default_value_t = Self::DEFAULT.sync_ms,
+        value_parser = clap::value_parser!(u64).range(0..=1_000)
+    )]
     pub sync_ms: u64,
     /// Messages per second that are published to each class
-    #[arg(long, value_name = "N", default_value_t = Self::DEFAULT.rate, value_parser = clap::value_parser!(u64).range(20..=2_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = Self::DEFAULT.rate,
+        value_parser = clap::value_parser!(u64).range(20..=2_000)
+    )]
     pub rate: u64,
     /// Average size of a message
-    #[arg(long, value_name = "BYTES", default_value_t = Self::DEFAULT.message_bytes, value_parser = within(1..=10_000))]
+    #[arg(
+        long,
+        value_name = "BYTES",
+        default_value_t = Self::DEFAULT.message_bytes,
+        value_parser = within(1..=10_000)
+    )]
     pub message_bytes: usize,
     /// Messages of the event "burst", for each class
-    #[arg(long, value_name = "N", default_value_t = Self::DEFAULT.burst, value_parser = clap::value_parser!(u64).range(1..=20_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = Self::DEFAULT.burst,
+        value_parser = clap::value_parser!(u64).range(1..=20_000)
+    )]
     pub burst: u64,
     /// Time until an operator repairs a failed node, zone or disk
-    #[arg(long, value_name = "SECONDS", default_value_t = Self::DEFAULT.outage_seconds, value_parser = clap::value_parser!(u64).range(10..=900))]
+    #[arg(
+        long,
+        value_name = "SECONDS",
+        default_value_t = Self::DEFAULT.outage_seconds,
+        value_parser = clap::value_parser!(u64).range(10..=900)
+    )]
     pub outage_seconds: u64,
     /// Seed of all random timing; the same seed gives the same result
     #[arg(long, value_name = "N", default_value_t = Self::DEFAULT.seed)]

@@ -24,8 +24,8 @@ impl Limits {
         let event = run.event.name();
         if let Some(failure) = run.violations.first() {
             return vec![format!(
-                "{event}: the check {} failed ({}). This is a bug in Multibeam; please report it with the command \
-                 and the configuration.",
+                "{event}: the check {} failed ({}). This is a bug in Multibeam; please report it with the \
+                 command and the configuration.",
                 failure.oracle, failure.detail
             )];
         }

@@ -49,8 +49,11 @@ impl Diagnosis<'_> {
         if remedies.is_empty() && has_recovered && self.effect.longest_pause_ms() > LONG_PAUSE_MS {
             remedies.extend(self.for_pause());
             if self.effect.operator.is_some() {
-                remedies.push(remedy("--outage-seconds", "The repair may have come before a slow failover was complete. Rehearse a longer outage to see \
-                     whether the cluster recovers by itself."));
+                remedies.push(remedy(
+                    "--outage-seconds",
+                    "The repair may have come before a slow failover was complete. Rehearse a longer \
+                     outage to see whether the cluster recovers by itself.",
+                ));
             }
         }
         remedies
@@ -65,8 +68,9 @@ impl Diagnosis<'_> {
         if setup.nodes > 1 && setup.round_trip_ms > allowed_ms {
             let heartbeat_ms = self.suitable_heartbeat_ms();
             let advice = format!(
-                "A round trip takes {} ms, but a lease has to be renewed within {allowed_ms} ms, so healthy nodes \
-                 may lose their leases. Set lease_ms = {} and heartbeat_ms = {heartbeat_ms} in [cluster].",
+                "A round trip takes {} ms, but a lease has to be renewed within {allowed_ms} ms, so healthy \
+                 nodes may lose their leases. Set lease_ms = {} and heartbeat_ms = {heartbeat_ms} in \
+                 [cluster].",
                 setup.round_trip_ms,
                 LEASE_HEARTBEATS * heartbeat_ms
             );
@@ -76,9 +80,9 @@ impl Diagnosis<'_> {
         let change_ms = 5 * setup.sync_ms + 2 * setup.round_trip_ms;
         if u128::from(change_ms) > times.consensus_timeout.as_millis() {
             let advice = format!(
-                "The voters need up to {change_ms} ms to store a change, which is more than the settings allow. \
-                 Set consensus_timeout_ms = {} in [cluster], so that a failover can finish. Only faster disks \
-                 make it shorter.",
+                "The voters need up to {change_ms} ms to store a change, which is more than the settings \
+                 allow. Set consensus_timeout_ms = {} in [cluster], so that a failover can finish. Only \
+                 faster disks make it shorter.",
                 (2 * change_ms).next_multiple_of(1000)
             );
             remedies.push(remedy("consensus_timeout_ms", advice));
@@ -101,8 +105,8 @@ impl Diagnosis<'_> {
         } else if self.event == Event::ZoneFails && setup.zones < 3 {
             Some(remedy(
                 "zone",
-                "With fewer than three zones, one zone has most of the voters and replicas. Spread the nodes over \
-                 three zones, and set zone in [cluster] on each node. Rehearse that with --zones 3.",
+                "With fewer than three zones, one zone has most of the voters and replicas. Spread the nodes \
+                 over three zones, and set zone in [cluster] on each node. Rehearse that with --zones 3.",
             ))
         } else if self.rehearsal.config.cluster.times.voters < 3 {
             Some(remedy("voters", "The cluster stops without its only voter. Set voters = 3 in [cluster]."))
@@ -129,8 +133,8 @@ impl Diagnosis<'_> {
         } else if min_in_sync > 2 && self.effect.lost == 0 {
             Some(remedy(
                 "min_in_sync",
-                "A publish needs more copies than the remaining nodes can hold. Set min_in_sync = 2 in the class, \
-                 or add nodes.",
+                "A publish needs more copies than the remaining nodes can hold. Set min_in_sync = 2 in the \
+                 class, or add nodes.",
             ))
         } else {
             None
@@ -142,9 +146,9 @@ impl Diagnosis<'_> {
         (self.effect.lost > 0 && would_survive).then(|| {
             remedy(
                 "storage",
-                "A class in memory loses its messages when all replicas of a partition stop together. If they \
-                 matter, set storage = \"disk\" in the class. At the top of the file, that line applies to all \
-                 classes that do not have it themselves.",
+                "A class in memory loses its messages when all replicas of a partition stop together. If \
+                 they matter, set storage = \"disk\" in the class. At the top of the file, that line applies \
+                 to all classes that do not have it themselves.",
             )
         })
     }
@@ -159,19 +163,21 @@ impl Diagnosis<'_> {
         Some(if retain.age.is_some_and(is_exceeded) {
             remedy(
                 "retain_seconds",
-                "Messages expired while subscribers waited. Raise retain_seconds in the class above the longest wait.",
+                "Messages expired while subscribers waited. Raise retain_seconds in the class above the \
+                 longest wait.",
             )
         } else if is_exceeded(retain.burst) {
             remedy(
                 "burst_seconds",
-                "Newer messages displaced those that subscribers had not read yet. Raise burst_seconds in the \
-                 class; its default is 300.",
+                "Newer messages displaced those that subscribers had not read yet. Raise burst_seconds in \
+                 the class; its default is 300.",
             )
         } else {
             remedy(
                 "messages_bytes_max",
-                "Messages were evicted before subscribers had read them. Raise messages_bytes_max in [limits]. \
-                 For a backlog of more than 64 MiB in one topic, keep the class on disk with a higher retain_bytes.",
+                "Messages were evicted before subscribers had read them. Raise messages_bytes_max in \
+                 [limits]. For a backlog of more than 64 MiB in one topic, keep the class on disk with a \
+                 higher retain_bytes.",
             )
         })
     }
@@ -189,7 +195,8 @@ impl Diagnosis<'_> {
         }
         remedy(
             if setup.sync_ms > setup.round_trip_ms { "--sync-ms" } else { "--round-trip-ms" },
-            "A failover takes about ten round trips and syncs in a row. Only a faster network or faster disks shorten it.",
+            "A failover takes about ten round trips and syncs in a row. Only a faster network or faster \
+             disks shorten it.",
         )
     }
 
@@ -223,23 +230,24 @@ impl Diagnosis<'_> {
             Event::NodeFrozen | Event::ZoneFails | Event::DiskLost => Some(remedy(
                 "answer_timeout",
                 "The clients of a node that falls silent need up to 10 s to notice it, of which 3 s are the \
-                 option answer_timeout of the SDK. An idle client needs up to 5 s more than heartbeat_interval_ms.",
+                 option answer_timeout of the SDK. An idle client needs up to 5 s more than \
+                 heartbeat_interval_ms.",
             )),
             Event::PowerLoss | Event::Reconnect => Some(remedy(
                 "backoff_max",
-                "Clients wait longer after each attempt to connect, so some return seconds after the nodes. The \
-                 option backoff_max of the SDK limits that wait, and is 15 s by default.",
+                "Clients wait longer after each attempt to connect, so some return seconds after the nodes. \
+                 The option backoff_max of the SDK limits that wait, and is 15 s by default.",
             )),
             Event::Burst => Some(remedy(
                 "publish_window_bytes",
-                "A client has at most 256 publishes and publish_window_bytes in flight. Raise that setting in \
-                 [limits], or spread a burst over several clients.",
+                "A client has at most 256 publishes and publish_window_bytes in flight. Raise that setting \
+                 in [limits], or spread a burst over several clients.",
             )),
             Event::NodeKilled | Event::RollingRestart | Event::Drain => self.for_machines(),
             Event::DiskSlow => Some(remedy(
                 "data_dir",
-                "A publish to a class on disk waits for the slowest in-sync replica. Keep data_dir on a disk of \
-                 its own, and stop a node whose disk has become slow.",
+                "A publish to a class on disk waits for the slowest in-sync replica. Keep data_dir on a disk \
+                 of its own, and stop a node whose disk has become slow.",
             )),
             Event::NoFault | Event::DiskFull => None,
         }

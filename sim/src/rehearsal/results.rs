@@ -64,8 +64,8 @@ impl Report {
         let mut warnings = Vec::new();
         if rehearsal.setup.zones > 1 && !rehearsal.settings.has("cluster.zone") {
             warnings.push(
-                "The configuration does not set zone in [cluster]. The result for a zone holds only if each node \
-                 is told its zone."
+                "The configuration does not set zone in [cluster]. The result for a zone holds only if each \
+                 node is told its zone."
                     .to_owned(),
             );
         }

@@ -7,9 +7,9 @@ use std::fmt;
 pub(super) const HEADINGS: [&str; 7] =
     ["event", "class", "publishing paused", "subscribers waited", "messages lost", "operator", "setting"];
 
-pub(super) const LEGEND: &str = "Each time is the longest wait of a client. Of two times, the first is for the clients of \
-    healthy nodes, and the second includes those of the failed nodes. A publish that has failed is not lost, because its \
-    publisher got an error.";
+pub(super) const LEGEND: &str = "Each time is the longest wait of a client. Of two times, the first is for \
+    the clients of healthy nodes, and the second includes those of the failed nodes. A publish that has \
+    failed is not lost, because its publisher got an error.";
 
 /// Two times that differ by less are shown as one.
 const DIFFERENCE_MIN_MS: u64 = 300;
@@ -22,8 +22,9 @@ impl Report {
         let Setup { nodes, zones, round_trip_ms, sync_ms, rate, message_bytes, outage_seconds, .. } =
             self.setup;
         format!(
-            "{} in {}, with round trips of {round_trip_ms} ms and syncs of {sync_ms} ms. Each class gets {rate} \
-             messages of {message_bytes} bytes per second. A fault is repaired after {outage_seconds} s.",
+            "{} in {}, with round trips of {round_trip_ms} ms and syncs of {sync_ms} ms. Each class gets \
+             {rate} messages of {message_bytes} bytes per second. A fault is repaired after {outage_seconds} \
+             s.",
             counted(nodes, "node"),
             counted(zones, "zone"),
         )
@@ -33,7 +34,8 @@ impl Report {
         if !self.failures.is_empty() {
             "The rehearsal has failed:"
         } else if self.limits == Limits::default() {
-            "No limits were set. To fail on a bad result, use --lose-nothing, --no-operator or --pause-max-ms."
+            "No limits were set. To fail on a bad result, use --lose-nothing, --no-operator or \
+             --pause-max-ms."
         } else {
             "All limits are met."
         }

@@ -177,7 +177,13 @@ impl ClientDeadlines {
             if waited_ms > within_ms {
                 let ClientState { state, server, .. } = observed;
                 let there = self.world.name(node);
-                self.world.fail("P8", format!("client {index} is {state:?} at {server:?} and not served, although {there} has served for {waited_ms} ms"));
+                self.world.fail(
+                    "P8",
+                    format!(
+                        "client {index} is {state:?} at {server:?} and not served, although {there} has \
+                         served for {waited_ms} ms"
+                    ),
+                );
             }
         }
     }

@@ -135,7 +135,8 @@ impl FailoverReport {
                 .map(|(fault, times)| vec![format!("NATS leader, {fault}"), String::new(), times.cell()]),
         );
         format!(
-            "multibeam {}, {}\n{} nodes; median and longest time from the fault until the slowest client was served again\n\n{}",
+            "multibeam {}, {}\n{} nodes; median and longest time from the fault until the slowest client was \
+             served again\n\n{}",
             self.version,
             self.machine.line(),
             self.nodes,

@@ -273,7 +273,8 @@ impl Report {
         let rows: Vec<_> =
             [head.map(str::to_owned).to_vec()].into_iter().chain(phases.iter().map(row)).collect();
         format!(
-            "multibeam {}, {}\n{connections} clients at one node, a heartbeat every {heartbeat_interval_ms} ms\n\n{}\n\
+            "multibeam {}, {}\n{connections} clients at one node, a heartbeat every {heartbeat_interval_ms} \
+             ms\n\n{}\n\
              node: {} MiB; kernel: {} MiB for both ends of the connections\n",
             env!("CARGO_PKG_VERSION"),
             machine.line(),

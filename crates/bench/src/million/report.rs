@@ -82,8 +82,8 @@ impl MillionReport {
         let rows: Vec<_> =
             [head.map(str::to_owned).to_vec()].into_iter().chain(phases.iter().map(Phase::row)).collect();
         format!(
-            "multibeam {}, {}\n{connections} clients at {nodes} nodes, a heartbeat every {heartbeat_interval_ms} ms; \
-             time-outs between nodes are {patience} times the default\n\n{}\n\
+            "multibeam {}, {}\n{connections} clients at {nodes} nodes, a heartbeat every \
+             {heartbeat_interval_ms} ms; time-outs between nodes are {patience} times the default\n\n{}\n\
              nodes: {} MiB, of which {} MiB without clients; {} B a connection\n\
              kernel: {} MiB; {} B for both ends of a connection\n\
              no message was lost, repeated or damaged\n",

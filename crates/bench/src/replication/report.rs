@@ -95,7 +95,8 @@ impl ReplicationReport {
         let tables = [table(&rows), table(&comparison_rows(&self.comparisons))];
         format!(
             "multibeam {}, {}\n\
-             3 replicas, {} B bodies; 3 publishers with {} unanswered publishes each; latency at {} publishes/s\n\n{}",
+             3 replicas, {} B bodies; 3 publishers with {} unanswered publishes each; latency at {} \
+             publishes/s\n\n{}",
             self.version,
             self.machine.line(),
             self.body_bytes,

@@ -33,7 +33,8 @@ const CONFIGURATIONS: [(&str, &str, &str); 3] = [
     (
         "disk, long lease",
         "order.{id}",
-        "lease_ms = 1500\n[limits]\ngoaway_spread_ms = 2000\n[[class]]\npattern = 'order.{id}'\nstorage = 'disk'\n",
+        "lease_ms = 1500\n[limits]\ngoaway_spread_ms = 2000\n[[class]]\npattern = 'order.{id}'\n\
+         storage = 'disk'\n",
     ),
     (
         "disk, one replica",

@@ -331,7 +331,8 @@ impl World {
                 let topic = TOPICS[topic];
                 if !self.node.is_stored(topic, shard, id, seq) {
                     return Err(format!(
-                        "P1: frame {seq} of {id:?} was acknowledged before the home shard of {topic} stored it"
+                        "P1: frame {seq} of {id:?} was acknowledged before the home shard of {topic} stored \
+                         it"
                     ));
                 }
             }

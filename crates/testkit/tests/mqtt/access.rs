@@ -7,8 +7,10 @@ use multibeam_token::Users;
 use std::sync::Arc;
 
 /// Two hashes that `mosquitto_passwd` has written for the password `secret`.
-const HASH: &str = "$6$hu9SiiNZC+TTU9X9$2N1Jksc4olVJXGrWVfnvKtTJHFzVksXG3gwvuJRVNI4G+lFVMWO3U9KXICiiclkGDoD2s1SJzfskVICCqvZy9w==";
-const OTHER_HASH: &str = "$7$101$cIJb852mt7Jbd2ak$8VUaRsB9hmMxq3zk7Am/myixIuik2CIJ6Y1oAlQBKPzFwKvgM2jOst+MEgvKPPtpuZla2MIL4zGsOdJdJDiXbw==";
+const HASH: &str = "$6$hu9SiiNZC+TTU9X9$2N1Jksc4olVJXGrWVfnvKtTJHFzVksXG3gwvuJRVNI\
+    4G+lFVMWO3U9KXICiiclkGDoD2s1SJzfskVICCqvZy9w==";
+const OTHER_HASH: &str = "$7$101$cIJb852mt7Jbd2ak$8VUaRsB9hmMxq3zk7Am/myixIuik2CIJ6Y1oAlQB\
+    KPzFwKvgM2jOst+MEgvKPPtpuZla2MIL4zGsOdJdJDiXbw==";
 
 /// A node with the user `owner` and possibly `ann`. The test checks the passwords in place of the runtime
 /// thread.

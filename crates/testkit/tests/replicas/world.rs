@@ -614,7 +614,8 @@ fn record_text(facts: &PartitionInfo) -> String {
     let leader = facts.leader.map(|leader| leader.0 - 1);
     let PartitionInfo { partition_epoch, leader_epoch, generation, .. } = facts;
     format!(
-        "partition_epoch {partition_epoch}, {leader:?} leads since {leader_epoch}, generation {}, in sync {:?}, absent {:?}",
+        "partition_epoch {partition_epoch}, {leader:?} leads since {leader_epoch}, generation {}, in sync \
+         {:?}, absent {:?}",
         generation.0, sets[0], sets[1]
     )
 }

@@ -21,7 +21,8 @@ use turmoil::net::TcpStream;
 const SETTING: &str = "limits.group_expiry_ms";
 
 const PASSWORD: &str = "secret";
-const HASH: &str = "$6$hu9SiiNZC+TTU9X9$2N1Jksc4olVJXGrWVfnvKtTJHFzVksXG3gwvuJRVNI4G+lFVMWO3U9KXICiiclkGDoD2s1SJzfskVICCqvZy9w==";
+const HASH: &str = "$6$hu9SiiNZC+TTU9X9$2N1Jksc4olVJXGrWVfnvKtTJHFzVksXG3gwvuJRVNI\
+    4G+lFVMWO3U9KXICiiclkGDoD2s1SJzfskVICCqvZy9w==";
 
 const TOPIC: &str = "operator/listed";
 const PUBACK_MAX: Duration = Duration::from_secs(3);

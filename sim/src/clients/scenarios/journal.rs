@@ -142,7 +142,8 @@ impl Journal {
             };
             if is_wrong {
                 return Err(format!(
-                    "the values of {text} up to {head} were {received:?}, which is wrong for write {index}: {write:?}"
+                    "the values of {text} up to {head} were {received:?}, which is wrong for write {index}: \
+                     {write:?}"
                 ));
             }
         }
@@ -161,7 +162,8 @@ impl Journal {
                 && !received.covers(place);
             if is_missing || (is_since == Some(false) && received.messages.contains(&place)) {
                 return Err(format!(
-                    "the history of {text} since {since:?} was {received:?}, which is wrong for write {index}: {write:?}"
+                    "the history of {text} since {since:?} was {received:?}, which is wrong for write \
+                     {index}: {write:?}"
                 ));
             }
         }

@@ -72,7 +72,8 @@ enum Access {
 pub(crate) fn configure(config: &mut NodeConfig) {
     // Without a token nobody may read the room. The clients of the workload get their rights to publish from
     // here.
-    let rights = "subscribe probe.> ledger.* $group.* $connections.>, publish * *.* *.*.* *.*.*.* *.*.*.*.*, manage monitor";
+    let rights = "subscribe probe.> ledger.* $group.* $connections.>, publish * *.* *.*.* *.*.*.* *.*.*.*.*, \
+        manage monitor";
     config.auth.policy.anonymous = rights.parse().ok();
     config.shard.presence = [ROOM.into()].into();
     config.shard.connection_events = true;

@@ -154,7 +154,11 @@ impl Subscriber {
             };
             let Some(event) = next else { return false };
             let checks = matches!(event, Event::Message(_) | Event::Gap { .. });
-            let is_full = matches!(&event, Event::Ended(refusal) if matches!(refusal.code, Some(ErrorCode::TopicsMax | ErrorCode::UsersBytesMax)));
+            let is_full = matches!(
+                &event,
+                Event::Ended(refusal)
+                    if matches!(refusal.code, Some(ErrorCode::TopicsMax | ErrorCode::UsersBytesMax))
+            );
             self.take(event);
             if is_full {
                 return true;
@@ -323,7 +327,13 @@ impl Subscriber {
             if let Some(message) = unhandled {
                 let subscription = self.subscription;
                 let position = message.position;
-                self.shared.fail("P3", format!("the cursor of subscription {subscription} passed the unacknowledged message at {position}"));
+                self.shared.fail(
+                    "P3",
+                    format!(
+                        "the cursor of subscription {subscription} passed the unacknowledged message \
+                         at {position}"
+                    ),
+                );
             }
             self.shared.progress.subscriptions.borrow_mut()[self.subscription].cursor = Some(places);
         }

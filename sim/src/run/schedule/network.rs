@@ -135,7 +135,9 @@ mod tests {
                         let mut buffer = [0; 1];
                         loop {
                             tokio::select! {
-                                _ = socket.recv_from(&mut buffer) => *received.borrow_mut().entry(name).or_default() += 1,
+                                _ = socket.recv_from(&mut buffer) => {
+                                    *received.borrow_mut().entry(name).or_default() += 1;
+                                }
                                 _ = send_times.tick() => {
                                     socket.send_to(b"x", (other, 9)).await?;
                                 }

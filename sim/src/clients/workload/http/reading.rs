@@ -109,7 +109,10 @@ impl Reader {
         // replay ends. So does that of a topic on disk.
         let plan = &self.client.shared.plan;
         if after.is_some()
-            || matches!(self.target_and_start(subscription).0, Target::Topic(topic) if !plan.class(topic).is_on_disk)
+            || matches!(
+                self.target_and_start(subscription).0,
+                Target::Topic(topic) if !plan.class(topic).is_on_disk
+            )
         {
             events.iter().for_each(|event| self.record(subscription, event));
         }
