@@ -1,4 +1,5 @@
-//! [`Catalog`]: the root of the file of messages. It lists the replicas and their summaries, and each flush stores it.
+//! [`Catalog`]: the root of the file of messages. It lists the replicas and their summaries, and each flush
+//! stores it.
 //!
 //! A replica has a *number*, which begins the keys of its blocks and documents. A *document* is a value that
 //! is stored twice. The state of a replica is a series of *summaries*: a *checkpoint* with all of it, and

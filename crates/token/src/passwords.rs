@@ -1,4 +1,5 @@
-//! [`Passwords`]: user names with the hashes of their passwords, in the format that `mosquitto_passwd` writes.
+//! [`Passwords`]: user names with the hashes of their passwords, in the format that `mosquitto_passwd`
+//! writes.
 //!
 //! | line | hash |
 //! | --- | --- |

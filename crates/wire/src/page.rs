@@ -1,4 +1,5 @@
-//! [`Page`]: assembles a page of history from what a temporary subscription delivers. The HTTP API and the Rust SDK both use it.
+//! [`Page`]: assembles a page of history from what a temporary subscription delivers. The HTTP API and the
+//! Rust SDK both use it.
 //!
 //! Each partition delivers its messages oldest first, and the partitions arrive in any order. The page keeps
 //! the oldest or the newest messages by time, and drops the others as they arrive, so it never holds more

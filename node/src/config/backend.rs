@@ -1,4 +1,5 @@
-//! [`Backend`]: the HTTP endpoint of the application that checks passwords and cookies. `docs/guide/authentication.md` describes the call.
+//! [`Backend`]: the HTTP endpoint of the application that checks passwords and cookies.
+//! `docs/guide/authentication.md` describes the call.
 
 use super::CaError;
 use base64::Engine;

@@ -1,4 +1,5 @@
-//! [`Jwks`]: the keys of an identity provider, which the node fetches from a URL as a JSON Web Key Set (RFC 7517).
+//! [`Jwks`]: the keys of an identity provider, which the node fetches from a URL as a JSON Web Key Set (RFC
+//! 7517).
 //!
 //! The last valid set is cached in the data directory, and is read from there like any file with keys. So an
 //! outage of the provider changes nothing, even across a restart of the node.

@@ -1,4 +1,5 @@
-//! [`Backups`]: reads the parts of a backup of the whole cluster. What this node does not store comes from the other members.
+//! [`Backups`]: reads the parts of a backup of the whole cluster. What this node does not store comes from
+//! the other members.
 
 use crate::control::base::Base;
 use crate::control::logs::StoredLogs;

@@ -1,4 +1,5 @@
-//! [`DiskReporter`]: keeps the state of this node's disk up to date in the metadata, where placement reads it.
+//! [`DiskReporter`]: keeps the state of this node's disk up to date in the metadata, where placement reads
+//! it.
 
 use crate::control::base::Base;
 use crate::control::proposals::Proposer;

@@ -1,4 +1,5 @@
-//! [`StoredLogs`]: asks the members how far their logs on disk go, to find the best copy of a partition or the progress of a drain.
+//! [`StoredLogs`]: asks the members how far their logs on disk go, to find the best copy of a partition or
+//! the progress of a drain.
 
 use crate::control::queries::Queries;
 use crate::control::requests;

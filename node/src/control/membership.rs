@@ -1,5 +1,5 @@
-//! [`Membership`]: the driver of the agent. It carries out the agent's outputs, and feeds it the state of the consensus and
-//! what the links receive.
+//! [`Membership`]: the driver of the agent. It carries out the agent's outputs, and feeds it the state of the
+//! consensus and what the links receive.
 //!
 //! After each input to the agent, the caller has to call [`Membership::process_outputs`].
 

@@ -1,4 +1,5 @@
-//! [`Monitoring`]: the overviews and the recorded time series that the console shows, of this node and of all members.
+//! [`Monitoring`]: the overviews and the recorded time series that the console shows, of this node and of all
+//! members.
 
 mod overview;
 mod recording;

@@ -1,5 +1,5 @@
-//! [`Proposer`]: brings changes of the metadata to the controller, and on the controller merges them into batches for the
-//! consensus.
+//! [`Proposer`]: brings changes of the metadata to the controller, and on the controller merges them into
+//! batches for the consensus.
 
 use crate::control::base::Base;
 use crate::control::requests;

@@ -1,4 +1,5 @@
-//! [`Ticker`]: the task that calls the agent when it is due. Other periodic work shares its wake-ups (decision 22).
+//! [`Ticker`]: the task that calls the agent when it is due. Other periodic work shares its wake-ups
+//! (decision 22).
 
 use crate::control::base::Base;
 use crate::control::clock::WallClock;

@@ -1,4 +1,5 @@
-//! [`HttpShares`]: divides the connections of the admin server, and the memory for API requests and responses, among users.
+//! [`HttpShares`]: divides the connections of the admin server, and the memory for API requests and
+//! responses, among users.
 //!
 //! A connection belongs to its address until a request on it has a valid token, and then to the subject. A
 //! new connection is always accepted; at the limit, the user with the most connections loses one.

@@ -1,7 +1,7 @@
-//! [`Api`]: the protocol of the HTTP API on the [`Broker`] interface. It runs each [`Call`] of an HTTP thread on a client without a
-//! socket, which has the token and the address of the caller. So admission, rights and the shares of a user
-//! apply as for any client. What the node itself publishes, such as notices and the feed of the console,
-//! takes the same path with a trusted client.
+//! [`Api`]: the protocol of the HTTP API on the [`Broker`] interface. It runs each [`Call`] of an HTTP thread
+//! on a client without a socket, which has the token and the address of the caller. So admission, rights and
+//! the shares of a user apply as for any client. What the node itself publishes, such as notices and the feed
+//! of the console, takes the same path with a trusted client.
 //!
 //! | module | what it does |
 //! | --- | --- |

@@ -1,4 +1,5 @@
-//! [`Clients`]: one row for each connection, whatever protocol it speaks, and the decisions about who may connect.
+//! [`Clients`]: one row for each connection, whatever protocol it speaks, and the decisions about who may
+//! connect.
 //!
 //! A client is *stalled* while its input is not read, and it is *touched* when the event loop has to look at
 //! it again. A *ring* is the bounded queue of commands to another thread.

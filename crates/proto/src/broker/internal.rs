@@ -1,4 +1,5 @@
-//! [`Internal`]: the client without a socket through which a shard itself publishes and subscribes, for its services.
+//! [`Internal`]: the client without a socket through which a shard itself publishes and subscribes, for its
+//! services.
 //!
 //! It is the second protocol on the [`Broker`] interface, and the smallest example of one. It has no
 //! encoding, and acknowledges each delivery at once.

@@ -1,4 +1,5 @@
-//! [`Logs`]: the topic logs of a shard, with the indexes for filters, last values, retention, and the memory budget.
+//! [`Logs`]: the topic logs of a shard, with the indexes for filters, last values, retention, and the memory
+//! budget.
 //!
 //! A log is found by its name or its slot. This module knows nothing about replication, so callers pass in a
 //! partition's end.

@@ -1,4 +1,5 @@
-//! [`Outbox`] and [`Inbox`]: the commands that a shard exchanges with other threads, and its messages with other nodes.
+//! [`Outbox`] and [`Inbox`]: the commands that a shard exchanges with other threads, and its messages with
+//! other nodes.
 //!
 //! Nothing queues up here for a slow receiver. Work waits at its source until a ring has a free slot or a
 //! link a free buffer.

@@ -1,4 +1,5 @@
-//! [`Native`]: Multibeam's own wire protocol, as one user of the [`Broker`] interface. `docs/reference/protocol.md` describes it.
+//! [`Native`]: Multibeam's own wire protocol, as one user of the [`Broker`] interface.
+//! `docs/reference/protocol.md` describes it.
 //!
 //! | module | what it does |
 //! | --- | --- |

@@ -1,4 +1,5 @@
-//! [`Partitions`]: the partitions of which this is the home shard, with their replicas and the publishes that have no result yet.
+//! [`Partitions`]: the partitions of which this is the home shard, with their replicas and the publishes that
+//! have no result yet.
 //!
 //! | module | what it does |
 //! | --- | --- |

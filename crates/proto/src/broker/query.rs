@@ -1,5 +1,6 @@
-//! [`Queries`]: answers the runtime thread's queries about the clients and messages of a shard, for `multibeam why`,
-//! `multibeam connections`, `multibeam top`, the console, presence lists, the metrics, and readiness.
+//! [`Queries`]: answers the runtime thread's queries about the clients and messages of a shard, for
+//! `multibeam why`, `multibeam connections`, `multibeam top`, the console, presence lists, the metrics, and
+//! readiness.
 //!
 //! It only reads the other owners, except that it starts the readiness probe. A result may take many turns,
 //! so it has no reply slot, and waits until the ring has a free one. The runtime gives up on a query after a

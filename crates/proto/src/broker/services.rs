@@ -1,5 +1,5 @@
-//! [`Services`]: the features that a shard builds on ordinary topics: consumer groups, presence, connection events, the readiness probe,
-//! the census of what is owed, and the move of last values to other classes.
+//! [`Services`]: the features that a shard builds on ordinary topics: consumer groups, presence, connection
+//! events, the readiness probe, the census of what is owed, and the move of last values to other classes.
 //!
 //! They reach other nodes by publishing and subscribing through the internal client. So they get the order,
 //! replication and failover of partitions, and need no messages of their own between nodes. A protocol can

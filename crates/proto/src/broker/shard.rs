@@ -1,6 +1,6 @@
-//! [`Shard`]: the state machine of one thread of the data plane. It holds the owners, puts the steps of a turn in order, and passes each
-//! input to the owner that it is for. An *owner* is a module that holds one part of the state, such as the
-//! partitions or the clients. A *turn* is one iteration of the event loop.
+//! [`Shard`]: the state machine of one thread of the data plane. It holds the owners, puts the steps of a
+//! turn in order, and passes each input to the owner that it is for. An *owner* is a module that holds one
+//! part of the state, such as the partitions or the clients. A *turn* is one iteration of the event loop.
 //!
 //! | module | what it dispatches |
 //! | --- | --- |

@@ -1,4 +1,5 @@
-//! [`Sse`]: server-sent events, as one user of the [`Broker`] interface. `docs/reference/server-sent-events.md` describes them.
+//! [`Sse`]: server-sent events, as one user of the [`Broker`] interface.
+//! `docs/reference/server-sent-events.md` describes them.
 //!
 //! ```text
 //!  Requesting ──admitted──► Starting ──all topics answered──► Streaming ──close code──► Ended

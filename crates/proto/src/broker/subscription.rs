@@ -1,4 +1,5 @@
-//! [`Subscriptions`]: starts and ends the cursors of clients in topic logs, and decides what each of them gets next.
+//! [`Subscriptions`]: starts and ends the cursors of clients in topic logs, and decides what each of them
+//! gets next.
 //!
 //! A subscription has one *cursor* in each partition that it reads. The cursor is stored in the row of its
 //! client, and is listed as a subscriber in the topic log. It is *waiting* until its start position is known,

@@ -1,4 +1,5 @@
-//! [`BusyClasses`]: finds the topic classes that one core can hardly order any more, because they have a single partition.
+//! [`BusyClasses`]: finds the topic classes that one core can hardly order any more, because they have a
+//! single partition.
 
 use crate::time::Time;
 use smol_str::SmolStr;

@@ -1,4 +1,5 @@
-//! [`Scan`]: the labels of all sectors of a journal, from which a start learns where the journal ends and why (D15).
+//! [`Scan`]: the labels of all sectors of a journal, from which a start learns where the journal ends and why
+//! (D15).
 //!
 //! The *label* of a sector says which part of which batch it has. A disk writes a sector as a whole or not at
 //! all, so a power loss leaves valid sectors of older batches, and only damage leaves invalid ones.

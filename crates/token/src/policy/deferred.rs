@@ -1,4 +1,5 @@
-//! [`DeferredRight`]: what has to be kept of a token for a message that is published later, such as the will of an MQTT client.
+//! [`DeferredRight`]: what has to be kept of a token for a message that is published later, such as the will
+//! of an MQTT client.
 
 use super::{Authorization, Basis, Policy};
 use crate::claims::Limits;

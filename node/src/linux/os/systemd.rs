@@ -1,4 +1,5 @@
-//! [`Systemd`]: tells systemd that the node has started, and serves its watchdog. It does nothing under any other parent process.
+//! [`Systemd`]: tells systemd that the node has started, and serves its watchdog. It does nothing under any
+//! other parent process.
 
 use crate::platform::{Liveness, Supervisor};
 use sd_notify::NotifyState;

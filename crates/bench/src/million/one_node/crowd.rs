@@ -1,5 +1,5 @@
-//! [`Crowd`]: many clients on one thread, each subscribed to a topic of its own and to the system topics. With MQTT,
-//! they are [devices](Device).
+//! [`Crowd`]: many clients on one thread, each subscribed to a topic of its own and to the system topics.
+//! With MQTT, they are [devices](Device).
 
 use super::device::Device;
 use crate::progress::ProgressDisplay;

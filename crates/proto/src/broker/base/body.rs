@@ -1,4 +1,5 @@
-//! [`Body`]: the body of a message. A small one is copied into reused buffers, and a large one is shared by all that hold it.
+//! [`Body`]: the body of a message. A small one is copied into reused buffers, and a large one is shared by
+//! all that hold it.
 
 use multibeam_wire::limits::{BODY_BYTES_MAX, HEADERS_BYTES_MAX};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

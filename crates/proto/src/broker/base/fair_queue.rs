@@ -1,4 +1,5 @@
-//! [`FairQueue`]: one queue of items for each user, and the users in a ring. It is the one way to serve users round-robin.
+//! [`FairQueue`]: one queue of items for each user, and the users in a ring. It is the one way to serve users
+//! round-robin.
 //!
 //! The caller decides how many items of a user it takes at a time. The queue allocates only when it grows.
 

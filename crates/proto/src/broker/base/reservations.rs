@@ -1,4 +1,5 @@
-//! [`Reservations`]: lets one holder in the cluster use a topic that has no last value, without storing anything.
+//! [`Reservations`]: lets one holder in the cluster use a topic that has no last value, without storing
+//! anything.
 //!
 //! MQTT reserves the topic of a session that needs no record. A [`Request`] is a conditional publish that
 //! would change nothing. Only the leader of the partition keeps the result, in its memory, so the holders

@@ -1,4 +1,5 @@
-//! [`SheddingQueue`]: a fair queue that is kept short by turning away the newest item of the user with the most items.
+//! [`SheddingQueue`]: a fair queue that is kept short by turning away the newest item of the user with the
+//! most items.
 
 use super::budget::Shares;
 use super::fair_queue::{FairQueue, UserKey};

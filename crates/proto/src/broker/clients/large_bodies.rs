@@ -1,4 +1,5 @@
-//! [`LargeBodies`]: the bodies that connections are receiving or sending in pieces, and who is charged for them.
+//! [`LargeBodies`]: the bodies that connections are receiving or sending in pieces, and who is charged for
+//! them.
 //!
 //! An upload is charged to its connection from its first piece until its publish has a result. A body that is
 //! being sent is shared, so it is charged to only one of the connections that hold it. When that one has

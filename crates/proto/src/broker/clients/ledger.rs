@@ -1,4 +1,5 @@
-//! [`Ledger`]: one account for each user of a shard, with the connections and the bytes that the shard holds for that user.
+//! [`Ledger`]: one account for each user of a shard, with the connections and the bytes that the shard holds
+//! for that user.
 //!
 //! All users share one revocable [`Budget`], and one user may take nearly all of it:
 //!

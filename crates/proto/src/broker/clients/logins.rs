@@ -1,5 +1,5 @@
-//! [`Logins`]: the queue of passwords and cookies for the runtime thread, which checks them against the password file or
-//! asks the application's back end.
+//! [`Logins`]: the queue of passwords and cookies for the runtime thread, which checks them against the
+//! password file or asks the application's back end.
 //!
 //! A client is stalled while it waits for the answer. Addresses are served round-robin, and each has a window
 //! of logins in progress. As in the slow start of TCP, it grows with each success and is halved by each

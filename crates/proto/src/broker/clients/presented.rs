@@ -1,4 +1,5 @@
-//! [`Presented`]: the credentials of a client that is not admitted yet, and the authorization that they give it.
+//! [`Presented`]: the credentials of a client that is not admitted yet, and the authorization that they give
+//! it.
 //!
 //! A client may have a certificate, and besides that either a token or a login. The token or login names the
 //! user. The certificate does so only if the client has neither.

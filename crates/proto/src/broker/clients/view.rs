@@ -1,4 +1,5 @@
-//! [`ClientView`]: what a protocol may read of a client. It changes the client only through the broker's interface.
+//! [`ClientView`]: what a protocol may read of a client. It changes the client only through the broker's
+//! interface.
 
 use super::requests::{Answer, Receipt};
 use super::{Client, ClientsState, Phase, Redirects, Stall};

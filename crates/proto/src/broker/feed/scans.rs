@@ -1,5 +1,5 @@
-//! [`Scans`]: changes that concern all topic logs of a partition, such as a new leader. A shard may have a log for each of its clients, so
-//! the logs are visited over several turns.
+//! [`Scans`]: changes that concern all topic logs of a partition, such as a new leader. A shard may have a
+//! log for each of its clients, so the logs are visited over several turns.
 
 use super::{Feeds, FeedsState};
 use crate::broker::base::{LogSlot, work};

@@ -1,4 +1,5 @@
-//! [`Watermarks`]: for each partition, the position before which the topic logs of this shard have received all their messages.
+//! [`Watermarks`]: for each partition, the position before which the topic logs of this shard have received
+//! all their messages.
 //!
 //! Each copy of a topic log is fed separately, so one copy can get a message while an earlier message for
 //! another copy still waits for a ring or a link. A client that reads several logs in one order may therefore

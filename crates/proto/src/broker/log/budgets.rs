@@ -1,4 +1,5 @@
-//! [`StoredBytes`]: the budgets for messages, topics and last values, and how the shards of a node share them.
+//! [`StoredBytes`]: the budgets for messages, topics and last values, and how the shards of a node share
+//! them.
 //!
 //! All topics of a partition are on one shard, so equal parts would leave a class with one partition only a
 //! fraction of the node's memory. A shard therefore owns half of its part. The other halves form a reserve,

@@ -1,4 +1,5 @@
-//! [`Pools`]: the order of eviction, which decides which topic log has to free memory when a budget is used up.
+//! [`Pools`]: the order of eviction, which decides which topic log has to free memory when a budget is used
+//! up.
 //!
 //! There is one budget for messages, and one for the topics that only stay for their messages. Both have the
 //! same order:

@@ -1,4 +1,5 @@
-//! [`PageJson`]: a page of history on its way to the HTTP API. Large bodies take too long to encode on a shard, so the API does that.
+//! [`PageJson`]: a page of history on its way to the HTTP API. Large bodies take too long to encode on a
+//! shard, so the API does that.
 
 use crate::broker::base::body::SharedBody;
 use crate::http::BodyEncoding;

@@ -1,4 +1,5 @@
-//! [`ClientIds`]: gives each MQTT client id to one connection in the cluster, for the sessions that need no record.
+//! [`ClientIds`]: gives each MQTT client id to one connection in the cluster, for the sessions that need no
+//! record.
 //!
 //! A session is *transient* if it has neither a will nor an expiry. Nothing of it outlives its connection, so
 //! it only has to be closed when another connection uses its client id. It

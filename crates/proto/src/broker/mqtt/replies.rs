@@ -1,4 +1,5 @@
-//! [`Replies`]: the packets that answer those of a client. They are sent in order, each when its publish or its save is done.
+//! [`Replies`]: the packets that answer those of a client. They are sent in order, each when its publish or
+//! its save is done.
 
 use super::ownership::NO_SAVE;
 use crate::broker::base::numbers::RequestNumber;

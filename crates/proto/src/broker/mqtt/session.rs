@@ -1,6 +1,6 @@
-//! [`Session`]: the state of an MQTT session. It has no messages. For each subscription it has a cursor in each partition, and for each
-//! packet in flight the position of its message. A session that is resumed finds these messages in the topic
-//! logs again.
+//! [`Session`]: the state of an MQTT session. It has no messages. For each subscription it has a cursor in
+//! each partition, and for each packet in flight the position of its message. A session that is resumed finds
+//! these messages in the topic logs again.
 //!
 //! A *source* is a native subscription that delivers the messages of an MQTT subscription. The subscription
 //! with the number `n` has the source `2n` for its filter. If that ends with `/#`, it also has the source

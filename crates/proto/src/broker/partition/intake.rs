@@ -1,4 +1,5 @@
-//! [`Intake`]: serves users round-robin in the partitions of a home shard, and so at the disk and on the links to other replicas.
+//! [`Intake`]: serves users round-robin in the partitions of a home shard, and so at the disk and on the
+//! links to other replicas.
 //!
 //! A partition is ordered, so a publish waits for everything that has entered it before. The intake therefore
 //! admits only one *quantum* of a user's expensive messages at a time, in all partitions together. The rest

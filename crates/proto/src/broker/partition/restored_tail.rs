@@ -1,4 +1,5 @@
-//! [`RestoredTail`]: delays the start of subscriptions while a replica that has just started does not know its commit offset (D20).
+//! [`RestoredTail`]: delays the start of subscriptions while a replica that has just started does not know
+//! its commit offset (D20).
 //!
 //! The store writes the commit offset later than the messages. After a crash, the tail may therefore contain
 //! messages that were acknowledged. A subscription that started before their commit would lack them in its

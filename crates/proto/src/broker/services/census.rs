@@ -1,4 +1,5 @@
-//! [`Census`]: finds the messages in memory that stored sessions and groups have not acknowledged, so that they are evicted last (K2).
+//! [`Census`]: finds the messages in memory that stored sessions and groups have not acknowledged, so that
+//! they are evicted last (K2).
 //!
 //! ```text
 //!  read all records by pages ─► measure each backlog ─► rank them ─► admit those that fit ─► release the others ─► mark

@@ -1,4 +1,5 @@
-//! [`ConnectionEvents`]: publishes the connects and disconnects of the clients of this shard, if the settings ask for that.
+//! [`ConnectionEvents`]: publishes the connects and disconnects of the clients of this shard, if the settings
+//! ask for that.
 //!
 //! ```text
 //!  $connections.user.SUBJECT        {"type": "connect", …} and {"type": "disconnect", …}

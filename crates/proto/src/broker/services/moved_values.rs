@@ -1,4 +1,5 @@
-//! [`MovedValues`]: stores last values again after a change of the classes has moved their topics to other partitions.
+//! [`MovedValues`]: stores last values again after a change of the classes has moved their topics to other
+//! partitions.
 //!
 //! The leader of the old partition publishes each value with the header `$moved`. The new leader stores such
 //! a message only if its topic has no value yet, and retains no deletion or purge. So it does not undo what a

@@ -1,4 +1,5 @@
-//! [`Orphans`]: finds the last values that belong to nodes that have left the cluster, in the partitions that this shard leads.
+//! [`Orphans`]: finds the last values that belong to nodes that have left the cluster, in the partitions that
+//! this shard leads.
 //!
 //! It scans the values after each change of the members or the leaders. A publish of such a node may still be
 //! on its way, so the scan is repeated after growing pauses. The values of a node are spared for a while, so

@@ -1,4 +1,5 @@
-//! [`Protocols`]: the state of the protocols that clients speak over a socket, and the dispatch to the one of a connection.
+//! [`Protocols`]: the state of the protocols that clients speak over a socket, and the dispatch to the one of
+//! a connection.
 
 use crate::broker::mqtt::MqttState;
 use crate::broker::native::NativeState;

@@ -1,4 +1,5 @@
-//! [`Archive`]: the heads that have moved from memory to the file, so that a store can have more topics than fit into its memory (K3).
+//! [`Archive`]: the heads that have moved from memory to the file, so that a store can have more topics than
+//! fit into its memory (K3).
 //!
 //! ```text
 //!  recent:  "a.1" ─────────────────────────────► "t.2" ─────────────────────────────►

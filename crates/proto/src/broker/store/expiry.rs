@@ -1,4 +1,5 @@
-//! [`Expiring`]: an estimate of how many bytes of a replica have outlived their time to live, which tells when a sweep will pay.
+//! [`Expiring`]: an estimate of how many bytes of a replica have outlived their time to live, which tells
+//! when a sweep will pay.
 
 use super::block::Record;
 use serde::{Deserialize, Serialize};

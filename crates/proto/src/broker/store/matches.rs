@@ -1,4 +1,5 @@
-//! [`Matches`]: what reads need to know of the many topics of a filter or a replica, without visiting all their heads each time.
+//! [`Matches`]: what reads need to know of the many topics of a filter or a replica, without visiting all
+//! their heads each time.
 //!
 //! The *head* of a topic has the offset of its last message and its log start offset. Heads are in memory or
 //! in the head blocks of the archive.

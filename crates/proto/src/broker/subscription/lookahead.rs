@@ -1,4 +1,5 @@
-//! [`Lookahead`]: decides what a subscription gets next, without changing anything. This is where a gap is decided.
+//! [`Lookahead`]: decides what a subscription gets next, without changing anything. This is where a gap is
+//! decided.
 //!
 //! Whatever is not reported as sent is found again by the next look, so messages that a slow client has not
 //! taken can still be evicted or conflated. In a class that conflates, a later message *stands for* the

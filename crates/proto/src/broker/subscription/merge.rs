@@ -1,4 +1,5 @@
-//! [`Merge`]: the delivery loop for a client that gets the messages of each partition in one order, across its subscriptions.
+//! [`Merge`]: the delivery loop for a client that gets the messages of each partition in one order, across
+//! its subscriptions.
 //!
 //! The cursors of one partition form a *stream*, and streams are served round-robin. Within a stream, this is
 //! a k-way merge by position. A message is only sent when no other cursor can have an earlier one. A cursor

@@ -1,4 +1,5 @@
-//! [`OrderWaits`]: the clients that hold a message back, because an earlier one for another of their subscriptions may be on its way.
+//! [`OrderWaits`]: the clients that hold a message back, because an earlier one for another of their
+//! subscriptions may be on its way.
 //!
 //! A wait usually ends within a turn or two, when the watermark of the partition reaches the message.
 //! Otherwise the client requests the progress of its own topic logs, so that it does not depend on the

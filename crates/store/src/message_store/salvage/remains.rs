@@ -1,4 +1,5 @@
-//! [`Remains`]: reads the values of a damaged file, through its tree where that works, and otherwise from [`LoosePages`].
+//! [`Remains`]: reads the values of a damaged file, through its tree where that works, and otherwise from
+//! [`LoosePages`].
 
 use super::loose_pages::LoosePages;
 use crate::catalog::{self, Catalog};

@@ -1,4 +1,5 @@
-//! [`Link`]: one MQTT connection of a simulated client. Publishers, subscribers, devices and hostile clients all use it.
+//! [`Link`]: one MQTT connection of a simulated client. Publishers, subscribers, devices and hostile clients
+//! all use it.
 
 use crate::clients::Shared;
 use crate::clients::transport::Transports;

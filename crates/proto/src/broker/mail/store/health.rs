@@ -1,4 +1,5 @@
-//! [`WriteHealth`]: decides when a store counts as unable to write, so that other nodes take over its partitions.
+//! [`WriteHealth`]: decides when a store counts as unable to write, so that other nodes take over its
+//! partitions.
 
 use super::{Space, StoreStatus};
 use crate::time::Time;

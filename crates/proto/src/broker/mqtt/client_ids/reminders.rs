@@ -1,4 +1,5 @@
-//! [`Reminders`]: goes over the transient sessions of a shard when some of them have to reserve their client ids again.
+//! [`Reminders`]: goes over the transient sessions of a shard when some of them have to reserve their client
+//! ids again.
 
 use crate::broker::base::ClientSlot;
 use crate::broker::base::routes::Routes;

@@ -1,4 +1,5 @@
-//! [`Overlaps`]: which subscriptions of a session can match the same topic. A client of MQTT 3 expects one copy of such a message.
+//! [`Overlaps`]: which subscriptions of a session can match the same topic. A client of MQTT 3 expects one
+//! copy of such a message.
 
 use super::Subscription;
 use crate::time::Time;

@@ -1,6 +1,6 @@
-//! [`Restarts`]: reads the holds on the group of a new shared subscription, and restarts the group if there are none. It also
-//! stores the lanes that were deleted before the new hold was stored, and deletes the holds of sessions that
-//! no longer exist.
+//! [`Restarts`]: reads the holds on the group of a new shared subscription, and restarts the group if there
+//! are none. It also stores the lanes that were deleted before the new hold was stored, and deletes the holds
+//! of sessions that no longer exist.
 
 use super::holds::Hold;
 use crate::broker::base::budget::{Budget, Shares};

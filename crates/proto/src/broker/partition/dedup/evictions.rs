@@ -1,4 +1,5 @@
-//! [`Evictions`]: bounds what a table has forgotten, so that a publish which is later than all of it is still known to be new.
+//! [`Evictions`]: bounds what a table has forgotten, so that a publish which is later than all of it is still
+//! known to be new.
 
 use super::{History, seconds};
 use crate::broker::base::entry::Entry;

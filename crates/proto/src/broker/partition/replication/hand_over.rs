@@ -1,4 +1,5 @@
-//! [`HandOver`]: tells a leader that has proposed a successor how long it can be sure that no later leader has committed.
+//! [`HandOver`]: tells a leader that has proposed a successor how long it can be sure that no later leader
+//! has committed.
 //!
 //! The proposal may be applied at any moment, and the leader may learn that late. But the next leader can
 //! only commit once this one has accepted it, has been fenced, or has been silent for [`REPLICA_STALL_MAX`].

@@ -1,4 +1,5 @@
-//! [`Restart`]: the writes that make an unordered group begin at given positions, whatever progress it had before.
+//! [`Restart`]: the writes that make an unordered group begin at given positions, whatever progress it had
+//! before.
 //!
 //! A shared subscription of MQTT uses this when its first member arrives. Each write is conditional on the
 //! version that was read, and only moves a lane forwards. So the write fails if a member has begun to read

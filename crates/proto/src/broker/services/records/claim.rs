@@ -1,5 +1,5 @@
-//! [`Claim`]: one period in which a shard owns a record. It has neither clocks nor topics, so that a model can explore all its
-//! interleavings.
+//! [`Claim`]: one period in which a shard owns a record. It has neither clocks nor topics, so that a model
+//! can explore all its interleavings.
 //!
 //! ```text
 //!                 ┌─ the record is in use: evict its owner ─┐

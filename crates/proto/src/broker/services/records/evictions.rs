@@ -1,4 +1,5 @@
-//! [`Evictions`]: the messages with which a claim asks another owner to give up a record, or tells it that it has lost it.
+//! [`Evictions`]: the messages with which a claim asks another owner to give up a record, or tells it that it
+//! has lost it.
 //!
 //! ```text
 //!  $.NAME-NODE-SHARD.live.CLAIM     for a claim on that shard; NAME is that of the kind of record
