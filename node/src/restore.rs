@@ -47,8 +47,9 @@ pub enum OfflineRestoreError {
     /// The restore has failed after it began to write, so the directory may have a part of the backup.
     #[error("{error}; empty {} before you use it again", directory.display())]
     Unfinished { directory: PathBuf, error: Box<OfflineRestoreError> },
-    #[error(transparent)]
-    Metadata(#[from] BadBackup),
+    // Not `transparent`: its message already includes its source, which the command line would print again.
+    #[error("{0}")]
+    Metadata(BadBackup),
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error(transparent)]
@@ -80,7 +81,7 @@ impl<R: Read> BackupFile<R> {
     /// # Errors
     /// The backup can't be read, is incomplete, or is damaged.
     pub fn check(self, progress: impl Fn(u64)) -> Result<Counts, OfflineRestoreError> {
-        ClusterMetadata::restored(&self.manifest.metadata)?;
+        ClusterMetadata::restored(&self.manifest.metadata).map_err(OfflineRestoreError::Metadata)?;
         let classes = self.manifest.classes.clone();
         let mut counts = Counts::new(&classes, self.manifest.partitions.len());
         self.for_each_page(|partition, page| {
@@ -199,7 +200,8 @@ fn load<P: Platform, R: Read>(
         store.id(),
         sources.keys().copied(),
         platform.wall_ms(),
-    )?;
+    )
+    .map_err(OfflineRestoreError::Metadata)?;
     let mut loader = Loader {
         platform,
         store: &store,
