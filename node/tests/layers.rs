@@ -656,3 +656,29 @@ fn broker_and_cluster_do_not_import_each_other() {
         }
     }
 }
+
+/// The `max_width` of `rustfmt.toml`.
+const COLUMNS_MAX: usize = 110;
+
+/// rustfmt does not check the width of comments. Code blocks, tables and URLs are exempt, because they can't
+/// be wrapped.
+#[test]
+fn comments_are_wrapped_at_the_width_of_the_code() {
+    let mut too_long = Vec::new();
+    for path in ["crates", "node", "sim", "loom-tests", "fuzz"].into_iter().flat_map(sources) {
+        let name = path.strip_prefix(root()).unwrap().display().to_string();
+        let mut is_in_code_block = false;
+        for (index, line) in std::fs::read_to_string(&path).unwrap().lines().enumerate() {
+            let Some(comment) = line.trim_start().strip_prefix("//") else { continue };
+            let text = comment.trim_start_matches(['/', '!']).trim_start();
+            if text.starts_with("```") {
+                is_in_code_block = !is_in_code_block;
+            }
+            let is_exempt = is_in_code_block || text.starts_with('|') || text.contains("://");
+            if !is_exempt && line.chars().count() > COLUMNS_MAX {
+                too_long.push(format!("{name}:{}", index + 1));
+            }
+        }
+    }
+    assert!(too_long.is_empty(), "wrap these comments at {COLUMNS_MAX} columns: {too_long:#?}");
+}

@@ -283,7 +283,10 @@ fn end_after_drained_read_is_reported<R: Rig>(rig: &mut R) {
         let mut over = false;
         while !over {
             until(rig, "a read edge", |_, events| {
-                let ends = |event: &Event| matches!(event, Event::Socket { token: t, ended: true, .. } if *t == token);
+                let ends = |event: &Event| {
+                    let Event::Socket { token: of_event, ended, .. } = event else { return false };
+                    *ended && *of_event == token
+                };
                 end_reported |= events.iter().any(ends);
                 events.iter().any(reads(token))
             });

@@ -275,7 +275,10 @@ fn change_of_leader_is_spread_over_turns() {
         world.set_leader(leader, Generation(3));
         let turns = std::iter::repeat_with(|| world.turn()).take_while(|next| *next == Next::Again).count();
         assert!(turns >= world.crowd.len() / 8_000, "all logs were requested in {turns} turns");
-        let is_asked = |(_, command): &(_, Command)| matches!(command, Command::Links(LinksCommand::SendToPeer(it)) if it.peer == leader);
+        let is_asked = |(_, command): &(_, Command)| {
+            let Command::Links(LinksCommand::SendToPeer(messages)) = command else { return false };
+            messages.peer == leader
+        };
         assert_ne!(std::iter::from_fn(|| world.node.link_thread.pop()).filter(is_asked).count(), 0);
         assert!(world.settle() <= 2);
     }
