@@ -450,7 +450,7 @@ impl<'a> Outgoing<'a> {
         }
     }
 
-    /// Moves a cursor to the position of a [`Next::Progress`] that was sent. It counts as a delivery without
+    /// Moves a cursor to the position of a `Next::Progress` that was sent. It counts as a delivery without
     /// credit.
     pub(crate) fn progress_sent(&mut self, sub: SubIndex, to: Position) {
         let is_progress = true;
