@@ -15,7 +15,8 @@
 mod report;
 
 use crate::cores::Cores;
-use crate::progress::Progress;
+use crate::processes::new_folder;
+use crate::progress::ProgressDisplay;
 use crate::replication::Jetstream;
 use crate::report::print;
 use crate::sdk_load::{Load, Recovery, Served, Topics, connect, partition_of, servers_of};
@@ -42,8 +43,8 @@ const TOPICS: usize = 24;
 
 /// The heartbeat interval of clients, by which they notice a node that is silent, and messages that are kept
 /// until they have another one.
-const SETTINGS: &str = "\n[limits]\nheartbeat_interval_ms = 1000\n\n[[class]]\npattern = \"failover.*\"\npartitions = 16\nretain_messages = 65536\n\
-     retain_bytes = 67108864\n";
+const SETTINGS: &str = "\n[limits]\nheartbeat_interval_ms = 1000\n\n[[class]]\npattern = \"failover.*\"\n\
+    partitions = 16\nretain_messages = 65536\nretain_bytes = 67108864\n";
 
 /// Pause between two looks at the cluster or the clients.
 const LOOK_EACH: Duration = Duration::from_millis(20);
@@ -64,7 +65,12 @@ const BEFORE: Duration = Duration::from_millis(300);
 #[derive(Debug, Args)]
 pub(super) struct FailoverArgs {
     /// Runs of each case; each takes some seconds.
-    #[arg(long, value_name = "N", default_value_t = 30, value_parser = clap::value_parser!(u16).range(1..=10_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 30,
+        value_parser = clap::value_parser!(u16).range(1..=10_000)
+    )]
     runs: u16,
     /// Only these faults.
     #[arg(long, value_enum, num_args = 1..)]
@@ -126,17 +132,15 @@ pub(crate) fn failover(args: &FailoverArgs) -> Result<()> {
 
 /// For each fault, the times until a publish at a surviving server was acknowledged.
 fn measure_nats(args: &FailoverArgs, program: &Path) -> Result<Vec<(Fault, Vec<Duration>)>> {
-    let progress = Progress::new();
+    let progress = ProgressDisplay::new();
     let runs = usize::from(args.runs);
-    let folder = std::env::temp_dir().join(format!("multibeam-bench-nats-{}", std::process::id()));
     let measure = |(fault, signal): (Fault, Signal)| {
         progress.case(&format!("NATS, {}", fault.label()), 10.0 * runs as f64);
         let run = |run| {
             progress.run(run, runs);
-            let time = Jetstream::start(program, NATS_PORT, &folder, false, &Cores::NONE)
-                .and_then(|it| it.fail_leader(signal));
-            let _ = std::fs::remove_dir_all(&folder);
-            time
+            let folder = new_folder()?;
+            let cluster = Jetstream::start(program, NATS_PORT, folder.path(), false, &Cores::NONE)?;
+            cluster.fail_leader(signal)
         };
         Ok((fault, (0..runs).map(run).collect::<Result<_, _>>()?))
     };
@@ -149,7 +153,7 @@ fn measure_nats(args: &FailoverArgs, program: &Path) -> Result<Vec<(Fault, Vec<D
 }
 
 async fn measure_all(args: &FailoverArgs, layout: &Layout, nodes: &mut Nodes<'_>) -> Result<Vec<Measured>> {
-    let progress = Progress::new();
+    let progress = ProgressDisplay::new();
     begin(layout, nodes, STEP_TIMEOUT).await?;
     let partitions = partitions(layout).await?;
     let chosen = |list: &[Fault], fault| list.is_empty() || list.contains(&fault);

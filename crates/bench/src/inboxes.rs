@@ -33,10 +33,20 @@ const LIVE_PAUSE: Duration = Duration::from_millis(1);
 #[derive(Debug, Args)]
 pub(super) struct InboxesArgs {
     /// Number of users. Each has ten messages.
-    #[arg(long, value_name = "N", default_value_t = 1_000_000, value_parser = clap::value_parser!(u32).range(10_000..))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1_000_000,
+        value_parser = clap::value_parser!(u32).range(10_000..)
+    )]
     inboxes: u32,
     /// Number of users that catch up at the same time. Each has 210 messages.
-    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..=10_000))]
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 1000,
+        value_parser = clap::value_parser!(u32).range(1..=10_000)
+    )]
     readers: u32,
     /// Prints one JSON document.
     #[arg(long)]
@@ -65,7 +75,7 @@ pub(crate) fn inboxes(args: &InboxesArgs) -> Result<()> {
     let server = Server::node_with_disk(this_program()?, &cores, SHARDS, &settings)?;
     let stored_per_second = runtime.block_on(fill(&server, args))?;
     let data_dir = server.kill().context("the node has no data directory")?;
-    evict_from_cache(&data_dir)?;
+    evict_from_cache(data_dir.path())?;
     let watch = Stopwatch::start();
     let server = Server::node_in(this_program()?, &cores, SHARDS, data_dir)?;
     runtime.block_on(async { publish(&connect(&server), vec![args.inboxes]).await })?;

@@ -4,6 +4,7 @@ use super::to_json;
 use crate::commands::Summary;
 use crate::commands::run_seed;
 use crate::run::Options;
+use anyhow::Result;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use multibeam_testkit::core::mutations::Mutation;
 use std::io::IsTerminal;
@@ -59,7 +60,7 @@ pub(super) fn sweep(
     jobs: usize,
     mutation: Option<Mutation>,
     json: bool,
-) -> Result<bool, String> {
+) -> Result<bool> {
     let count = seeds.end - seeds.start;
     let bar = if std::io::stderr().is_terminal() {
         ProgressBar::with_draw_target(Some(count), ProgressDrawTarget::stderr())
@@ -116,7 +117,8 @@ pub(super) fn sweep(
         }
         if !tests_proxies {
             println!(
-                "FAILED: only {proxied} % of the deliveries in clusters with more nodes than replicas went through a proxy"
+                "FAILED: only {proxied} % of the deliveries in clusters with more nodes than replicas went \
+                 through a proxy"
             );
         }
         let seeds: Vec<String> = failed.iter().map(|outcome| outcome.seed.to_string()).collect();
@@ -136,7 +138,9 @@ fn totals(summary: &Summary, cpu: Option<f64>) -> String {
     let simulated = summary.simulated_ms as f64 / 1000.0;
     let speed = speed(simulated, cpu);
     format!(
-        "{} of {} seeds clean: {} deliveries, {} % through a proxy where there are more nodes than replicas, {} faults hit, {} events, {simulated:.0} simulated seconds{speed}\nfingerprint of all traces: {:016x}\nexternal fingerprint (client sockets and links): {:016x}",
+        "{} of {} seeds clean: {} deliveries, {} % through a proxy where there are more nodes than replicas, \
+         {} faults hit, {} events, {simulated:.0} simulated seconds{speed}\n\
+         fingerprint of all traces: {:016x}\nexternal fingerprint (client sockets and links): {:016x}",
         summary.clean,
         summary.seeds,
         summary.deliveries,

@@ -1,8 +1,8 @@
-//! [`Crowd`]: many clients on one thread, each subscribed to a topic of its own and to the system topics. With MQTT,
-//! they are [devices](Device).
+//! [`Crowd`]: many clients on one thread, each subscribed to a topic of its own and to the system topics.
+//! With MQTT, they are [devices](Device).
 
 use super::device::Device;
-use crate::progress::Progress;
+use crate::progress::ProgressDisplay;
 use anyhow::{Result, anyhow, bail};
 use multibeam::load::Stopwatch;
 use multibeam_wire::mqtt::Qos;
@@ -204,7 +204,7 @@ impl Crowd {
         self.expects_closes = true;
     }
 
-    pub(super) fn connect(&mut self, count: usize, is_mqtt: bool, progress: &Progress) -> Result<()> {
+    pub(super) fn connect(&mut self, count: usize, is_mqtt: bool, progress: &ProgressDisplay) -> Result<()> {
         self.clients.reserve_exact(count);
         for number in 0..count {
             let client = if is_mqtt {
