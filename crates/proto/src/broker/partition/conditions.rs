@@ -17,7 +17,7 @@ use crate::broker::base::console::topic_for_log;
 use crate::broker::base::entry::{ABSENCE_HEADER, Entry, is_moved_value};
 use crate::broker::base::reservations::{Action, Displaced, Request, Reserved};
 use crate::broker::base::version_mark::{SUPERSEDABLE_HEADER, VersionMark};
-use crate::broker::base::{work};
+use crate::broker::base::work;
 use crate::broker::log::values::Value;
 use crate::class::PartitionId;
 use crate::time::Time;

@@ -13,7 +13,7 @@ use crate::broker::base::console::topic_for_log;
 use crate::broker::base::entry::{Entry, PropertiesRef};
 use crate::broker::base::identity::ClientId;
 use crate::broker::base::numbers::RequestNumber;
-use crate::broker::base::{work};
+use crate::broker::base::work;
 use crate::broker::mail::command::{
     Attempt, Predecessor, PublishRefusal, PublishRequest, PublishResult, ShardCommand,
 };
