@@ -129,7 +129,7 @@ impl Replication {
             return;
         }
         debug!(%partition, replica = %from, accepted_epoch, "replica has accepted a later leader");
-        self.accepted_epoch = accepted_epoch;
+        self.raise_accepted_epoch(accepted_epoch);
         self.stop_leading("a replica has refused this leader");
     }
 
@@ -354,6 +354,28 @@ mod tests {
             leader.applied()
         };
         assert_eq!([Offset(2), Offset(1)].map(applied_after_ack), [Offset(0), Offset(1)]);
+    }
+
+    /// The replica has led in epoch 1, and the refusal of that leadership arrives late. Its leader of epoch 2 leads again in epoch 4.
+    #[test]
+    fn entries_of_an_earlier_epoch_are_not_acknowledged_under_a_later_one() {
+        let [own, leader, other] =
+            [1, 2, 3].map(|node| Replica { node: NodeId(node), incarnation: Incarnation(1) });
+        let mut replica = Replication::new(own);
+        let now = Time(1_000_000);
+        replica.connected(leader);
+        replica.connected(other);
+        let commit = Offset(0);
+        let open =
+            ReplicaMessage::Open { generation: Generation(1), leader_epoch: 2, commit, entries: vec![] };
+        replica.handle(leader, open, now);
+        while replica.poll_commit(false, now).is_some() {}
+        replica.handle(other, ReplicaMessage::Refused { accepted_epoch: 4 }, now);
+        replica.handle(leader, ReplicaMessage::Entries { commit, entries: vec![Arc::default()] }, now);
+
+        let answer = replica.poll_message(leader.node, |_| unreachable!("it does not lead"));
+        let ack = ReplicaMessage::Ack { leader_epoch: 2, last: commit, fault: None, free_key_bytes: None };
+        assert_eq!(answer, Some(ack));
     }
 
     /// The leader cannot drop the earlier incarnation, since too few replicas would be left.

@@ -387,7 +387,7 @@ impl Replication {
         leave.ask_at = now + PROPOSAL_RETRY;
         let Leave { leader, leader_epoch, partition_epoch, .. } = *leave;
         // From now on, the delayed DROP of an earlier leader does not count.
-        self.accepted_epoch = self.accepted_epoch.max(leader_epoch);
+        self.raise_accepted_epoch(leader_epoch);
         if self.is_connected(leader) {
             debug!(partition = %self.partition, %leader, partition_epoch, "asking to leave");
             self.answers.add_leave(leader, partition_epoch);
