@@ -191,6 +191,8 @@ impl CallTask {
         // All calls share one timer. A timer for each would cost a system call, with which tokio wakes its
         // own thread.
         let mut timer = pin!(sleep(RESULT_MAX));
+        // An idle thread needs no wake-up. A later call has a later deadline, so a running timer need not be moved for it.
+        let mut is_timer_running = false;
         loop {
             mailbox.disarm();
             while let Some((_, AdminCommand::CallResult(number, result))) = mailbox.receive() {
@@ -199,7 +201,13 @@ impl CallTask {
                 }
             }
             mailbox.drained();
-            self.take_queued();
+            while let Ok(queued) = self.queue.try_recv() {
+                self.unsent[queued.shard].push_back(queued);
+            }
+            if !is_timer_running && let Some(deadline) = self.expire(Instant::now()) {
+                timer.as_mut().reset(deadline);
+                is_timer_running = true;
+            }
             (0..self.unsent.len()).for_each(|shard| self.send(shard, &mut mailbox));
             mailbox.flush();
             mailbox.arm();
@@ -208,10 +216,7 @@ impl CallTask {
             }
             tokio::select! {
                 biased;
-                () = &mut timer => {
-                    self.take_queued();
-                    timer.as_mut().reset(self.expire(Instant::now()));
-                }
+                () = &mut timer, if is_timer_running => is_timer_running = false,
                 () = mailbox.rung() => {}
                 queued = self.queue.recv() => match queued {
                     Some(queued) => self.unsent[queued.shard].push_back(queued),
@@ -221,25 +226,18 @@ impl CallTask {
         }
     }
 
-    fn take_queued(&mut self) {
-        while let Ok(queued) = self.queue.try_recv() {
-            self.unsent[queued.shard].push_back(queued);
-        }
-    }
-
-    /// Ends the wait for the results that are overdue. Returns the next deadline that any call has or can
-    /// get.
-    fn expire(&mut self, now: Instant) -> Instant {
+    /// Ends the wait for the results that are overdue. Returns the first deadline of the others, if there are any.
+    fn expire(&mut self, now: Instant) -> Option<Instant> {
         let unsent = self.unsent.iter_mut().flatten().map(|queued| &mut queued.pending);
-        let mut next = now + RESULT_MAX;
+        let mut first_deadline: Option<Instant> = None;
         for pending in self.pending.values_mut().chain(unsent) {
             if pending.deadline <= now {
                 pending.reply = None;
-            } else {
-                next = next.min(pending.deadline);
+            } else if first_deadline.is_none_or(|first| pending.deadline < first) {
+                first_deadline = Some(pending.deadline);
             }
         }
-        next
+        first_deadline
     }
 
     /// Sends calls while the ring has free slots. After that, the shard wakes this task when it has one
