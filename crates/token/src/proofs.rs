@@ -25,17 +25,10 @@ impl fmt::Display for Proof {
 }
 
 /// A set of proofs, which is written as a list.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(from = "Vec<Proof>", into = "Vec<Proof>")]
 pub struct Proofs {
     bits: u8,
-}
-
-/// The samples in `crates/fixtures` record this form.
-impl std::fmt::Debug for Proofs {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Proofs").field(&self.bits).finish()
-    }
 }
 
 impl Proofs {

@@ -16,16 +16,9 @@ use std::collections::BTreeMap;
 const DISKS_MAX: usize = 2 * MEMBERS_MAX;
 
 /// The highest count of writes that each other node has reported for its disk.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Witness {
     writes_by_disk: BTreeMap<DiskId, u64>,
-}
-
-/// The samples in `crates/fixtures` record this form.
-impl std::fmt::Debug for Witness {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Witness").field(&self.writes_by_disk).finish()
-    }
 }
 
 impl Witness {

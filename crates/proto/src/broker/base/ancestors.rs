@@ -12,17 +12,10 @@ const ANCESTORS_MAX: usize = 8;
 /// The generations whose log a partition has continued, the latest first. Each comes with the offset up to
 /// which it had the same committed messages as the present generation. After that offset, the two have used
 /// the same offsets for different messages.
-#[derive(Clone, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 #[serde(transparent)]
 pub struct Ancestors {
     common: Vec<Position>,
-}
-
-/// The samples in `crates/fixtures` record this form.
-impl std::fmt::Debug for Ancestors {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Ancestors").field(&self.common).finish()
-    }
 }
 
 impl Ancestors {

@@ -14,16 +14,9 @@ const OWN_BYTES_MAX: usize = BODY_BYTES_MAX - HEADERS_BYTES_MAX;
 pub(crate) type SharedBody = Arc<Vec<u8>>;
 
 /// See the module's documentation. Bodies are compared, hashed and serialised as their bytes.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct Body {
     storage: Storage,
-}
-
-/// The samples in `crates/fixtures` record this form.
-impl std::fmt::Debug for Body {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Body").field(&self.storage).finish()
-    }
 }
 
 #[derive(Clone, Debug)]

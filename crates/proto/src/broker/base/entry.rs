@@ -118,17 +118,10 @@ pub struct Properties {
 /// When the node of its publisher received a message, in microseconds of this node's monotonic clock. It is
 /// negative if the message is older than that clock. Ages and times to live count from here, so that no wall
 /// clock can shorten them.
-#[derive(Clone, Copy, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 #[serde(transparent)]
 pub struct Ingress {
     at_us: i64,
-}
-
-/// The samples in `crates/fixtures` record this form.
-impl std::fmt::Debug for Ingress {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Ingress").field(&self.at_us).finish()
-    }
 }
 
 impl From<Time> for Ingress {

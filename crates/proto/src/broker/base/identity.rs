@@ -17,17 +17,10 @@ const SLASHES_MAX: usize = 8;
 
 /// An IPv4 address, or the /64 network of an IPv6 address, because a host can choose any address in that
 /// network.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ClientAddress {
     bits: NonZeroU64,
-}
-
-/// The samples in `crates/fixtures` record this form.
-impl fmt::Debug for ClientAddress {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("ClientAddress").field(&self.bits).finish()
-    }
 }
 
 impl ClientAddress {
@@ -79,17 +72,10 @@ impl fmt::Display for User {
 
 /// Stands for the user that has published a message, on all nodes. Subscribers never see it. The default is
 /// an unknown user.
-#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct UserId {
     bytes: [u8; 8],
-}
-
-/// The samples in `crates/fixtures` record this form.
-impl fmt::Debug for UserId {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("UserId").field(&self.bytes).finish()
-    }
 }
 
 impl UserId {

@@ -9,17 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Beyond this many pairs, further subscriptions get copies of their own.
 const PAIRS_MAX: usize = 16 << 10;
 
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub(in super::super) struct Overlaps {
     /// `None` while no subscriptions overlap, as in most sessions.
     table: Option<Box<Pairs>>,
-}
-
-/// The samples in `crates/fixtures` record this form.
-impl std::fmt::Debug for Overlaps {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("Overlaps").field(&self.table).finish()
-    }
 }
 
 #[derive(Debug, Default)]
