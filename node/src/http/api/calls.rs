@@ -191,7 +191,8 @@ impl CallTask {
         // All calls share one timer. A timer for each would cost a system call, with which tokio wakes its
         // own thread.
         let mut timer = pin!(sleep(RESULT_MAX));
-        // An idle thread needs no wake-up. A later call has a later deadline, so a running timer need not be moved for it.
+        // An idle thread needs no wake-up. A later call has a later deadline, so a running timer need not be
+        // moved for it.
         let mut is_timer_running = false;
         loop {
             mailbox.disarm();
@@ -226,7 +227,8 @@ impl CallTask {
         }
     }
 
-    /// Ends the wait for the results that are overdue. Returns the first deadline of the others, if there are any.
+    /// Ends the wait for the results that are overdue. Returns the first deadline of the others, if there are
+    /// any.
     fn expire(&mut self, now: Instant) -> Option<Instant> {
         let unsent = self.unsent.iter_mut().flatten().map(|queued| &mut queued.pending);
         let mut first_deadline: Option<Instant> = None;

@@ -66,12 +66,14 @@ impl Replication {
         self.source = None;
     }
 
-    /// Refuses all leaders before `leader_epoch` from now on, although no leader of that epoch has sent its log yet.
+    /// Refuses all leaders before `leader_epoch` from now on, although no leader of that epoch has sent its
+    /// log yet.
     pub(super) fn raise_accepted_epoch(&mut self, leader_epoch: u64) {
         if leader_epoch > self.accepted_epoch {
             self.accepted_epoch = leader_epoch;
-            // Each ACK carries the accepted epoch. If this replica went on taking the entries of the earlier epoch, and the same node
-            // led again, that node would count their ACKs for its new tail, which may have other messages at those offsets (R5).
+            // Each ACK carries the accepted epoch. If this replica went on taking the entries of the earlier
+            // epoch, and the same node led again, that node would count their ACKs for its new tail, which
+            // may have other messages at those offsets (R5).
             self.source = None;
         }
     }

@@ -88,8 +88,7 @@ pub(super) enum RejectedAck {
     /// A leader's log only grows during its epoch, so this ACK is not about that log. If it counted, the
     /// leader would later commit entries at those offsets that the replica has never got.
     ///
-    /// A correct replica can send it: one that has learnt of this epoch from REFUSED or from its record
-    /// states that epoch even for a tail that it has got from this node earlier.
+    /// No correct replica sends it, because a replica states an epoch only for a tail of that epoch.
     #[error("it is beyond the end of the log")]
     BeyondEnd,
 }

@@ -356,7 +356,8 @@ mod tests {
         assert_eq!([Offset(2), Offset(1)].map(applied_after_ack), [Offset(0), Offset(1)]);
     }
 
-    /// The replica has led in epoch 1, and the refusal of that leadership arrives late. Its leader of epoch 2 leads again in epoch 4.
+    /// The replica has led in epoch 1, and the refusal of that leadership arrives late. Its leader of epoch 2
+    /// leads again in epoch 4.
     #[test]
     fn entries_of_an_earlier_epoch_are_not_acknowledged_under_a_later_one() {
         let [own, leader, other] =
