@@ -1,5 +1,6 @@
 # Prometheus alert rules for Multibeam. They expect the nodes to be scraped under the job name "multibeam".
 # docs/operations/runbook.md explains what to do about each alert.
+# `just docs` generates this file from crates/proto/src/monitoring/alerts/rules.rs.
 groups:
   - name: multibeam
     rules:
@@ -17,7 +18,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} nodes have stopped responding"
-          description: "Run 'multibeam cluster status' to see which. Start them again, or remove them if they are permanently gone."
+          description: "Start it again. If it is gone for good, run `multibeam cluster remove` with its address."
           runbook: docs/operations/runbook.md#multibeamnodefailed
       - alert: MultibeamNodeExcluded
         expr: max by (job) (multibeam_cluster_absent_nodes{state="excluded"}) > 0
@@ -25,7 +26,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} nodes are excluded because they cannot reach all other nodes"
-          description: "Check the network and the firewalls between the nodes. An excluded node rejoins by itself."
+          description: "Check routes and firewalls between the nodes. The node returns by itself once the network is repaired."
           runbook: docs/operations/runbook.md#multibeamnodeexcluded
       - alert: MultibeamNoFaultTolerance
         expr: max by (job) (multibeam_cluster_failures_tolerated and multibeam_cluster_members > 1) < 1
@@ -33,7 +34,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "One more failure will stop the cluster"
-          description: "Start the missing voters, or add nodes until there are at least three. Do not restart any other node."
+          description: "Start the missing nodes, or add nodes until there are at least three. Do not stop any node until then."
           runbook: docs/operations/runbook.md#multibeamnofaulttolerance
       - alert: MultibeamVoterBehind
         expr: max by (job, state) (multibeam_cluster_voters_behind) > 0
@@ -41,7 +42,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} voters are {{ $labels.state }}"
-          description: "Run 'multibeam cluster status' to see which. Start a missing voter; check the disk and network of a lagging one."
+          description: "Start that node or repair its disk. `multibeam cluster remove` gives its vote to another node."
           runbook: docs/operations/runbook.md#multibeamvoterbehind
       - alert: MultibeamZoneIsCritical
         expr: max by (job) (multibeam_cluster_critical_zones) > 0
@@ -49,7 +50,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The loss of one zone would stop the cluster"
-          description: "One zone holds so many voters that the others are no majority. Run nodes in at least three zones."
+          description: "Run nodes in at least three zones, and check the setting `zone` of each node."
           runbook: docs/operations/runbook.md#multibeamzoneiscritical
       - alert: MultibeamTooSlowForSettings
         expr: max by (job, instance, kind) (multibeam_cluster_too_slow) > 0
@@ -57,7 +58,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.instance }} measures a {{ $labels.kind }} time that is too long for the cluster settings"
-          description: "For round_trip, raise lease_ms. For disk, use a faster disk or raise consensus_timeout_ms."
+          description: "For a slow network, raise `lease_ms`. For a slow disk, raise `consensus_timeout_ms`."
           runbook: docs/operations/runbook.md#multibeamtooslowforsettings
       - alert: MultibeamNodeIsolated
         expr: multibeam_cluster_isolated == 1
@@ -65,7 +66,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Node {{ $labels.instance }} is cut off from its cluster"
-          description: "The node has no lease and sends its clients elsewhere. Check its network, and that a majority of the voters is running."
+          description: "Repair the network, or start the missing nodes. The node recovers by itself."
           runbook: docs/operations/runbook.md#multibeamnodeisolated
       - alert: MultibeamPartitionsOffline
         expr: max by (job) (multibeam_cluster_partitions_offline) > 0
@@ -73,7 +74,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} partitions are offline"
-          description: "No node with their messages is running, so their topics are unavailable. Start the missing nodes."
+          description: "Reconnect the nodes that have their replicas. If those are lost, run `multibeam cluster abandon`."
           runbook: docs/operations/runbook.md#multibeampartitionsoffline
       - alert: MultibeamTooFewReplicas
         expr: max by (job) (multibeam_cluster_partitions_below_min_in_sync) > 0
@@ -81,7 +82,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} partitions accept no publishes because too few replicas are in sync"
-          description: "Start the missing nodes, or add a node. Publishing resumes when min_in_sync replicas have caught up."
+          description: "Start the missing nodes, or add one. If the links between nodes are saturated, reduce the load."
           runbook: docs/operations/runbook.md#multibeamtoofewreplicas
       - alert: MultibeamUnderReplicated
         expr: max by (job) (multibeam_cluster_partitions_under_replicated) > 0
@@ -89,14 +90,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} partitions have fewer copies than their classes ask for"
-          description: "Run 'multibeam cluster status', which says whether a node or space on a disk is missing."
+          description: "Run `multibeam cluster status`, which says whether a node or space on a disk is missing."
           runbook: docs/operations/runbook.md#multibeamunderreplicated
       - alert: MultibeamLeasesLost
         expr: increase(multibeam_cluster_leases_lost_total[15m]) > 2
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.instance }} keeps losing its lease"
-          description: "Its heartbeats reach the voters late. Check the node for CPU starvation, pauses and packet loss."
+          description: "Check the process for CPU throttling and swapping. On a slow network, raise `lease_ms`."
           runbook: docs/operations/runbook.md#multibeamleaseslost
       - alert: MultibeamClockWrong
         expr: multibeam_cluster_clock_error_seconds > 5
@@ -104,7 +105,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The clock of {{ $labels.instance }} differs from the voters' clocks by {{ $value | humanizeDuration }}"
-          description: "The node may get the expiry of tokens and certificates wrong. Synchronize the clock of its machine."
+          description: "Synchronize the clock of that machine. The node needs no restart."
           runbook: docs/operations/runbook.md#multibeamclockwrong
       - alert: MultibeamSlowPublishes
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(multibeam_latency_seconds_bucket{stage="publish_to_stored"}[5m]))) > 0.25
@@ -112,14 +113,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The 99th percentile of publish latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}"
-          description: "Check the CPU load of the nodes and the network between them. 'multibeam cluster status' names slow replicas."
+          description: "Run `multibeam why --slowest` to see where they wait. If all nodes are busy, add nodes."
           runbook: docs/operations/runbook.md#multibeamslowpublishes
       - alert: MultibeamSlowReplica
         expr: avg_over_time(multibeam_cluster_slow_replicas[10m]) > 0.25
         labels: {severity: warning}
         annotations:
           summary: "A slow replica on another node keeps delaying publishes on {{ $labels.instance }}"
-          description: "'multibeam cluster status' on this node names the slow node. Check its CPU and its network, or drain it."
+          description: "Run `multibeam cluster status` on that node to find the slow replica. Repair or drain its node."
           runbook: docs/operations/runbook.md#multibeamslowreplica
       - alert: MultibeamPublishesRefused
         expr: sum by (job, instance) (rate(multibeam_refused_total[5m]) + rate(multibeam_deadline_passed_total[5m])) > 1
@@ -127,21 +128,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.instance }} is refusing publishes"
-          description: "Publishes fail or time out. Check the error codes that publishers get, and 'multibeam cluster status'."
+          description: "Look at the error codes that publishers get. Correct their permissions, or raise the limit that the code names."
           runbook: docs/operations/runbook.md#multibeampublishesrefused
       - alert: MultibeamMessagesLost
         expr: sum by (job, instance) (increase(multibeam_messages_lost_total[15m])) > 0
         labels: {severity: warning}
         annotations:
           summary: "Subscribers on {{ $labels.instance }} have missed messages"
-          description: "The log of the node names the clients and the topics. Make the subscribers faster, or retain more messages."
+          description: "The log of the node names the clients and the topics. Make the subscribers faster, or let the topic class retain more."
           runbook: docs/operations/runbook.md#multibeammessageslost
       - alert: MultibeamTopicsEvicted
         expr: sum by (job, instance) (increase(multibeam_young_evicted_with_topics_total[15m])) > 0
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.instance }} has evicted topics with recent messages"
-          description: "The memory for topics is full. Raise topics_bytes_max, or give short-lived topics a lower retain_seconds."
+          description: "Raise `topics_bytes_max`, or give short-lived topics a class with a lower `retain_seconds`."
           runbook: docs/operations/runbook.md#multibeamtopicsevicted
       - alert: MultibeamClassNeedsKey
         expr: rate(multibeam_busy_seconds_total[1m]) > 0.7 and rate(multibeam_stored_unpartitioned_total[1m]) > 1000
@@ -149,7 +150,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A topic class with one partition keeps shard {{ $labels.shard }} of {{ $labels.instance }} busy"
-          description: "The console names the class. Give its busiest topics a class whose pattern has a key, such as device.{id}.>."
+          description: "Give its busiest topics a class whose pattern has a key, such as `device.{id}.>`, and run `multibeam classes apply`."
           runbook: docs/operations/runbook.md#multibeamclassneedskey
       - alert: MultibeamThreadSaturated
         expr: rate(multibeam_thread_cpu_seconds_total[1m]) > 0.8
@@ -157,7 +158,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The thread {{ $labels.thread }} of {{ $labels.instance }} uses more than 80 % of a core"
-          description: "It will soon limit the node, even if other cores are idle. The runbook says what helps for each thread."
+          description: "If one shard is busy, give the busiest class a key. For a thread `api-N`, let the back end open more connections. Otherwise add nodes."
           runbook: docs/operations/runbook.md#multibeamthreadsaturated
       - alert: MultibeamMessageMemoryFull
         expr: sum by (job, instance) (rate(multibeam_young_evicted_by_budget_total[5m])) > 0
@@ -165,7 +166,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.instance }} evicts recent messages because its memory for messages is full"
-          description: "Subscribers that are briefly behind may miss messages. Raise messages_bytes_max, retain less, or add nodes."
+          description: "Raise `messages_bytes_max`, let the topic classes retain less, or add nodes."
           runbook: docs/operations/runbook.md#multibeammessagememoryfull
       - alert: MultibeamBudgetNearLimit
         expr: max by (job, instance) (multibeam_budget_owed_percent > 75 or multibeam_budget_values_percent > 75 or multibeam_budget_sessions_percent > 75 or multibeam_budget_groups_percent > 75 or multibeam_budget_users_percent > 75 or multibeam_budget_keys_percent > 75)
@@ -188,7 +189,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.instance }} is at {{ $value | humanizePercentage }} of its connection limit"
-          description: "Add nodes, or raise connections_per_shard_max and the limit of open files."
+          description: "Run `multibeam doctor` to see what limits the connections. Raise that limit, or add nodes."
           runbook: docs/operations/runbook.md#multibeamconnectionsnearlimit
       - alert: MultibeamLongSurge
         expr: sum by (job, instance) (rate(multibeam_rejected_total[2m])) > 0
@@ -196,7 +197,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.instance }} keeps refusing new clients"
-          description: "Clients connect faster than admissions_per_second allows, or the node is full. Look for clients that reconnect in a loop."
+          description: "Stop clients that reconnect in a loop. Otherwise raise `admissions_per_second`."
           runbook: docs/operations/runbook.md#multibeamlongsurge
       - alert: MultibeamClientsUnreachable
         expr: sum by (job, instance) (multibeam_tcp_troubled{trouble="unanswered"}) / clamp_min(sum by (job, instance) (multibeam_connections), 100) > 0.1
@@ -204,7 +205,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Many clients of {{ $labels.instance }} are not responding"
-          description: "Over 10 % of the connections do not answer TCP retransmissions. Check the load balancer and the network."
+          description: "Run `multibeam connections --state unanswered`, and check the network or load balancer that they share."
           runbook: docs/operations/runbook.md#multibeamclientsunreachable
       - alert: MultibeamDescriptorsLeak
         expr: multibeam_tcp_troubled{trouble="leaked"} > 0
@@ -212,7 +213,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.instance }} is leaking file descriptors"
-          description: "This is a bug in Multibeam. Report it with the node's log, and restart the node before it runs out of descriptors."
+          description: "This is a bug. Report the output of `multibeam connections --state leaked`, and restart the node."
           runbook: docs/operations/runbook.md#multibeamdescriptorsleak
       - alert: MultibeamCertificateNotReloaded
         expr: multibeam_tls_certificate_reload_failed == 1
@@ -220,7 +221,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.instance }} cannot load its new certificate ({{ $labels.certificate }})"
-          description: "The previous certificate stays in use. The node's log says what is wrong with the files."
+          description: "Run `multibeam cluster status` on that node for the reason, and write a matching certificate and key."
           runbook: docs/operations/runbook.md#multibeamcertificatenotreloaded
       - alert: MultibeamCertificateExpires
         expr: multibeam_tls_certificate_left_seconds < multibeam_tls_certificate_warning_seconds
@@ -228,7 +229,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The certificate ({{ $labels.certificate }}) of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          description: "Replace the certificate files. The node loads them without a restart."
+          description: "Replace its files. The node loads them without a restart."
           runbook: docs/operations/runbook.md#multibeamcertificateexpires
       - alert: MultibeamDiskFillingUp
         expr: (1 - multibeam_disk_free_bytes / multibeam_disk_volume_bytes) * clamp_max(multibeam_disk_topics, 1) > 0.8
@@ -236,7 +237,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The disk of {{ $labels.instance }} is {{ $value | humanizePercentage }} full"
-          description: "Enlarge the volume, or lower the retention of the classes on disk, before publishes are refused."
+          description: "Enlarge the volume, or lower the retention of the classes on disk."
           runbook: docs/operations/runbook.md#multibeamdiskfillingup
       - alert: MultibeamDiskFull
         expr: multibeam_disk_full * clamp_max(multibeam_disk_topics, 1) == 1
@@ -244,7 +245,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Node {{ $labels.instance }} stores no new messages because its disk is full"
-          description: "Free some space or enlarge the volume. The node then stores messages again without a restart."
+          description: "Free some space, or enlarge the volume. The node needs no restart."
           runbook: docs/operations/runbook.md#multibeamdiskfull
       - alert: MultibeamSlowDisk
         expr: rate(multibeam_disk_sync_seconds_sum[5m]) / clamp_min(rate(multibeam_disk_sync_seconds_count[5m]), 0.001) > 0.1
@@ -252,7 +253,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A sync takes {{ $value | humanizeDuration }} on the disk of {{ $labels.instance }}"
-          description: "Publishes to classes on disk wait for it. Check the volume's limits and its other users, or use a faster disk."
+          description: "Check the limits of the volume and its other users, or use a faster disk."
           runbook: docs/operations/runbook.md#multibeamslowdisk
       - alert: MultibeamDiskStalled
         expr: multibeam_disk_stalled > 0
@@ -267,19 +268,19 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Subscribers at node {{ $labels.instance }} have cursors past the end of a partition on disk"
-          description: "If the volumes were restored from snapshots, stop all nodes and run 'multibeam mark-restored' on each."
+          description: "If the volumes were restored from snapshots, stop all nodes and run `multibeam mark-restored` on each."
           runbook: docs/operations/runbook.md#multibeamcursorsahead
       - alert: MultibeamBlocksDamaged
         expr: multibeam_disk_blocks_damaged + increase(multibeam_disk_blocks_repaired_total[15m]) > 0
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.instance }} has found damaged messages on its disk"
-          description: "The node repairs them from other replicas. Check the disk, and replace it if this happens again."
+          description: "The node repairs them from other replicas. Replace the disk if this happens again."
           runbook: docs/operations/runbook.md#multibeamblocksdamaged
       - alert: MultibeamBlocksLost
         expr: increase(multibeam_disk_blocks_lost_total[15m]) > 0
         labels: {severity: critical}
         annotations:
           summary: "Node {{ $labels.instance }} has lost messages because no replica had an intact copy"
-          description: "Subscribers get a gap for them. The node's log names the partition and the offsets. Replace the disk."
+          description: "The log of the node names the partition and the offsets. Replace the disk."
           runbook: docs/operations/runbook.md#multibeamblockslost

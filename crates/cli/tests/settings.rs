@@ -178,7 +178,7 @@ fn debug_log_of_one_module_is_switched_on_and_off_while_the_node_runs() {
 
     let log = std::fs::read_to_string(log).unwrap();
     let is_logged = |topic| {
-        let parts = ["DEBUG", "shard-", "subscription started", &format!("topic={topic}")];
+        let parts = ["DEBUG", "shard-", "subscription started", &format!("topic={topic:?}")];
         log.lines().any(|line| parts.iter().all(|part| line.contains(part)))
     };
     assert_eq!(["before", "during", "after"].map(is_logged), [false, true, false], "{log}");
