@@ -79,6 +79,7 @@ pub(crate) struct Listed {
 }
 
 impl Catalog {
+    /// Reads the catalog. Fails if the file has another format, or if both copies of a document are damaged.
     pub(crate) fn read(transaction: &ReadTransaction) -> Result<Self, StorageError> {
         match tables::read_document(transaction, FORMAT_KEY)?.value {
             FORMAT => Ok(tables::read_document(transaction, CATALOG_KEY)?.value),
@@ -91,7 +92,8 @@ impl Catalog {
         tables::put_document(transaction, CATALOG_KEY, self)
     }
 
-    /// Removes former replicas, until about `bytes_max` of their blocks are gone.
+    /// Removes former replicas, until about `bytes_max` of their blocks are gone. The rest follows in later
+    /// calls. The caller has to store the catalog in the same transaction.
     pub(crate) fn collect_garbage(
         &mut self,
         transaction: &WriteTransaction,

@@ -168,6 +168,8 @@ impl Backend {
         Ok(stable_hash(header).to_be_bytes() == checksum)
     }
 
+    /// Writes redb's header as a whole sector that ends with its checksum, so that a power loss cannot
+    /// separate the two.
     fn write_header(&self, data: &[u8]) -> io::Result<()> {
         let mut sector = [0; SECTOR_BYTES];
         let (header, checksum) = sector.split_at_mut(SECTOR_BYTES - CHECKSUM_BYTES);

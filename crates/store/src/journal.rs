@@ -128,12 +128,15 @@ impl Journal {
         let journal = Self { disk, ring, end: Mark::default(), damaged_pages: Vec::new() };
         ring.pieces().try_for_each(|piece| journal.clear(piece))?;
         journal.disk.sync()?;
+        // Until it is marked as complete, the file would be empty again at the next start.
         journal.disk.keep()?;
         journal.disk.evict_from_cache();
         Ok(journal)
     }
 
     /// Reads a journal, and passes its complete batches from `flushed` on to `replay`. It writes nothing.
+    /// `flushed` is the first batch that the file of messages lacks. The returned [`Ending`] says what
+    /// follows the last complete batch, and the caller has to decide whether that is a loss.
     ///
     /// The next batch skips a number, because the sectors of two torn attempts could otherwise combine into
     /// one batch. The catalog has to store [`Journal::end`] before anything is appended.
@@ -191,7 +194,8 @@ impl Journal {
         self.end.sector - flushed.sector + sectors_for(encoded) + PAGE_SECTORS <= self.ring.sectors
     }
 
-    /// Adds an encoded batch with one sync.
+    /// Adds an encoded batch with one sync. The caller must have checked [`Journal::has_capacity`], or this
+    /// overwrites batches that are not flushed.
     pub(crate) fn append(&mut self, encoded: &[u8]) -> Result<(), StorageError> {
         let count = sectors_for(encoded);
         // The sectors that pad the batch to whole pages get a label too, and an empty payload.

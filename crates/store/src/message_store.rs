@@ -3,6 +3,10 @@
 //! A write appends one *batch* of changes to the journal, which is a ring in a file of fixed size, and then
 //! applies it in memory. A *flush* moves what many batches have changed to the file of messages, which frees
 //! their part of the ring. The *catalog* is the root of that file.
+//!
+//! The *head* of a topic names its last record. Heads are in memory up to a budget, and are *archived* in the
+//! file beyond that. The *context* is what the shards send with each request: the topic classes and the
+//! clock.
 
 mod export;
 mod heads;
@@ -100,7 +104,9 @@ impl MessageStore {
             .collect()
     }
 
-    /// Stores the changes of several shards with one sync. Reads see them once this has returned.
+    /// Stores the changes of several shards with one sync. Reads see them once this has returned. The repairs
+    /// that they bring are only queued for the next maintenance. From time to time, this also measures the
+    /// free space.
     ///
     /// # Errors
     /// See [`StorageError`]. The changes may be stored or not.
@@ -144,6 +150,7 @@ impl MessageStore {
         if catalog_for_flush.is_none() {
             journal.append(&encoded)?;
         }
+        // This first reads the archived heads of the batch's topics from the file.
         let mut state = self.lock_with_heads(batch)?;
         state.apply(batch, self.settings.sweeps.block_bytes);
         state.applied = journal.end();
@@ -172,9 +179,11 @@ impl MessageStore {
             );
             return Ok(ReadResult::Missing);
         };
+        // Ages are measured by the wall clock, but only as far as the store believes it.
         let horizon_ms = lock(&self.state).horizon.at(read.context.clock.now, read.context.clock.wall_ms);
         match store::read(&mut source, read, horizon_ms) {
             Ok(result) => Ok(result),
+            // The status now lists the block, so that its shard asks other replicas for it.
             Err(Unreadable::NeedsRepair) => Ok(ReadResult::Damaged),
             Err(Unreadable::Gone) => {
                 debug!(
@@ -189,7 +198,8 @@ impl MessageStore {
     }
 
     /// Whether these writes have to wait for a flush, which bounds the memory of unflushed messages and of
-    /// heads.
+    /// heads. If the volume has no space for a flush, they wait once they would fill three quarters of the
+    /// journal.
     #[must_use]
     pub fn has_backlog<'a>(&self, writes: impl Iterator<Item = &'a Write>) -> bool {
         let state = lock(&self.state);

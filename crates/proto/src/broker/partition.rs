@@ -24,6 +24,10 @@
 //! the partition: it forwards publishes like any other, but reads the messages from another node.
 //!
 //! Results and commits are return values: this module knows neither clients nor the readers of topic logs.
+//!
+//! The *record* of a partition is its entry in the cluster metadata, and the *routes* are this shard's copy
+//! of that metadata. The *tail* of a replica has the entries that are not committed yet. A *trim* is an entry
+//! that says which old messages are no longer retained.
 
 mod append;
 mod apply_snapshot;
@@ -167,6 +171,7 @@ impl PartitionsState {
         self.partition_mut(id)
     }
 
+    /// Adds an empty partition, tells its replica of the present links, and applies the routes to it.
     #[cold]
     fn create(&mut self, id: PartitionId, turn: &Turn, now: Time) {
         let mut partition = Partition::new(turn.routes().own);
@@ -192,14 +197,15 @@ impl PartitionsState {
         self.table.get(id).expect("the partition is open")
     }
 
-    /// As [`PartitionsState::partition`].
+    /// A partition that must be open, for changing it. Panics if it is not open.
     #[inline]
     #[track_caller]
     fn partition_mut(&mut self, id: PartitionId) -> &mut Partition {
         self.table.get_mut(id).expect("the partition is open")
     }
 
-    /// Applies the present routes to a partition, and opens it if needed.
+    /// Applies the present routes to a partition, and opens it if needed. The caller has to drain its commits
+    /// afterwards, because a new leader may have reset its log.
     pub(crate) fn update(&mut self, id: PartitionId, turn: &Turn, now: Time) -> Role {
         // Each replica begins in memory, and moves to the disk once its class is known to be there.
         let is_in_memory = !self.open(id, turn, now).replication.is_on_disk();
@@ -220,6 +226,8 @@ impl PartitionsState {
         let partition = self.partition_mut(id);
         partition.replication.put_on_disk(restored, turn.clock(now));
         partition.replication.set_store_status(&status);
+        // If the store had uncommitted entries, some of them may have been acknowledged. Subscriptions then
+        // wait until those are committed again (D20).
         partition.restored_tail = RestoredTail::of(&partition.replication);
         debug!(
             partition = %id,
@@ -281,7 +289,7 @@ impl PartitionsState {
         self.table.get(id).is_some_and(|partition| partition.is_proxy)
     }
 
-    /// As [`PartitionsState::is_proxy`], but opens the partition if it is new here.
+    /// Whether this node has no in-sync replica of the partition. Opens the partition if it is new here.
     pub(crate) fn open_is_proxy(&mut self, id: PartitionId, turn: &Turn) -> bool {
         self.open(id, turn, Time(0)).is_proxy
     }
@@ -292,7 +300,8 @@ impl PartitionsState {
         Position { generation: partition.generation(), offset: partition.replication.polled() }
     }
 
-    /// As [`PartitionsState::end_of_logs`], if this node has a replica of the partition.
+    /// The last message of a partition that the topic logs have got. `None` if the partition is not open, or
+    /// if this node has no in-sync replica of it.
     pub(crate) fn end_of_replica(&self, id: PartitionId) -> Option<Position> {
         let partition = self.table.get(id).filter(|partition| !partition.is_proxy)?;
         Some(Position { generation: partition.generation(), offset: partition.replication.polled() })
@@ -349,7 +358,8 @@ impl PartitionsState {
     }
 
     /// Ends the wait for the restored tail of a partition if it is over. Returns true if subscriptions can
-    /// start now.
+    /// start now. The wait is over once the entries that the store had at the start are committed or
+    /// discarded, or at a deadline. Returns false both while it lasts and if there was no wait.
     pub(crate) fn end_wait_for_tail(&mut self, id: PartitionId, now: Time) -> bool {
         let partition = self.partition_mut(id);
         let Some(tail) =
@@ -413,7 +423,7 @@ impl PartitionsState {
     }
 
     /// Producers and sequence numbers of the messages that were committed after an offset, with their
-    /// offsets.
+    /// offsets. This is for checks, and lacks the numbers that deduplication has evicted.
     pub(crate) fn committed_after(&self, id: PartitionId, after: Offset) -> Vec<(ProducerId, u64, Offset)> {
         let Some(partition) = self.table.get(id) else { return Vec::new() };
         // The clock only dates idempotency keys, and the result has no times.
@@ -446,6 +456,7 @@ impl PartitionsState {
         count
     }
 
+    /// The size of the publishes without a result, including those that wait in the intake.
     pub(crate) const fn publish_bytes(&self) -> usize {
         self.publish_bytes + self.intake.bytes()
     }
@@ -485,7 +496,9 @@ impl PartitionsState {
         ]);
     }
 
-    /// Whether requests wait for the record of a partition, or for its leader.
+    /// Whether requests wait for the record of a partition, or for its leader. Results that another shard
+    /// still owes, and unanswered requests to the store, count too. Tests use this to tell such waits from
+    /// work that is stuck.
     pub(crate) fn awaits_peers(&self, logs: &Logs) -> bool {
         let waits = |(id, partition): (PartitionId, &Partition)| {
             // Generations begin at 1, and a partition without a record matters only if a topic log waits for
@@ -498,6 +511,7 @@ impl PartitionsState {
         self.table.iter().any(waits) || self.requests.awaits_late_results() || self.storage.is_busy()
     }
 
+    /// When a partition, the intake, the store or a snapshot needs the next turn, even without any input.
     pub(crate) fn wake(&self, now: Time) -> Wake {
         Wake::earliest([
             self.intake.wake(now),

@@ -168,6 +168,7 @@ impl Shard {
         stats.set(Stat::TurnWorkMax, stats.load(Stat::TurnWorkMax).max(last_turn_work));
         self.turn.now = now;
         self.logs.set_time(now);
+        // This resumes the clients that have waited for a new turn or for admission.
         self.clients().begin_turn(now);
     }
 
@@ -179,6 +180,7 @@ impl Shard {
     pub fn advance_sweeps(&mut self, output_capacity: usize) {
         self.turn.output_capacity = output_capacity;
         self.broker().check_revocations();
+        // This closes connections of the largest user while smaller users need what they hold.
         self.broker().displace();
         self.advance_class_change();
         self.broker().notify_clients();
@@ -193,9 +195,12 @@ impl Shard {
     /// Evicts expired messages, and checks the partitions that wait for something. Called in each turn.
     pub fn tick(&mut self, now: Time) {
         self.partitions().run_timers(now);
+        // A partition has waited for the rate limit of snapshots, and may now send its next chunk.
         if let Some(partition) = self.partitions.poll_catch_up(now) {
             self.feeds().wake_peers(partition);
         }
+        // Slow publishes of other shards give up their reply slots, so that those shards can send further
+        // ones.
         self.partitions().free_old_reply_slots(now);
         self.logs.expire(now);
     }
@@ -220,6 +225,8 @@ impl Shard {
         }
         self.advance_publishers(now);
         self.unfinished.commits = self.commit_queued(has_lease, now) == Step::Unfinished;
+        // Some subscriptions, requests of readers, broadcasts and pages had to wait for the commits of this
+        // turn.
         self.subscriptions().after_commits();
         self.feeds().remove_ended_nodes();
         // Other nodes and the store get the appends and the commits of this turn together.
@@ -245,6 +252,8 @@ impl Shard {
         self.internal().send(now);
         self.api().advance(now);
         self.api.send_results(&mut self.outbox);
+        // The intake has the expensive publishes that wait for their user's turn. It gets as much work as one
+        // connection, and returns only refusals.
         let work_max = self.turn.end_of_share();
         while let Some(reply) = self.partitions().poll_intake(work_max, now) {
             self.clients().handle_reply(reply);
@@ -264,7 +273,8 @@ impl Shard {
     }
 
     /// Appends, commits and acknowledges in all queued partitions. One that reaches the limit of work stays
-    /// first in the queue.
+    /// first in the queue. Returns `Unfinished` if the next turn has to go on at once. Without `has_lease`, a
+    /// leader decides no new commit.
     fn commit_queued(&mut self, has_lease: bool, now: Time) -> Step {
         let mut step = Step::Finished;
         // A leader that waits for its replicas is queued again, so the queue may never become empty.
@@ -272,6 +282,7 @@ impl Shard {
             if self.turn.is_work_done() {
                 return Step::Unfinished;
             }
+            // It is `None` if a change of the classes has removed the first queued partition.
             let Some(partition) = self.partitions().next_queued() else { continue };
             if self.append_waiting(partition, has_lease, now) == Step::Unfinished
                 || self.commit_partition(partition, has_lease, now) == Step::Unfinished
@@ -281,16 +292,20 @@ impl Shard {
             while let Some(reply) = self.partitions().poll_acknowledged(partition, now) {
                 self.clients().handle_reply(reply);
             }
+            // This takes the partition off the front of the queue, sets its timer, and queues its proposal
+            // and its write. Further commits are due if a wait for a joining replica has just ended.
             if self.partitions().end_commits(partition, now) == FurtherCommits::Due {
                 step = Step::Unfinished;
             }
+            // This wakes the subscriptions and the other nodes that have waited for these commits.
             self.feeds().handle_commits(partition);
         }
         step
     }
 
     /// Appends the waiting publishes of a partition if this node leads it, and refuses those that have waited
-    /// too long for a leader.
+    /// too long for a leader. Returns `Unfinished` if the work of the turn is used up. After `Finished`,
+    /// publishes may still wait, or have to be forwarded.
     fn append_waiting(&mut self, partition: PartitionId, has_lease: bool, now: Time) -> Step {
         // A new generation or a snapshot changes the sequence numbers that the publishes are compared with.
         while self.partitions().has_unapplied_changes(partition) {
@@ -311,6 +326,8 @@ impl Shard {
                     // A commit makes space in the tail, so the publish is tried again after each one.
                     let has_committed = leads && self.commit_next(partition, has_lease);
                     if !has_committed {
+                        // Without a leader the wait may take seconds, and must not block the publishes of
+                        // other shards to healthy partitions.
                         self.partitions().free_reply_slots_if_leaderless(partition);
                         return Step::Finished;
                     }
@@ -339,7 +356,8 @@ impl Shard {
         step
     }
 
-    /// Applies the next change that is committed to the topic logs. Returns whether there was one.
+    /// Applies the next committed change to the topic logs, the last values and deduplication. Returns
+    /// whether there was one. Without `has_lease`, only what is already known to be committed is applied.
     fn commit_next(&mut self, partition: PartitionId, has_lease: bool) -> bool {
         let Some(committed) = self.partitions().poll_commit(partition, has_lease) else { return false };
         match committed {
@@ -358,6 +376,7 @@ impl Shard {
                 self.subscriptions().begin_generation(partition, Position { generation, offset: chunk.to });
                 self.subscriptions().add_chunk(partition, &chunk);
             }
+            // A new generation begins that keeps the messages up to `start`.
             Committed::Relabelled(start) => self.subscriptions().relabel(partition, start),
             Committed::Snapshot(chunk) => self.subscriptions().add_chunk(partition, &chunk),
         }
@@ -475,7 +494,7 @@ impl Shard {
         self.turn.setup.id
     }
 
-    /// As [`ShardSetup::threads`].
+    /// The number of threads that the shard can exchange commands with, see [`ShardSetup::threads`].
     #[must_use]
     pub fn threads(&self) -> usize {
         self.turn.setup.threads()

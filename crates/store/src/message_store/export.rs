@@ -90,8 +90,9 @@ impl MessageStore {
         Ok(Some(context))
     }
 
-    /// As [`MessageStore::export`]. No other replica can repair a damaged block, so its messages are given
-    /// up.
+    /// Reads a page of a backup like [`MessageStore::export`], from a store that no node runs. `context` is
+    /// the result of [`MessageStore::begin_offline_export`]. No other replica can repair a damaged block, so
+    /// this replaces it in the store by an empty one, and its messages are lost.
     ///
     /// # Errors
     /// See [`ExportError`].
@@ -118,7 +119,8 @@ impl MessageStore {
     }
 
     /// Reads a page of a backup. After [`ExportError::Failed`], the next maintenance fails too, so that the
-    /// node stops.
+    /// node stops. The sweeps of the partition, which remove old messages, pause until its last page is read
+    /// or the backup is abandoned.
     ///
     /// # Errors
     /// See [`ExportError`].
@@ -191,7 +193,9 @@ impl MessageStore {
         Ok(Page { chunks, next, values_at: Offset(0) })
     }
 
-    /// Reads the values of the topics after one name, and up to `last` unless this is the first page.
+    /// Reads the values of the topics after one name, and up to `last` unless this is the first page. The
+    /// next cursor continues with the values that did not fit, or else with the messages. The end of the
+    /// backup moves to the commit offset at which the values were read.
     fn export_values(&self, cursor: &Cursor, after: &str, last: Option<&str>) -> Result<Page, ExportError> {
         let (mut values, values_at) = self.read_values(cursor.partition)?;
         values.retain(|(_, value)| {

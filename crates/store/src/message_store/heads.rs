@@ -57,7 +57,7 @@ impl State {
     }
 
     /// Applies a batch of the journal while no other thread uses the store. `read` returns a head block of
-    /// the file.
+    /// the file. The archived heads that the batch needs are loaded first. A start and a salvage use this.
     pub(super) fn replay(
         &mut self,
         batch: &Batch,
@@ -124,7 +124,8 @@ impl MessageStore {
     }
 
     /// Archives heads of the replicas that have most, until enough memory is free or it has used the bytes of
-    /// one step. Returns whether it has done anything. The catalog has to be locked.
+    /// one step. Returns whether it has done anything. The catalog has to be locked. This also deletes heads
+    /// that have long had no messages, as of the time `horizon_ms`. The caller has to flush the result.
     pub(super) fn archive_heads(&self, context: &Context, horizon_ms: u64) -> Result<bool, StorageError> {
         let free_bytes = lock(&self.state).metrics.usage.map_or(u64::MAX, |usage| usage.free_bytes);
         // The replaced blocks are freed only after the flush.

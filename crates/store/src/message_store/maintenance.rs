@@ -36,7 +36,9 @@ struct Repairs {
 }
 
 impl MessageStore {
-    /// Does one step of the work that is due: repairs, sweeps, checkpoints, and a flush of the journal.
+    /// Does one step of the work that is due: repairs, sweeps, checkpoints, and a flush of the journal. It
+    /// also advances the horizon, and sets the time of the next call. If the volume has no space for a flush,
+    /// it changes nothing in the file.
     ///
     /// # Errors
     /// See [`StorageError`].
@@ -52,10 +54,14 @@ impl MessageStore {
         let is_full = state.status.space > Space::Enough;
         // A disk that refused publishes before the stop may have space for a few more after the start.
         if is_full || state.status.is_nearly_full {
+            // At the first maintenance after a start, this believes a long downtime at once, so that old
+            // messages can be removed.
             state.horizon.handle_full_disk(now, wall_ms);
         }
         let horizon_ms = state.horizon.advance(now, wall_ms, is_empty);
         catalog.horizon = state.horizon.stored();
+        // Leaders use the horizon, in the status of the store, to tell when a wrong clock has dated a
+        // message.
         state.announce_horizon();
         // Free space matters more than the fixed end of a backup.
         state.exported.retain(|partition, pause| {
@@ -118,8 +124,8 @@ impl MessageStore {
         self.finish(&mut lock(&self.catalog))
     }
 
-    /// As [`MessageStore::flush_journal`], and records that `process` has closed its proven replicas in order
-    /// (D18).
+    /// Flushes the journal for the last time, and records that `process` has closed its proven replicas in
+    /// order, so that the next process can trust them at once (D18). No later write may be acknowledged.
     ///
     /// # Errors
     /// See [`StorageError`].
@@ -177,6 +183,8 @@ impl MessageStore {
     ) -> Result<bool, StorageError> {
         let Repairs { mut rewrites, partitions: repaired } = self.build_repairs(wall_ms)?;
         let is_sweeping = self.sweep(context, horizon_ms, wall_ms, &mut rewrites)?;
+        // The head of a topic names its last record. Idle heads move from memory to the file when their
+        // budget is short.
         let has_archived = self.archive_heads(context, horizon_ms)?;
         let has_chores = |catalog: &Catalog| {
             let mut replicas = catalog.replicas.values();
@@ -202,7 +210,9 @@ impl MessageStore {
         Ok(is_sweeping || has_chores(catalog))
     }
 
-    /// Turns the messages that other replicas have sent into blocks.
+    /// Turns the messages that other replicas have sent into blocks. A repair that is no longer needed is
+    /// dropped. One without any messages gives its block up. The damage stays listed until the caller has
+    /// flushed the result.
     fn build_repairs(&self, wall_ms: u64) -> Result<Repairs, StorageError> {
         let received = std::mem::take(&mut lock(&self.state).repairs);
         let mut repairs = Repairs::default();
@@ -251,7 +261,7 @@ impl MessageStore {
     }
 
     /// Advances the sweeps that are due, until it has read the bytes of one step. Returns whether it has done
-    /// anything.
+    /// anything. The new blocks are added to `rewrites`, and have to be stored with the next flush.
     fn sweep(
         &self,
         context: &Context,
@@ -339,6 +349,8 @@ impl MessageStore {
                 read_bytes += listed.bytes();
                 let mut merged = listed.read(&committed, *number)?;
                 let partitions = usize::from(context.classes.class(listed.partition.class).partitions);
+                // This drops deleted and expired last values, and the sequence numbers beyond the partition's
+                // part of the limit.
                 merged.trim(
                     horizon_ms,
                     self.settings.numbers_max / partitions,
@@ -351,13 +363,15 @@ impl MessageStore {
         Ok(())
     }
 
-    /// A [flush](MessageStore::flush) without other work.
+    /// Stores all that the batches so far have changed, without sweeps or checkpoints. Returns the new
+    /// summaries by the numbers of their replicas.
     pub(super) fn flush_now(&self, catalog: &mut Catalog) -> Result<Vec<(u64, Summary)>, StorageError> {
         catch_damage(|| self.flush(begin_write(&self.messages)?, catalog, Vec::new()))
     }
 
     /// Stores all that the batches so far have changed, and commits the transaction. Returns the new
-    /// summaries by the numbers of their replicas.
+    /// summaries by the numbers of their replicas. The blocks of sweeps and repairs in `rewrites` are stored
+    /// with them. Afterwards, the journal may overwrite those batches.
     fn flush(
         &self,
         transaction: WriteTransaction,

@@ -1,4 +1,7 @@
 //! The start of a store: it loads the summaries, replays the journal, and flushes it.
+//!
+//! The *summaries* of a replica have its state apart from its messages. The *journal* has the changes that
+//! were synced, but not *flushed* to the file of messages yet. The *catalog* is the root of that file.
 
 use super::state::State;
 use super::{MessageStore, lock};
@@ -32,6 +35,7 @@ pub struct Entropy {
 
 impl MessageStore {
     /// Opens the store, and returns the replicas that it has. If both files are empty, this creates a store.
+    /// That id and the secret of a new store come from `entropy`. `disk` is the file of messages.
     ///
     /// It reads the summaries and the journal, but no blocks. If the last batch of the journal is damaged,
     /// the store takes a new id.
@@ -85,6 +89,8 @@ impl MessageStore {
         // After a failed sync, the journal may have been read from the kernel's cache alone. So it is flushed
         // before it is used (D14).
         let flushed = store.flush_now(&mut lock(&store.catalog))?;
+        // All batches are flushed now, so the damaged pages of the journal can be overwritten. The spare
+        // space is taken again for the next start.
         lock(&store.journal).clear_damage()?;
         lock(&store.journal).hold_spare_space();
         // These summaries have what the replay of the journal has changed.
@@ -97,6 +103,7 @@ impl MessageStore {
     }
 }
 
+/// Writes an empty table of blocks and the first catalog into a new file of messages.
 fn create(messages: &Database, entropy: Entropy) -> Result<(), StorageError> {
     let catalog =
         Catalog { cell_key: CellKey(entropy.secret), store_id: entropy.store_id.0, ..Catalog::default() };
@@ -108,7 +115,9 @@ fn create(messages: &Database, entropy: Entropy) -> Result<(), StorageError> {
     })
 }
 
-/// Replays the journal into `state`, or creates it if the catalog knows of none.
+/// Replays the journal into `state`, or creates it if the catalog knows of none. Fails if the journal does
+/// not belong to the file of messages, or lacks a batch before its last one. If only its end is damaged, the
+/// store goes on under a new id. The caller has to store the changed `catalog`.
 fn open_journal(
     disk: Arc<dyn Disk>,
     messages: &ReadTransaction,
@@ -168,7 +177,8 @@ fn open_journal(
     Ok(journal)
 }
 
-/// What the shards need of the merged summaries.
+/// What the shards need of the merged summaries. Each replica also names the process that has closed it in
+/// order, if there is one (D18).
 fn restored(catalog: &Catalog, summaries: BTreeMap<u64, Summary>) -> Restored {
     let restore = |(number, summary): (u64, Summary)| {
         let partition = catalog.replicas.get(&number)?.partition;

@@ -3,6 +3,10 @@
 //! The copy has the changes of the journal, and its next start creates a new journal. Offsets whose blocks
 //! can't be read get a damaged block, which the node then repairs from another replica, or reports as a gap
 //! (D16).
+//!
+//! The *catalog* lists the replicas and their *summaries*, which have the state of a replica apart from its
+//! messages. A *head block* has the archived state of topics. A replica that has lost one of these is
+//! *rebuilt* from its blocks.
 
 mod loose_pages;
 mod remains;
@@ -94,6 +98,7 @@ pub fn salvage(
 }
 
 /// Reads the summaries and replays the journal. Returns the catalog for the copy, which lists no replica yet.
+/// `report` gets the rebuilt partitions, and whether the end of the journal may be lost.
 fn load(
     source: &Remains,
     journal: Arc<dyn Disk>,
@@ -151,6 +156,7 @@ fn load(
         let (log, unflushed) = SalvagedLog::complete(summaries.remove(&number).unwrap_or_default(), log);
         replicas.insert(partition, Replica { number, generation, log, flushed_to, unflushed });
     }
+    // The copy has no journal until its first start, and none of its replicas counts as closed in order.
     let catalog = Catalog {
         ring: None,
         flushed: Mark::default(),
@@ -194,6 +200,8 @@ impl<'a> Writer<'a> {
         loop {
             let from_file = source.block(number, reached, flushed_to)?;
             let block = from_file.map(Arc::new).or_else(|| unflushed.next());
+            // Offsets before the next readable block are lost. After the last block, so are those up to the
+            // commit offset.
             let next = block.as_ref().map_or(log.end(reached), |block| block.from);
             if next > reached {
                 report.lost.push(LostRange { partition, generation, after: reached, to: next });

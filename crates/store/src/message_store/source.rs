@@ -97,6 +97,8 @@ impl<'a> ReplicaSource<'a> {
 impl Source for ReplicaSource<'_> {
     type Error = Unreadable;
 
+    /// Returns the block that covers a committed offset, from memory or from the file. If its checksum is
+    /// wrong, this lists it as damaged in the status of the store, which starts its repair.
     fn block(&mut self, offset: Offset) -> Result<Arc<Block>, Unreadable> {
         let flushes_before = lock(&self.store.state).metrics.flushes;
         // A block leaves the memory only once the file has it, so looking in this order can't miss it.
@@ -133,6 +135,8 @@ impl Source for ReplicaSource<'_> {
         Err(Unreadable::NeedsRepair)
     }
 
+    /// Returns a block of archived heads of topics, or `None` if it has been replaced. It is fatal if both of
+    /// its copies are damaged.
     fn head_block(&mut self, id: HeadBlockId) -> Result<Option<Arc<HeadBlock>>, Unreadable> {
         if let Some(block) = self.with_log(|log| log.unflushed_head_block(id))? {
             return Ok(Some(block));

@@ -1,4 +1,7 @@
 //! [`State`]: what the store keeps in memory.
+//!
+//! The *head* of a topic names its last record. The *reserve* is the free space on the volume below which
+//! publishes are refused. The *horizon* is the present time, as far as the store believes its wall clock.
 
 use super::horizon::Horizon;
 use crate::catalog::Catalog;
@@ -144,7 +147,8 @@ impl State {
         }
     }
 
-    /// Applies a batch that the journal has synced. The heads that it needs must be in memory.
+    /// Applies a batch that the journal has synced. The heads that it needs must be in memory. `block_bytes`
+    /// is the size of the blocks of a replica that the batch creates.
     pub(super) fn apply(&mut self, batch: &Batch, block_bytes: usize) {
         self.origin = batch.origin;
         for (partition, change) in &batch.changes {
@@ -163,6 +167,7 @@ impl State {
                     self.apply_to_log(*partition, change);
                 }
                 Change::Open { .. } => {
+                    // A leader has confirmed the log, so an orderly close may record it as current (D18).
                     self.proven.insert(*partition);
                     self.apply_to_log(*partition, change);
                 }
@@ -222,7 +227,7 @@ impl State {
 
     /// Derives from the free space what the shards have to know: whether publishes are accepted, whether the
     /// node should get further replicas, and which users have used up their share. It also counts the memory
-    /// of the heads again.
+    /// of the heads again. `usage` is `None` if the volume has no limit.
     pub(super) fn set_usage(&mut self, usage: Option<Usage>, settings: &StoreSettings, now: Time) {
         self.metrics.usage = usage;
         self.head_bytes = self.count_head_bytes(settings.topics_bytes_max);
@@ -247,6 +252,7 @@ impl State {
             } else if free_bytes + reusable_bytes.min(reserve / 3) < needed_bytes {
                 space = Space::Low;
             }
+            // A disk counts as nearly full with less space than this, and until it has twice as much again.
             let margin_bytes = reserve.max(used_bytes / GROWTH_PART);
             is_nearly_full = self.headroom.update(
                 free_bytes.saturating_sub(needed_bytes),

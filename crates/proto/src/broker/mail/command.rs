@@ -74,8 +74,9 @@ pub enum ShardCommand {
     /// Home shard → shard: result of a publish. The request is returned with its results, so that its memory
     /// can be reused.
     Published(Box<PublishRequest>),
-    /// Home shard → shard: no leader can accept the publish at the moment. This frees its reply slot for
-    /// publishes to other partitions. The result follows as [`ShardCommand::PublishedLate`].
+    /// Home shard → shard: the publish has no leader at the moment, or takes longer than usual. This frees
+    /// its reply slot for publishes to other partitions. The result follows as
+    /// [`ShardCommand::PublishedLate`].
     PublishWaits,
     /// Home shard → shard: result of a publish after [`ShardCommand::PublishWaits`].
     PublishedLate(Box<PublishRequest>),
@@ -176,7 +177,8 @@ pub enum ShardCommand {
     },
     /// Store thread → home shard: the result of a request.
     FromStore(Box<StoreReply>),
-    /// Store thread → shard: free space and damaged blocks have changed.
+    /// Store thread → shard: the status of the store has changed, such as its free space, its write fault or
+    /// its damaged blocks.
     StoreStatus(Arc<StoreStatus>),
     /// Runtime → shard: the newest cluster metadata. Answered by [`RuntimeCommand::RoutesApplied`].
     Routes(Arc<Routes>),
@@ -330,6 +332,8 @@ impl ShardCommand {
         }
     }
 
+    /// Whether this answers a request of the shard, and so frees a reply slot. `PublishedLate` does not,
+    /// because `PublishWaits` has already freed the slot of its request.
     pub(crate) const fn is_reply(&self) -> bool {
         match self {
             Self::FromStore(_)
@@ -369,6 +373,7 @@ impl ShardCommand {
         }
     }
 
+    /// Whether its sender has reserved a slot for a reply.
     const fn is_request(&self) -> bool {
         matches!(
             self,
@@ -487,7 +492,8 @@ pub struct PublishRequest {
 }
 
 impl PublishRequest {
-    /// As [`Command::cache_lines`]. A short topic and a single result are stored within the request.
+    /// Number of cache lines outside of the ring that the receiver of this request touches. A short topic and
+    /// a single result are stored within the request.
     fn cache_lines(&self) -> usize {
         let result_bytes = if self.results.spilled() { size_of_val(&self.results[..]) } else { 0 };
         // A request with results is on its way back, and the publisher's shard does not read its message.

@@ -2,6 +2,8 @@
 //!
 //! A shard with members counts the messages that they have not acknowledged. For the lanes that no member
 //! reads, the lag follows from the stored progress and the end of the partition, which other shards report.
+//!
+//! A *lane* is the part of a partition's messages that a group assigns to one member at a time.
 
 use crate::broker::base::identity::ClientInfo;
 use crate::class::{GroupOrder, LaneId, PartitionId};
@@ -102,6 +104,8 @@ impl GroupList {
         self.entries
     }
 
+    /// Adds the list of another shard or node. Groups that do not fit any more are left out, and the list is
+    /// then marked as truncated.
     pub(super) fn merge(&mut self, other: Self) {
         self.ends.extend(other.ends);
         for (name, more) in other.groups {
@@ -114,7 +118,8 @@ impl GroupList {
         self.is_truncated |= other.is_truncated;
     }
 
-    /// The lag of a group of this list over all its lanes.
+    /// The lag of a group of this list over all its lanes. It is only an upper bound if some of it had to be
+    /// estimated from offsets.
     #[must_use]
     pub fn lag(&self, group: &GroupRow) -> Lag {
         // For a lane that no member reads, only its stored progress and the end of its partition are known.

@@ -52,20 +52,21 @@ pub(crate) enum PeerMessage<E = Arc<Entry>> {
     /// A followed topic log was removed because its topic may have moved to another partition. The receiver
     /// has to follow it again.
     Ended { topic_log: TopicLogId },
-    /// As [`crate::broker::ShardCommand::Lost`].
+    /// A followed topic log has lost all messages up to that position, or begins a new generation.
     Lost { topic_log: TopicLogId, to: Position },
-    /// As [`crate::broker::ShardCommand::Progress`].
+    /// A followed topic log has no further message up to that position.
     Progress { topic_log: TopicLogId, to: Position },
-    /// As [`crate::broker::ShardCommand::ReadPage`], to the upstream node.
+    /// To the upstream node: read a page for a subscription that catches up. Answered by
+    /// [`PeerMessage::Page`] with the same number.
     ReadPage(u64, Box<PageRequest>),
-    /// As [`crate::broker::ShardCommand::Page`].
+    /// The page for the request with this number, or `None` if it cannot be served at the moment.
     Page(u64, Option<Box<Page<E>>>),
     /// To another replica: the sender needs the messages of a block that is damaged on its disk. It also
     /// names its last committed entry.
     ReadRepair(Damage, Option<EntryId>),
     /// The messages of that block, or `None` if the sender has no intact copy either.
     Repair(Damage, Option<Box<SnapshotChunk<E>>>),
-    /// As [`crate::broker::ShardCommand::RequestProgress`], to the upstream node.
+    /// To the upstream node: send a [`PeerMessage::Progress`] to the readers of this topic log.
     RequestProgress(TopicLogName),
 }
 

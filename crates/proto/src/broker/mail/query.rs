@@ -155,7 +155,8 @@ pub enum Probed {
 }
 
 impl QueryResult {
-    /// Merges the result of `query` from another shard or node into this one.
+    /// Merges the result of `query` from another shard or node into this one. Counts add up, and lists are
+    /// cut to their limits. A result of another kind is ignored.
     pub fn merge(&mut self, other: Self, query: &Query) {
         match (self, other, query) {
             // The worst result of any shard counts.
@@ -173,6 +174,7 @@ impl QueryResult {
             (Self::Topics(own), Self::Topics(other), Query::LargestTopics { order, .. }) => {
                 own.merge(other, *order);
             }
+            // A query by names states no order.
             (Self::Topics(own), Self::Topics(other), _) => own.merge(other, TopicOrder::default()),
             (Self::Subscriptions(own), Self::Subscriptions(other), _) => {
                 own.extend(other);
@@ -190,6 +192,7 @@ impl QueryResult {
                 *has_had_mqtt_clients |= other_has_had;
                 *is_saving |= is_other_saving;
             }
+            // The revocations are enforced only if every shard says so.
             (Self::Enforced(own), Self::Enforced(other), _) => *own &= other,
             (Self::Message(own), Self::Message(other), _) => own.merge(other),
             (Self::Load { latencies, bytes_sent }, Self::Load { latencies: other, bytes_sent: more }, _) => {
@@ -236,7 +239,9 @@ impl UserRow {
         });
     }
 
-    /// Keeps the rows that are among the `listed` largest in bytes, in connections or in work.
+    /// Keeps the rows that are among the `listed` largest in bytes, in connections or in work. That is the
+    /// union of three rankings, so up to three times `listed` rows stay. An amount of 0 never counts as
+    /// large.
     pub fn keep_largest(rows: &mut Vec<Self>, listed: usize) {
         let amounts: [fn(&Self) -> u64; 3] = [|row| row.bytes, |row| row.connections, |row| row.work_us];
         let mut is_kept = vec![false; rows.len()];

@@ -192,7 +192,8 @@ pub enum ReplicaMessage<E = Arc<Entry>> {
 }
 
 impl<E> ReplicaMessage<E> {
-    /// Converts each entry of the message with `entry`.
+    /// Converts each entry of the message with `entry`. Decoding uses this to copy the entries out of the
+    /// receive buffer.
     pub(crate) fn with_entries<F>(self, entry: impl FnMut(E) -> F) -> ReplicaMessage<F> {
         match self {
             Self::Ask { generation, leader_epoch, ancestors } => {

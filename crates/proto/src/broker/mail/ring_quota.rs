@@ -109,7 +109,9 @@ impl RingQuotas {
         self.by_thread[usize::from(to.0)].is_slot_wanted = true;
     }
 
-    /// As [`RingQuotas::take`], but may also use the slot that is kept for a waiting request.
+    /// Reserves a slot for a command that has no reply. Unlike [`RingQuotas::take`], it may also use the slot
+    /// that is kept for a waiting request. Returns false if the ring is full, and [`RingQuotas::set`] then
+    /// says when to retry.
     pub(crate) fn take_first(&mut self, to: ShardId) -> bool {
         let quota = &mut self.by_thread[usize::from(to.0)];
         if quota.free_slots == 0 {
@@ -120,7 +122,8 @@ impl RingQuotas {
         true
     }
 
-    /// Reserves a slot for a request and one for its reply. Returns false if the caller has to wait.
+    /// Reserves a slot for a request and one for its reply. Returns false if the caller has to wait. The wait
+    /// is then recorded, so that a free slot or the next reply resumes the work.
     pub(crate) fn take_request(&mut self, to: ShardId) -> bool {
         if self.requests(to) == 0 {
             self.requests_wait(to, true);

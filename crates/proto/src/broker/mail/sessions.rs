@@ -93,6 +93,7 @@ impl SessionList {
         self.rows.len() > SESSIONS_LISTED_MAX || (self.rows.len() > 1 && entries() > ENTRIES_MAX)
     }
 
+    /// Adds the list of another shard or node, and keeps the first rows of both that fit.
     pub(super) fn merge(&mut self, other: Self) {
         self.count += other.count;
         // The merged list is complete only up to the first name that either list has left out.

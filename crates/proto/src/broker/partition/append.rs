@@ -4,6 +4,9 @@
 //! leader, so nothing that clients can notice changes here. That happens in `commit`.
 //!
 //! Publishes are taken strictly in order: while the first one is deferred, all later ones wait.
+//!
+//! A *trim* is a statement in the log of a partition on disk of which old messages are no longer retained. A
+//! *last value* is a message that is also kept as the present value of its topic.
 
 use super::conditions::{ConditionMet, NO_VALUE};
 use super::dedup::Verdict;
@@ -70,6 +73,7 @@ impl Partitions<'_> {
         let Some(publish) = partition.next_waiting() else { return Advance::Idle };
         let attempt = publish.attempt;
         let leads = partition.leads();
+        // This saves the search for the topic log when the message is committed.
         self.logs.hint_next(publish.topic_log);
         let may_wait =
             !partition.is_offline && !publish.is_overdue(now) && !self.is_shed_for_memory(id, publish, now);
@@ -146,6 +150,8 @@ impl Partitions<'_> {
             ?writability,
             "a publish cannot wait any longer"
         );
+        // A stalled disk has its own code. All other causes, such as no leader, too few replicas or lack of
+        // memory, are reported as `Offline`.
         let is_stalled = writability == Writability::Blocked(WriteFault::Stalled);
         let code = if is_stalled { ErrorCode::DiskStalled } else { ErrorCode::Offline };
         self.refuse_waiting(id, code)
@@ -170,6 +176,8 @@ impl Partitions<'_> {
     /// As leader, checks the next waiting publish and appends its message to the tail. An error is the code
     /// with which the caller has to refuse it. The publish stays in the queue in every case.
     fn append(&mut self, id: PartitionId, attempt: Attempt, now: Time) -> Result<Appended, ErrorCode> {
+        // The leader dates the message. The time that the store trusts keeps a wrong clock of an earlier
+        // leader from dating all later messages ahead.
         let trusted_ms = self.state.storage.status.trusted_ms;
         let entry = self.state.partition_mut(id).stamp_next(self.turn.wall_ms(now), trusted_ms);
 
@@ -186,15 +194,19 @@ impl Partitions<'_> {
             return Err(ErrorCode::PredecessorFailed);
         }
 
-        // All conditions are stated in headers, which most messages do not have.
+        // This refuses a message that another one has made obsolete. All such conditions are stated in
+        // headers, which most messages do not have.
         if !entry.properties.headers.is_empty() {
             self.check_obsolete(id, &entry)?;
         }
+        // A conditional write states the *tag*, which is the first eight bytes, that the present value of its
+        // topic must have. Applying the condition may also reserve or release the topic.
         let expected_tag = if entry.properties.is_last_value { entry.expected_tag() } else { None };
         if let Some(expected_tag) = expected_tag {
             match self.apply_condition(id, &entry, expected_tag, now)? {
                 ConditionMet::NeedsWrite => {}
                 ConditionMet::Unchanged(offset) => return Ok(Appended::Unchanged(offset)),
+                // The publisher knows of a later leadership than this node does.
                 ConditionMet::AwaitsRoutes => return Ok(Appended::Deferred),
             }
         }
@@ -206,6 +218,7 @@ impl Partitions<'_> {
             Writability::HandingOver | Writability::Blocked(WriteFault::Stalled) => {
                 return Ok(Appended::Deferred);
             }
+            // The disk is full. `check_capacity` refuses the message, unless it may use the reserve.
             Writability::Blocked(_) => true,
         };
         if let Err(code) = self.check_capacity(id, &entry, is_disk_full) {
@@ -215,6 +228,8 @@ impl Partitions<'_> {
         }
 
         let is_first_value = expected_tag == Some(NO_VALUE) && !entry.body.is_empty();
+        // A topic can only be reserved while it has no value, so the holder of its reservation loses that
+        // now.
         if is_first_value {
             self.end_reservation(id, &entry);
         }
@@ -273,7 +288,9 @@ impl Partitions<'_> {
         self.state.dedup.handle_retry(history, entry.producer);
     }
 
-    /// Whether a message may be stored now, because its predecessor is stored or will not be retried.
+    /// Whether a message may be stored now, because its predecessor is stored or will not be retried. The
+    /// predecessor is the earlier message of the same publisher in this partition. It counts as stored if the
+    /// tail or the committed messages have its sequence number, or a later one of an ordered producer.
     fn may_follow(&self, id: PartitionId, predecessor: Predecessor) -> bool {
         let Predecessor { producer, number, is_dropped_if_full } = predecessor;
         let partition = self.state.partition(id);
@@ -322,11 +339,13 @@ impl Partitions<'_> {
     }
 
     /// Appends a message that has passed all checks. On disk it also carries a trim if one is due, see
-    /// `trims`.
+    /// `trims`. Returns `New`, or `Deferred` without any change if the replica cannot take the entry now.
     #[inline]
     fn append_to_tail(&mut self, id: PartitionId, mut entry: Arc<Entry>, now: Time) -> Appended {
         let Entry { producer, number, .. } = *entry;
         let is_on_disk = self.state.partition(id).replication.is_on_disk();
+        // The retention limits of the class. They are `None` without a lease, because the classes may then be
+        // outdated, and the message carries no trim.
         let limits = if is_on_disk { self.limits_to_state(id) } else { None };
         let partition = self.state.partition_mut(id);
         let trim = limits.and_then(|limits| partition.trims.trim_to_carry(limits));
@@ -334,9 +353,10 @@ impl Partitions<'_> {
             // This copies the entry, so the publish has no trim if it has to go to another leader.
             Arc::make_mut(&mut entry).trim = Some(Box::new(trim));
         }
-        // The tail may be full, or too few replicas may be reachable. Both can change with the next message
-        // of another node, so the publish waits.
+        // The tail may be full, too few replicas may be reachable, or a replica that catches up may need the
+        // publishers to slow down. All of these can end soon, so the publish waits.
         let Ok(offset) = partition.replication.append(entry, now) else { return Appended::Deferred };
+        // A retry that arrives before the commit finds the message by this number.
         partition.add_tail_number(producer, number, offset);
         if let Some(trim) = &trim {
             partition.trims.handle_appended(trim);

@@ -101,11 +101,15 @@ impl Partitions<'_> {
         partition.applied_snapshot =
             AppliedSnapshot { began, to: chunk.to, evicted_to: chunk.evicted_to, uncertain_to };
         if !self.turn.is_on_disk(id.class) {
+            // Copied messages may be old. The logs note when they have arrived, and count them as young from
+            // then on.
             partition.is_copying = true;
             self.logs.begin_copy(id, chunk.from, chunk.to, chunk.entry_bytes());
         }
 
         let losses = ChunkLosses::new(chunk, began, has_new_evictions);
+        // Logs that still have the state of an earlier generation are not visited below, so their loss is
+        // recorded for all of them together.
         self.logs.note_outdated_filters_lost(id, losses.last_missing);
         let mut incomplete_logs = Vec::new();
         for slot in self.logs_affected_by(id, &losses) {
@@ -145,8 +149,11 @@ impl Partitions<'_> {
     pub(crate) fn end_chunk(&mut self, id: PartitionId, chunk: &SnapshotChunk) {
         let partition = self.state.partition_mut(id);
         let generation = partition.generation();
+        // The index of times lets a subscription that starts at a time tell which messages are older.
         partition.times.push(chunk.time_ms, chunk.to);
         if let Some(trims) = &chunk.trims {
+            // Entries with only a trim are not in the chunk. Readers have to know that the last offsets were
+            // such entries, and not messages that they lack.
             partition.last_trim_run = trims.last_run.up_to(chunk.to);
         }
         // The marks keep the messages that are owed to a session or a group from being evicted first, before
@@ -170,6 +177,8 @@ impl Partitions<'_> {
         };
         let heads = chunk.emptied.iter().filter(|(topic, _)| lacks_log(topic)).map(|(_, head)| *head);
         let evicted_to = heads.fold(chunk.evicted_to, Offset::max);
+        // The first call is for logs that still have the state of an earlier generation, and the second one
+        // for topics without a log.
         self.logs.note_outdated_topics_lost(id, evicted_to);
         self.logs.note_evicted(id, Position { generation, offset: evicted_to });
     }

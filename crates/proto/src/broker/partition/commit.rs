@@ -78,8 +78,12 @@ impl Partitions<'_> {
         let partition = self.state.partition_mut(id);
         let committed = partition.replication.poll_commit(has_lease, self.turn.now)?;
         match &committed {
+            // Such an entry only applies the retention. Its offset is noted, so that readers do not wait for
+            // a message there.
             Committed::Entry(offset, entry) if entry.is_only_trim() => partition.last_trim_run.push(*offset),
             Committed::Entry(offset, entry) => self.apply_message(id, *offset, entry),
+            // Both begin from an empty state. The caller then applies the chunk that a restored replica
+            // brings.
             Committed::Reset(generation) | Committed::Restored(generation, _) => {
                 debug!(
                     partition = %id,
@@ -176,6 +180,8 @@ impl Partitions<'_> {
                 %head,
                 "dropping a committed message that is not after the head of its topic"
             );
+            // The log may have been opened just for this message. If it is idle, it has to count against the
+            // budget of idle topics all the same.
             self.logs.charge_if_idle(slot);
             return false;
         }
@@ -204,7 +210,8 @@ impl Partitions<'_> {
     }
 
     /// Ends a publish that this node has committed as leader, or whose position it has got from the leader.
-    /// Returns the reply if a client of this shard is waiting for it.
+    /// Returns the reply if a client of this shard is waiting for it. The publish is also counted and traced.
+    /// A result for another shard or node goes to the outbox.
     pub(super) fn finish_stored(&mut self, stored: Stored, publish: Publish, now: Time) -> Option<Reply> {
         let topic = &publish.entry.topic;
         // A forwarded publish is counted and timed by the node of its publisher.
@@ -241,7 +248,8 @@ impl Partitions<'_> {
         self.trace.record_message(partition, position, now, event);
     }
 
-    /// Traces that this replica has added the messages after `before` to its tail, or has applied them.
+    /// Traces the messages after `before` at a replica that does not lead. With `TraceEvent::Replicated` they
+    /// are those up to the end of the tail, and with any other event those up to the commit offset.
     pub(crate) fn trace_replica(&mut self, id: PartitionId, event: TraceEvent, before: Offset, now: Time) {
         let partition = self.state.partition(id);
         let offset =
@@ -256,17 +264,21 @@ impl Partitions<'_> {
     /// Ends this turn's commits of the first queued partition: takes its proposal, sets its timer, and queues
     /// what it has to write.
     pub(crate) fn end_commits(&mut self, id: PartitionId, now: Time) -> FurtherCommits {
+        // As leader on disk, this also asks the store which messages have aged, if that is due.
         let next_trim_check = self.check_trims(id, now);
         let state = &mut *self.state;
         assert_eq!(state.commit_queue.pop_front(), Some(id));
 
         let partition = state.partition_mut(id);
+        // A replica in memory has applied the last chunk of its snapshot, and gets single entries again.
         if partition.is_copying && partition.replication.has_caught_up() {
             debug!(partition = %id, applied = partition.applied().0, "finished copying a snapshot");
             partition.is_copying = false;
             self.logs.finish_copy(id);
         }
         state.collect_proposal(id, now);
+        // Commits may have waited for a joining replica. If that wait has just ended, no input will come that
+        // triggers them.
         let are_commits_due = state.partition_mut(id).replication.take_due_commits();
         state.set_timer(id, next_trim_check, now);
 
@@ -319,7 +331,8 @@ impl PartitionsState {
         !self.commit_queue.is_empty()
     }
 
-    /// Queues the change of its record that a leader wants now, if any, for [`Partitions::send_proposals`].
+    /// Queues the change of its record that a leader wants now, if any, for [`Partitions::send_proposals`]. A
+    /// replica on disk that the record has no use for queues its request to leave instead.
     #[inline]
     fn collect_proposal(&mut self, id: PartitionId, now: Time) {
         let may_hand_over = self.handing_over.len() < HAND_OVERS_MAX;
@@ -336,6 +349,7 @@ impl PartitionsState {
     }
 
     /// Sets the timer of a partition to the earliest time at which it has something to do without any input.
+    /// `next_trim_check` is when a leader on disk has to check its retention again, if at all.
     #[inline]
     fn set_timer(&mut self, id: PartitionId, next_trim_check: Option<Time>, now: Time) {
         let partition = self.partition_mut(id);

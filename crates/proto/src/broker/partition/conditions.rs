@@ -11,6 +11,9 @@
 //!
 //! `VALUE_CHANGED` is final for the publisher. An entry in the tail may still be lost with its leader, so a
 //! publish that fails only because of such an entry usually gets `OFFLINE` instead, and is repeated.
+//!
+//! A *reservation* marks a topic without a value as taken by a *holder*. Only the leader keeps it, in memory.
+//! A holder that loses its reservation is *displaced*, and is told so.
 
 use super::Partitions;
 use crate::broker::base::console::topic_for_log;
@@ -58,6 +61,8 @@ enum Effect {
 
 impl Partitions<'_> {
     /// Checks the condition of a publish. If the publish reserves or releases its topic, this also does that.
+    /// `expected_tag` is the tag that the value must have, or [`NO_VALUE`]. An error is the code with which
+    /// the publish is refused.
     #[cold]
     pub(super) fn apply_condition(
         &mut self,
@@ -85,6 +90,8 @@ impl Partitions<'_> {
     }
 
     /// Compares the tag that a publish expects with the latest value of its topic, which may be in the tail.
+    /// Succeeds if the tag matches or the value already has the same body. Otherwise it fails with
+    /// `ValueChanged`, or with `Offline` if the mismatch depends on an uncommitted entry.
     fn compare_with_value(
         &mut self,
         id: PartitionId,
@@ -126,6 +133,8 @@ impl Partitions<'_> {
     }
 
     /// Reserves or releases a topic that has no value. A holder that loses the topic is queued to be told so.
+    /// Fails with `ValueChanged` if a later holder has the topic, and with `Offline` if too many displaced
+    /// holders wait to be told.
     fn apply_reservation(
         &mut self,
         id: PartitionId,
@@ -180,6 +189,8 @@ impl Partitions<'_> {
     /// Refuses a publish whose headers say that another message makes it obsolete, if there is such a
     /// message.
     pub(super) fn check_obsolete(&mut self, id: PartitionId, entry: &Entry) -> Result<(), ErrorCode> {
+        // The three cases are a value that a change of the classes has moved here, a supersedable message,
+        // and an absence condition. See the module's documentation.
         let own = entry.metadata();
         if is_moved_value(&own) {
             // A deletion leaves no value behind, so the latest messages of the topic count too.
@@ -208,7 +219,7 @@ impl Partitions<'_> {
     }
 
     /// Fails if the value of a topic matches, or one of its latest messages, or one of its entries in the
-    /// tail.
+    /// tail. A committed match gives `ValueChanged`, and one in the tail gives `Offline`.
     #[cold]
     fn check_no_message_matches(
         &mut self,

@@ -51,7 +51,8 @@ pub(crate) enum Verdict {
     Reused,
     /// The message is not stored and never will be, because a later sequence number is stored.
     Passed,
-    /// The sequence number is older than the window, so it is unknown whether the message was stored.
+    /// It is unknown whether the message was stored, because its sequence number is older than the window, or
+    /// its producer or key may have been evicted.
     Expired,
 }
 
@@ -95,7 +96,9 @@ impl Dedup {
         if is_unordered(producer) { &mut self.unordered } else { &mut self.producers }
     }
 
-    /// Whether a message is among the committed ones. The caller has to search the tail.
+    /// Whether a message is among the committed ones. The caller has to search the tail. `attempt` tells
+    /// whether and since when the publish is a retry. If its first attempt may have been evicted since, an
+    /// unknown number is `Expired` and not `Fresh`.
     pub(super) fn look_up(&self, history: History, entry: &Entry, attempt: Attempt) -> Verdict {
         let Entry { producer, number, .. } = *entry;
         if is_idempotency_key(producer) {
@@ -140,7 +143,8 @@ impl Dedup {
         }
     }
 
-    /// Remembers the sequence numbers of a chunk from another replica or from the disk.
+    /// Remembers the sequence numbers of a chunk from another replica or from the disk. This may evict other
+    /// producers and keys to stay within the budgets.
     pub(super) fn handle_chunk(&mut self, history: History, chunk: &SnapshotChunk, now: Time) {
         self.producers.set_time(now);
         self.unordered.set_time(now);

@@ -74,6 +74,8 @@ impl Partitions<'_> {
         message: ReplicaMessage,
         now: Time,
     ) {
+        // A follower that is short of memory for idempotency keys says so in its ACK, and this leader then
+        // accepts fewer of them.
         if let ReplicaMessage::Ack { free_key_bytes, .. } = message {
             self.state.dedup.keys.handle_report(id, from.node, free_key_bytes, now);
         }
@@ -94,6 +96,7 @@ impl Partitions<'_> {
                 leader_epoch = ?leader_epoch_before,
                 "a message of another replica has ended this leadership"
             );
+            // This restarts the unanswered publishes as retries, and drops the reservations.
             partition.handle_leader_change(id);
         }
         let received_bytes = partition.replication.unsynced_bytes().saturating_sub(unsynced_bytes_before);
@@ -102,6 +105,8 @@ impl Partitions<'_> {
     }
 
     /// Takes a publish that another node has forwarded if this node leads, and otherwise answers it at once.
+    /// A publish that is taken gets its result after its commit or refusal, on the link on which it has
+    /// arrived.
     pub(crate) fn handle_forwarded(
         &mut self,
         id: PartitionId,
@@ -159,6 +164,7 @@ impl Partitions<'_> {
                         leader = %from,
                         "pausing publishes until the leader knows that it leads"
                     );
+                    // All forwarded publishes of the partition are sent again after a short pause, in order.
                     partition.wait_for_leader(id, now);
                 } else {
                     debug!(
@@ -199,12 +205,15 @@ impl Partitions<'_> {
     }
 
     /// Takes the next message of replication to a node, and builds the snapshot chunk for it if it needs one.
+    /// A returned message counts as sent, so the caller must send it.
     pub(crate) fn poll_replica_message(&mut self, id: PartitionId, to: NodeId, now: Time) -> ReplicaOutput {
         let Some(partition) = self.state.table.get(id) else { return ReplicaOutput::Blocked };
         // The chunk is built first, because that may have to wait, and a polled message counts as sent.
         let mut chunk = None;
         if let Some(after) = partition.replication.snapshot_needed(to) {
             chunk = self.next_chunk(id, to, after, now);
+            // The rate limit, the disk or the chunks in flight delay it. The partition is woken when that
+            // ends.
             if chunk.is_none() {
                 return ReplicaOutput::Blocked;
             }
@@ -220,7 +229,8 @@ impl Partitions<'_> {
         ReplicaOutput::Message(message)
     }
 
-    /// Takes the next publish to forward to a node, if that node leads. The publish then counts as sent.
+    /// Takes the next publish to forward to a node, if that node leads. The publish then counts as sent. Also
+    /// returns `None` during a pause, and while the first publish to a new leader has no answer.
     pub(crate) fn poll_forward(
         &mut self,
         id: PartitionId,

@@ -121,7 +121,8 @@ impl Intake {
     }
 
     /// Returns the publish if it may enter its partition at once. Otherwise [`Intake::poll`] returns it
-    /// later.
+    /// later. An expensive publish that enters is charged to its user's quantum, until [`Intake::release`] is
+    /// called for it.
     pub(super) fn admit(&mut self, id: QueueId, mut entering: Entering, now: Time) -> Option<Entering> {
         let Some(queue) = self.queues.get_mut(&id).filter(|queue| queue.delays(&entering)) else {
             self.charge(id, &mut entering, now);
@@ -137,7 +138,7 @@ impl Intake {
     }
 
     /// The next publish whose turn has come, or that has waited for [`LEADER_WAIT_MAX`] and has to be
-    /// refused.
+    /// refused. The caller has to tell the two apart by `Publish::is_overdue`.
     pub(super) fn poll(&mut self, now: Time) -> Option<Entering> {
         let (_, id) = *self.due.first().filter(|(at, _)| *at <= now)?;
         let queue = self.queues.get_mut(&id).expect("a queue with a timer exists");

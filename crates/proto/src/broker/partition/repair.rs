@@ -57,7 +57,9 @@ impl Partitions<'_> {
         }
     }
 
-    /// Sends the requests for one block if they are due.
+    /// Sends the requests for one block if they are due. If no living in-sync replica is left to ask, it lets
+    /// the store replace the block by an empty one, for which readers get a gap. Both are repeated until the
+    /// store no longer reports the damage.
     fn request_repair(&mut self, damage: Damage, now: Time) {
         let state = &mut *self.state;
         let routes = self.turn.routes();
@@ -92,6 +94,8 @@ impl Partitions<'_> {
             state.storage.repairs.push((damage, lost));
             state.storage.write_by(AT_ONCE);
         }
+        // A replica that has just started may have these messages only in its tail. This entry lets it commit
+        // them, so that it can answer the next request.
         let committed =
             state.table.get(partition).and_then(|partition| partition.replication.last_committed());
         for peer in others {
@@ -102,6 +106,7 @@ impl Partitions<'_> {
                 to = damage.to.0,
                 "asking for a copy of a damaged block"
             );
+            // The request uses the queue for answers. It is dropped if there is no link.
             self.outbox.answer(peer, partition, PeerMessage::ReadRepair(damage, committed));
         }
     }
@@ -118,6 +123,7 @@ impl Partitions<'_> {
             debug!(%partition, %peer, "ignoring a request to repair a generation that is not on this disk");
             return;
         }
+        // The store reads the messages, and `answer_repair` sends them.
         if replication.applied() >= damage.to {
             let needs = Position { generation: damage.generation, offset: damage.to };
             let kind = ReadKind::Repair(damage.from);
@@ -125,6 +131,7 @@ impl Partitions<'_> {
             return;
         }
         debug!(%partition, %peer, to = damage.to.0, "cannot repair messages that are not committed here");
+        // A leader decides its commits itself, and does not take them from the node that asks.
         if replication.leader_epoch().is_some() {
             return;
         }
@@ -135,6 +142,7 @@ impl Partitions<'_> {
         let leader = self.turn.routes().record(partition).and_then(|record| record.leader);
         // Otherwise this replica and its leader would wait for each other for ever.
         if !has_messages && leader == Some(peer) {
+            // An answer without a chunk says that this replica has no copy.
             self.outbox.answer(peer, partition, PeerMessage::Repair(damage, None));
         }
     }
@@ -144,6 +152,7 @@ impl Partitions<'_> {
         let partition = damage.partition;
         let chunk = match result {
             ReadResult::Chunk(chunk) => Some(chunk),
+            // The block is damaged here too, which the other node counts as a refusal.
             ReadResult::Damaged => None,
             // The replica was reset or deleted since the request. The other node will ask again if it has to.
             ReadResult::Page(_) | ReadResult::Trim(_) | ReadResult::Missing => {
@@ -158,7 +167,9 @@ impl Partitions<'_> {
         self.outbox.answer(peer, partition, PeerMessage::Repair(damage, chunk));
     }
 
-    /// Handles the answer of another replica. It has no chunk if it has no intact copy either.
+    /// Handles the answer of another replica. It has no chunk if it has no intact copy either. A usable chunk
+    /// goes to the store with the next write. After any other answer, that node is not asked again for this
+    /// block.
     pub(crate) fn handle_repair(&mut self, peer: NodeId, damage: Damage, chunk: Option<Box<SnapshotChunk>>) {
         let partition = damage.partition;
         // All other replicas were asked at once, so another answer may have repaired the block already.

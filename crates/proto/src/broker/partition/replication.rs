@@ -31,6 +31,9 @@
 //! drains [`Replication::poll_commit`], and [`Replication::poll_message`] for each connected node while there
 //! is space for its messages. The rules, and the history that breaks each one if it is missing, are in
 //! `docs/internals/replication.md`.
+//!
+//! A replica on disk is *proven* once it knows that its disk has not gone back to an earlier state while the
+//! node was down. To *relabel* a log is to keep its messages under a new generation.
 
 mod answers;
 mod durability;
@@ -196,6 +199,9 @@ impl Replication {
 
     /// Applies the present record of the partition. This replica may begin or cease to lead.
     pub fn update(&mut self, info: PartitionInfo, now: Time) {
+        // These two only concern a replica on disk. The first notes whether it should ask the leader to
+        // delete its log. The second makes it proven if the previous process of this node has closed it in
+        // order.
         self.update_leave(&info, now);
         self.trust_orderly_close(info.predecessor);
         // The record names a node as leader, but only the process in the in-sync set has the log.
@@ -224,6 +230,8 @@ impl Replication {
         let leader = self.leader.as_mut().expect("this replica has led before, or has just become leader");
         leader.set_own_fault(fault);
         leader.update(info, &self.connected, end, now);
+        // Once a new leader knows that its log is complete, this queues a write that gives its tail the new
+        // epoch.
         self.open_own_tail_if_proven();
     }
 
@@ -240,6 +248,8 @@ impl Replication {
         // An acknowledgement that is sent after `now` would let the former leader commit for too long, see
         // `HandOver`.
         self.answers.clear();
+        // The controller has begun a new generation with the log of this replica, which is committed up to
+        // `kept` (D19).
         if info.keeps_log
             && let Some(kept) = info.ancestors.parent()
         {
@@ -333,6 +343,8 @@ impl Replication {
 
     /// Handles a message that arrived on the present link to `from`. The caller has to drain
     /// [`Replication::poll_commit`] before each message, because a snapshot chunk builds on those commits.
+    /// Answers are queued for [`Replication::poll_message`]. Stale messages are ignored, and an outdated
+    /// leader is told of the later epoch.
     pub fn handle(&mut self, from: Replica, message: ReplicaMessage, now: Time) {
         match message {
             ReplicaMessage::Ask { generation, leader_epoch, .. }
@@ -399,6 +411,8 @@ impl Replication {
         // Without a lease, the cluster may have given up on this leader and begun a new generation (R7).
         // Entries that were committed earlier need no lease.
         if self.applied == self.commit && has_lease {
+            // This does nothing unless this replica leads. It also lets the committed publishes be
+            // acknowledged, if the in-sync set has `min_in_sync` members.
             self.advance_commit_as_leader(now);
         }
         if self.applied >= self.commit {
@@ -406,6 +420,8 @@ impl Replication {
         }
         let entry = self.pop_tail().expect("the commit offset is within the tail");
         if let Some(disk) = &mut self.disk {
+            // Snapshots and requests for a repair name this entry, so that another replica can tell whether
+            // its tail has the same messages (D16).
             disk.last_committed = Some(EntryId::new(self.applied, &entry));
         }
         Some(Committed::Entry(self.applied, entry))
@@ -430,7 +446,8 @@ impl Replication {
     }
 
     /// Returns the next message to a node, which counts as sent. `make_chunk` builds the snapshot chunk that
-    /// starts after an offset.
+    /// starts after an offset. It is only called if the message is such a chunk. Answers of this replica come
+    /// before the log of a leader. Returns `None` if nothing can be sent now.
     pub fn poll_message(
         &mut self,
         to: NodeId,

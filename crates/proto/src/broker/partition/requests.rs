@@ -5,6 +5,10 @@
 //! for it in the ring from this shard, so the results can always be sent. Those slots are few, so a request
 //! that takes long frees its slot early, and its results then come *late*: they wait here until the ring has
 //! capacity.
+//!
+//! A publish is *expensive* if it goes to the disk, is large, or has several keys. The *intake* lets only a
+//! limited amount, a *quantum*, of a user's expensive publishes into the partitions at a time, and queues the
+//! rest.
 
 use super::intake::Entering;
 use super::state;
@@ -144,7 +148,9 @@ impl Partitions<'_> {
     }
 
     /// Passes the publishes whose turn has come from the intake to their partitions, until one is refused for
-    /// a client of this shard or the work of the turn reaches `work_max`.
+    /// a client of this shard or the work of the turn reaches `work_max`. Returns the reply for that client,
+    /// and has to be called again then. A publish is refused if it has waited for too long, or if its topic
+    /// has moved.
     pub(crate) fn poll_intake(&mut self, work_max: u64, now: Time) -> Option<Reply> {
         while self.turn.work < work_max
             && let Some(Entering { partition, publish, .. }) = self.state.intake.poll(now)
@@ -183,7 +189,8 @@ impl Partitions<'_> {
         self.state.queue_commit(partition);
     }
 
-    /// Takes the messages of a request. It is returned to `from` once all have a result.
+    /// Takes the messages of a request. It is returned to `from` once all have a result. A request without
+    /// keys has one message. Otherwise its topic is a template, and each key gives one message.
     pub(crate) fn store_request(&mut self, from: ShardId, mut request: Box<PublishRequest>, now: Time) {
         let own = self.turn.setup.id;
         let slot = self.state.requests.vacancy();
@@ -196,6 +203,7 @@ impl Partitions<'_> {
         let PublishRequest { producer, retry_of, ref predecessors, ref properties, ref mut body, .. } =
             *request;
         let accepted_at = request.accepted_at;
+        // The publisher's shard has charged exactly the expensive requests to a window of their user.
         let is_expensive = request.window_charge.is_some();
         // Messages whose topic has another home shard by the classes of this one.
         let mut moved = Vec::new();
@@ -247,7 +255,8 @@ impl Partitions<'_> {
     }
 
     /// Ends a publish that was stored, or will not be. Returns the reply if a client of this shard is waiting
-    /// for it.
+    /// for it. This frees its memory and its part of the user's quantum. A result for another shard or node
+    /// goes to the outbox.
     pub(super) fn finish(
         &mut self,
         partition: PartitionId,
@@ -307,7 +316,9 @@ impl Partitions<'_> {
         None
     }
 
-    /// Refuses the publishes of a partition whose topics have left it in a change of the classes.
+    /// Refuses the publishes of a partition whose topics have left it in a change of the classes. Returns the
+    /// replies for clients of this shard. The outcome is unknown for a publish that was already appended or
+    /// forwarded, or is a retry.
     pub(crate) fn refuse_moved(&mut self, partition: PartitionId) -> Vec<Reply> {
         let classes = &self.turn.config.classes;
         let moved = self
@@ -439,6 +450,8 @@ impl PendingRequests {
         self.free.last().copied().unwrap_or(self.slots.len() as u32)
     }
 
+    /// Stores a request in the slot that [`PendingRequests::vacancy`] returns. One that holds a reply slot is
+    /// also listed in `recent`, so that this can be freed if it takes long.
     fn insert(&mut self, request: PendingRequest, now: Time) {
         let slot = self.vacancy();
         let number = self.next_number;

@@ -121,11 +121,14 @@ impl Partitions<'_> {
         from: Offset,
         now: Time,
     ) -> Option<SnapshotChunk> {
+        // The node's answer to a chunk in flight wakes the partition.
         if self.awaits_sync_of_chunks(id, to) {
             return None;
         }
         let is_urgent = self.state.partition(id).replication.is_snapshot_urgent(to);
         let catch_up = &mut self.state.catch_up;
+        // A chunk is also urgent if its replica does not gain on the leader. At most one is made in each
+        // turn.
         if is_urgent && catch_up.is_chunk_made {
             catch_up.urgent.insert(id);
             return None;
@@ -155,6 +158,7 @@ impl Partitions<'_> {
             self.state.storage.read_chunk(id, Position { offset: chunk.to, ..after }, end);
         }
         let bytes = chunk.entry_bytes() + chunk.kept_values.as_ref().map_or(0, Vec::len);
+        // The pause limits both the bytes per second and the share of the shard's time that snapshots take.
         self.state.catch_up.next_at = now + (BYTE_INTERVAL * bytes as u32).max(build_time * TIME_SHARE);
         log_chunk(id, &chunk, "built a snapshot chunk");
         Some(chunk)
@@ -234,6 +238,8 @@ impl Partitions<'_> {
         }
         numbers.retain(|stored| stored.offset <= to);
         values.retain(|(offset, _)| *offset <= to);
+        // If values were deleted since `from`, this lists those that are left, so that the replica can delete
+        // the others.
         let kept_values = self.logs.values.kept(id, from, to);
         self.turn.work += kept_values.as_ref().map_or(0, Vec::len) as u64;
         SnapshotChunk {
@@ -280,6 +286,7 @@ impl Partitions<'_> {
             entry.copy_content(&delivery, log.large_body(index), stored.ttl_ms(), log.user());
             bytes += entry.bytes();
             self.turn.work += work::FRAME + work::of_bytes(entry.body.len());
+            // A session or a group has still to get this message, so the replica should evict others first.
             if log.is_owed_at(offset) {
                 owed.push(offset);
             }
@@ -296,7 +303,9 @@ impl Partitions<'_> {
         SnapshotChunk { to, evicted_to: to, time_ms, ..SnapshotChunk::default() }
     }
 
-    /// The starts of these logs for a chunk that ends at `to`, and the heads of those without messages.
+    /// Says for each of these logs where it begins and why its earlier messages are gone, for a chunk that
+    /// ends at `to`. Each log is given with the offset of its first message. If it retains none, that is the
+    /// offset of its last message, and the log is also listed as emptied.
     fn read_starts(&self, found: &[(Offset, LogSlot)], to: Offset) -> ChunkStarts {
         let mut starts = Vec::new();
         let mut emptied = Vec::new();

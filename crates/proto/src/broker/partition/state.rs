@@ -216,7 +216,8 @@ impl Partition {
         }
     }
 
-    /// Applies the record of the partition from new metadata. `id` is only for the log.
+    /// Applies the record of the partition from new metadata. `id` is only for the log. This node may begin
+    /// or cease to lead, and may become a proxy. If the leader changes, all unanswered publishes start again.
     pub(super) fn update(&mut self, id: PartitionId, info: PartitionInfo, now: Time) {
         // A record never has an empty in-sync set, so that stands for a partition without one.
         let has_record = !info.in_sync.is_empty();
@@ -272,6 +273,7 @@ impl Partition {
                 self.tail_numbers.add(entry.producer, entry.number, Offset(offset));
             }
         }
+        // A new leader checks anew which old messages the retention removes.
         self.trims = TrimSchedule::new(self.replication.tail());
     }
 
@@ -345,7 +347,8 @@ impl Partition {
         self.resets = self.resets.wrapping_add(1);
     }
 
-    /// Looks for an earlier attempt of a publish in the tail.
+    /// Looks for an earlier attempt of a publish in the tail. Only a leader keeps the sequence numbers for
+    /// this up to date.
     pub(super) fn find_in_tail(&self, sought: &Entry) -> InTail {
         let Some((number, offset)) = self.tail_numbers.next(sought.producer, sought.number) else {
             return InTail::Absent;
@@ -408,7 +411,9 @@ impl Partition {
     }
 
     /// Gives [`Partition::next_waiting`] its time, which is not earlier than that of the last entry, and
-    /// returns it for appending.
+    /// returns it for appending. There is one exception: if the last entry is far ahead of both `wall_ms` and
+    /// `trusted_ms`, a time that the store knows to have passed, then a wrong clock has dated it, and its
+    /// time is not followed.
     pub(super) fn stamp_next(&mut self, wall_ms: u64, trusted_ms: Option<u64>) -> Arc<Entry> {
         let last_ms = self.last_time_ms();
         let shared = &mut self.publishes[self.in_progress].entry;
@@ -441,7 +446,7 @@ impl Partition {
     }
 
     /// Slots of the requests whose publishes have begun to wait for a leader since the last call, newest
-    /// first.
+    /// first. The caller frees their reply slots. A slot appears once for each of its publishes.
     pub(super) fn take_newly_waiting_requests(&mut self) -> Vec<u32> {
         let mut slots = Vec::new();
         for publish in self.publishes.iter_mut().skip(self.in_progress).rev() {
@@ -525,7 +530,8 @@ impl Partition {
         self.publishes.remove(at)
     }
 
-    /// As leader, removes the first publish if it may be acknowledged, and returns it with its offset.
+    /// As leader, removes the first publish if it may be acknowledged, and returns it with its offset. That
+    /// needs its offset to be committed while the in-sync set has at least `min_in_sync` members.
     pub(super) fn pop_acked(&mut self) -> Option<(Offset, Publish)> {
         let acked = self.replication.acked()?;
         let PublishStage::Appended(offset) = self.publishes.front()?.stage else { return None };

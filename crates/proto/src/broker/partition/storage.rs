@@ -153,7 +153,8 @@ impl Storage {
         self.write_by(AT_ONCE);
     }
 
-    /// Queues a read of the messages up to `end`, unless the same one is under way.
+    /// Queues a read of the messages up to `end`, unless the same one is under way. `reader` says who gets
+    /// the result. The read waits until the store has the commits up to `needs`.
     pub(super) fn queue_read(
         &mut self,
         reader: Reader,
@@ -220,8 +221,10 @@ impl Storage {
         self.status.damaged.iter().any(|damage| damage.partition == partition)
     }
 
-    /// Whether a leader may store a message. `is_disk_full` says whether it depends on a replica whose disk
-    /// is full.
+    /// Checks that a leader may store a message. Fails with `DiskFull` if the partition depends on a replica
+    /// whose disk is full (`is_disk_full`), if this node's disk is short of space, or if the user has used up
+    /// its share of that disk. Purges and internal topics are exempt until half of this disk's reserve is
+    /// used.
     pub(super) fn check_capacity(&self, entry: &Entry, is_disk_full: bool) -> Result<(), ErrorCode> {
         let status = &*self.status;
         let user = entry.properties.user;
@@ -273,6 +276,8 @@ impl PartitionsState {
     }
 
     /// Queues a partition for a write if it has something to write. Called after its commits in each turn.
+    /// New entries and other changes are written at once. A commit offset alone waits for a write that it can
+    /// join, unless it covers a purge.
     pub(super) fn queue_write(&mut self, id: PartitionId, now: Time) {
         let purge = self.storage.purges.get(&id).copied();
         let replication = &self.partition(id).replication;
@@ -292,7 +297,7 @@ impl PartitionsState {
 
     /// Queues the read of a page, which [`StoreNews::Page`] answers. `end` is the last message that the topic
     /// logs have got. The page may go beyond it, because later messages may have displaced all earlier ones
-    /// by the time that it is read.
+    /// by the time that it is read. `number` identifies the request in that answer.
     pub(crate) fn read_page(&mut self, number: u64, request: PageRequest, end: Offset) {
         let partition = request.name.partition;
         // A page needs at least its first message. A replay needs all messages that it covers.
@@ -344,6 +349,7 @@ impl PartitionsState {
 impl Partitions<'_> {
     /// Sends the reads that the store can answer, and the next write. Called at the end of each turn.
     pub(crate) fn send_to_store(&mut self, now: Time) {
+        // This asks other replicas for damaged blocks, or gives them up, which makes a write due.
         self.request_repairs(now);
         self.state.storage.chunks.drop_unsent(now);
         // Reads come first, because one that waits for a commit offset makes a write due.
@@ -356,7 +362,8 @@ impl Partitions<'_> {
         }
     }
 
-    /// Sends the write that is due, unless the ring to the store is full.
+    /// Sends the write that is due, unless the ring to the store is full. It has all deletions and repairs,
+    /// and the changes of the queued partitions up to a limit of bytes. The others follow in the next write.
     fn send_write(&mut self, now: Time) {
         let store = self.turn.setup.store_thread();
         let PartitionsState { storage, table, .. } = &mut *self.state;
@@ -446,6 +453,8 @@ impl Partitions<'_> {
         }
     }
 
+    /// Passes the result of the read with this number to what has asked for it. Only a page is returned to
+    /// the caller, as `None` if its block is damaged or its generation is gone.
     fn end_read(&mut self, number: u64, result: ReadResult) -> StoreNews {
         match self.state.storage.reading.remove(&number).expect("each read is answered once") {
             Reader::Page(request) => {
@@ -458,6 +467,7 @@ impl Partitions<'_> {
             Reader::Snapshot(partition, from) => self.end_chunk_read(partition, from, result),
             Reader::Trim { partition, leader_epoch, end } => {
                 let next = if let ReadResult::Trim(next) = result { Some(*next) } else { None };
+                // The leader appends the trim, which removes aged messages, or keeps it for its next message.
                 self.handle_next_trim(partition, leader_epoch, end, next);
             }
             Reader::Repair(node, damage) => self.answer_repair(node, damage, result),
@@ -479,6 +489,8 @@ impl Partitions<'_> {
             }
             // The block was repaired before this reply arrived, so no new status will wake the partition.
             ReadResult::Damaged if !storage.is_damaged(partition) => self.state.queue_commit(partition),
+            // After damage, the status that reports the repair wakes the partition. `Missing` means that the
+            // replica was reset or deleted, and the last two never answer such a read.
             ReadResult::Damaged | ReadResult::Missing | ReadResult::Page(_) | ReadResult::Trim(_) => {
                 let is_damaged = storage.is_damaged(partition);
                 debug!(%partition, %from, is_damaged, "the store could not read a snapshot chunk");

@@ -21,6 +21,8 @@ impl PartitionTable {
         self.classes.get_mut(usize::from(id.class.0))?.get_mut(usize::from(id.index))?.as_deref_mut()
     }
 
+    /// Adds a partition, or replaces the one with this id. The table grows as far as its class and index
+    /// need.
     pub(super) fn insert(&mut self, id: PartitionId, partition: Partition) {
         let class = usize::from(id.class.0);
         let index = usize::from(id.index);
@@ -54,7 +56,7 @@ impl PartitionTable {
         })
     }
 
-    /// As [`PartitionTable::iter`].
+    /// Ids and mutable partitions, ordered by id.
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (PartitionId, &mut Partition)> {
         (0..).map(ClassId).zip(&mut self.classes).flat_map(|(class, partitions)| {
             let slots = (0..).zip(partitions);

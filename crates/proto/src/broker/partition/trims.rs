@@ -115,7 +115,8 @@ impl Partitions<'_> {
     }
 
     /// As the leader on disk, asks the store for the next trim if a check is due. Returns when this has to be
-    /// called again.
+    /// called again. That is `None` if no timer is needed: this is no leader on disk, the store has still to
+    /// answer, or only a new message can make a check necessary.
     pub(super) fn check_trims(&mut self, id: PartitionId, now: Time) -> Option<Time> {
         let is_damaged = self.state.storage.is_damaged(id);
         let partition = self.state.partition_mut(id);
@@ -160,6 +161,7 @@ impl Partitions<'_> {
             debug!(partition = %id, leader_epoch, "ignoring a trim that was read for an earlier leadership");
             return;
         }
+        // This commits a trim that is appended below, and sets the timer for the next check.
         self.state.queue_commit(id);
         let limits = self.limits_to_state(id);
         let partition = self.state.partition_mut(id);
@@ -173,6 +175,8 @@ impl Partitions<'_> {
             return;
         }
         let has_new_limits = partition.trims.limits.is_some_and(|stated| stated != trim.limits);
+        // The trim gets an entry of its own if it removes something now, or if the class has other limits
+        // than the log has stated.
         if is_needed || has_new_limits {
             if let Err(reason) =
                 partition.replication.append_trim(trim, partition.last_time_ms(), self.turn.now)

@@ -37,7 +37,9 @@ impl WriteQueue {
         self.changed.entry(partition).or_insert(now);
     }
 
-    /// Takes the partitions for a write, the oldest first, until they have `bytes_max`.
+    /// Takes the partitions for a write, the oldest first, until they have `bytes_max`. Small changes and
+    /// those that have waited long are taken beyond that limit. `bytes_of` returns the size of a partition's
+    /// changes.
     pub(super) fn take(
         &mut self,
         bytes_max: usize,

@@ -1,4 +1,8 @@
 //! The commands of other threads, among them the changes of the cluster metadata.
+//!
+//! A *copy* is this shard's copy of a topic log that it *follows* at the log's home shard. The *watermark* of
+//! a partition is the position before which all copies here have received their messages. The *routes* are
+//! the shard's view of the cluster metadata.
 
 use super::Shard;
 use crate::broker::base::config::ShardConfig;
@@ -17,7 +21,8 @@ use std::sync::Arc;
 use tracing::debug;
 
 impl Shard {
-    /// Handles a command from another thread.
+    /// Handles a command from another thread. `from` is the thread that has sent it. Replies are queued for
+    /// [`Shard::poll_command`].
     pub fn command(&mut self, from: ShardId, command: ShardCommand, now: Time) {
         self.turn.work += work::FRAME;
         // A reply frees the slot that was reserved for it, so requests that wait for such a slot can go on.
@@ -31,9 +36,13 @@ impl Shard {
         match command {
             ShardCommand::Publish(request) => {
                 self.partitions().store_request(from, request, now);
+                // Once enough publishes have come together, their topic logs are loaded into the processor's
+                // cache for the commit.
                 self.subscriptions().prefetch_expected(GROUP);
             }
             ShardCommand::Published(request) => self.clients().handle_reply(Reply::Request(request)),
+            // The home shard has freed the reply slot of a slow publish, whose result follows as
+            // `PublishedLate`.
             ShardCommand::PublishWaits => self.partitions().expect_late_result(),
             ShardCommand::PublishedLate(request) => {
                 self.partitions().count_late_result();
@@ -52,6 +61,8 @@ impl Shard {
                     self.feeds.raise_watermark(self.logs[slot].partition, position);
                 }
                 self.subscriptions().add_to_copy(topic_log, position, prev, &entry, sent_at);
+                // The message has waited for its turn in a full ring under this user's share. The copy
+                // switches to the share of its smallest subscriber, which is served most often.
                 if let Some(share) = waited_for {
                     self.subscriptions().choose_share(topic_log, share);
                 }
@@ -72,6 +83,7 @@ impl Shard {
             }
             ShardCommand::Page(number, page) => self.subscriptions().handle_page(number, page),
             ShardCommand::Reachable { partition } => self.feeds().handle_reachable(partition),
+            // Shards lend each other tokens of the rate at which they admit returning clients.
             ShardCommand::BorrowAdmission => self.clients().lend_admission(from, now),
             ShardCommand::LentAdmission(at) => self.clients.handle_lent_admission(at),
             ShardCommand::PeerLink { peer, link } => self.handle_link(peer, link, now),
@@ -91,12 +103,14 @@ impl Shard {
                 self.outbox
                     .send_to_runtime(RuntimeCommand::RoutesApplied { epoch: self.turn.routes().epoch });
             }
+            // The answer reports on the earlier self-checks, and the next one begins.
             ShardCommand::Probe { id } => {
                 let self_checks = Box::new(self.internal().check_self());
                 self.outbox.send_to_runtime(RuntimeCommand::Probed { id, self_checks });
             }
             ShardCommand::Redirect(redirect) => {
                 self.clients.set_redirect(redirect);
+                // The clients of the HTTP API are told at once, and those with a socket in `advance_sweeps`.
                 self.broker().announce_to_api();
             }
             ShardCommand::Balance { clients, to } => self.clients.balance(clients, to),
@@ -128,7 +142,8 @@ impl Shard {
     }
 
     /// Sets how many commands the ring to `to` can take, and resumes what has waited for that ring. Called at
-    /// the start of each turn.
+    /// the start of each turn. Late results of publishes go first, then the requests of subscriptions, the
+    /// messages for readers, and the requests of clients.
     pub fn set_quota(&mut self, to: ShardId, commands: usize) {
         let has_waiting_work = self.outbox.quotas_mut().set(to, commands);
         if has_waiting_work {
@@ -150,7 +165,8 @@ impl Shard {
         self.outbox.quotas().wants_ring(to)
     }
 
-    /// Resumes as many of the waiting requests to `to` as the ring has free slots.
+    /// Resumes as many of the waiting requests to `to` as the ring has free slots. Those of subscriptions go
+    /// before those of clients. If some still wait, the next free slot or reply resumes them.
     fn resume_requests(&mut self, to: ShardId) {
         self.feeds().send_requests(to);
         let is_waiting = self.clients().resume_for_ring(to) || self.feeds().has_requests(to);
@@ -161,6 +177,7 @@ impl Shard {
     /// routes.
     pub fn configure(&mut self, config: &ShardConfig) {
         self.clients().set_access(config.access.clone());
+        // All present clients are checked again under the new setting, in the same way as after a revocation.
         if config.presence != self.turn.config.presence {
             self.clients.request_revocation_check();
         }
@@ -192,14 +209,18 @@ impl Shard {
         self.protocols.mqtt.handle_routes(self.turn.routes(), &routes, now);
         self.turn.setup.routes = routes;
         if has_new_classes {
+            // The store learns of classes only with a write, so this makes one due if any class is on disk.
             self.partitions.announce_classes(&self.turn);
         }
+        // These are the replicas that the store had at the start, and whose classes are known now. This also
+        // deletes those whose classes are gone.
         let restored = self.partitions.sort_restored(&self.turn);
         for partition in self.partitions.ids_to_update(&restored, &self.turn) {
             let is_restored = restored.binary_search(&partition).is_ok();
             self.update_partition(partition, is_restored, now);
         }
         self.partitions.forget_decided_hand_overs();
+        // This wakes the subscribers that have waited for new routes.
         self.subscriptions().handle_routes();
         // Messages of other nodes may have waited for these classes.
         self.handle_peer_input(now);
@@ -209,6 +230,8 @@ impl Shard {
     /// store had at the start.
     fn update_partition(&mut self, partition: PartitionId, is_restored: bool, now: Time) {
         if self.partitions.update(partition, &self.turn, now) == Role::Switched {
+            // The node has got or lost its in-sync replica, so readers move between its own logs and those
+            // that it follows on another node.
             self.feeds.begin_switch(partition);
         }
         // No subscription may start between the two steps of a restore, or it would take old messages for new
@@ -222,6 +245,7 @@ impl Shard {
         }
         // The same holds for a log that continues in a new generation.
         self.apply_relabel(partition);
+        // Without a replica, this chooses the node from which the messages are read.
         self.feeds().choose_upstream(partition);
         self.partitions.queue_commit(partition);
     }
@@ -230,8 +254,11 @@ impl Shard {
     fn set_classes(&mut self, classes: &Arc<ClassSet>, now: Time) {
         debug!(shard = self.turn.setup.id.0, "applying new topic classes");
         let before = std::mem::replace(&mut self.turn.config.classes, Arc::clone(classes));
+        // These are the last values whose topics now belong to other partitions. The services move them
+        // there.
         let moved = self.logs.set_classes(Arc::clone(classes));
         self.services.move_values(moved, &self.turn);
+        // Removing what has moved may take many turns, see `advance_class_change`.
         self.unfinished.class_change = Some(self.broker().begin_class_change(&before));
         // This has to come before partitions are removed, or their publishes would never get a result.
         for partition in self.partitions.ids() {

@@ -40,7 +40,8 @@ impl Shard {
     }
 
     /// The connection asks for server-sent events. Its next input begins with the whole HTTP request. All its
-    /// output has to be sent once it is staged.
+    /// output has to be sent once it is staged. `rules` say whether its token may come from a cookie, and
+    /// whether it needs one.
     pub fn open_stream(&mut self, id: ConnectionId, rules: StreamRules, now: Time) {
         if self.exists(id) {
             self.protocols.native.remove(id);
@@ -49,7 +50,7 @@ impl Shard {
     }
 
     /// The connection speaks MQTT, and begins with the bytes `first`. All its output has to be sent once it
-    /// is staged.
+    /// is staged. This does nothing if the connection is gone, or has already left the native protocol.
     pub fn open_mqtt(&mut self, id: ConnectionId, first: &[u8]) {
         if self.protocol(id) == Some(Protocol::Native) {
             // The time limit for the handshake counts from when the connection was accepted, and must not
@@ -166,7 +167,8 @@ impl Shard {
     }
 
     /// Handles the complete frames at the start of `bytes`. Stops early if the session stalls or closes, see
-    /// [`Shard::stalled`] and [`Shard::closing`].
+    /// [`Shard::stalled`] and [`Shard::closing`]. Returns how many bytes were used, and how many the next
+    /// frame needs from there on. The event loop has to pass the rest again.
     pub fn received(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received {
         debug_assert!(self.stalled(id).is_none(), "{id:?} was read while it was stalled");
         // The input of a connection that is gone counts as used, so that the event loop does not keep it.
@@ -220,14 +222,14 @@ impl Shard {
         }
     }
 
-    /// As [`Shard::close`], with a text that says what the client has done wrong.
+    /// Closes the session like [`Shard::close`], and adds a text that says what the client has done wrong.
     pub fn close_with(&mut self, id: ConnectionId, code: CloseCode, detail: String) {
         if self.exists(id) {
             self.broker().close_with(id, code, detail);
         }
     }
 
-    /// The connection is gone.
+    /// The socket is closed. This removes all state of the connection, after which its id is stale.
     pub fn closed(&mut self, id: ConnectionId) {
         if self.exists(id) {
             let now = self.turn.now;
@@ -238,7 +240,8 @@ impl Shard {
     }
 
     /// The next connection whose output, deadline or stall may have changed. Its protocol handles the change
-    /// first. Clients without a socket are passed to their owners instead of being returned.
+    /// first. Clients without a socket are passed to their owners instead of being returned. Those are the
+    /// node's internal client and the clients of the HTTP API.
     pub fn poll_touched(&mut self) -> Option<ConnectionId> {
         loop {
             let id = self.clients.poll_touched()?;
@@ -279,7 +282,9 @@ impl Shard {
 
     /// Appends up to `bytes_max` bytes of output to `out`, and at most one frame beyond that. There is at
     /// least one frame if there is any output. With `direct`, a range of stored frames may follow, see
-    /// [`Shard::range_bytes`].
+    /// [`Shard::range_bytes`]. With the native protocol, nothing counts as sent yet: `staged` gets the
+    /// effects of the frames, and has to be passed to [`Shard::commit`]. The output of server-sent events and
+    /// of MQTT counts as sent at once, and never has a range.
     pub fn stage(
         &mut self,
         id: ConnectionId,

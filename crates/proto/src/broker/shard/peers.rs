@@ -2,6 +2,9 @@
 //!
 //! What has to be sent stays with its owner until there is a buffer for it, so nothing queues up for a slow
 //! node.
+//!
+//! A node without a replica *follows* the topic logs of an *upstream* node, and keeps *copies* of them. The
+//! *watermark* of a partition is the position before which all these copies have received their messages.
 
 use super::Shard;
 use super::unfinished::Step;
@@ -35,7 +38,9 @@ enum Handled {
 }
 
 impl Shard {
-    /// Handles a new link to a node, or the end of one.
+    /// Handles a new link to a node, which replaces any earlier one, or the end of one if `link` is `None`.
+    /// Whatever was in flight on the earlier link may be lost, so replication, forwarded publishes and
+    /// followed logs start again.
     pub(super) fn handle_link(&mut self, peer: Replica, link: Option<u64>, now: Time) {
         debug!(shard = self.turn.setup.id.0, peer = %peer.node, ?link, "the link to a node has changed");
         let partitions = self.partitions.ids();
@@ -89,6 +94,8 @@ impl Shard {
                 if self.turn.is_work_done()
                     || self.commit_partition(partition, WITHOUT_LEASE, now) == Step::Unfinished
                 {
+                    // This asks for another turn at once, which goes on with these messages before it takes
+                    // new input.
                     self.inbox.cut();
                     return Handled::Partly;
                 }
@@ -115,9 +122,11 @@ impl Shard {
         message: PeerMessage,
         now: Time,
     ) {
+        // A forwarded publish whose topic belongs to another partition here is refused by this call.
         if self.partitions().open_for(partition, from, &message, now) == Routing::Misrouted {
             return;
         }
+        // This drops stale messages, and those that contradict themselves or name logs that they must not.
         if self.feeds().accepts(partition, from.peer.node, &message) {
             self.handle_peer_message(from, partition, message, now);
         }
@@ -149,6 +158,7 @@ impl Shard {
             }
             PeerMessage::Follow(changes) => self.feeds().handle_follow_changes(node, partition, changes),
             PeerMessage::UnfollowAll => self.feeds().handle_unfollow_all(node, partition),
+            // The former upstream node confirms that it sends nothing more for this partition.
             PeerMessage::Unfollowed => {
                 let is_new_link = false;
                 self.feeds().handle_upstream_ended(partition, node, is_new_link);
@@ -173,6 +183,8 @@ impl Shard {
             PeerMessage::Ended { topic_log } => {
                 // If the log is gone here too, it need not be followed again.
                 if let Some(slot) = self.logs.slot(topic_log) {
+                    // The other node has removed the log, so it is followed anew. The watermark stands still
+                    // until then.
                     self.feeds.note_rerouted(partition);
                     self.feeds().request_state(slot);
                 }
@@ -191,8 +203,10 @@ impl Shard {
         }
     }
 
-    /// Sends what there is to send to other nodes, while there are buffers for it.
+    /// Sends what there is to send to other nodes, while there are buffers for it. Called once per turn,
+    /// after the commits. Only the messages for copies on those nodes are limited by the work of the turn.
     pub(super) fn send_to_peers(&mut self, now: Time) {
+        // These partitions have an urgent snapshot chunk that the last turn could not make.
         for partition in self.partitions.take_urgent_catch_ups() {
             self.feeds().wake_peers(partition);
         }
@@ -267,10 +281,11 @@ impl Shard {
     }
 
     /// Takes the next message of a partition to a node: of replication, then requests to follow logs, then
-    /// publishes.
+    /// publishes. The message counts as sent.
     fn poll_message(&mut self, partition: PartitionId, to: NodeId, now: Time) -> Option<PeerMessage> {
         match self.partitions().poll_replica_message(partition, to, now) {
             ReplicaOutput::Message(message) => Some(PeerMessage::Replica(message)),
+            // The partition is not open, or has to wait for a snapshot chunk. Its other messages wait too.
             ReplicaOutput::Blocked => None,
             ReplicaOutput::Idle => {
                 let follow = self.feeds().poll_follow_changes(partition, to);

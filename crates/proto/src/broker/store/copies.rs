@@ -1,4 +1,7 @@
 //! Copies: messages for a replica that catches up or has a damaged block.
+//!
+//! Backups read the same chunks. The *head* of a topic has the offset of its last message and its log start
+//! offset. A *sweep* removes the records that are no longer retained from the blocks.
 
 use super::block::Record;
 use super::matches::{self, SortKey, SortedTopics};
@@ -22,8 +25,10 @@ const REPAIR_TOPICS_MAX: usize = 12 << 10;
 
 impl<S: Source> Reader<'_, S> {
     /// The retained messages after an offset. For each topic that has others there, the chunk says up to
-    /// where they are removed.
+    /// where they are removed. The chunk may end before the requested end, because its size and the work of a
+    /// read are limited.
     pub(super) fn chunk(&mut self, from: Offset) -> Result<SnapshotChunk, S::Error> {
+        // A backup judges what is retained as of its own end, and other reads as of now.
         let backup_end = matches!(self.read.kind, ReadKind::Backup(_)).then_some(self.end);
         let rule = backup_end.map_or_else(|| self.rule.clone(), |end| self.rule.up_to(end));
         let is_copied = |head: &Head, record: &Record<'_>| {

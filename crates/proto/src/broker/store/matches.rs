@@ -157,7 +157,9 @@ pub(super) fn ranking<S: Source>(
 }
 
 /// The first `count` topics whose key is after one offset and up to another, and further ones with the same
-/// key as the last of them. Without a `name`, all topics of the replica are considered.
+/// key as the last of them. Without a `name`, all topics of the replica are considered. The list may be
+/// shorter and still not reach the end of the range, so the caller has to go on from
+/// [`SortedTopics::complete_to`].
 pub(super) fn sorted<S: Source>(
     source: &mut S,
     name: Option<&TopicLogName>,
@@ -301,7 +303,9 @@ impl StoredLog {
 }
 
 impl Matches {
-    /// The head of a topic has changed. `evicted_to` is that of the replica.
+    /// Applies the change of a topic's head to all views, and drops those that have not been read for too
+    /// many changes. `before` is the former head, if there was one in memory. Up to `evicted_to`, topics of
+    /// the replica may have had messages although they have no head.
     pub(super) fn update(&mut self, topic: &str, before: Option<&Head>, head: &Head, evicted_to: Offset) {
         self.unfinished.values_mut().for_each(|view| view.update(topic, before, head, evicted_to));
         self.views.retain_mut(|view| {
@@ -377,6 +381,7 @@ impl SortKey {
 }
 
 impl Window {
+    /// Adds a topic. If that exceeds the capacity, the window ends earlier.
     fn insert(&mut self, key: Offset, topic: &str) {
         self.topics.insert((key, topic.into()));
         // The window must have all topics up to `to`, so those with the highest key leave together. If all
@@ -392,7 +397,8 @@ impl Window {
         }
     }
 
-    /// See [`sorted`].
+    /// The first `count` topics whose key is after `after` and up to `to`, and further ones with the same key
+    /// as the last of them. The result is complete at most up to the end of this window.
     fn first_topics(&self, after: Offset, to: Offset, count: usize) -> SortedTopics {
         let mut listed = Listed::new();
         let later = self.topics.range((Offset(after.0.saturating_add(1)), SmolStr::default())..);

@@ -3,6 +3,9 @@
 //!
 //! A *checkpoint* is the merged state of a replica that a start loads. Its sequence numbers let the replica
 //! recognize the retry of a publish that it has already stored.
+//!
+//! An *unordered* producer is that of an MQTT session at QoS 2. An idempotency key counts as a producer too,
+//! and is *young* while its window lasts.
 
 use crate::broker::base::identity::{is_idempotency_key, is_unordered};
 use crate::broker::mail::replica_message::{StoredNumber, numbers_kept_max, numbers_kept_min};

@@ -7,6 +7,9 @@
 //! A page also states its *losses*: up to where matching messages are gone, which the subscriber gets as a
 //! gap. A *replay* is the part of a subscription that was published before it began. Sweeps and writes go on
 //! during a read, so the order in which it looks at heads and blocks matters.
+//!
+//! The *head* of a topic has the offset of its last message and its log start offset. A *sweep* removes the
+//! records that are no longer retained. A *baseline* records what was retained when a replay began.
 
 use super::archive::{read_head, with_heads};
 use super::block::{Block, Record};
@@ -121,7 +124,8 @@ impl<'a> LossCounter<'a> {
         }
     }
 
-    /// As [`LossCounter::add`], for a record that is still there.
+    /// Counts a record that is still in its block, but is no longer retained. In a replay, it is a loss only
+    /// if it may have been retained when that began.
     fn add_record(&mut self, head: &Head, record: &Record<'_>) {
         self.gone = self.gone.including(Losses::known(record.offset, !self.rule.is_empty(head)));
         if self.replay.as_ref().is_none_or(|start| start.may_have_retained(head, record)) {
@@ -146,12 +150,15 @@ impl<S: Source> Reader<'_, S> {
         let to = request.replay.map_or(self.end, |replay| replay.to.min(self.end)).max(after);
         let mut page = Page { to, messages: Vec::new(), losses: Losses::default(), replay: request.replay };
         let mut counter = LossCounter::new(self.rule, self.source.with_log(|log| log.header.evicted_to)?);
+        // Messages that are gone before a replay begins are no loss, so its first page reports none.
         let mut is_first_page = false;
         match page.replay.as_mut().map(|replay| (replay.to, &mut replay.kind)) {
             None => {}
             Some((_, ReplayKind::Values | ReplayKind::AllValues)) => {
                 unreachable!("values are read from memory")
             }
+            // The subscriber wants none of the messages in the range, so an empty page moves its cursor past
+            // them.
             Some((_, ReplayKind::Skip)) => return Ok(page),
             Some((_, ReplayKind::Seek(seek))) => {
                 // A search returns no messages. The cursor moves only once the start is found.
@@ -159,6 +166,7 @@ impl<S: Source> Reader<'_, S> {
                 let to = if next.kind == ReplayKind::Skip { next.to.max(after) } else { after };
                 return Ok(Page { to, replay: Some(next), ..page });
             }
+            // The subscriber wants only the last message of each topic.
             Some((_, ReplayKind::Last)) => {
                 let Selection { offsets, to } = self.last_offsets(name, after, to)?;
                 return self.fill(Page { to, ..page }, offsets);
@@ -183,12 +191,16 @@ impl<S: Source> Reader<'_, S> {
         // This comes after the heads were read, so that it covers those that were evicted meanwhile.
         let (evicted_to, removed_ms) =
             self.source.with_log(|log| (log.header.evicted_to, log.header.sweeps.removed_ms()))?;
+        // Topics without a head may have had matching messages up to `evicted_to`. That is no loss for a
+        // replay if nothing was removed since it began.
         if !is_first_page && counter.replay.as_ref().is_none_or(|start| start.time_ms <= removed_ms) {
             counter.add_uncertain(evicted_to);
         }
         // Damage is reported even to a subscription that has just begun.
         page.losses =
             if is_first_page { Losses::uncertain(counter.losses.uncertain_to) } else { counter.losses };
+        // If the replay has asked for it, this tells the subscriber with a gap that earlier messages existed
+        // and are gone.
         page.end_with_opening_gap(after, counter.gone);
         Ok(page)
     }
@@ -261,6 +273,7 @@ impl<S: Source> Reader<'_, S> {
             }
             offsets.extend(walk.records.into_iter().map(|(offset, _)| offset));
         }
+        // A lane of a consumer group gets only some offsets of its partition.
         offsets.retain(|offset| *offset <= to && name.lane.has_offset(*offset));
         Ok(Followed::Found(Selection { offsets, to }))
     }
@@ -276,7 +289,8 @@ impl<S: Source> Reader<'_, S> {
         Ok(Walk { from, records, end })
     }
 
-    /// Finds the last messages of the matching topics in a range, or in a first part of it.
+    /// Finds the last messages of the matching topics in a range, or in a first part of it. A topic whose
+    /// last message is after the range is left out.
     fn last_offsets(
         &mut self,
         name: &TopicLogName,
@@ -294,12 +308,14 @@ impl<S: Source> Reader<'_, S> {
         Ok(Selection { offsets: in_range.map(|head| head.last).collect(), to })
     }
 
-    /// As [`Reader::fill_counting`], for a replay in which nothing counts as lost.
+    /// Adds the messages at these offsets to a page, until it is full, for a replay in which nothing counts
+    /// as lost.
     fn fill(&mut self, page: Page, offsets: Vec<Offset>) -> Result<Page, S::Error> {
         self.fill_counting(page, offsets, &mut LossCounter::new(self.rule, Offset(0)))
     }
 
-    /// Adds the messages at these offsets to a page, until it is full.
+    /// Adds the messages at these offsets to a page, until it is full. A full page ends before the first
+    /// message that it leaves out. A message that is gone by now counts as an uncertain loss.
     fn fill_counting(
         &mut self,
         mut page: Page,
@@ -402,7 +418,9 @@ impl<S: Source> Reader<'_, S> {
         Ok(page)
     }
 
-    /// Continues the search for the start of a subscription, and returns how its replay goes on.
+    /// Continues the search for the start of a subscription, and returns how its replay goes on. A
+    /// subscription starts either with its last `count` messages, or at a time. A replay of the kind `Skip`
+    /// passes over everything up to its offset, and one of the kind `Seek` needs a further request.
     fn seek(
         &mut self,
         name: &TopicLogName,
@@ -436,7 +454,8 @@ impl<S: Source> Reader<'_, S> {
         }
     }
 
-    /// The offsets of the last `count` messages up to an offset, oldest first.
+    /// The offsets of the last `count` messages up to an offset, oldest first. Expired messages and moved
+    /// last values do not count, because a subscription would not get them.
     fn follow_recent(
         &mut self,
         name: &TopicLogName,
@@ -464,7 +483,8 @@ impl<S: Source> Reader<'_, S> {
     }
 
     /// Scans blocks backwards from an offset for `count` more messages. The oldest one that was found so far
-    /// comes after `start`.
+    /// comes after `start`. Returns how the replay goes on: with a further search if the budget of this read
+    /// is used up, and otherwise from the oldest message that was found.
     fn scan_recent(
         &mut self,
         name: &TopicLogName,

@@ -66,6 +66,7 @@ pub trait Source {
 /// Those of the source.
 pub fn read<S: Source>(source: &mut S, read: &Read, horizon_ms: u64) -> Result<ReadResult, S::Error> {
     loop {
+        // The rule decides which records are still retained, by the limits that the log has committed.
         let (commit, rule) = source.with_log(|log| (log.header.commit, log.rule()))?;
         let mut reader = Reader { source, read, end: commit.min(read.end), rule: &rule, horizon_ms };
         let result = match &read.kind {
@@ -128,7 +129,8 @@ pub(super) enum ChainEnd {
 
 impl<S: Source> Reader<'_, S> {
     /// Visits the retained records of a topic that come after an offset, newest first. It begins with its
-    /// record at `from`.
+    /// record at `from`. `head` is that of the topic, and `part` says whether a long chain should be
+    /// abandoned early. The result says why it has ended.
     pub(super) fn follow(
         &mut self,
         head: &Head,
@@ -188,7 +190,8 @@ impl<S: Source> Reader<'_, S> {
 
     /// Visits the records of the selected topics after one offset and up to another, oldest first. The
     /// visitor can end the scan before the item that it is given. Returns the offset up to which it has seen
-    /// everything.
+    /// everything. That is before `to` if the scan has used its budget of bytes, or has met an incomplete
+    /// block. Records that are no longer retained are visited too.
     pub(super) fn scan(
         &mut self,
         after: Offset,

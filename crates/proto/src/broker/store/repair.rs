@@ -2,6 +2,10 @@
 //!
 //! Retention needs the [`Totals`] of each record. Those are not the same on all replicas, because each counts
 //! only the messages that it has stored. So they are derived from the neighbours that the records have here.
+//!
+//! The totals of a record count the messages and bytes of its topic up to it. The *head* of a topic names its
+//! last record, and has its present totals. A *run* is a message without QoS 0, together with those with QoS
+//! 0 that follow it.
 
 use super::archive::{load_heads, read_head};
 use super::block::{Block, Record, Run, Totals};
@@ -18,7 +22,8 @@ const BLOCKS_READ_MAX: usize = 4096;
 
 /// Builds the replacement for the damaged block that begins where the chunk does. The chunk may end before
 /// the block, which then stays as the damaged block of the remaining offsets. No heads may be archived
-/// meanwhile.
+/// meanwhile. This also raises the log start offsets of the topics whose messages the chunk reports as
+/// removed, as of the time `wall_ms`. The caller has to store the result with the next flush.
 ///
 /// # Errors
 /// Those of the source, except that it does without other blocks that it can't read.

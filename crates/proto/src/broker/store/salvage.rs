@@ -1,4 +1,8 @@
 //! [`SalvagedLog`]: builds a replica anew from the summaries and the blocks that can still be read.
+//!
+//! A *summary* has the state of a replica apart from its messages, or the changes of that state. It includes
+//! the *head* of each topic, which names its last record. Idle heads are archived in *head blocks*, of which
+//! the *recent* ones take precedence over the *base* ones.
 
 use super::archive::{HeadBlock, HeadBlockId, Level};
 use super::block::{Block, Record, Totals};
@@ -43,14 +47,15 @@ impl SalvagedLog {
     }
 
     /// Begins with those summaries of a replica that could be read, to which the readable head blocks were
-    /// added.
+    /// added. The replica is marked as rebuilt, so it is copied anew once a leader sends it messages.
     #[must_use]
     pub fn incomplete(mut summary: Summary, generation: Generation, cell_key: CellKey) -> Self {
         summary.header.generation = generation;
         summary.header.is_rebuilt = true;
         // A lost summary may have had sequence numbers, so an unknown producer may still be retrying.
         summary.has_evicted_producers = true;
-        // A lost summary may have raised the limits. The leader's next trim states them again.
+        // A lost summary may have raised the limits, so everything is retained until the leader's next trim
+        // states them again.
         summary.header.trims.present.limits = Limits::default();
         summary.header.early_trim = None;
         if !std::mem::take(&mut summary.directory).is_empty() {
@@ -96,6 +101,8 @@ impl SalvagedLog {
     }
 
     /// Returns the part of the next block after an offset, without the records that were purged or removed.
+    /// The records that stay are counted for their users. If summaries are lost, the records also restore the
+    /// heads and last values.
     pub fn copy(&mut self, block: &Block, after: Offset) -> Block {
         let mut copy = Block::at(after);
         for record in block.records().filter(|record| record.offset > after) {
@@ -159,7 +166,8 @@ impl SalvagedLog {
         self.summary.header.commit.max(found_to)
     }
 
-    /// The checkpoint of the replica, whose blocks end at `end`.
+    /// The checkpoint of the replica, whose blocks end at `end`. It is the one summary with all its state,
+    /// which the new file begins with.
     #[must_use]
     pub fn into_checkpoint(mut self, end: Offset) -> Summary {
         let header = &mut self.summary.header;

@@ -3,6 +3,10 @@
 //! The *tail* has the entries that are synced and not committed yet. A commit turns them into records in
 //! blocks, and updates the *head* of each topic, which names its last record. A *flush* moves those blocks to
 //! the file, together with a *summary* of what else has changed.
+//!
+//! Idle heads are *archived* in the file. A *trim* is an entry that says which old messages are no longer
+//! retained, and a *sweep* removes those from the blocks. The *totals* of a topic count its messages and
+//! bytes so far.
 
 use super::archive::{Archive, HeadBlock, HeadBlockId};
 use super::block::{Block, Blocks, Record, Run};
@@ -304,6 +308,8 @@ impl StoredLog {
             header.trims.copy(trims, chunk.to);
             header.early_trim = None;
         }
+        // The leader has lost topics in this range whose names it does not know, so readers may get a gap up
+        // to there.
         if chunk.evicted_to > chunk.from {
             header.evicted_to = header.evicted_to.max(chunk.evicted_to);
         }
@@ -355,14 +361,18 @@ impl StoredLog {
         if prev > head.last.max(self.header.incomplete_to) {
             head = self.remove_up_to(&entry.topic, prev, entry.time_ms);
         }
+        // If the limits have changed since the topic's last message, the head keeps its totals of that
+        // moment. What the former limits had displaced then stays removed.
         head.save_totals(&self.header.trims, offset);
         // The record still points to a lost predecessor, so that its readers meet the incomplete block.
         head.last = head.last.max(prev);
+        // A purge removes all earlier messages of its topic, and makes the sweep that erases them due sooner.
         if entry.is_purge() && !head.is_empty() {
             self.header.sweeps.purged_to = self.header.sweeps.purged_to.max(Some(head.last));
             head = self.remove_up_to(&entry.topic, head.last, entry.time_ms);
         }
         let record = Record::of(entry, offset, head.last).after(head.totals, head.run);
+        // The record counts against its user's share of the disk, and in the estimate of what will expire.
         let user = self.cell_key.cells(entry.properties.user);
         self.header.bytes_by_user.add(user, record.share_bytes());
         self.header.expiring.add(&record);
@@ -383,6 +393,7 @@ impl StoredLog {
         );
     }
 
+    /// Records a last value for the next summary. One with an empty body deletes the value of its topic.
     fn set_value(&mut self, offset: Offset, entry: &Entry) {
         // The copy has no unused capacity.
         self.changes_mut()
@@ -393,6 +404,7 @@ impl StoredLog {
     /// Changes a head that is in memory, or adds that of a new topic.
     pub(super) fn set_head(&mut self, topic: SmolStr, head: Head) {
         let before = self.heads.insert(topic.clone(), head.clone());
+        // Reads of filters cache lists of the matching heads, which have to follow each change.
         self.matches.update(&topic, before.as_ref(), &head, self.header.evicted_to);
         // The creator may differ from that of the former head, so the charge is moved and not kept.
         self.header.bytes_by_user.add(head.creator, Head::share_bytes(&topic));
@@ -437,7 +449,9 @@ impl StoredLog {
         self.raise_start(topic, to, wall_ms, Removal::Evicted)
     }
 
-    /// As [`StoredLog::remove_up_to`], with the reason for the removal.
+    /// Raises the log start offset of a topic to `to`, as of the time `wall_ms`, unless it is that high
+    /// already. `removal` is the reason that subscribers get for the gap. Returns the head, which must not be
+    /// archived, and is created if the topic has none. The records stay until a sweep removes them.
     pub(super) fn raise_start(&mut self, topic: &str, to: Offset, wall_ms: u64, removal: Removal) -> Head {
         let (name, mut head) = match self.heads.get_key_value(topic) {
             Some((name, head)) => (name.clone(), head.clone()),

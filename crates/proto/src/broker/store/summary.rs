@@ -246,7 +246,8 @@ impl Summary {
         values
     }
 
-    /// What the shard needs of a merged summary.
+    /// What the shard needs of a merged summary. The caller has to fill in `closed_by`, which only the
+    /// catalog knows.
     #[must_use]
     pub fn into_restored(mut self) -> RestoredReplica {
         let ReplicaState { generation, commit, tail_epoch, time_ms, last_entry, is_rebuilt, .. } =

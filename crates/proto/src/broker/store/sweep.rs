@@ -8,6 +8,9 @@
 //! What is retained follows from the *trims*, which the leader appends to the log. A record is *displaced*
 //! when later messages of its topic fill the limits, but stays as *surplus* while it is young, that is,
 //! within the time of a burst.
+//!
+//! The *head* of a topic names its last record, and has its log start offset. An *incomplete* block replaces
+//! one that was damaged, and may lack messages.
 
 use super::archive::{FetchedHeads, with_heads};
 use super::block::{Block, Blocks, Record};
@@ -92,6 +95,7 @@ impl StoredLog {
     pub fn begin_sweep_if_due(&mut self, wall_ms: u64, limits: &SweepLimits) -> bool {
         let flushed_to = self.unflushed.start();
         let trim = self.header.trims.present;
+        // A replica whose disk is too full to catch up applies its leader's latest trim early, to free space.
         let class_limits = self.header.early_trim.unwrap_or(trim).limits;
         let retention = class_limits.retention;
         let sweeps = &mut self.header.sweeps;
@@ -153,7 +157,8 @@ impl StoredLog {
 
     /// Decides for each record of a block whether it stays. For the others, it raises the log start offset of
     /// their topic, and frees the share of their user. It also counts the remaining records for the estimates
-    /// of a complete sweep.
+    /// of a complete sweep. `fetched` has the archived heads of its topics. Ages are measured at
+    /// `horizon_ms`, and removals are dated with `wall_ms`.
     fn remove_unretained(
         &mut self,
         block: &Block,

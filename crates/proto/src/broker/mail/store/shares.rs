@@ -69,8 +69,9 @@ pub struct RefusedUsers {
 }
 
 impl RefusedUsers {
-    /// Applies the rule of [`Budget::lasting`]. `parts` has the amounts of each replica, and `used` is at
-    /// least their sum.
+    /// Finds the users that may store no further byte. By the rule of [`Budget::lasting`], large users are
+    /// refused before the space is used up. `parts` has the amounts of each replica, `used` is at least their
+    /// sum, and `free` is the space that is left, all in bytes.
     pub fn new<'a>(parts: impl Iterator<Item = &'a UserAmounts>, used: u64, free: u64) -> Self {
         let budget = Budget::lasting((used + free) as usize);
         let usage = |own: u64| Usage { own: own as usize, total: used as usize, ..Usage::default() };

@@ -114,6 +114,8 @@ impl Keys {
         now: Time,
     ) -> bool {
         self.evict(now);
+        // The budget judges the user's own bytes together with the total, so that it refuses a large user
+        // before it is full.
         let usage = Usage { own: self.owners.of(owner_of(producer)), total: self.bytes(), largest: 0 };
         let report = self.reports.get(&partition).filter(|report| now < report.until);
         // Each follower has to remember the key too, because it may become the leader.
@@ -130,7 +132,8 @@ impl Keys {
         self.is_short().then(|| u32::try_from(free_bytes).unwrap_or(u32::MAX))
     }
 
-    /// As leader, handles what [`Keys::evict_and_report`] has returned at a follower.
+    /// As leader, handles what [`Keys::evict_and_report`] has returned at a follower. `free` is `None` if
+    /// that follower is not short of memory. While a report lasts, it limits the new keys in the partition.
     #[inline]
     pub(crate) fn handle_report(
         &mut self,
@@ -200,7 +203,8 @@ impl Keys {
         self.messages_of(history, producer).next().is_some_and(|last| u64::from(last.number) >= number)
     }
 
-    /// Remembers a message that was stored `age_ms` ago, and after all others of its partition.
+    /// Remembers a message that was stored `age_ms` ago, and after all others of its partition. `content` is
+    /// the hash of the message, or `None` if this replica never had it. This may evict old keys.
     pub(super) fn add(
         &mut self,
         history: History,
@@ -228,7 +232,9 @@ impl Keys {
         self.evict(now);
     }
 
-    /// The messages after an offset, in order. `wall_ms` is the wall clock at the time `now`.
+    /// The messages after an offset, in order. `wall_ms` is the wall clock at the time `now`. They are for a
+    /// snapshot, and carry the time at which they were stored, so that the receiver keeps each key for the
+    /// rest of its window.
     pub(super) fn numbers_after(
         &self,
         history: History,

@@ -249,7 +249,7 @@ impl Producers {
     }
 
     /// Remembers the sequence number of a stored message. This may trim or evict other producers to stay
-    /// within the budget.
+    /// within the budget. `content` is the hash of the message, or `None` if this replica never had it.
     pub(crate) fn add_stored(
         &mut self,
         history: History,
@@ -315,7 +315,9 @@ impl Producers {
         }
     }
 
-    /// As [`Producers::add_stored`], for a number from another replica or from the disk.
+    /// Remembers a sequence number from another replica or from the disk, which may trim or evict other
+    /// producers. If the source has dropped numbers just before this one, all earlier numbers of an ordered
+    /// producer are dropped here too.
     pub(crate) fn add_copied(&mut self, history: History, stored: &StoredNumber, content: Option<u32>) {
         self.add_stored(history, stored.producer, stored.number, stored.offset, content);
         // A hole between ordered numbers would make stored messages look refused.
@@ -326,6 +328,8 @@ impl Producers {
     }
 
     /// Lets the next producer give up its old numbers. Returns false if it is better to evict a producer.
+    /// That is so if all but the newest producer have been trimmed, or if the oldest one has been idle for
+    /// much longer than the next. It also returns true if it has only skipped a producer.
     fn trim_next(&mut self) -> bool {
         let at = self.untrimmed;
         let idle_s = |at: usize| self.now_s.saturating_sub(self.records[at].used_s);
@@ -436,7 +440,8 @@ impl Producers {
         self.oldest
     }
 
-    /// Removes a record. That changes the index of the last one.
+    /// Removes a record. That changes the index of the last one. The eviction is remembered, so that a retry
+    /// of that producer is not taken for a new message.
     fn evict(&mut self, at: usize) {
         self.unlink(at);
         self.remove_from_index(at);
@@ -509,6 +514,7 @@ impl Producers {
         }
     }
 
+    /// Takes a record out of the LRU list. It stays in `records` and in the index.
     fn unlink(&mut self, at: usize) {
         let Record { older, newer, .. } = self.records[at];
         if self.untrimmed == at {
@@ -524,6 +530,7 @@ impl Producers {
         }
     }
 
+    /// Adds a record that is not in the LRU list at its newest end.
     fn link_newest(&mut self, at: usize) {
         let older = std::mem::replace(&mut self.newest, at);
         match self.records.get_mut(older) {

@@ -85,6 +85,7 @@ impl Durability {
     pub(super) fn queue(&mut self, change: Change) {
         self.changes_bytes += change.bytes();
         match &change {
+            // Neither changes the commit offset, or replaces anything that is synced.
             Change::Append(_) | Change::Trim(_) => {}
             Change::Open { epoch, .. } => {
                 self.tail_epoch = *epoch;
@@ -101,6 +102,7 @@ impl Durability {
             }
             Change::Commit(to) => self.commit = *to,
             Change::Relabel(generation) => self.relabelled_to = *generation,
+            // Both discard the whole log, so nothing that was known of it holds any more.
             Change::Reset(_) | Change::Delete => {
                 self.relabelled_to = Generation(0);
                 self.copies_from = None;
@@ -119,7 +121,7 @@ impl Durability {
         self.changes.push(change);
     }
 
-    /// As [`Durability::queue`] for one more entry. Consecutive entries share a change.
+    /// Queues one more entry of the tail for the next write. Consecutive entries share a change.
     pub(super) fn queue_entry(&mut self, entry: &Arc<Entry>) {
         if let Some(Change::Append(entries)) = self.changes.last_mut() {
             self.changes_bytes += entry.bytes();
@@ -177,7 +179,8 @@ impl Durability {
     }
 
     /// Decides whether the disk can take these entries of a leader now, or a chunk if there are none, and
-    /// remembers a refusal. The replica then asks for them again once it [is idle](Durability::is_idle).
+    /// remembers a refusal. The replica then asks for them again once it [is idle](Durability::is_idle). An
+    /// entry with only a *trim* has no message, and says which old messages are no longer retained.
     pub(super) fn admit(&mut self, entries: &[Arc<Entry>]) -> Result<(), LogRefusal> {
         // While memory is short, each replica may still take one message, so that none has to wait for the
         // others.

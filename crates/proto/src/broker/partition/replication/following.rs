@@ -9,6 +9,9 @@
 //!
 //! A replica that cannot take a message answers with HAVE, and the leader goes back to that offset. A replica
 //! on disk sends ACK and COPIED only after the sync, see `on_disk`.
+//!
+//! A replica on disk is *proven* once it knows that its disk has not gone back to an earlier state while the
+//! node was down.
 
 use super::{Ancestors, Committed, Entry, ReplicaMessage, Replication, SnapshotChunk};
 use crate::broker::mail::store::{Change, WriteFault};
@@ -86,6 +89,8 @@ impl Replication {
         leader_epoch: u64,
         ancestors: &Ancestors,
     ) {
+        // If the leader's generation continues the one of this log, as its `ancestors` tell, this accepts the
+        // leader and keeps the log under the new generation. Otherwise it changes nothing.
         self.relabel_as_follower(leader, generation, leader_epoch, ancestors);
         // A full disk holds HAVE back after a refusal. But a leader that has just started cannot lead until
         // it has this answer (D8).
@@ -104,6 +109,8 @@ impl Replication {
         chunk: SnapshotChunk,
     ) {
         self.accept_leader(leader, leader_epoch);
+        // A log that a salvage has rebuilt from a damaged file may be incomplete, and one of an earlier
+        // generation has other messages. Both are emptied and copied anew.
         self.discard_if_rebuilt();
         self.discard_if_new_generation(generation);
         debug_assert_eq!(self.applied, self.commit, "committed entries have to be applied first");
@@ -116,6 +123,8 @@ impl Replication {
             true
         } else if let Err(reason) = self.admit_chunk(&chunk) {
             debug!(%partition, %leader, from, to, applied, %reason, "refusing a chunk");
+            // If the disk is full, the retention that the chunk states is applied all the same, which may
+            // free space for the next attempt.
             self.trim_early(&chunk);
             false
         } else {
@@ -123,6 +132,7 @@ impl Replication {
             self.store_chunk(cut_off_up_to(chunk, self.applied));
             true
         };
+        // The answer is HAVE in memory and after a refusal. Otherwise it is COPIED, once the chunk is synced.
         self.answer_chunk(leader, has_chunk);
     }
 
@@ -138,6 +148,8 @@ impl Replication {
         if !chunk.is_ordered() {
             return Err(LogRefusal::MalformedChunk);
         }
+        // This fails if the disk is full or busy. The list is empty because a chunk adds no entries to the
+        // tail.
         self.admit_growth(chunk.to, &[])
     }
 
@@ -156,7 +168,9 @@ impl Replication {
         self.changes.push_back(Committed::Snapshot(chunk));
     }
 
-    /// Handles OPEN: replaces all uncommitted entries by the leader's tail, which begins after `commit`.
+    /// Handles OPEN: replaces all uncommitted entries by the leader's tail, which begins after `commit`. From
+    /// then on, this replica takes that leader's ENTRIES. If the tail would leave a gap or the disk cannot
+    /// take it, the answer is HAVE instead of ACK.
     pub(super) fn handle_open(
         &mut self,
         leader: NodeId,
@@ -166,6 +180,7 @@ impl Replication {
         entries: Vec<Arc<Entry>>,
     ) {
         self.accept_leader(leader, leader_epoch);
+        // As for a snapshot, a salvaged log or one of an earlier generation is emptied first.
         self.discard_if_rebuilt();
         self.discard_if_new_generation(generation);
         let leader_end = Offset(commit.0.saturating_add(entries.len() as u64));
@@ -212,6 +227,7 @@ impl Replication {
             let kept_entries = (kept_to.0 - self.applied.0) as usize;
             let entries = self.tail.iter().skip(kept_entries).cloned().collect();
             disk.queue(Change::Open { epoch: leader_epoch, after: kept_to, entries });
+            // Any snapshot is over, so later writes are answered with ACK and not with COPIED.
             disk.copies_from = None;
         }
         self.answer_ack(leader);
@@ -296,7 +312,8 @@ impl Replication {
         self.answers.replace(leader, have);
     }
 
-    /// Queues an ACK for all that is durable, in place of any earlier answer.
+    /// Queues an ACK for all that is durable, in place of any earlier answer. In memory that is the whole
+    /// log, and on disk the part that is synced.
     pub(super) fn answer_ack(&mut self, leader: NodeId) {
         let fault = self.write_fault();
         let last = match self.durable() {

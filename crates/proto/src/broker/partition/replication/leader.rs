@@ -17,6 +17,10 @@
 //! | [`JoinWait`] | the pause of commits that lets a replica catch up |
 //! | [`Proof`] | the answers that show a restarted leader that its log is complete |
 //! | [`Policy`] | none: it reads the record and the followers, and says what the record should be |
+//!
+//! A leader is *proven* once it knows that its log is complete. Only one on disk that has just started is
+//! not: its disk may have gone back to an earlier state, so it first compares its log with those of the
+//! others (D8). The *placed* replicas are those that the controller wants the partition to have.
 
 mod follower;
 mod followers;
@@ -140,6 +144,8 @@ impl Leader {
     }
 
     /// Applies the present record, which has the leader epoch of this leader. `end` is the end of the log.
+    /// `connected` has the processes that this node has a link to. Followers are added and removed to match
+    /// the record.
     pub(super) fn update(&mut self, record: PartitionInfo, connected: &[Replica], end: Offset, now: Time) {
         // Each proposal names the partition epoch that it replaces, so none of them can be applied any more.
         if record.partition_epoch > self.record.partition_epoch {
@@ -232,6 +238,7 @@ impl Leader {
         let follower = self.followers.get_mut(from).ok_or(RejectedAck::NotAFollower)?;
         follower.set_fault(self.partition, ack.fault);
         follower.handle_ack(self.partition, ack.last, tail.end, now);
+        // The time of each answer is measured, to find replicas that keep delaying commits.
         self.followers.time_answer(from, ack.last, &self.record, now);
 
         // Commits have overtaken this replica, so it can only join if they wait. A replica on disk takes no
@@ -255,6 +262,8 @@ impl Leader {
             return;
         };
         debug!(%partition, %replica, has = commit.0, commit = applied.0, "replica has stated its commit");
+        // Whatever was sent beyond `commit` is sent again, because HAVE is also how a replica refuses a
+        // message.
         follower.handle_have(commit);
         self.followers.time_answer(from, commit, &self.record, now);
         if has_almost_caught_up(commit, applied) {
@@ -279,7 +288,8 @@ impl Leader {
     }
 
     /// Handles COPIED: the replica has synced the snapshot up to `to`. The leader has committed the messages
-    /// up to `applied`, and its store can read those up to `readable`.
+    /// up to `applied`, and its store can read those up to `readable`. `fault` says why the replica's store
+    /// may be unable to write, if it has such a problem.
     pub(super) fn handle_copied(
         &mut self,
         from: Replica,
@@ -300,6 +310,8 @@ impl Leader {
             debug!(%partition, replica = %from.node, to = to.0, "ignoring COPIED: not copying");
             return;
         };
+        // This makes room for further chunks. If the replica does not gain on the leader, it may also lift
+        // the rate limit of snapshots, or slow the publishers down.
         follower.handle_copied(partition, to, applied, now);
         self.followers.time_answer(from, to, &self.record, now);
         // Under load, the store can never read the newest commits. A replica that has been sent all that is
@@ -322,7 +334,8 @@ impl Leader {
         self.join_wait.is_waiting()
     }
 
-    /// As [`super::Replication::take_due_commits`].
+    /// Returns true once after each wait for a joining replica. The caller then has to poll for commits
+    /// again, because no further message may come that would cause that.
     pub(super) fn take_due_commits(&mut self) -> bool {
         self.join_wait.take_due_commits()
     }
@@ -376,7 +389,8 @@ impl Leader {
         self.acked_to_publishers
     }
 
-    /// As [`super::Replication::is_ready`].
+    /// Whether this leader knows everything that was ever committed: it is proven, all required replicas have
+    /// acknowledged an OPEN of its epoch, and it has not proposed a successor. `end` is the end of its log.
     pub(super) fn is_ready(&self, end: Offset) -> bool {
         !self.is_handing_over() && self.lowest_ack(end).is_some()
     }
@@ -421,12 +435,14 @@ impl Leader {
         self.proof.is_none() && self.record.partition_epoch >= partition_epoch && !self.has_follower_on(node)
     }
 
-    /// As [`super::Replication::needs_chunk_after`].
+    /// Whether the next snapshot chunk of a linked follower would begin after this offset. If not, reading
+    /// that chunk from the disk is of no use.
     pub(super) fn needs_chunk_after(&self, offset: Offset) -> bool {
         self.followers.iter().any(|follower| follower.next_chunk_start() == Some(offset))
     }
 
-    /// As [`super::Replication::snapshot_needed`].
+    /// If the next message to a node is a snapshot chunk, returns the offset after which it has to begin.
+    /// `applied` is the leader's commit offset.
     pub(super) fn snapshot_needed(&self, to: NodeId, applied: Offset) -> Option<Offset> {
         // An unproven leader sends nothing but ASK.
         if self.proof.is_some() {
@@ -435,7 +451,10 @@ impl Leader {
         self.followers.linked_on(to)?.snapshot_needed(applied)
     }
 
-    /// As [`super::Replication::poll_message`].
+    /// Returns the next ASK, SNAPSHOT, OPEN or ENTRIES for the follower on a node. The message counts as
+    /// sent, so the caller must send it. `make_chunk` builds the chunk that begins after the given offset,
+    /// and is only called for a SNAPSHOT. Returns `None` if the node has no linked follower, if that has been
+    /// sent everything, or if the leader has to wait for its answer or for its own proof.
     pub(super) fn poll_message(
         &mut self,
         to: NodeId,
@@ -452,7 +471,8 @@ impl Leader {
         self.followers.linked_on_mut(to)?.poll_message(&sender, make_chunk)
     }
 
-    /// As [`super::Replication::hand_over`].
+    /// Lets the next proposal name `to` as leader, if it is in sync then. Does nothing if that is this node,
+    /// or if this leader [is not ready](Leader::is_ready). `end` is the end of the log.
     pub(super) fn hand_over(&mut self, to: NodeId, end: Offset) {
         if self.is_ready(end) && to != self.own.node {
             self.proposals.set_successor(self.partition, Some(to));
@@ -463,7 +483,11 @@ impl Leader {
         self.proposals.is_handing_over()
     }
 
-    /// As [`super::Replication::poll_proposal`].
+    /// Returns a change of the record to propose, if one is due: another in-sync set, another leader, or the
+    /// repetition of a proposal that was not applied in time. From then on, commits need the replicas that it
+    /// adds. `may_hand_over` says whether leadership may go to the preferred replica now. `slow` is shared by
+    /// the leaders of a shard: it gets the answer times that this one has measured, and says which replicas
+    /// are slow.
     pub(super) fn poll_proposal(
         &mut self,
         may_hand_over: bool,
@@ -476,6 +500,7 @@ impl Leader {
             self.hand_over(successor, tail.end);
         }
         self.join_wait.end_if_expired(self.partition, now);
+        // If an in-sync replica has turned out to be ahead of this restarted leader, that one has to lead.
         if let Some(proof) = &self.proof {
             self.proposals.set_successor(self.partition, proof.successor(&self.record));
         }
@@ -494,7 +519,9 @@ impl Leader {
         Some(proposal)
     }
 
-    /// The node that should take the partition over now, if any.
+    /// The node that should take the partition over now, if any. That is a healthy follower if this node's
+    /// store cannot write, and otherwise the preferred leader once its time has come. There is none while an
+    /// earlier proposal may still be applied.
     fn due_successor(&self, may_hand_over: bool, now: Time) -> Option<NodeId> {
         if self.proposals.is_unsettled() {
             return None;
@@ -561,7 +588,9 @@ impl Leader {
         }
     }
 
-    /// As [`super::Replication::next_proposal`].
+    /// When [`Leader::poll_proposal`] has to be called again if nothing else happens: for a retry, a stalled
+    /// replica, a hand-over, the timing of answers, or the end of a wait for a joining replica. The time may
+    /// be in the past.
     pub(super) fn next_proposal(&self) -> Option<Time> {
         // The leader keeps looking for a successor, or for the time at which it may append again.
         if self.cannot_write() || self.transfers().any(|(_, transfer)| transfer.is_braking()) {

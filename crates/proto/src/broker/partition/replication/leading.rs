@@ -49,6 +49,7 @@ impl Replication {
         if leader.append_limit(now).is_some_and(|limit| offset > limit) {
             return Err(PublishStop::Braking);
         }
+        // This starts the time in which the followers have to acknowledge the entry.
         leader.handle_appended(offset, &entry, now);
         self.add_entry(entry);
         Ok(offset)
@@ -70,6 +71,7 @@ impl Replication {
         // If the commit offset has moved, the caller first applies the new entries, and comes here again
         // after the last one. Their publishes are thus acknowledged only when the topic logs have them.
         if self.applied == self.commit {
+            // This has no effect while the in-sync set is smaller than `min_in_sync`.
             leader.allow_acks_to_publishers(self.applied);
         }
     }
@@ -106,11 +108,15 @@ impl Replication {
             return;
         };
         leader.handle_have(from, commit, self.applied, now);
+        // A leader on disk that has just started collects these comparisons until it knows that its own log
+        // is complete (D8). It then stores its new epoch, and begins to lead.
         leader.handle_have_on_disk(from, is_ahead);
         self.open_own_tail_if_proven();
     }
 
-    /// Handles COPIED: a replica on disk has synced the snapshot up to `to`.
+    /// Handles COPIED: a replica on disk has synced the snapshot up to `to`. `fault` says why its store may
+    /// be unable to write. The leader may then send further chunks, or pause its commits so that the replica
+    /// can join.
     pub(super) fn handle_copied(&mut self, from: Replica, to: Offset, fault: Option<WriteFault>, now: Time) {
         let readable = self.readable().offset;
         let Some(leader) = &mut self.leader else {

@@ -37,7 +37,7 @@ pub(super) struct LogEnd {
 
 impl Replication {
     /// Makes an empty replica one on disk. It continues with what the store had when the node started, if
-    /// anything.
+    /// anything. `clock` converts the stored wall times of messages to the monotonic time of this process.
     ///
     /// # Panics
     /// If the replica is not empty.
@@ -271,7 +271,8 @@ impl Replication {
     }
 
     /// Applies the status of this node's store. While the disk is full, this replica takes no entries of
-    /// other nodes. While the store has a fault, this replica gives up leading, or tells its leader.
+    /// other nodes. While the store has a fault, this replica gives up leading, or tells its leader. This
+    /// does nothing for a replica in memory.
     pub fn set_store_status(&mut self, status: &StoreStatus) {
         let Some(disk) = &mut self.disk else { return };
         disk.is_disk_full = status.space == Space::Full;
@@ -334,7 +335,8 @@ impl Replication {
     }
 
     /// As leader: appends an entry that has only a trim. `time_ms` is that of the last entry, so that no
-    /// clock can move the log's time.
+    /// clock can move the log's time. A *trim* says which old messages are no longer retained. A leader that
+    /// has proposed a successor appends none.
     ///
     /// # Errors
     /// If this replica cannot take it now.
@@ -395,6 +397,8 @@ impl Replication {
     }
 
     /// Handles LEAVE: as leader, lets a replica go that no commit counts on, and that no proposal can add.
+    /// `partition_epoch` is that of the record which the replica has seen. The answer is DROP, or none at
+    /// all, in which case the replica asks again.
     pub(super) fn handle_leave(&mut self, from: NodeId, partition_epoch: u64) {
         let partition = self.partition;
         let replica = from;

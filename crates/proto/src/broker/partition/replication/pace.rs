@@ -89,6 +89,8 @@ impl Probe {
         self.others.get_or_insert(self.waited);
     }
 
+    /// Turns the probe into a sample, which states how long the replica took, and how long it was allowed to
+    /// take in view of the other replicas.
     pub(super) fn end(self, Ending { is_answered, has_others, is_on_disk }: Ending) -> Sample {
         // A sync may take longer than any round trip, so a replica on disk can only be judged against other
         // replicas.
@@ -248,6 +250,8 @@ pub struct SlowReplicas {
 }
 
 impl SlowReplicas {
+    /// Adds a sample of a replica. If that begins or extends its probation, the verdict is queued for
+    /// [`SlowReplicas::poll_news`]. An unknown replica is only added with a sample that was answered.
     fn record(&mut self, replica: Replica, sample: &Sample, now: Time) {
         if let Some(pace) = self.paces.get_mut(&replica) {
             if let Some(slow_until) = pace.record(sample, now) {

@@ -40,6 +40,8 @@ impl Replication {
             to = to.0,
             "skipping offsets that the log has lost"
         );
+        // A chunk without messages commits the range. Readers get a gap for it, and retries of its messages
+        // are uncertain.
         self.store_chunk(SnapshotChunk {
             from: self.applied,
             to,
@@ -52,6 +54,8 @@ impl Replication {
 
     /// Follows the leader of a later generation with the present log, if that generation has all that is
     /// committed here. The leader replaces the tail, as it does for any replica that is not in sync.
+    /// `ancestors` tells up to which offset each earlier generation has the same messages as the leader's.
+    /// Called for each ASK.
     pub(super) fn relabel_as_follower(
         &mut self,
         leader: NodeId,

@@ -33,7 +33,8 @@ enum HeadLookup {
 }
 
 impl FetchedHeads {
-    /// Looks up the missing heads. `read` is as [`Source::head_block`].
+    /// Looks up the missing heads, and keeps the results. `read` returns a head block, or `None` if it has
+    /// been replaced, like [`Source::head_block`]. The replica must not be locked meanwhile.
     ///
     /// # Errors
     /// Those of `read`.
@@ -81,6 +82,7 @@ impl StoredLog {
                 let retained = chunk.retained.iter().map(|retained| retained.entry.topic.clone());
                 retained.chain(chunk.emptied.iter().map(|(topic, _)| topic.into())).collect()
             }
+            // None of these adds a message to a topic.
             Change::Relabel(_) | Change::Trim(_) | Change::Reset(_) | Change::Delete => return,
         };
         for topic in topics {
@@ -122,8 +124,9 @@ impl StoredLog {
     }
 }
 
-/// As [`Source::with_log`], at a moment at which [`StoredLog::head`] knows the heads of these topics. `work`
-/// is called exactly once, unless the source fails.
+/// Calls `work` with the replica locked, at a moment at which [`StoredLog::head`] knows the heads of these
+/// topics. Archived heads are read from the file first, and do not move into memory. `work` is called exactly
+/// once, unless the source fails.
 pub(in crate::broker::store) fn with_heads<'a, S: Source, T>(
     source: &mut S,
     topics: impl Iterator<Item = &'a str> + Clone,

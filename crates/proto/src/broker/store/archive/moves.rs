@@ -93,7 +93,8 @@ fn equal_parts<T>(items: &[T], length_max: usize) -> impl Iterator<Item = &[T]> 
 
 /// Advances the hand by one step, and returns about the number of bytes that the next flush has to write for
 /// that. Ages are measured at `horizon_ms`. Neither a flush nor another call of this function may run
-/// meanwhile.
+/// meanwhile. `retention` decides how long a topic without messages keeps its head, and `block_bytes` how
+/// many heads a block takes.
 ///
 /// # Errors
 /// Those of the source.
@@ -159,7 +160,8 @@ impl StoredLog {
     }
 
     /// Advances the hand, and decides what to do in the range that it has passed. Returns `None` if that is
-    /// nothing.
+    /// nothing. A group is compacted if its recent block has no space, if it can be merged with the next
+    /// ones, or if it has an empty head from before `overdue_ms`.
     fn plan_move(&mut self, overdue_ms: u64, block_bytes: usize) -> Option<Move> {
         // A round begins. Adding blocks only ever lowers this time, so it is computed anew here.
         if self.archive.hand.is_empty() {
@@ -215,6 +217,7 @@ impl StoredLog {
         // one.
         for (topic, head) in heads.extract_if(.., |_, head| head.is_empty() && head.time_ms <= deleted_to_ms)
         {
+            // From now on, a subscriber whose cursor is before the last message of this topic gets a gap.
             self.handle_deleted_head(&topic, &head);
         }
         let Sizes { heads_per_block_max, blocks_per_group_max } = step.sizes;

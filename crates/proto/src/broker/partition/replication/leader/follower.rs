@@ -188,6 +188,8 @@ impl Follower {
     }
 
     /// Records that the replica has synced the snapshot up to `to`. The leader has committed up to `applied`.
+    /// If the replica does not gain on the leader, the transfer may lift its rate limit or slow the
+    /// publishers down.
     pub(super) fn handle_copied(&mut self, partition: PartitionId, to: Offset, applied: Offset, now: Time) {
         let mode_before = self.transfer.mode();
         self.transfer.handle_copied(to, applied, now);
@@ -220,7 +222,9 @@ impl Follower {
         }
     }
 
-    /// Returns the next message to the replica, which counts as sent.
+    /// Returns the next message to the replica, which counts as sent. `make_chunk` builds the snapshot chunk
+    /// that begins after the given offset. Returns `None` if there is no link, if the replica has been sent
+    /// everything, or if the leader has to wait for an answer or for its proof.
     pub(super) fn poll_message(
         &mut self,
         sender: &Sender<'_>,
@@ -236,15 +240,19 @@ impl Follower {
             Phase::Linked => Some(self.send_ask(sender)),
             // The log of an unproven leader may lack messages, which its OPEN would erase here too (D8).
             Phase::Has(_) if !sender.is_proven => None,
+            // The replica lacks committed messages. The next chunk waits while too many bytes of earlier ones
+            // are not synced there.
             Phase::Has(offset) if offset < applied => {
                 self.transfer.may_send_chunk().then(|| self.send_chunk(sender, make_chunk(offset)))
             }
+            // All committed messages are sent. The tail follows once the replica has synced enough of them.
             Phase::Has(_) => self.transfer.may_send_tail().then(|| self.send_open(sender)),
             // The replica is not required, and the entries that it needs next have been committed and have
             // left the tail. A chunk has to begin at the replica's commit offset, not at the end of its log.
             Phase::Open { sent, commit_sent } if sent < applied => {
                 Some(self.send_chunk(sender, make_chunk(commit_sent)))
             }
+            // There are new entries, or only a new commit offset, which goes in an ENTRIES without any.
             Phase::Open { sent, commit_sent } if sent < sender.log.end() || commit_sent < applied => {
                 Some(self.send_entries(sender.log, sent))
             }
@@ -252,6 +260,8 @@ impl Follower {
         }
     }
 
+    /// Builds an ASK, after which the leader sends nothing until the replica's HAVE says how far its log
+    /// goes.
     fn send_ask(&mut self, sender: &Sender<'_>) -> ReplicaMessage {
         debug!(partition = %sender.partition, replica = %self.replica.node, "asking a replica");
         self.phase = Phase::Asked;
@@ -262,6 +272,8 @@ impl Follower {
         }
     }
 
+    /// Builds a SNAPSHOT. A replica on disk gets further chunks without waiting, whereas one in memory has to
+    /// answer each with HAVE.
     fn send_chunk(&mut self, sender: &Sender<'_>, chunk: SnapshotChunk) -> ReplicaMessage {
         debug!(
             partition = %sender.partition,

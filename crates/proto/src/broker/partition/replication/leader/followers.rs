@@ -75,6 +75,8 @@ impl Followers {
     }
 
     /// Keeps or adds one follower for each of `replicas`, which may have repetitions, and removes all others.
+    /// A new follower begins as linked if its process is among the `connected` ones. `partition` is only for
+    /// the log.
     pub(super) fn set_replicas(
         &mut self,
         partition: PartitionId,
@@ -153,6 +155,7 @@ impl Followers {
         for index in 0..self.all.len() {
             let replica = self.all[index].replica();
             let Some(mut probe) = self.all[index].timing.probe else { continue };
+            // This adds the time since the last check to the probe, without pauses of the leader itself.
             probe.count_wait(now);
             if self.compare(replica, probe.offset, record) == Others::HaveEntry {
                 probe.note_others_have_entry();
@@ -164,7 +167,8 @@ impl Followers {
         }
     }
 
-    /// Turns the probe of the follower at an index into a sample, if it has one.
+    /// Turns the probe of the follower at an index into a sample, if it has one. A *sample* is the measured
+    /// time, which [`Followers::exchange_samples`] passes on.
     fn end_probe(&mut self, index: usize, end: ProbeEnd, record: &PartitionInfo) {
         let Some(probe) = self.all[index].timing.probe.take() else { return };
         let has_others = self.compare(self.all[index].replica(), probe.offset, record) != Others::TooFew;

@@ -62,7 +62,8 @@ impl JoinWait {
         self.joining.map(|joining| joining.until)
     }
 
-    /// Lets commits wait for a replica, unless the last wait was too recent.
+    /// Lets commits wait for a replica, unless the last wait was too recent. Each wait doubles the length of
+    /// the next one, up to a limit that is higher on disk.
     pub(super) fn begin_if_allowed(
         &mut self,
         partition: PartitionId,

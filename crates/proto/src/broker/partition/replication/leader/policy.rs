@@ -54,7 +54,8 @@ impl Policy<'_> {
             || self.record.placed.iter().any(|replica| self.can_join(*replica, applied))
     }
 
-    /// The in-sync set that the leader wants, sorted as in the record.
+    /// The in-sync set that the leader wants, sorted as in the record. A replica is only added if it has
+    /// everything up to `applied`, the leader's commit offset.
     pub(super) fn wanted_in_sync(&self, applied: Offset) -> Vec<Replica> {
         let PartitionInfo { placed, in_sync, min_in_sync, .. } = self.record;
         let added: Vec<Replica> = placed.iter().copied().filter(|new| self.can_join(*new, applied)).collect();
@@ -199,6 +200,9 @@ impl Policy<'_> {
         Some(best.replica().node)
     }
 
+    /// Whether a publish can be stored, judged by the write faults of the in-sync replicas that are members
+    /// of the cluster. It is blocked if such faults leave fewer than `min_in_sync` that can write, or if the
+    /// leader cannot write and has no successor.
     pub(super) fn writability(&self) -> Writability {
         let members = self.record.in_sync.iter().filter(|replica| !self.record.absent.contains(replica));
         let faults = members.clone().filter_map(|replica| self.fault_of(*replica));

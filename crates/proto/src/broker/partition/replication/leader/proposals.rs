@@ -113,7 +113,8 @@ impl Proposals {
     }
 
     /// Makes a proposal with this in-sync set, which is unsettled from now on. Returns `None` if none is
-    /// needed.
+    /// needed. It names the successor as leader if that is in sync, and otherwise `own`. If the record is
+    /// *outdated*, it is proposed even without a change, because writing it again raises its `min_in_sync`.
     pub(super) fn propose(
         &mut self,
         own: Replica,
@@ -130,6 +131,8 @@ impl Proposals {
         if !changes_record && !self.is_unsettled() {
             return None;
         }
+        // The successor may take over at any moment, so from now on this leader commits only for a limited
+        // time after each entry that all replicas have acknowledged.
         if leader != own.node {
             self.hand_over.get_or_insert_with(|| HandOver::new(self.last_appended));
         }
