@@ -13,6 +13,9 @@
 //! caller the admission, the check of its token and a new producer for each request. Results wait until the
 //! ring has a free slot. The HTTP threads limit them, because they charge each call to its user until the
 //! result has arrived.
+//!
+//! The shard *touches* a client when it may have output or may go on. A client is *stalled* while it may not
+//! send requests, and is touched when that ends. A *producer* is a publisher as deduplication knows it.
 
 mod history;
 mod page;
@@ -161,7 +164,8 @@ impl ApiState {
 }
 
 impl Api<'_> {
-    /// Gives a call to an idle client of its caller, or to a new one.
+    /// Gives a call to an idle client of its caller, or to a new one. The thread `from` has made the call,
+    /// and gets its result with the same `number`. The work begins in [`Api::advance`].
     pub(crate) fn handle_call(&mut self, from: ShardId, number: u64, call: Box<Call>, now: Time) {
         let caller = call.sender.clone();
         let idle = self.state.idle.range((caller.clone(), ConnectionId::default())..).next();
@@ -257,6 +261,8 @@ impl Api<'_> {
             Some(EndedCall { call: OpenCall { from, number, .. }, result }) => {
                 session.deadline = now + IDLE_MAX;
                 self.state.results.entry(from).or_default().push_back((number, result));
+                // The client waits for the next call of its caller, unless it can't take one or too many
+                // wait.
                 if !is_usable || self.state.idle.len() >= IDLE_CLIENTS_MAX {
                     return self.remove(id);
                 }
@@ -267,6 +273,7 @@ impl Api<'_> {
             None => {}
         }
         let session = self.state.session(id).expect("the client exists");
+        // It runs again when its call or its wait ends, or when its oldest publish times out.
         let timer = request_deadline.map_or(session.deadline, |at| at.min(session.deadline));
         session.timer = timer;
         self.state.timers.insert((timer, id));
@@ -290,13 +297,16 @@ impl Session {
             Phase::Open if open.operation.is_none() => {
                 open.operation = Some(self.begin(broker, id, &open.call, now))
             }
-            // The call has waited for admission until its deadline.
+            // The call has waited for admission until its deadline. `Surge` tells the caller that clients
+            // connect faster than they are admitted, and when to retry.
             Phase::Connecting if is_late => broker.time_out(id, CloseCode::Surge, now),
             Phase::Connecting | Phase::Open | Phase::Ending | Phase::Closing(_) => {}
         }
         let result = match (&mut open.operation, &open.call.request) {
             (Some(Operation::Publishing(publishing)), CallRequest::Publish { key, messages }) => {
                 let mut result = publishing.advance(broker, id, messages, is_late, now);
+                // A call with an idempotency key may be a retry, so the refusal of a valid message gets the
+                // outcome "unknown".
                 if let (Some(CallResult::Published(results)), Some(_)) = (&mut result, key) {
                     publish::allow_for_earlier_attempts(results);
                 }
@@ -317,10 +327,12 @@ impl Session {
         None
     }
 
-    /// Gives the client the token of its call, and closes it if that is not valid any more.
+    /// Connects a new client with the token of its call, or gives that token to an open client. An open
+    /// client whose token has expired or was revoked is closed.
     fn authenticate(&mut self, broker: &mut Broker<'_>, id: ConnectionId, token: &SmolStr, now: Time) {
         let client = broker.client(id);
         match (client.phase(), client.stalled()) {
+            // The node's own calls need no token.
             (Phase::Connecting, _) if self.caller == CallSender::Node => broker.connect_node(id),
             (_, _) if self.caller == CallSender::Node => {}
             (Phase::Connecting, None) => {
@@ -344,6 +356,7 @@ impl Session {
                 }
                 return;
             }
+            // The client waits for admission or is closing, so it does not get the token.
             (Phase::Connecting | Phase::Ending | Phase::Closing(_), _) => return,
         }
         self.token = token.clone();
@@ -356,6 +369,7 @@ impl Session {
             CallRequest::Publish { key: Some(key), messages } => {
                 broker.use_key(id, key);
                 self.has_own_producer = false;
+                // The order makes a partition refuse a message unless the one before it there is stored.
                 let order = Some(PublishOrder::new(&broker.turn().config.classes));
                 // The key gives the producer, and each attempt numbers its messages from the start, so that a
                 // retry is recognised as a duplicate.

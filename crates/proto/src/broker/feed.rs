@@ -200,7 +200,9 @@ impl FeedsState {
 }
 
 impl Feeds<'_> {
-    /// Opens the topic log that subscribers on this shard use.
+    /// Opens the topic log that subscribers on this shard use. That is the log of the replica or a proxied
+    /// log on the home shard, and a copy on any other shard. A log that exists already is reused. The caller
+    /// then has to call [`Feeds::follow`], which requests the state of a copy.
     pub(crate) fn open(&mut self, name: &TopicLogName, opener: Opener) -> LogSlot {
         if name.partition.home(self.turn.setup.shards) == self.turn.setup.id {
             return self.open_on_home_shard(name, opener);
@@ -228,11 +230,14 @@ impl Feeds<'_> {
     /// move to it.
     pub(crate) fn release(&mut self, slot: LogSlot) {
         let log = &self.logs[slot];
+        // While this node gains or loses its replica, a name has two logs. Subscribers and readers move from
+        // the superseded one, the *predecessor*, to its *successor*.
         if !log.is_idle() || self.predecessor(slot).is_some() {
             return;
         }
         // The successor is found by the name of this log, so that has to happen before this log is removed.
         let successor = if self.is_superseded(log) { self.other_log(log) } else { None };
+        // The original log of a topic stays for its messages. A copy is removed, and its source is told.
         match log.source {
             Source::Replica => self.logs.release(slot),
             Source::HomeShard => self.remove_copy(slot),
@@ -247,7 +252,7 @@ impl Feeds<'_> {
     }
 
     /// Removes a topic log without subscribers whose topic has moved to another partition in a change of the
-    /// classes.
+    /// classes. Other nodes that follow it are told to follow it again.
     pub(crate) fn remove_moved(&mut self, slot: LogSlot) {
         assert!(
             self.logs[slot].subscribers.is_empty(),
@@ -282,7 +287,8 @@ impl Feeds<'_> {
         self.fail_forwarded(|_, partition| !classes.contains(partition));
     }
 
-    /// The link to a node has ended, or was replaced by another one.
+    /// The link to a node has ended, or was replaced by another one. The node stops being a reader, its
+    /// requests for pages are dropped, and those that were forwarded to it fail.
     pub(crate) fn end_link(&mut self, node: NodeId) {
         self.state.end_node_reader(node);
         self.end_page_requests_of(node);
@@ -291,6 +297,8 @@ impl Feeds<'_> {
     /// Wakes the subscriptions and the other nodes that may have waited for this turn's commits of a
     /// partition.
     pub(crate) fn handle_commits(&mut self, partition: PartitionId) {
+        // Subscriptions to a replica that was restored from disk wait until it has applied all acknowledged
+        // messages (D20).
         if self.partitions.end_wait_for_tail(partition, self.turn.now) {
             self.state.scans.begin(partition, Task::WakeWaiting);
         }

@@ -116,7 +116,8 @@ impl<'a> Broker<'a> {
     }
 
     /// Handles the handshake of a client. Once it is admitted, it gets [`Answer::Connected`] and its system
-    /// subscription.
+    /// subscription. `system` says whether and where that subscription starts. With [`Halted`], the client is
+    /// closing, or it is stalled and the handshake has to be repeated when it is resumed.
     pub(crate) fn connect(
         &mut self,
         id: ConnectionId,
@@ -127,6 +128,7 @@ impl<'a> Broker<'a> {
         match self.services.clients().connect(id, credentials, now) {
             Admitted::Yes => {
                 self.services.subscriptions().add_system(id, system);
+                // This publishes the event for the connect, if `connection_events` is set.
                 self.services.note_connection(id, true);
                 self.touch(id);
                 // The new client may have taken memory or a slot that a larger user has to give up.
@@ -175,7 +177,8 @@ impl<'a> Broker<'a> {
     }
 
     /// Called before a publish, subscribe or unsubscribe. Stalls the client if it has too many unanswered
-    /// requests, and closes it if it is dismissed or its token has expired.
+    /// requests, and closes it if it is dismissed or its token has expired. A *dismissed* client has lost its
+    /// subscriptions, and only waits to be closed.
     #[inline]
     pub(crate) fn check_request(&mut self, id: ConnectionId, now: Time) -> Result<(), Halted> {
         self.check_dismissal(id)?;
@@ -197,7 +200,8 @@ impl<'a> Broker<'a> {
         })
     }
 
-    /// Answers the publishes of a client whose deadlines have passed.
+    /// Answers the publishes of a client whose deadlines have passed. Their outcome is unknown, because they
+    /// may still be stored.
     pub(crate) fn expire_requests(&mut self, id: ConnectionId, now: Time) {
         // The node itself is not reading the client, so it must not blame the client for an acknowledgement
         // that may be waiting in the socket.
@@ -233,7 +237,9 @@ impl<'a> Broker<'a> {
         self.subscribe_as(id, subscribe, cursors, MemberKind::Native)
     }
 
-    /// As [`Broker::subscribe`]. The kind only matters for a member of a group.
+    /// Does the work of [`Broker::subscribe`]: checks the request, and adds the subscription or joins the
+    /// group. A refusal is queued as an answer. `kind` only matters for a member of a group. The client may
+    /// be closed instead of answered, and other clients may be closed to free memory.
     pub(crate) fn subscribe_as(
         &mut self,
         id: ConnectionId,
@@ -259,7 +265,8 @@ impl<'a> Broker<'a> {
             // It would match the records of groups, and the secret topic of the console.
             Err(ErrorCode::TopicReserved)
         } else if is_without_presence(&self.services.turn.config.presence, topic) {
-            // The right is checked first, so that a client without it learns nothing about the settings.
+            // It is a topic of presence that would never get a value with the present settings. The right is
+            // checked first, so that a client without it learns nothing about the settings.
             self.services
                 .clients()
                 .check_subscribe(id, subscription, topic)
@@ -269,6 +276,7 @@ impl<'a> Broker<'a> {
         } else if let Start::UnorderedGroup(name) = start {
             self.services.join_group(id, subscription, request, name, topic, (GroupOrder::Unordered, kind))
         } else {
+            // There is one part for each partition that the subscription reads.
             let parts = self.services.subscriptions().parts(subscribe, cursors);
             if matches!(parts, Err(ErrorCode::Offline)) && id.has_socket() {
                 // The client has seen later classes than this node. It would give up a subscription that is
@@ -299,7 +307,8 @@ impl<'a> Broker<'a> {
         request
     }
 
-    /// Takes the next request of a client, which is done at once unless it is refused.
+    /// Takes the next request of a client, which is done at once unless it is refused. It ends a subscription
+    /// and its token, and is refused if the client has neither.
     pub(crate) fn unsubscribe(&mut self, id: ConnectionId, subscription: SubscriptionId) {
         let request = self.services.clients[id.slot].requests.open_without_deadline();
         // The token of a subscription comes before its SUBSCRIBE, so it can exist alone.
@@ -311,6 +320,7 @@ impl<'a> Broker<'a> {
         }
         self.end_subscription(id, subscription);
         self.services.clients[id.slot].requests.finish(request);
+        // The client may have been stalled by too many open requests.
         self.services.clients().resume_for_requests(id);
     }
 
@@ -358,11 +368,13 @@ impl<'a> Broker<'a> {
         self.services.subscriptions().outgoing(id, now)
     }
 
-    /// Called after all that was sent to a client has been reported to [`Outgoing`].
+    /// Called after all that was sent to a client has been reported to [`Outgoing`]. It frees what finished
+    /// requests have held, and resumes a client that was stalled by too many open requests.
     #[inline]
     pub(crate) fn end_output(&mut self, id: ConnectionId, now: Time) {
         let client = &mut self.services.clients[id.slot];
         client.requests.release_memory_unless_publishing(client.window.acked());
+        // The group has to know which acknowledgement will cover each position that was just sent.
         if client.is_in_group {
             self.services.note_sent_to_member(id.slot, now);
         }
@@ -382,6 +394,7 @@ impl<'a> Broker<'a> {
             if self.services.clients[id.slot].is_in_group { MEMBER_WINDOW_MAX } else { u32::MAX };
         self.services.clients.acknowledge(id.slot, count, window.min(window_max), now);
         let client = &mut self.services.clients[id.slot];
+        // The acknowledgement may complete the latency sample of this client.
         if client.tracing == Tracing::Ack
             && self.services.trace.latencies().handle_ack(id, client.window.acked(), now)
         {
@@ -482,6 +495,7 @@ impl<'a> Broker<'a> {
         self.displace();
     }
 
+    /// Closes a client because of a limit on memory or connections, and counts and logs that.
     fn close_at_limit(&mut self, id: ConnectionId, limit: Exceeded) {
         self.services.turn.work += work::FRAME;
         self.services.turn.stats.add(Stat::Displaced, 1);
@@ -491,6 +505,7 @@ impl<'a> Broker<'a> {
 
     /// Removes a client whose connection is gone.
     pub(crate) fn remove(&mut self, id: ConnectionId) {
+        // This publishes the event for the disconnect, if `connection_events` is set.
         self.services.note_connection(id, false);
         self.services.subscriptions().remove_client(id);
     }

@@ -110,7 +110,9 @@ impl Internal<'_> {
         Broker::new(self.services.reborrow())
     }
 
-    /// Passes answers and messages on to the services, as far as its share of the turn allows.
+    /// Passes answers and messages on to the services, as far as its share of the turn allows. Called in each
+    /// turn before the services run. It does nothing unless the client was touched or one of its publishes is
+    /// overdue.
     pub(crate) fn receive(&mut self, now: Time) {
         let id = self.state.id();
         let was_touched = std::mem::take(&mut self.state.is_due);
@@ -127,6 +129,7 @@ impl Internal<'_> {
         let work_max = self.services.turn.end_of_share();
         // If it stops before it has all deliveries, nothing would touch it again, so it marks itself as due.
         while !self.state.is_due {
+            // The mailboxes of the services are full, and have to be emptied first.
             if !self.services.state.topics_mut().may_receive() {
                 self.state.is_due = true;
             } else if self.receive_delivery(id, now) {
@@ -142,6 +145,8 @@ impl Internal<'_> {
         }
     }
 
+    /// Takes all queued answers, and tells the services which subscriptions have started and which requests
+    /// were refused.
     fn receive_answers(&mut self, id: ConnectionId, now: Time) {
         loop {
             let mut broker = self.broker();
@@ -172,8 +177,8 @@ impl Internal<'_> {
         }
     }
 
-    /// Receipts arrive in any order, so a publish that waits for a dead node or a slow disk holds up the
-    /// result of no other.
+    /// Takes the receipts of the publishes that were stored, and passes them to the services. Receipts arrive
+    /// in any order, so a publish that waits for a dead node or a slow disk holds up the result of no other.
     fn receive_receipts(&mut self, id: ConnectionId, now: Time) {
         loop {
             let mut broker = self.broker();
@@ -189,7 +194,8 @@ impl Internal<'_> {
     }
 
     /// Passes the result of a publish to the service that has asked for it. A value that was not stored is
-    /// retried, unless there is no space for it.
+    /// retried, unless there is no space for it. A [`Task::Publish`] stores a last value. A [`Task::Send`] is
+    /// a single message, whose service gets any result and decides itself.
     fn handle_result(&mut self, publish: Task, result: SendResult, now: Time) {
         let topics = self.services.state.topics_mut();
         match (publish, result.map_err(|refusal| refusal.code)) {
@@ -220,7 +226,7 @@ impl Internal<'_> {
     }
 
     /// Takes the next gaps and message of the first pending subscription. Returns false if no subscription is
-    /// pending.
+    /// pending. It also returns false after closing a client that is too slow for the class of a topic.
     fn receive_delivery(&mut self, id: ConnectionId, now: Time) -> bool {
         let mut broker = self.broker();
         let mut inbox = Inbox::default();
@@ -244,7 +250,8 @@ impl Internal<'_> {
         true
     }
 
-    /// Sends the requests of the services until the client stalls.
+    /// Sends the requests of the services until the client stalls. Called in each turn after the services
+    /// have run. It connects the client when they need it, and disconnects it when they do not.
     pub(crate) fn send(&mut self, now: Time) {
         let id = self.state.id();
         let is_connected = self.broker().find_client(id).is_some();
@@ -266,6 +273,7 @@ impl Internal<'_> {
                 && self.broker().find_client(id).is_some_and(|client| takes_tasks(client, priority))
                 && self.send_task(id, priority, task, now).is_ok()
             {
+                // This removes the task from its queue.
                 self.services.state.topics_mut().begin_task(priority);
             }
         }
@@ -277,6 +285,8 @@ impl Internal<'_> {
         SelfChecks {
             passed: self.services.state.topics_mut().self_checks_passed(),
             pending: (!is_begun).then(|| self.pending_check()),
+            // Whether this shard holds up the requests of other shards: by too many publishes without a
+            // result, or by requests to follow that it can't answer yet.
             keeps_reply_slots: self.services.partitions().has_too_many_publishes()
                 || self.services.feeds.keeps_all_reply_slots(self.services.turn),
         }
@@ -302,6 +312,8 @@ impl Internal<'_> {
         ))
     }
 
+    /// Turns a task of the services into a request to the broker. With [`Halted`], the client is stalled or
+    /// closing, and the task has to stay in its queue.
     fn send_task(
         &mut self,
         id: ConnectionId,
@@ -347,6 +359,7 @@ impl Internal<'_> {
         Ok(())
     }
 
+    /// Publishes the message of a task, and keeps the task until the result arrives.
     fn publish(&mut self, id: ConnectionId, task: Task, message: &Message, now: Time) -> Result<(), Halted> {
         let Message { topic, properties, body, producer } = message;
         // A message with a producer of its own is the first and only one of that producer.
@@ -375,6 +388,7 @@ impl Internal<'_> {
             last_number,
             ..InternalState::default()
         };
+        // The requests and subscriptions of this connection are gone, so all tasks begin anew.
         self.services.state.topics_mut().restart();
     }
 }
@@ -404,6 +418,8 @@ impl Inbox {
 
 impl Sink for Inbox {
     fn gap(&mut self, _from: &mut Outgoing<'_>, source: &CursorView<'_>, gap: Gap) -> Result<(), Blocked> {
+        // With `Lost`, the service has to assume that the partition has lost messages. With `Skipped`, the
+        // watch has only passed over some.
         let watched = match gap.reason {
             GapReason::Generation | GapReason::Uncertain => Watched::Lost,
             GapReason::Overflow | GapReason::Conflated | GapReason::Expired => Watched::Skipped,

@@ -391,10 +391,13 @@ impl Logs {
         // The caller must not see the state of an earlier generation. The reset may remove the log.
         self.reset_outdated_by_name(name);
         let Some(slot) = self.find_name(name) else { return self.insert_home(name, home, end) };
+        // This takes the log out of the budget for idle topics.
         self.leave_idle(slot);
         slot
     }
 
+    /// Creates an empty log of this node's replica, and adds it to the indexes of its partition and of the
+    /// filters. The arguments are those of [`Logs::open_home`].
     fn insert_home(&mut self, name: &TopicLogName, home: ShardId, end: Position) -> LogSlot {
         let Position { generation, offset: last } = end;
         let evicted_to = self.evicted_to(name.partition, generation);
@@ -437,6 +440,8 @@ impl Logs {
         slot
     }
 
+    /// Creates a log without messages, and makes it findable by its name. The caller adds it to the lists of
+    /// its partition.
     fn insert(
         &mut self,
         name: &TopicLogName,
@@ -515,7 +520,8 @@ impl Logs {
         self.clear(slot, |topic_log| topic_log.restart(generation));
     }
 
-    /// Discards the messages of a topic log, because later ones, up to `lost`, may be missing.
+    /// Discards the messages of a topic log, because later ones, up to `lost`, may be missing. The log begins
+    /// anew after `lost`. The caller has to tell its subscribers and readers.
     pub(crate) fn lose(&mut self, slot: LogSlot, lost: Offset) {
         let log = &self[slot];
         debug!(
@@ -552,7 +558,8 @@ impl Logs {
     }
 
     /// Releases a topic log of this home shard that has no subscribers and no readers. It is removed if it
-    /// belongs to a filter, whose messages its topics have too, or if it never had a message.
+    /// belongs to a filter, whose messages its topics have too, or if it never had a message. Otherwise it
+    /// stays for its messages, and is charged to the budget for idle topics.
     pub(crate) fn release(&mut self, slot: LogSlot) {
         let topic_log = &self[slot];
         let evicted_to = self.evicted_to(topic_log.partition, topic_log.generation());

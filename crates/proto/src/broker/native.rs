@@ -135,6 +135,7 @@ impl SocketProtocol for Native<'_> {
             session.received_at = now;
             session.heartbeat_at = deadline;
             session.is_heartbeat_owed = false;
+            // This ends its subscriptions. Its other requests are still answered.
             self.broker.end_input(id);
         }
         self.broker.touch(id);
@@ -142,6 +143,7 @@ impl SocketProtocol for Native<'_> {
 
     fn handle_timeout(&mut self, id: ConnectionId, is_unread: bool, now: Time) -> bool {
         self.broker.turn().work += work::FRAME / 2;
+        // This answers the publishes whose deadlines have passed.
         self.broker.expire_requests(id, now);
         let (session, client) = self.session(id);
         let phase = client.phase();
@@ -163,10 +165,13 @@ impl SocketProtocol for Native<'_> {
             return false;
         }
         let (session, client) = self.session(id);
+        // The handshake, a heartbeat or an acknowledgement of the client is overdue.
         if let Some(code) = session.overdue(client, now) {
             self.broker.time_out(id, code, now);
             return false;
         }
+        // The result is true only for a client that has ended its input, once the time for its answers is
+        // over.
         let may_drop_connection = phase == Phase::Ending && now >= session.heartbeat_at;
         self.broker.touch(id);
         may_drop_connection

@@ -246,7 +246,8 @@ impl Sse<'_> {
     }
 
     /// Parses a request, connects its client, and subscribes to its topics. It runs again from the start if
-    /// the client has to wait for admission.
+    /// the client has to wait for admission. An error is a problem with which the caller has to end the
+    /// stream. `Ok` does not mean success: the client may also be stalled or closing.
     fn handle_request(
         &mut self,
         id: ConnectionId,
@@ -299,6 +300,9 @@ impl Sse<'_> {
         self.subscribe(id, topics, &parameters, now)
     }
 
+    /// Opens one subscription for each distinct topic. Each resumes at its cursor in the last event id, or
+    /// else starts as the parameters say. The response begins once all are answered. A refusal by the broker
+    /// comes as such an answer, and not as an error here.
     fn subscribe(
         &mut self,
         id: ConnectionId,
@@ -338,6 +342,8 @@ impl Sse<'_> {
             let (start, cursors) = match saved {
                 None => (parameters.start, Vec::new()),
                 Some(SavedCursor::Topic(position)) => (Start::After(position), Vec::new()),
+                // The id names a partition that the cluster has created after the metadata that this shard
+                // has.
                 Some(SavedCursor::Filter(positions))
                     if positions.iter().any(|(partition, position)| {
                         self.broker.turn().is_unknown_yet(partition.0, *position)
@@ -409,6 +415,8 @@ impl SocketProtocol for Sse<'_> {
     fn handle_timeout(&mut self, id: ConnectionId, _is_unread: bool, now: Time) -> bool {
         self.broker.turn().work += work::FRAME / 2;
         self.broker.touch(id);
+        // An error means that its token has expired and it is closing now, so it still has to get the end of
+        // its response.
         if self.broker.dismiss_if_expired(id, now).is_err() {
             return false;
         }
@@ -446,6 +454,7 @@ impl SocketProtocol for Sse<'_> {
                     StreamError::closed(CloseCode::AckTimeout, "the client stopped reading the stream"),
                 );
             }
+            // A heartbeat is due. The timer now measures how long that waits for the socket.
             (Phase::Open, _) if is_due => {
                 stream.is_heartbeat_owed = true;
                 stream.timer = now;

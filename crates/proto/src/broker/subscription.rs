@@ -115,7 +115,7 @@ pub(crate) struct SubscriptionsState {
 /// Learns how subscriptions begin and end. This is how presence and groups hear of it.
 pub(crate) trait Observer {
     /// A subscription is in a topic log, or is about to leave it. Returns the bytes to release and to charge
-    /// for its client.
+    /// for its client. `is_subscribed` tells the two cases apart, and `id` is the subscription.
     fn handle_presence(
         &mut self,
         turn: &mut Turn,
@@ -127,7 +127,8 @@ pub(crate) trait Observer {
     ) -> (usize, usize);
 
     /// A lane that its group has not read before starts, and its partition ends at `head`. Returns where the
-    /// partition ended when the first such lane started.
+    /// partition ended when the first such lane started. A *lane* is the part of a partition that a group
+    /// assigns to one member, here to the subscription `id` of `client`.
     fn handle_new_lane(
         &mut self,
         client: ClientSlot,
@@ -320,6 +321,7 @@ impl Subscriptions<'_> {
     pub(crate) fn remove_client(&mut self, id: ConnectionId) {
         self.end_all(id);
         let client = &self.clients[id.slot];
+        // A latency sample of any of its subscriptions would never be completed.
         if client.tracing != Tracing::None {
             self.trace.latencies().cancel(id, None);
         }
@@ -343,6 +345,7 @@ impl Subscriptions<'_> {
     /// Ends all subscriptions of a client.
     pub(crate) fn end_all(&mut self, id: ConnectionId) {
         self.end_membership(id, None);
+        // An unsent `Subscribed` is built from the cursors when it is sent, so it has to go with them.
         self.clients[id.slot].requests.withdraw_all_subscribed();
         // Removing the cursors from the queue one by one would search it for each of them.
         self.clients[id.slot].cursors.clear_pending();
@@ -361,6 +364,7 @@ impl Subscriptions<'_> {
     /// Ends one subscription, in all its partitions.
     pub(crate) fn end(&mut self, id: ConnectionId, subscription: SubscriptionId) {
         self.end_membership(id, Some(subscription));
+        // An unsent `Subscribed` is built from the cursors when it is sent, so it has to go with them.
         self.clients[id.slot].requests.withdraw_subscribed(subscription);
         let cursors = &self.clients[id.slot].cursors;
         let indexes: Vec<SubIndex> = cursors.with_id(subscription).map(|(index, _)| index).collect();

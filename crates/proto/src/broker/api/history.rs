@@ -34,7 +34,9 @@ enum PageState {
 }
 
 impl Reading {
-    /// Returns the result once there is one. A client that is closing has none.
+    /// Continues to read the page. Returns `None` while it is incomplete, and for a client that is closing.
+    /// `is_late` means that the deadline of the call has passed, so an incomplete page is refused instead of
+    /// returned in part.
     pub(super) fn advance(
         &mut self,
         broker: &mut Broker<'_>,
@@ -76,7 +78,8 @@ impl Reading {
         Some(result)
     }
 
-    /// Subscribes if that is not done yet, and reads as much as the client's share of the turn allows.
+    /// Subscribes if that is not done yet, and reads as much as the client's share of the turn allows. An
+    /// error is the code with which the call has to be refused.
     fn read(
         &mut self,
         broker: &mut Broker<'_>,
@@ -87,6 +90,7 @@ impl Reading {
         self.receive_answers(broker, id, request, now)?;
         if !self.has_subscribed {
             let is_stalled = broker.client(id).stalled().is_some();
+            // A failed check has stalled or closed the client. A stalled one tries again when it is resumed.
             if is_stalled || broker.require_share(id).and_then(|()| broker.check_request(id, now)).is_err() {
                 return Ok(PageState::Incomplete);
             }
@@ -99,18 +103,22 @@ impl Reading {
         let work_max = broker.turn().end_of_share();
         let mut out = broker.outgoing(id, now);
         let mut stop = Stop::Full;
+        // Each call of `deliver` passes at most one message to the page, with the gaps before it.
+        // `Stop::Full` means that more may follow.
         while stop == Stop::Full && !page.is_complete() && out.turn().work < work_max {
             stop = out.deliver(page);
             if stop != Stop::Exhausted {
                 out.turn_mut().work += work::FRAME;
             }
         }
+        // An HTTP caller sends no acknowledgements, so all that the page has taken counts as acknowledged.
         broker.acknowledge_all(id, now);
         broker.end_output(id, now);
         match stop {
             // The share of the turn is used up, and nothing else would make the client run again.
             Stop::Full if !page.is_complete() => broker.touch(id),
             Stop::Full | Stop::Exhausted | Stop::Blocked => {}
+            // Messages were evicted before they were read, and their class says to disconnect the client.
             Stop::TooSlow => broker.close(id, CloseCode::TooSlow),
         }
         Ok(if page.is_complete() { PageState::Complete } else { PageState::Incomplete })
@@ -145,7 +153,8 @@ impl Reading {
     }
 }
 
-/// Opens the subscription that delivers the range of a request.
+/// Opens the subscription that delivers the range of a request. Fails if the request has the cursor of a
+/// filter for a topic, or the reverse. Other refusals come later, as answers.
 fn subscribe(broker: &mut Broker<'_>, id: ConnectionId, request: &HistoryRequest) -> Result<(), ErrorCode> {
     let HistoryRequest { topic, range, limit } = request;
     let positions: Vec<(u32, Position)> = match range {

@@ -30,6 +30,8 @@ impl JsonPage {
         for cursor in out.cursors() {
             let started = out.started(cursor.sub).ok_or(ErrorCode::Offline)?;
             let partition = partition_of(&cursor);
+            // Each partition is read from the start of its cursor to its present head, or to the bound of a
+            // request that reads backwards.
             let source = Source::new(partition, started.from, started.head);
             sources.push(match &request.range {
                 HistoryRange::Before(SavedCursor::Topic(bound)) => source.up_to(Some(*bound)),
@@ -58,11 +60,13 @@ impl JsonPage {
         Ok(Self { page: Page::new(direction, limits, &sources) })
     }
 
+    /// Whether no partition has to be read any further.
     pub(super) fn is_complete(&self) -> bool {
         self.page.reading().next().is_none()
     }
 
-    /// The response to `request`, as JSON.
+    /// The response to `request`, as JSON. It has the events, the cursor with which the caller continues, and
+    /// whether there is more. Large bodies are only referred to, and are encoded later.
     pub(super) fn finish(self, request: &HistoryRequest) -> PageJson {
         let topic = request.topic.as_str();
         let page = self.page.finish();

@@ -60,7 +60,8 @@ const fn numbers_before(index: usize, message: &CallMessage) -> u64 {
 
 impl Publishing {
     /// Takes the sequence numbers after `last_number`. A call that may be retried needs an `order`. The
-    /// publish rate applies to the call as a whole, because every retry counts all of its messages again.
+    /// publish rate applies to the call as a whole, because every retry counts all of its messages again. If
+    /// the call exceeds the rate, all its messages are refused by the first [`Publishing::advance`].
     pub(super) fn new(
         broker: &mut Broker<'_>,
         id: ConnectionId,
@@ -83,8 +84,10 @@ impl Publishing {
         Self { first_request, first_number, sent: Vec::new(), results, order, is_refused: refused.is_some() }
     }
 
-    /// Returns the result once all messages have theirs, or the call can't go on. A client that was closed
-    /// before its first message has none.
+    /// Collects results, and passes further messages on. Returns the results once all messages have theirs,
+    /// or the call can't go on. `is_late` means that the deadline of the call has passed, so open messages
+    /// keep [`UNSENT`] or [`UNANSWERED`]. Returns `None` while the call goes on, and for a client that was
+    /// closed before its first message.
     pub(super) fn advance(
         &mut self,
         broker: &mut Broker<'_>,
@@ -135,6 +138,8 @@ impl Publishing {
         }
     }
 
+    /// Passes the next message to the broker, whose refusal or receipt arrives later. With [`Halted`], the
+    /// client is stalled or closing, and the message was not taken.
     fn send(
         &mut self,
         broker: &mut Broker<'_>,
@@ -173,6 +178,7 @@ impl Publishing {
     /// Takes the receipts and answers of the client, and stores them as the results of their messages.
     fn receive(&mut self, broker: &mut Broker<'_>, id: ConnectionId, now: Time) {
         let mut out = broker.outgoing(id, now);
+        // A receipt stands for `count` consecutive requests that were stored at consecutive offsets.
         for Receipt { first, count, mut stored } in out.client().receipts().copied() {
             for request in (0..count).map(|step| first.plus(step)) {
                 self.results_of(request).fill(Ok(stored));
@@ -186,6 +192,7 @@ impl Publishing {
                 Answer::Refused { request, code, outcome } => {
                     self.results_of(request).fill(Err(PublishRefusal { code, outcome }));
                 }
+                // A message with keys has one result for each key.
                 Answer::Results { request } => {
                     self.results_of(request).copy_from_slice(out.client().results(request))
                 }

@@ -92,7 +92,8 @@ impl Budget {
         Self { spared: self.max / part, ..self }
     }
 
-    /// Whether a user may have these amounts, which include what it asks for.
+    /// Whether a user may have these amounts, which include what it asks for. The module's documentation has
+    /// the rule for each kind of budget.
     #[must_use]
     pub const fn admits(self, usage: Usage) -> bool {
         match self.kind {

@@ -187,17 +187,18 @@ impl<'a> PropertiesRef<'a> {
         self.sender.len() + self.headers.len()
     }
 
-    /// See [`Entry::is_purge`].
+    /// Whether the headers are those of the marker of a purge, which removes all earlier messages of its
+    /// topic.
     pub(crate) fn is_purge(&self) -> bool {
         Headers::from_encoded(self.headers).iter().any(|(name, _)| name == PURGE_HEADER)
     }
 
-    /// See [`is_at_most_once`].
+    /// Whether the message was published with MQTT at QoS 0.
     pub(crate) fn is_at_most_once(&self) -> bool {
         is_at_most_once(self.headers)
     }
 
-    /// See [`is_moved_value`].
+    /// Whether the headers mark a last value that a change of the classes has moved to this partition.
     pub(crate) fn is_moved_value(&self) -> bool {
         Headers::from_encoded(self.headers).iter().any(|(name, _)| name == MOVED_HEADER)
     }
@@ -316,7 +317,9 @@ impl Entry {
         Metadata { time_ms: self.time_ms, sender, headers, is_last_value: *is_last_value }
     }
 
-    /// Copies time, properties and body from a stored message. `large` is its body, if the log shares that.
+    /// Copies time, properties and body from a stored message. `large` is its body, if the log shares that. A
+    /// stored frame has neither the time to live nor the user who is charged, so the caller passes them. The
+    /// other fields stay as they are.
     pub(crate) fn copy_content(
         &mut self,
         delivery: &Delivery<'_>,
@@ -393,7 +396,8 @@ impl EntryPool {
         entry
     }
 
-    /// Takes an entry back if nothing else refers to it.
+    /// Takes an entry back if nothing else refers to it. It is dropped instead if its buffer is large or the
+    /// pool is full.
     pub(crate) fn release(&mut self, entry: Arc<Entry>) {
         if self.free.len() < POOLED_ENTRIES_MAX
             && entry.body.capacity() <= POOLED_BODY_MAX

@@ -93,6 +93,7 @@ impl<T> FairQueue<T> {
         self.ring.len()
     }
 
+    /// Appends an item to the queue of a user. A user that had no items joins the ring at its end.
     pub(crate) fn push(&mut self, user: UserKey, item: T) {
         let at = self.allocate(item);
         if let Some(list) = self.lists.find_mut(user.hash(), |list| list.user == user) {

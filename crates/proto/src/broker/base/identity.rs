@@ -206,6 +206,7 @@ pub struct ClientName {
 }
 
 impl ClientName {
+    /// Keeps all possible readings of a name, because the text does not say which kind it is.
     #[must_use]
     pub fn new(text: &str) -> Self {
         let id = u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16).map(ClientId);
@@ -219,6 +220,7 @@ impl ClientName {
         Self { subject: text.into(), ids, address: text.parse::<IpAddr>().ok().map(ClientAddress::from) }
     }
 
+    /// Whether any reading of the name refers to this client.
     pub(crate) fn matches(&self, client: &ClientInfo) -> bool {
         client.subject.as_ref() == Some(&self.subject)
             || self.ids.contains(&client.id)

@@ -88,6 +88,7 @@ impl Request {
         let name = if self.action == Action::Reserve { RESERVE_HEADER } else { RELEASE_HEADER };
         let text = format!("{id:x}-{:x}-{joined:x}-{shard:x}-{:x}", node.0, self.leader_epoch);
         let mut headers = Vec::new();
+        // `condition(None)` is the header that makes the publish depend on its topic having no last value.
         Headers::encode(Headers::from_encoded(&condition(None)).iter().chain([(name, &*text)]), &mut headers);
         headers
     }
@@ -108,7 +109,8 @@ impl Request {
 }
 
 impl Reservations {
-    /// Gives a topic to a holder, unless a later one has it. A holder may repeat its request.
+    /// Gives a topic to a holder, unless a later one has it. A holder may repeat its request. `routes` tells
+    /// which nodes have left the cluster, whose reservations no longer count.
     pub(crate) fn reserve(&mut self, topic: &str, holder: Holder, routes: &Routes) -> Reserved {
         self.remove_ended(routes);
         let present = self.holders.entry(key_of(topic)).or_insert(holder);

@@ -82,7 +82,8 @@ impl Scheduler {
         self.share = share;
     }
 
-    /// Takes the next connection of this round, or `None` if the round is over.
+    /// Takes the next connection of this round, or `None` if the round is over. `spent` is the total cost so
+    /// far, as in [`Scheduler::begin_round`]. `user_of` is only called once the round is served by user.
     #[inline]
     pub fn next(&mut self, spent: u64, user_of: impl Fn(ClientSlot) -> UserKey) -> Option<ClientSlot> {
         if let Step::ByArrival { left, end } = &mut self.step {
@@ -106,6 +107,8 @@ impl Scheduler {
         }
     }
 
+    /// Takes the next connection of the user whose share is not used up yet, or begins the share of the next
+    /// user. Ends the round when each user has had one share.
     fn next_by_user(&mut self, spent: u64) -> Option<ClientSlot> {
         let Step::ByUser { left, serving } = &mut self.step else { return None };
         if let Some(Serving { user, end }) = *serving {

@@ -85,7 +85,9 @@ impl Feeds<'_> {
         1
     }
 
-    /// Asks the home shard for the state of a topic log. On the home shard, asks the upstream node.
+    /// Asks the home shard for the state of a topic log. On the home shard, asks the upstream node. The
+    /// request also makes the copy a reader of that log. It may have to wait in a queue, and counts in
+    /// `pending_replies` until it is answered.
     pub(crate) fn request_state(&mut self, slot: LogSlot) {
         if self.logs[slot].is_proxied() {
             return self.request_from_upstream(slot);
@@ -172,6 +174,8 @@ impl Feeds<'_> {
                 self.outbox.quotas_mut().postpone(to);
                 return Attempt::Blocked;
             }
+            // `take_request` reserves a slot in the ring and one for the reply. `take_first` reserves only
+            // the former, for a command without a reply.
             Request::Follow(id, name) if self.may_follow(to) && self.outbox.quotas_mut().take_request(to) => {
                 self.state.unanswered_follows[usize::from(to.0)] += 1;
                 let opener = self.state.opener(id.slot);
@@ -216,7 +220,8 @@ impl Feeds<'_> {
         self.state.unreachable.insert((self.logs[slot].partition, self.logs.id(slot)));
     }
 
-    /// Follows the logs of a partition that could not be reached before.
+    /// Follows the logs of a partition that could not be reached before. A scan does that over the next
+    /// turns.
     pub(crate) fn handle_reachable(&mut self, partition: PartitionId) {
         self.state.scans.begin(partition, Task::Reachable);
     }
@@ -248,7 +253,9 @@ impl Feeds<'_> {
         true
     }
 
-    /// The log that a copy follows has lost its messages up to a position, or has begun a new generation.
+    /// The log that a copy follows has lost its messages up to a position, or has begun a new generation. The
+    /// copy discards its messages, unless it has passed that position. The caller has to tell its
+    /// subscribers.
     pub(crate) fn lose(&mut self, slot: LogSlot, to: Position) {
         if self.logs[slot].generation() < to.generation {
             self.logs.restart(slot, to.generation);

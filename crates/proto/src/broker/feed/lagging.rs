@@ -44,6 +44,7 @@ pub(super) struct LaggingQueue {
 }
 
 impl LaggingQueue {
+    /// Queues the reader with this cursor in the log in `slot`.
     pub(super) fn push(&mut self, logs: &Logs, slot: LogSlot, cursor: &ReaderCursor) {
         let lagging =
             Lagging { log: logs.id(slot), reader: cursor.reader, copy: cursor.topic_log, waits_for: None };
@@ -58,6 +59,7 @@ impl LaggingQueue {
         }
     }
 
+    /// Takes the next reader from the head, or else from the next user. It may have left since it was queued.
     pub(super) fn pop(&mut self) -> Option<Lagging> {
         if let Some(lagging) = self.head.pop_front() {
             return Some(lagging);

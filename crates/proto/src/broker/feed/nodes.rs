@@ -3,6 +3,9 @@
 //!
 //! Each node has a queue of the logs with messages for it, ordered by the offset of the next message. So it
 //! gets the messages of a partition in order, and each of them once, however many of its copies need it.
+//!
+//! Besides messages, a log may send a *loss*, which says that its messages up to a position are gone, or a
+//! *progress*, which says that it has no further message up to a position.
 
 use super::readers::Follow;
 use super::scans::Task;
@@ -101,6 +104,7 @@ impl NodeReader {
         self.waiting.take(&next)
     }
 
+    /// Queues the log in `slot` at the offset of what the node with this cursor gets next.
     fn queue(&mut self, logs: &Logs, slot: LogSlot, cursor: &ReaderCursor) {
         let log = &logs[slot];
         let offset = match log.next_sent(cursor) {
@@ -117,6 +121,7 @@ impl NodeReader {
         let slot = logs.slot(waiting.log)?;
         let at = logs[slot].find_reader(Reader::Node(self.number))?;
         let cursor = logs[slot].readers()[at];
+        // A reader that has caught up is marked as not queued, so that the next message queues it again.
         let Some(next) = logs[slot].next_sent(&cursor) else {
             logs[slot].record_caught_up(at);
             return None;
@@ -211,7 +216,7 @@ impl FeedsState {
 
 impl Feeds<'_> {
     /// Takes the next message, loss or progress for the copies that a node has. It counts as sent from then
-    /// on.
+    /// on. Returns `None` if nothing waits for the node.
     pub(crate) fn poll_delivery(&mut self, node: NodeId) -> Option<(PartitionId, PeerMessage)> {
         let at = self.state.nodes.find(node)?;
         let reader = &mut self.state.nodes.linked[at];
@@ -257,7 +262,8 @@ impl Feeds<'_> {
         }
     }
 
-    /// Handles the logs that a node begins or ceases to follow.
+    /// Handles the logs that a node begins or ceases to follow. A request to follow is only queued here, and
+    /// is answered by [`Feeds::answer_requests`] after the commits of the turn.
     pub(crate) fn handle_follow_changes(
         &mut self,
         node: NodeId,
@@ -329,7 +335,7 @@ impl Feeds<'_> {
     }
 
     /// Removes a node from the log in a slot, if there is a log. Also releases a log that was opened for a
-    /// node but has no reader yet.
+    /// node but has no reader yet. A log that is left without subscribers and readers may be removed.
     pub(super) fn remove_reader(&mut self, slot: LogSlot, reader: Reader) {
         let Some(log) = self.logs.at(slot) else { return };
         match log.find_reader(reader) {

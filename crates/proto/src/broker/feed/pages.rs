@@ -3,6 +3,10 @@
 //! A request goes to the home shard, and from a proxy on to its upstream node. Each one is answered: with a
 //! page, or with `None` if no replica can serve it at the moment. A shard has only a few requests open at a
 //! time, which bounds all queues here.
+//!
+//! A *page* is a batch of the retained messages of a topic or filter after a position, for a subscription
+//! that is before its topic log. A *replay* is the part of the stored messages that a subscription has asked
+//! to begin with.
 
 use super::shared_entries::copy_entry;
 use super::{Feeds, FeedsState};
@@ -130,6 +134,8 @@ impl Feeds<'_> {
             if !request.name.is_placed(&self.turn.config.classes) {
                 self.refuse_page(address, Refusal::OtherClasses);
             } else if self.partitions.open_is_proxy(address.partition, self.turn) {
+                // A proxy is the home shard on a node without an in-sync replica. The check also opens the
+                // partition if it is new here.
                 self.forward_page_request(address, request);
             } else {
                 self.serve_page(address, *request);
@@ -167,6 +173,7 @@ impl Feeds<'_> {
         // A replay of all values only ends with a page that reaches the end of the partition, so it needs one
         // even if that is empty.
         let may_be_empty = request.replay.is_some_and(|replay| replay.kind == ReplayKind::AllValues);
+        // Any other request needs at least one message of the partition after its position.
         if is_too_early || (end <= request.after && !may_be_empty) {
             return self.refuse_page(address, Refusal::ReplicaBehind);
         }
@@ -187,7 +194,8 @@ impl Feeds<'_> {
         }
     }
 
-    /// Hands a request to the store, whose answer arrives in [`Feeds::handle_stored_page`].
+    /// Hands a request to the store, whose answer arrives in [`Feeds::handle_stored_page`]. `end` is the last
+    /// offset that the topic logs of the partition have got. The request may be refused while the disk hangs.
     fn begin_disk_read(&mut self, address: ReturnAddress, request: PageRequest, end: Offset) {
         // Requests that were given up are repeated, and would pile up in the store while the disk hangs.
         if !self.state.pages.overdue.is_empty() && self.partitions.is_disk_stalled() {
@@ -219,9 +227,12 @@ impl Feeds<'_> {
         }
     }
 
-    /// Reads a page from memory. Returns `None` if the losses of its filter cannot be tracked here.
+    /// Reads a page from memory, and copies its messages. `end` is the last offset that the topic logs of the
+    /// partition have got. The work for a page is limited, so it may end earlier, and the requester then asks
+    /// for the next one. Returns `None` if the losses of its filter cannot be tracked here.
     fn read_page(&mut self, request: &PageRequest, end: Offset) -> Option<Box<Page>> {
         let step = self.turn.config.scan_step;
+        // `read_values` only answers a request for last values, and returns `None` for any other.
         if let Some(PageRead { page, examined }) = self.logs.read_values(request, end, step, self.turn.now) {
             self.turn.work += examined as u64 * work::MATCH;
             return Some(Box::new(page));

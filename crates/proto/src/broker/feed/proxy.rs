@@ -77,6 +77,7 @@ impl FeedsState {
 impl Feeds<'_> {
     /// Opens the log of the replica, or the proxied log if this node has no in-sync replica.
     pub(super) fn open_on_home_shard(&mut self, name: &TopicLogName, opener: Opener) -> LogSlot {
+        // The check also opens the partition if it is new here.
         if !self.partitions.open_is_proxy(name.partition, self.turn) {
             return self.partitions.open_log(self.logs, self.turn, name);
         }
@@ -178,7 +179,8 @@ impl Feeds<'_> {
         }
     }
 
-    /// Tells the shards that wait for it which partitions can be reached again.
+    /// Tells the shards that wait for it which partitions can be reached again. Called once per turn. A shard
+    /// goes on waiting if its partition is still unreachable, or its ring has no free slot.
     pub(crate) fn send_reachable(&mut self) {
         if self.state.awaiting_reach.is_empty() {
             return;
@@ -247,7 +249,8 @@ impl Feeds<'_> {
         self.wake_peers(partition);
     }
 
-    /// Chooses the node whose logs a proxy follows, which may be no node at all.
+    /// Chooses the node whose logs a proxy follows, which may be no node at all. If the node changes, the
+    /// former one is told to stop sending, and all proxied logs are requested anew.
     pub(crate) fn choose_upstream(&mut self, partition: PartitionId) {
         // The record names the in-sync replicas, so nothing can be chosen before the cluster has written one.
         let Some(record) = self.turn.routes().record(partition) else { return };
@@ -256,6 +259,7 @@ impl Feeds<'_> {
         }
         let upstream = self.state.upstreams.entry(partition).or_default();
         let former = upstream.node();
+        // This keeps the present node while it is in sync and linked, and otherwise prefers the leader.
         upstream.choose(record, |node| self.outbox.is_linked(node));
         if upstream.node() == former {
             return;
@@ -291,6 +295,8 @@ impl Feeds<'_> {
     /// Requests all proxied logs of a partition anew.
     fn follow_again(&mut self, partition: PartitionId) {
         self.state.upstreams.entry(partition).or_default().restart();
+        // The watermark, up to which all logs of the partition are complete, has to stand still until they
+        // all follow the new source.
         self.state.note_rerouted(partition);
         if !mutations::on(Mutation::InterestNotRepeated) {
             self.state.scans.begin(partition, Task::FollowAgain);
@@ -298,7 +304,7 @@ impl Feeds<'_> {
     }
 
     /// Takes the next changes in what this node follows, if `to` is the upstream node and does not know them
-    /// yet.
+    /// yet. They count as sent from then on. Too many unanswered requests hold further ones back.
     pub(crate) fn poll_follow_changes(&mut self, partition: PartitionId, to: NodeId) -> Option<PeerMessage> {
         let mut changes = Vec::new();
         while changes.len() < CHANGES_MAX
@@ -337,7 +343,8 @@ impl Feeds<'_> {
     }
 
     /// Ends the node readers of a superseded log, and opens its replacement. Returns the name if subscribers
-    /// have to move.
+    /// have to move. A log without subscribers and readers is released instead. Called for each superseded
+    /// log by the scan that [`FeedsState::begin_switch`] starts.
     pub(super) fn switch(&mut self, slot: LogSlot) -> Option<TopicLogName> {
         self.end_node_readers(slot);
         if self.logs[slot].is_idle() {
@@ -374,7 +381,8 @@ impl Feeds<'_> {
     }
 
     /// If a name has two logs and the state of the one to use is known, moves the readers there. Returns both
-    /// slots, so that the caller can move the subscribers too.
+    /// slots, so that the caller can move the subscribers too. The first slot is the log that is left. With
+    /// `None`, there is nothing to move yet.
     pub(crate) fn move_readers(&mut self, name: &TopicLogName) -> Option<(LogSlot, LogSlot)> {
         // Readers must not be moved to a log that still has the state of an earlier generation.
         self.logs.reset_outdated_by_name(name);

@@ -2,6 +2,9 @@
 //! shards.
 //!
 //! No message is queued for a reader. It has a cursor in the log, which waits while the ring is full.
+//!
+//! A *reader* is another shard or node that keeps a *copy* of a log. The *watermark* of a partition tells a
+//! shard that its copies will get no further message before that position.
 
 use super::proxy::Reach;
 use super::{Feeds, Opener};
@@ -49,7 +52,9 @@ impl Follow {
 }
 
 impl Feeds<'_> {
-    /// Takes the request of another shard. It is answered by [`Feeds::answer_requests`].
+    /// Takes the request of another shard. It is answered by [`Feeds::answer_requests`]. `copy` is the copy
+    /// on that shard, `share` the user whose fair share of the ring its messages use, and `user_bytes` the
+    /// memory that is charged there to the user who has opened it.
     pub(crate) fn handle_follow(
         &mut self,
         from: ShardId,
@@ -74,7 +79,8 @@ impl Feeds<'_> {
     }
 
     /// Adds a reader to a topic log and answers with the state of the log, or keeps the request until that is
-    /// known.
+    /// known. It is refused if no node with the partition can be reached, or if the budget for the logs that
+    /// other nodes follow has no space for it.
     fn serve(&mut self, follow: Follow) {
         let name = &follow.name;
         // In these cases the reader has other classes or other routes than this shard. The request waits
@@ -103,6 +109,7 @@ impl Feeds<'_> {
             return self.answer(&follow, Err(ErrorCode::TopicsMax));
         }
         let slot = self.open_on_home_shard(name, Opener { user: UserKey::NONE, bytes: follow.user_bytes });
+        // This charges the log to the budget for the logs that other nodes follow.
         if follow.is_of_node() {
             self.logs.keep_for_nodes(slot);
         }
@@ -117,6 +124,8 @@ impl Feeds<'_> {
         let wants_latest =
             self.turn.config.classes.class(name.partition.class).overflow != Overflow::Conflate;
         let start = if wants_latest && !follow.continues() { log.start_of_cache() } else { log.first_prev() };
+        // Only a leader with a lease knows this. It lets the reader refuse cursors that are past the end of
+        // the partition.
         let newest = self.partitions.newest(name.partition, self.turn);
         let state = TopicLogState { start: start.offset, newest, ..log.state() };
         self.add_reader(slot, &follow, start, wants_latest);
@@ -183,7 +192,8 @@ impl Feeds<'_> {
         }
     }
 
-    /// A reader stops following a topic log.
+    /// A reader stops following a topic log. `copy` is the copy that it has removed. A log that is left
+    /// without subscribers and readers is released.
     pub(crate) fn handle_unfollow(&mut self, reader: Reader, copy: TopicLogId, name: &TopicLogName) {
         // Requests that still wait have reserved reply slots, so they are answered. There are several if one
         // was repeated.
@@ -192,6 +202,7 @@ impl Feeds<'_> {
         for follow in ended.collect::<Vec<_>>() {
             self.answer(&follow, Err(ErrorCode::SubscriptionUnknown));
         }
+        // A name has two logs while this node gains or loses its replica.
         for slot in self.logs.find_both(name) {
             // Releasing the first of them may have removed the second.
             let Some(log) = self.logs.at(slot) else { continue };
@@ -295,6 +306,7 @@ impl Feeds<'_> {
                 self.outbox.quotas_mut().postpone(to);
                 return queue.put_back(lagging);
             }
+            // The ring is full. The log stays first in the queue until a slot is free.
             if !self.outbox.quotas_mut().take(to) {
                 self.turn.stats.add(Stat::RingFull, u64::from(matches!(next, NextSent::Message(_))));
                 return queue.put_back(lagging);
@@ -313,6 +325,7 @@ impl Feeds<'_> {
                 }
                 NextSent::Progress(to) => {
                     debug_assert!(!has_more, "a progress comes after all messages");
+                    // The log has no further message up to this position.
                     ShardCommand::Progress { topic_log, to }
                 }
                 NextSent::Message(index) => {

@@ -125,6 +125,8 @@ impl Feeds<'_> {
             self.state.scans.queue[0].next = slot + 1;
             self.turn.work += work::FRAME;
             match task {
+                // `switch` opens the log that replaces this one, and returns a name only if there are
+                // subscribers or readers to move.
                 Task::Switch => {
                     if let Some(name) = self.switch(slot) {
                         return Some(Visited::Switched(name));

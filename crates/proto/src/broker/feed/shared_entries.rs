@@ -30,7 +30,8 @@ pub(crate) struct SharedEntries {
 }
 
 impl SharedEntries {
-    /// Remembers the entry of a message, so that readers get it without a copy.
+    /// Remembers the entry of a message, so that readers get it without a copy. It first returns older
+    /// entries that are unused to `pool`.
     pub(super) fn insert(
         &mut self,
         partition: PartitionId,
@@ -68,6 +69,8 @@ impl SharedEntries {
     }
 
     /// The entry for a message of a topic log. For a reader that lags, it may have to be copied from the log.
+    /// `stored` and `delivery` are what [`TopicLog::message`] has returned for it. A new copy is remembered
+    /// for the other readers.
     pub(crate) fn entry(
         &mut self,
         log: &TopicLog,

@@ -42,6 +42,7 @@ pub(super) struct Watermarks {
 }
 
 impl Watermarks {
+    /// The watermark of a partition on this shard, or the default position if none is known yet.
     #[inline]
     pub(super) fn of(&self, partition: PartitionId, partitions: &PartitionsState) -> Position {
         // While logs are rerouted, some still follow the former source, so the end of the replica says
@@ -135,7 +136,7 @@ impl Feeds<'_> {
 
     /// Asks the source of a copy for its progress. Returns false if the ring has no free slot, so that the
     /// caller has to try again. A request for another node is dropped if it cannot be sent, because its
-    /// client repeats it.
+    /// client repeats it. The *progress* of a log is a position up to which it has no further message.
     pub(crate) fn request_progress(&mut self, slot: LogSlot) -> bool {
         let log = &self.logs[slot];
         if log.is_proxied() {

@@ -24,11 +24,12 @@ pub(crate) enum ClassChange {
 impl Broker<'_> {
     /// Called when the shard has got new classes. It closes the affected members of groups and clients
     /// without a socket at once, because they use their subscriptions for decisions. Their number is limited
-    /// by budgets of their own.
+    /// by budgets of their own. Returns the state for [`Broker::advance_class_change`], which checks all
+    /// other clients.
     pub(crate) fn begin_class_change(&mut self, before: &ClassSet) -> ClassChange {
         let after = &self.services.turn.config.classes;
         // A member has to join anew if its group has other lanes now, because the assignment refers to the
-        // old ones.
+        // old ones. A *lane* is the part of a partition that a group assigns to one member.
         let members = self.services.state.members();
         let affected =
             members.filter(|(_, text, order)| before.lanes_of(text, *order) != after.lanes_of(text, *order));
@@ -89,6 +90,8 @@ impl Broker<'_> {
         for (_, sub) in cursors.iter() {
             let log = &self.services.logs[sub.log];
             is_placed &= log.name().is_placed(classes);
+            // The system subscription has to read the class that is now delivered on connect. Members of
+            // groups are not counted, because each has only some of the partitions.
             if sub.id == SubscriptionId::SYSTEM {
                 is_placed &=
                     classes.on_connect().map(|class| PartitionId { class, index: 0 }) == Some(log.partition);

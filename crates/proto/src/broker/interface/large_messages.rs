@@ -46,7 +46,8 @@ impl Broker<'_> {
         self.services.clients.large_bodies.put_back(id.slot, upload);
     }
 
-    /// An upload has been published or refused.
+    /// An upload has been published or refused. The body of a publish stays charged to its user until that
+    /// has a result.
     pub(crate) fn finish_upload(&mut self, id: ConnectionId, upload: &Upload) {
         self.services.turn.work += work::of_bytes(upload.bytes.len());
         let clients = &mut *self.services.clients;

@@ -96,7 +96,8 @@ struct Terms<'a> {
 impl Broker<'_> {
     /// Takes the next request of a client. It is done once the message is stored, and is answered if it is
     /// refused or has keys. Until then it uses `credit` of the client's window for publishes. Stalls the
-    /// client if the ring to a home shard is full.
+    /// client if the ring to a home shard is full. A full window of its user stalls it too. With [`Halted`],
+    /// no request was taken, and the protocol has to pass the publish again when the client is resumed.
     pub(crate) fn publish(
         &mut self,
         id: ConnectionId,
@@ -133,7 +134,8 @@ impl Broker<'_> {
     }
 
     /// As [`Broker::publish`], for a protocol that makes the headers itself, so that they may have reserved
-    /// names. The message may have another author than its client.
+    /// names. The message may have another author than its client. With an `order`, the message can't
+    /// overtake an earlier one of its publisher that will be retried.
     pub(crate) fn publish_as(
         &mut self,
         id: ConnectionId,
@@ -193,7 +195,8 @@ impl Broker<'_> {
     }
 
     /// Takes the next request of a client, and either passes its publish on or queues a refusal. With
-    /// [`Halted`], no request was taken.
+    /// [`Halted`], no request was taken. The caller decides `are_headers_valid`, because only some publishers
+    /// may use reserved names.
     #[inline]
     fn take_or_refuse(
         &mut self,
@@ -292,7 +295,8 @@ impl Broker<'_> {
         }
     }
 
-    /// Stalls a client while this window of its user is full.
+    /// Stalls a client while this window of its user is full. If the user has already waited in vain for a
+    /// result, the publish is refused instead.
     fn check_user_window(&mut self, id: ConnectionId, window: Storage) -> Result<(), NotTaken> {
         match self.services.clients().user_window(id, window) {
             UserWindow::Open => Ok(()),
@@ -366,13 +370,16 @@ impl Broker<'_> {
         }
     }
 
+    /// Takes the next request number of a client for a publish, which uses `credit` of its window until it
+    /// has a result or its deadline has passed.
     fn open_publish(&mut self, id: ConnectionId, credit: u32, now: Time) -> RequestNumber {
         self.services.clients[id.slot]
             .requests
             .open(credit, Some(now + self.services.turn.config.publish_deadline))
     }
 
-    /// Passes on a publish without keys. Stalls the client if the ring to the home shard is full.
+    /// Passes on a publish without keys. Stalls the client if the ring to the home shard is full. Returns the
+    /// number of its request, whose result comes after a later commit.
     fn publish_one(
         &mut self,
         id: ConnectionId,
@@ -391,6 +398,8 @@ impl Broker<'_> {
         }
         let number = self.open_publish(id, credit, now);
         let producer = author.producer(&self.services.clients[id.slot]);
+        // The predecessor is the publisher's previous message in this partition. The leader refuses this
+        // message unless that one is stored.
         let predecessor =
             order.and_then(|mut order| order.push(target.partition, number, producer, publish.number));
         // The common local case needs no `PublishRequest`, which saves a copy of the body. The charge to a
@@ -437,7 +446,9 @@ impl Broker<'_> {
         }
     }
 
-    /// Publishes one message for each key, with one request for each home shard.
+    /// Publishes one message for each key, with one request for each home shard. All are charged to the
+    /// user's `window`, and share one request of the client, which is answered once each key has a result.
+    /// Stalls the client if any of the rings is full.
     fn publish_keys(
         &mut self,
         id: ConnectionId,

@@ -54,12 +54,14 @@ impl Broker<'_> {
             self.close(id, CloseCode::TokenLimit);
             self.services.clients.report_close(id, CloseCode::TokenLimit);
         } else if renewed == Renewed::NeedsCheck {
+            // The new token may allow less than the old one.
             self.check_subscriptions(id);
         }
     }
 
     /// Takes the next request of a client, which sets or replaces the token of a subscription. It is answered
-    /// with [`Answer::SubscriptionAuthorized`] or [`Answer::Refused`].
+    /// with [`Answer::SubscriptionAuthorized`] or [`Answer::Refused`]. The client is closed instead if this
+    /// node can't check tokens at present.
     pub(crate) fn authorize_subscription(
         &mut self,
         id: ConnectionId,
@@ -82,6 +84,7 @@ impl Broker<'_> {
         self.services.clients.answer(id.slot, answer);
         // The new token may allow less than the one that it replaces.
         self.end_forbidden(id, Some(subscription));
+        // The token may have taken memory that a larger user has to give up.
         self.displace();
     }
 
@@ -124,7 +127,9 @@ impl Broker<'_> {
         has_ended
     }
 
-    /// Ends a subscription and its token, and tells the client why.
+    /// Ends a subscription and its token, and tells the client why. Called when its token has expired or was
+    /// revoked, or its right is gone. A client whose protocol can't end a single subscription is dismissed:
+    /// it loses all of them, and is closed.
     pub(super) fn withdraw(&mut self, id: ConnectionId, subscription: SubscriptionId, code: ErrorCode) {
         self.services.clients.remove_subscription_token(id.slot, subscription);
         self.services.turn.work +=

@@ -69,10 +69,10 @@ pub(crate) trait SocketState {
 /// The connections of one protocol on a shard. The functions panic if the connection is gone, or has another
 /// protocol.
 pub(crate) trait SocketProtocol {
-    /// See [`crate::shard::Shard::received`].
+    /// Handles the complete frames at the start of `bytes`. It stops early if the client stalls or closes.
     fn handle_input(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received;
 
-    /// See [`crate::shard::Shard::peer_ended`].
+    /// The client has shut down its sending direction. Its requests are still answered.
     fn handle_end_of_input(&mut self, id: ConnectionId, now: Time);
 
     /// Handles the deadlines that have passed. `is_unread` means that the socket may have unread input.
@@ -80,7 +80,8 @@ pub(crate) trait SocketProtocol {
     /// answers is over.
     fn handle_timeout(&mut self, id: ConnectionId, is_unread: bool, now: Time) -> bool;
 
-    /// See [`crate::shard::Shard::restart_timeouts`].
+    /// Restarts the timeouts that wait for the client, because the process was suspended. What the client has
+    /// sent meanwhile may not be read yet.
     fn restart_timeouts(&mut self, id: ConnectionId, now: Time);
 
     /// The client may have new answers, and the event loop is about to check what it needs.

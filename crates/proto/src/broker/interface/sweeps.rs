@@ -15,6 +15,7 @@ impl Broker<'_> {
     /// Continues to end the subscriptions whose tokens have expired, and to check clients after a revocation
     /// or a change of the policy. This takes at most half of the output of a turn.
     pub(crate) fn check_revocations(&mut self) {
+        // This only begins a check if one is due and none is in progress.
         self.services.clients.begin_revocation_check(self.services.turn.routes().epoch);
         let work_max = self.services.turn.end_of_share();
         // Each client that is told of an ended subscription needs a send.

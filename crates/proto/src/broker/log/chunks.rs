@@ -30,7 +30,8 @@ pub(crate) struct ChunkContent {
 
 impl Logs {
     /// Searches the offsets after `from` and up to `to`, or a first part of them with about `count_max`
-    /// entries and messages.
+    /// entries and messages. It finds the messages of the partition there, and the topics whose logs begin
+    /// there after a loss. [`ChunkContent::to`] says how far the search has come.
     pub(crate) fn find_chunk(
         &self,
         partition: PartitionId,
@@ -74,7 +75,9 @@ impl Logs {
     }
 
     /// For each topic of a partition that retains a message up to `to`, the offset of the last such message.
-    /// The result is sorted. Of more than `count_max` topics, it prefers those with owed messages.
+    /// The result is sorted. Of more than `count_max` topics, it prefers those with owed messages. If whole
+    /// topics were evicted, a snapshot uses it to tell the replica which of its topics are intact. A message
+    /// is *owed* while a stored session or a group has not acknowledged it.
     pub(crate) fn last_offsets_up_to(
         &self,
         partition: PartitionId,
@@ -96,7 +99,8 @@ impl Logs {
         offsets
     }
 
-    /// Records that a chunk with the messages after `from` and up to `to` is about to be applied.
+    /// Records that a chunk with the messages after `from` and up to `to` is about to be applied. Its
+    /// messages count as young from now on, however old they are. `bytes` is their size.
     pub(crate) fn begin_copy(&mut self, partition: PartitionId, from: Offset, to: Offset, bytes: usize) {
         let range = CopiedRange { from, to, bytes, copied_at: self.ages.next_stamp() };
         self.partitions.entry(partition).or_default().copy_times.push(range, self.budgets.messages);
@@ -109,7 +113,8 @@ impl Logs {
     }
 
     /// Lets the log of a topic begin where it does on the leader. `listed_at` must not be before any message
-    /// of the partition. Returns whether the log has changed.
+    /// of the partition. Returns whether the log has changed. `losses` says what the leader's log has lost
+    /// before its start, and `listed_at` is the offset of its first message, or its head if it has none.
     ///
     /// A log with messages changes only if this replica has missed later ones that the leader has evicted.
     /// The leader has then evicted these messages too. Keeping them would leave a hole in the log, and a hole

@@ -6,6 +6,11 @@
 //!
 //! The debug log has a line for each topic that is evicted or emptied. Other evictions of messages are the
 //! normal state of a full node, so they only get a line with the totals now and then.
+//!
+//! Each log is in one *pool*. A *cache* only repeats messages that are retained elsewhere. A message is
+//! *owed* if a stored session or a group still needs it, which the *mark* of its log records. Any other
+//! message is *young* at first and *old* later. A young one is *superseded* once later messages of its class
+//! have taken much of the budget.
 
 use super::Logs;
 use super::copy_times::CopyTimes;
@@ -48,7 +53,8 @@ pub(super) enum Relisted {
 }
 
 impl Logs {
-    /// Evicts messages until their memory is within the budget.
+    /// Evicts messages until their memory is within the budget. A small excess may be left for the next call,
+    /// see [`CORRECTIONS_MAX`].
     #[inline]
     pub(crate) fn keep_within_budget(&mut self) {
         while self.pools.exceeds(self.budgets.messages)
@@ -58,7 +64,8 @@ impl Logs {
         }
     }
 
-    /// Evicts idle topics until their memory is within the budget.
+    /// Evicts idle topics until their memory is within the budget. A small excess may be left for the next
+    /// call, see [`CORRECTIONS_MAX`].
     #[inline]
     pub(crate) fn evict_idle(&mut self) {
         while self.idle.exceeds(self.budgets.topics)
@@ -137,6 +144,8 @@ impl Logs {
         }
     }
 
+    /// Lists a log with the time of its first message, and moves it between the young and the old pool
+    /// accordingly.
     fn relist_messages(&mut self, slot: LogSlot) -> Relisted {
         let log = &self[slot];
         let before = Self::messages_of(log);
@@ -177,6 +186,7 @@ impl Logs {
                 && copied_later_after.is_none_or(|after| message.offset <= after)
         };
         let may_evict_first = |log: &TopicLog| !log.is_first_owed() && log.first().is_some_and(is_due);
+        // `give_back` evicts at most about half of the log, and frees the unused memory.
         let evicted = self.change(slot, |log, _| log.give_back(may_evict_first));
         self.count_evicted(slot, pool, evicted as u64);
     }

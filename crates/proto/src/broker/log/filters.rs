@@ -58,6 +58,7 @@ impl FilterIndex {
         self.nodes.at_mut(slot).expect("the slot has a node")
     }
 
+    /// Adds a log of a filter in a partition, with the nodes that its path still lacks.
     pub(crate) fn insert(&mut self, filter: &str, partition: PartitionId, log: LogSlot) {
         let mut parent = partition.number();
         for segment in path(filter) {
@@ -114,7 +115,7 @@ impl FilterIndex {
     }
 
     /// As [`FilterIndex::find`], for the filters below a node and the segments of the topic that are not
-    /// matched yet.
+    /// matched yet. Without `with_wildcards`, the next segment has to match literally.
     fn find_below(
         &self,
         parent: u32,

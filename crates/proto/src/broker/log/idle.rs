@@ -187,7 +187,8 @@ impl Logs {
         }
     }
 
-    /// Lists an idle topic with the time of its last message.
+    /// Lists an idle topic with the time of its last message. Appends do not update that time, so eviction
+    /// calls this before it evicts the topic. The topic may also move to another pool.
     pub(super) fn relist_idle(&mut self, slot: LogSlot) -> Relisted {
         let log = &self[slot];
         let last = log.next_index().checked_sub(1).and_then(|index| log.entry(index));

@@ -86,6 +86,8 @@ impl TopicLog {
 }
 
 impl Limits {
+    /// The limits for a log of this class. Those of a cache are lowered to `cache_messages_max` and the
+    /// constants above, unless the class conflates.
     #[inline]
     pub(super) fn of(log: &TopicLog, class: &Class, cache_messages_max: usize) -> Self {
         let is_cache = log.is_cache(class);

@@ -124,7 +124,8 @@ impl Logs {
     }
 
     /// Marks the admitted messages of a log after `cursor` before the census has ended, if that adds no more
-    /// than `free` to what is owed. Returns what it has added.
+    /// than `free` to what is owed. Returns what it has added. It marks nothing if the partition has been
+    /// copied from a snapshot since `census_began_at`.
     pub(crate) fn mark_early(
         &mut self,
         slot: LogSlot,
@@ -173,7 +174,8 @@ impl Logs {
     }
 
     /// Ends a census for the log in this slot, if there is one. Returns false if admitted messages stay
-    /// unmarked, because of a copy.
+    /// unmarked, because of a copy. The mark that the census has found is put into force. A *copy* is a
+    /// transfer of the partition by snapshot since `census_began_at`.
     #[must_use]
     pub(crate) fn settle_mark(&mut self, slot: LogSlot, census_began_at: Time) -> bool {
         let marks = self.at(slot).map(TopicLog::marks).unwrap_or_default();

@@ -167,6 +167,8 @@ impl Pools {
         }
     }
 
+    /// Moves the bytes and the listing of a log from `before` to `after`. It is the part of [`Pools::update`]
+    /// that is not inlined.
     fn replace(&mut self, slot: LogSlot, before: Item, after: Item) {
         if before.pool != after.pool {
             // The log leaves one pool and enters the other.
@@ -266,6 +268,7 @@ impl Pools {
         if let Some(owner) = largest.find(|owner| bytes_of(*owner) > total / 2) {
             return self.unowed(class).find_map(|pool| pool.first_of(owner)).map(|(_, slot)| slot);
         }
+        // Old messages go before young ones, from the largest log of the largest owner.
         if let Some(slot) =
             self.pools.get(&PoolId { kind: PoolKind::Old, class }).and_then(Pool::first_of_largest)
         {

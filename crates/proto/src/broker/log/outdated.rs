@@ -83,7 +83,7 @@ impl OutdatedLogs {
 
 impl Logs {
     /// Makes all logs of a partition's replica outdated, and empties its indexes. The caller has to begin the
-    /// scan that resets them.
+    /// scan that resets them. `start` is the position in the new generation after which the logs begin.
     pub(crate) fn begin_generation(&mut self, id: PartitionId, start: Position) {
         self.remove_trackers(id);
         let partition = self.partitions.entry(id).or_default();
@@ -166,7 +166,8 @@ impl Logs {
         }
     }
 
-    /// Resets a log if it is outdated. An idle one is removed instead.
+    /// Resets a log if it is outdated. An idle one is removed instead. Any other one loses its messages,
+    /// begins the new generation, and is queued for [`Logs::poll_reset`].
     pub(crate) fn reset_outdated(&mut self, slot: LogSlot) {
         if !self.is_outdated(slot) {
             return;

@@ -308,6 +308,7 @@ impl Logs {
                 page.replay = Some(next);
                 return Some(PageRead { page, examined: examined + sought });
             }
+            // The page has no messages, and only moves the cursor to the end of the replay.
             Some(ReplayKind::Skip) => {
                 page.to = to.max(after.offset);
                 return Some(PageRead { page, examined });
@@ -330,6 +331,8 @@ impl Logs {
                 }
                 None
             }
+            // A replay of the last messages never counts a loss, and one of all messages has none before its
+            // first page.
             Some(ReplayKind::Last | ReplayKind::All(None)) => Some(Losses::default()),
             // On another replica than before, the losses since the start can't be told from earlier ones.
             Some(ReplayKind::All(Some(baseline))) => {
@@ -430,7 +433,7 @@ impl Logs {
     }
 
     /// Updates the replay of a page for the next request. Returns `None` if its losses have to be tracked,
-    /// and it has no log here.
+    /// and it has no log here. `gone` is what the topics of the request have lost so far.
     fn prepare_next_request(
         &mut self,
         name: &TopicLogName,
@@ -449,7 +452,9 @@ impl Logs {
         Some(())
     }
 
-    /// As [`Logs::read_page`], for last values. Returns `None` if the request is not for those.
+    /// As [`Logs::read_page`], for last values. Returns `None` if the request is not for those. A value is
+    /// the latest message that was published as the state of its topic. The page may end before `end`, and
+    /// never has losses.
     pub(crate) fn read_values(
         &self,
         request: &PageRequest,
@@ -554,6 +559,8 @@ impl Logs {
     }
 
     /// Updates the indexes for the next message of a topic of this node's replica, before it is appended.
+    /// `prev` is the offset of the message before it in its topic. If that is beyond the log, this replica
+    /// has missed messages.
     #[inline]
     pub(super) fn index_message(&mut self, slot: LogSlot, offset: Offset, prev: Offset) {
         let log = &self[slot];
@@ -583,7 +590,8 @@ impl Logs {
         index.missed_to = missed_to.max(index.missed_to);
     }
 
-    /// Lists a topic of this node's replica for the latest block.
+    /// Lists a topic of this node's replica for the latest block. This also adds it to the index of names,
+    /// and may remove some outdated entries of other topics.
     pub(super) fn index_block(&mut self, slot: LogSlot, latest: Block) {
         self.index_name(slot);
         let partition = self[slot].partition;

@@ -1,5 +1,9 @@
 //! Retention: evicts messages by the limits of their topic and by age, and keeps the charge for each log up
 //! to date.
+//!
+//! A message is *young* for the burst time of its class. A log has a *surplus* if it exceeds the limits for
+//! the number or the bytes, which only young messages may do. A message is *spent* if it is not young any
+//! more, and has QoS 0 or has outlived its time to live.
 
 use super::frames::ENTRY_BYTES;
 use super::idle::Kept;
@@ -44,7 +48,8 @@ impl Logs {
         Limits::of(log, self.classes.class(log.partition.class), self.cache_messages_max)
     }
 
-    /// Appends a message to a log, and evicts older ones beyond the limits of its class.
+    /// Appends a message to a log, and evicts older ones beyond the limits of its class. It does not enforce
+    /// the memory budget, for which the caller has to call [`Logs::keep_within_budget`].
     pub(crate) fn append(&mut self, slot: LogSlot, arrival: &Arrival<'_>) {
         let Arrival { position, prev, entry } = *arrival;
         let log = &self[slot];
@@ -61,6 +66,7 @@ impl Logs {
         self.change(slot, |topic_log, limits| add(topic_log, limits, arrival));
         let bytes = ENTRY_BYTES + FRAME_OVERHEAD + entry.content_bytes();
         let log = self.table.at_mut(slot).expect("the slot has a topic log");
+        // The traffic of a class decides when its young messages may be evicted.
         if log.pool != PoolKind::Cache {
             self.ages.add_stored(log.partition.class, bytes, self.budgets.messages);
         }
@@ -140,7 +146,8 @@ impl Logs {
     }
 
     /// Evicts messages that exceed the age limit of their class or are spent, surplus that is not young any
-    /// more, and values whose time to live is over.
+    /// more, and values whose time to live is over. The work of one call is bounded, and
+    /// [`Logs::next_expiry`] stays in the past while some is left.
     pub(crate) fn expire(&mut self, now: Time) {
         self.values.expire(now);
         self.advance_ages();
@@ -237,5 +244,6 @@ fn make_room(topic_log: &mut TopicLog, limits: &Limits, added: usize, now: Time)
 /// it stays cheap.
 #[inline(never)]
 fn evict_first(topic_log: &mut TopicLog, limits: &Limits, now: Time) -> bool {
+    // A subscriber that misses a spent message gets a gap with the reason `Expired`, which is no loss.
     if limits.is_first_spent(topic_log, now) { topic_log.evict_spent() } else { topic_log.evict() }
 }

@@ -104,7 +104,8 @@ impl Search<'_> {
         Walked::Complete
     }
 
-    /// Examines the messages of a wide filter back to an offset, block by block.
+    /// Examines the messages of a wide filter back to an offset, block by block. It stops early when the
+    /// start is found or the step is used up. A filter is *wide* if it matches too many topics to list them.
     fn scan(&mut self, name: &TopicLogName, after: Offset) {
         let logs = self.logs;
         let mut entries =
@@ -128,7 +129,9 @@ impl Search<'_> {
 
 impl Logs {
     /// Continues a search between the position of a request and `to` for about `step` messages. `topics` are
-    /// the matching topics, or `None` for a wide filter.
+    /// the matching topics, or `None` for a wide filter. The result is the replay for the next request: a
+    /// further search, a skip to the start that was found, or all retained messages if there are fewer than
+    /// were asked for.
     pub(super) fn seek(
         &self,
         request: &PageRequest,

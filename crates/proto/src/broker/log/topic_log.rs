@@ -263,7 +263,7 @@ impl TopicLog {
     }
 
     /// Begins a new generation that has the same messages at the same offsets. They get new indexes, so that
-    /// all readers continue with the first of them.
+    /// all readers continue with the first of them. Called after a recovery from a lost quorum (D19).
     pub(super) fn relabel(&mut self, generation: Generation) {
         self.generation = generation;
         // The stored frames contain their generation, so each has to be encoded again.
@@ -310,7 +310,8 @@ impl TopicLog {
         Position { generation: self.generation, offset: self.uncertain_to }
     }
 
-    /// Discards all messages, and begins where the same log of another replica does.
+    /// Discards all messages, and begins where the same log of another replica does. `losses` says what that
+    /// log has lost before its start.
     pub(super) fn adopt(&mut self, losses: &Losses) {
         self.begin_after(losses.to);
         self.uncertain_to = losses.uncertain_to.min(losses.to);
@@ -677,7 +678,8 @@ impl TopicLog {
     }
 
     /// Next output for a subscription at `cursor`, whose next message has `index`. `None` if it has caught
-    /// up.
+    /// up. It changes nothing. Messages whose time to live is over at `now` are reported as expired instead
+    /// of returned.
     #[inline]
     pub(crate) fn next_step(&self, cursor: Position, index: u64, now: Time) -> Option<NextStep> {
         let entry = |at| self.frames()?.entry(at);

@@ -163,7 +163,8 @@ impl Default for Values {
 
 impl Values {
     /// Whether a leader may accept this message as a value. It may always delete a value, or replace it by
-    /// one that is not larger.
+    /// one that is not larger. Any other value has to fit into its user's share of the budget for its kind in
+    /// `limits`, and a new one also into the number of values in a partition.
     ///
     /// `identifies_clients` says whether clients have a way to identify themselves. If they have none, all
     /// sessions belong to one user, and so nothing has to be kept free for others.
@@ -233,7 +234,8 @@ impl Values {
         Some(&self.partitions.get(&partition)?.by_topic.get(topic.as_bytes())?.value)
     }
 
-    /// Applies a committed message that sets or deletes the value of its topic.
+    /// Applies a committed message that sets or deletes the value of its topic. An empty body deletes it. No
+    /// budget is checked here, because the leader has done that before it accepted the message.
     pub(crate) fn apply(&mut self, partition: PartitionId, offset: Offset, entry: &Entry) {
         let replaced = self.get(partition, &entry.topic).cloned();
         if let Some(replaced) = &replaced {
@@ -498,7 +500,8 @@ impl Values {
     }
 
     /// Removes the values that are not in a list of [`Values::kept`], which has come with the chunk that ends
-    /// at `to`.
+    /// at `to`. A replica calls this when it applies a snapshot, to drop the values whose deletions it has
+    /// missed.
     pub(crate) fn keep_only(&mut self, partition: PartitionId, kept: &[u64], to: Offset) {
         let mut last = Offset(0);
         let to_offset = |distance: &u64| {

@@ -31,7 +31,9 @@ fn charged_bytes(cursors: &Vec<Cursor>) -> usize {
 }
 
 impl Native<'_> {
-    /// Handles the complete frames at the start of `bytes`, until the client stalls or closes.
+    /// Handles the complete frames at the start of `bytes`, until the client stalls or closes. Returns how
+    /// many bytes were used, and how many the next frame needs from there on. The latter is 0 if the client
+    /// is stalled or closing.
     #[inline]
     pub(super) fn handle_frames(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received {
         let mut used = 0;
@@ -42,6 +44,8 @@ impl Native<'_> {
                 return Received { used: bytes.len(), needed: 0 };
             }
             if client.stalled().is_some() {
+                // A PING of the client may be among the input that waits, so the node may have to send its
+                // heartbeat earlier.
                 session.hasten_heartbeat(client, now);
                 return Received { used, needed: 0 };
             }
@@ -66,6 +70,7 @@ impl Native<'_> {
                     }
                 }
                 Err(rejection) => {
+                    // The client is closing now, which the next iteration reports.
                     self.reject(id, &rejection);
                 }
             }
@@ -96,6 +101,8 @@ impl Native<'_> {
         // acknowledgements are cumulative.
         self.apply_header(id, &frame.header, acked, now);
         match &frame.payload {
+            // If BODY frames have come before this frame, they have its body. The credit is what the frame
+            // uses of the client's window for publishes.
             Payload::Publish(publish) => {
                 let credit = flow::credit(frame.header.len.into());
                 match self.broker.take_upload(id) {
@@ -150,7 +157,9 @@ impl Native<'_> {
         Ok(())
     }
 
-    /// Handles a publish whose body has come in BODY frames. `credit` is that of its DATA frame alone.
+    /// Handles a publish whose body has come in BODY frames. `credit` is that of its DATA frame alone. An
+    /// upload that has exceeded the limit for messages was discarded, and is refused now. With [`Halted`],
+    /// the client is stalled and keeps its upload.
     fn publish_upload(
         &mut self,
         id: ConnectionId,
@@ -206,6 +215,7 @@ impl Native<'_> {
         self.broker.acknowledge(id, acked, session.unit.bytes(header.window), now);
     }
 
+    /// Handles a frame of a client that is not admitted yet. Anything but HELLO closes it.
     fn handle_first_frame(&mut self, id: ConnectionId, frame: &Frame<'_>, now: Time) -> Result<(), Halted> {
         if let Payload::Hello(hello) = &frame.payload {
             return self.handle_hello(id, &frame.header, hello, now);
@@ -219,6 +229,8 @@ impl Native<'_> {
         Err(Halted)
     }
 
+    /// Admits the client, and applies the window unit and the features that it has asked for. WELCOME is
+    /// queued as an answer. With [`Halted`], the client waits for admission or is closing.
     fn handle_hello(
         &mut self,
         id: ConnectionId,
@@ -250,6 +262,7 @@ impl Native<'_> {
         if hello.features.has(Features::COMPACT) {
             session.decoder.agree_compact();
         }
+        // Frames may have their full length from now on.
         session.decoder.established();
         Ok(())
     }

@@ -12,6 +12,10 @@
 //! The stored frames of a topic log have a compact header with only their length, so they can follow any
 //! frame that carries the latest acknowledgement. If a session has fixed headers, or another channel for the
 //! topic log, its deliveries are encoded one by one.
+//!
+//! The *credit* of a message is the number of bytes that it uses of the client's window until it is
+//! acknowledged. A cursor is *pending* while it is in its client's queue of cursors that may have something
+//! to deliver.
 
 mod answers;
 mod commit;
@@ -101,7 +105,10 @@ impl Native<'_> {
         }
     }
 
-    /// See [`crate::shard::Shard::stage`].
+    /// Encodes the next output of a session into `out`, up to `bytes_max` and at most one frame beyond that.
+    /// Called when its socket is writable. `staged` gets the effect of each part, for [`Native::commit`].
+    /// With `may_use_range`, a range of stored frames may follow without being copied. A client that turns
+    /// out to be too slow is closed, and gets BYE instead.
     #[inline]
     pub(crate) fn stage(
         &mut self,
@@ -185,6 +192,8 @@ impl Sender<'_> {
         Ok(Output { bytes: output.out.len() - output.start, range: output.range })
     }
 
+    /// Stages the gaps and messages of the pending cursors in the order of their queue, until the output or
+    /// the client's window is full.
     fn stage_deliveries(
         &mut self,
         output: &mut OutputBuilder<'_>,
@@ -239,7 +248,8 @@ impl Sender<'_> {
         }
     }
 
-    /// Stages the gaps and messages of one cursor, until it has no more or a limit is reached.
+    /// Stages the gaps and messages of one cursor, until it has no more or a limit is reached. It works on a
+    /// copy of the cursor, so the cursor itself only moves with the commit.
     fn stage_subscription(
         &mut self,
         sub: SubIndex,
@@ -252,8 +262,10 @@ impl Sender<'_> {
             stop = Stop::Exhausted;
             let (gaps, message, is_conflated) = match next {
                 _ if output.is_full() => return Stop::Full,
+                // The client is about to be found too slow, and first has to get what was staged so far.
                 Next::Pause => return Stop::Full,
                 Next::TooSlow => return Stop::TooSlow,
+                // The cursor passes offsets that have no message for it.
                 Next::Progress(to) => {
                     let progress = Progress { channel: self.out.client().channel(sub), to };
                     output.frame(&Payload::Progress(progress), Effect::Progress { sub, to });
@@ -302,7 +314,8 @@ impl Sender<'_> {
     }
 
     /// Stages the message at `first`, which fits into the window, and those after it until there is a gap or
-    /// a limit is reached.
+    /// a limit is reached. It moves `ahead` past them. `is_conflated` means that the first message stands for
+    /// earlier ones that were evicted.
     fn stage_messages(
         &mut self,
         sub: SubIndex,

@@ -82,7 +82,8 @@ impl EncodedMessages {
 }
 
 impl Encoded {
-    /// The arguments are those of [`EncodedMessages::get`].
+    /// The body that the stream still has to write in pieces, or `None` if `lines` has the whole message. The
+    /// arguments are those of [`EncodedMessages::get`].
     pub(super) fn long_body(&self, log: &TopicLog, index: u64) -> Option<LongBody> {
         let encoding = self.encoding?;
         let body =

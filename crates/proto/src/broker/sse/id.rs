@@ -37,7 +37,8 @@ pub(super) struct Moved {
 }
 
 /// Writes the line with the id, unless no subscription has a position yet. A cursor moves only after its
-/// event is written, so `moved` gives the position that it is going to have.
+/// event is written, so `moved` gives the position that it is going to have. It is `None` for an event that
+/// moves no cursor.
 pub(super) fn write(stream: &mut Stream, from: &mut Outgoing<'_>, moved: Option<Moved>, out: &mut Vec<u8>) {
     stream.is_id_owed = false;
     let mut start = out.len();
@@ -83,7 +84,8 @@ pub(super) fn write(stream: &mut Stream, from: &mut Outgoing<'_>, moved: Option<
     from.turn_mut().work += work::of_subscribers(from.client().cursor_slots());
 }
 
-/// The cursor of a topic in an id, if it has one.
+/// The cursor of a topic in an id, if it has one. `is_tagged` says whether the id is a list of `TAG@CURSOR`
+/// or a single cursor. Fails if the id does not have that form.
 pub(super) fn cursor_of(topic: &str, id: &str, is_tagged: bool) -> Result<Option<SavedCursor>, StreamError> {
     let mut text = Some(id);
     if is_tagged {

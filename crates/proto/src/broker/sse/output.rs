@@ -32,8 +32,9 @@ struct Writer<'a> {
 }
 
 impl Sse<'_> {
-    /// See [`crate::shard::Shard::stage`]. It exceeds `bytes_max` by at most one step: the start of the
-    /// stream, a short message with its gaps, or one piece of a long message.
+    /// Appends the next output of a stream to `out`, and returns its length. Called when the socket is
+    /// writable. All of it counts as sent at once. It exceeds `bytes_max` by at most one step: the start of
+    /// the stream, a short message with its gaps, or one piece of a long message.
     pub(crate) fn stage(
         &mut self,
         id: ConnectionId,
@@ -78,6 +79,7 @@ impl Sse<'_> {
         }
         stream.free_unused();
         let long = stream.rare.as_ref().and_then(|rare| rare.long.as_ref());
+        // A long body stays charged to the user while the stream holds it. That may close the client.
         self.broker.set_unsent_body(id, long.map(|long| long.body.whole()));
         // The client sends no acknowledgements, so all that was written counts as acknowledged.
         self.broker.acknowledge_all(id, now);
@@ -87,7 +89,8 @@ impl Sse<'_> {
 }
 
 impl Writer<'_> {
-    /// Writes until the output has reached `end`, or the work `work_max`. An error closes the stream.
+    /// Writes until the output has reached `end`, or the work `work_max`. An error closes the stream. If
+    /// there was nothing to write and a heartbeat is owed, it writes that.
     fn write(&mut self, end: usize, work_max: u64) -> Result<(), StreamError> {
         let start = self.out.len();
         while self.write_next()? {
@@ -141,6 +144,7 @@ impl Writer<'_> {
         if let Some(answer) = self.from.take_answer() {
             self.handle_answer(answer)?;
         } else if self.stream.step != Step::Streaming {
+            // No event can be written before the head of the response, which waits for further answers.
             return Ok(false);
         } else if let Some(departure) = self.from.take_departure() {
             self.handle_redirect(&departure)?;
@@ -150,6 +154,8 @@ impl Writer<'_> {
         Ok(true)
     }
 
+    /// Handles an answer of the broker. A refused subscription ends the whole stream. The first answer of
+    /// each subscription is counted, and the last of those begins the response.
     fn handle_answer(&mut self, answer: Answer) -> Result<(), StreamError> {
         match (answer, self.stream.step) {
             (Answer::Refused { code, .. }, _) => return Err(StreamError::refused(code, code.sentence())),
@@ -214,6 +220,9 @@ impl Writer<'_> {
         }
     }
 
+    /// Handles the node's request that its clients move elsewhere, for which a native client gets GOAWAY. An
+    /// isolated node ends the stream at once, by the error. A draining node sets `leaves_at`, at which the
+    /// timer of the stream ends it.
     fn handle_redirect(&mut self, departure: &Departure) -> Result<(), StreamError> {
         match departure.reason {
             GoAwayReason::Isolated => {
@@ -227,7 +236,9 @@ impl Writer<'_> {
             // The node still delivers, so the stream stays until the time at which a native client would
             // leave.
             GoAwayReason::Drain => self.stream.rare().leaves_at = Some(departure.at),
-            // A stream can't choose its node, so it does not move for the sake of balance.
+            // A stream can't choose its node, so it does not move for the sake of balance. `Withdrawn`
+            // cancels an earlier redirect. `Balance` is only sent while the node is neither draining nor
+            // isolated, so it cancels one too.
             GoAwayReason::Withdrawn | GoAwayReason::Balance => self.stream.rare().leaves_at = None,
         }
         Ok(())
@@ -237,6 +248,7 @@ impl Writer<'_> {
     fn write_delivery(&mut self) -> Result<bool, StreamError> {
         let mut events = Events { stream: self.stream, encoded: self.encoded, out: self.out };
         match self.from.deliver(&mut events) {
+            // `Full` only means that one step was taken, and that more may follow.
             Stop::Full => Ok(true),
             Stop::Exhausted | Stop::Blocked => Ok(false),
             Stop::TooSlow => {
@@ -246,7 +258,9 @@ impl Writer<'_> {
         }
     }
 
-    /// Completes the response of a client that is closing.
+    /// Completes the response of a client that is closing. That is the answer to a preflight request, the
+    /// event `end`, or a response with an error status. `code` is only reported if the stream has no problem
+    /// of its own.
     fn write_end(&mut self, code: CloseCode) {
         if let Some(rare) = &mut self.stream.rare
             && let Some(headers) = rare.preflight.take()

@@ -36,6 +36,8 @@ pub(super) struct Parameters {
 }
 
 impl<'a> Head<'a> {
+    /// Parses a complete request head. The token comes from the header `Authorization`, or else from the
+    /// cookie if `takes_cookie` allows that.
     pub(super) fn parse(bytes: &'a [u8], takes_cookie: bool) -> Result<Self, StreamError> {
         let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
         let mut request = httparse::Request::new(&mut headers);
@@ -77,6 +79,8 @@ impl<'a> Head<'a> {
 }
 
 impl Parameters {
+    /// Reads the topics and the start from the URL, and the id of the last event from the header or the URL.
+    /// Unknown parameters are ignored.
     pub(super) fn parse(head: &Head<'_>) -> Result<Self, StreamError> {
         let mut topics = Vec::new();
         let mut start = None;

@@ -84,7 +84,8 @@ impl SubscriptionsState {
 }
 
 impl Subscriptions<'_> {
-    /// Makes sure that a pass visits all subscribers of a topic log from now on.
+    /// Makes sure that a pass visits all subscribers of a topic log from now on. A new pass waits in the
+    /// round-robin queue of `publisher`, whose message has caused it.
     pub(super) fn begin_pass(&mut self, slot: LogSlot, publisher: UserId) {
         self.logs[slot].waking = match self.logs[slot].waking {
             Waking::Done => {
@@ -100,7 +101,9 @@ impl Subscriptions<'_> {
         };
     }
 
-    /// Wakes as many subscribers as the event loop has capacity for in this turn.
+    /// Wakes as many subscribers as the event loop has capacity for in this turn. Called after the commits of
+    /// a turn. An unfinished pass is queued again, and a finished one is followed by another if its log has
+    /// changed meanwhile.
     pub(super) fn advance_broadcasts(&mut self) {
         let passes = &mut self.state.broadcasts.passes;
         let mut capacity = self.turn.output_capacity;

@@ -181,7 +181,8 @@ impl CatchUp {
 
 impl HeldPage {
     /// Stores the messages of a page for a subscription to `topic_log` at `cursor`. Returns `None` if another
-    /// node has sent an invalid page.
+    /// node has sent an invalid page. The replay and the open gap of `catch_up` are those from before this
+    /// page.
     fn new(topic_log: &TopicLog, cursor: Position, page: &Page, catch_up: &CatchUp) -> Option<Self> {
         let open_gap = catch_up.open_gap;
         let omits_messages = catch_up.replay.is_some_and(Replay::omits_messages);
@@ -416,7 +417,8 @@ pub(super) fn is_before_log(log: &TopicLog, cursor: Position, next_index: u64, n
 }
 
 impl Subscriptions<'_> {
-    /// Lets a subscription read pages from its cursor on.
+    /// Lets a subscription read pages from its cursor on. `replay` is `None` if it has only fallen before its
+    /// topic log. The first request is queued here, and sent after the commits of the turn.
     pub(super) fn begin_catch_up(&mut self, subscriber: SubscriberRef, replay: Option<Replay>) {
         let id = self.clients.id(subscriber.client);
         let sub = &mut self.clients[subscriber.client].cursors[subscriber.sub];
@@ -509,6 +511,8 @@ impl Subscriptions<'_> {
             && let Some(subscriber) = self.state.catch_ups.next_queued()
         {
             self.request_page(subscriber);
+            // An urgent page may exceed the limit of its client, which may have to give up a page for it. Its
+            // other queued subscriptions get their requests at the same time.
             if self.state.catch_ups.get(subscriber).urgency == Urgency::Urgent {
                 let id = self.clients.id(subscriber.client);
                 let cursors = &self.clients[subscriber.client].cursors;
@@ -547,13 +551,16 @@ impl Subscriptions<'_> {
     }
 
     /// Decides where a subscription that may read pages gets its next messages from. It may have ended, or
-    /// got a page, since it ran out.
+    /// got a page, since it ran out. It either queues a request for a page, or returns to its topic log and
+    /// is woken. Nothing changes while it has a page to send or waits for one.
     fn continue_reading(&mut self, subscriber: SubscriberRef) {
         self.turn.work += work::SUBSCRIPTION;
         let Some(sub) = self.clients.sub(subscriber).filter(|sub| !sub.is_waiting()) else { return };
         let log = &self.logs[sub.log];
         let cursor = sub.cursor;
         let index = log.index_after(cursor);
+        // `Reads::Latest` means that the log is only a cache, so the messages that it lacks may still be
+        // retained.
         let needs_page =
             reads_of(log, self.turn) == Reads::Latest && is_before_log(log, cursor, index, self.turn.now);
         let Some(catch_up) = self.state.catch_ups.all.get_mut(&subscriber) else {
@@ -605,7 +612,8 @@ impl Subscriptions<'_> {
     }
 
     /// Handles the answer to the request with this number. `page` is `None` if no replica could serve it, and
-    /// the request is then repeated after a pause.
+    /// the request is then repeated after a pause. Otherwise all subscriptions that wait for the page hold it
+    /// and are woken, and older unsent pages may be dropped to make room.
     pub(crate) fn handle_page(&mut self, number: u64, page: Option<Box<Page>>) {
         if number == OWN_REQUEST {
             self.state.own_page = Some(page.ok_or(Unavailable));

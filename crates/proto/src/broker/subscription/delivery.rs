@@ -26,8 +26,11 @@ pub(crate) trait Sink {
         None
     }
 
+    /// Takes a range of messages that will not be delivered. `from` is the output of the client, through
+    /// which a sink reads cursors and counts work.
     fn gap(&mut self, from: &mut Outgoing<'_>, source: &CursorView<'_>, gap: Gap) -> Result<(), Blocked>;
 
+    /// Takes the next message. After `Ok`, the loop moves the cursor past it.
     fn message(
         &mut self,
         from: &mut Outgoing<'_>,
@@ -166,6 +169,7 @@ impl<'a> Outgoing<'a> {
         let mut ahead = self.begin(&source, sink);
         while let Some(next) = ahead.next() {
             match next {
+                // The client is about to be found too slow, and first has to get what was found so far.
                 Next::Pause => return Ok(Served::Stopped(Stop::Full)),
                 Next::TooSlow => {
                     self.log_too_slow(sub);
@@ -187,6 +191,8 @@ impl<'a> Outgoing<'a> {
                         }
                         sink.message(self, &source, message)?;
                         let batch = ahead.take_one();
+                        // The message counts as in flight until it is acknowledged, but takes no bytes of the
+                        // window.
                         self.charge_one(sub, batch.to, NO_CREDIT);
                         self.messages_sent(sub, &batch);
                     }

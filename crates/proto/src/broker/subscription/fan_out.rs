@@ -42,7 +42,8 @@ const SHARE_CONNECTIONS_MAX: usize = 4;
 
 impl Subscriptions<'_> {
     /// Adds a committed message to the logs of its topic and of matching filters. `prev` is the message
-    /// before it in its topic, if this node may have missed that.
+    /// before it in its topic, if this node may have missed that. Called for each committed entry of this
+    /// node's replica, and for each message of a snapshot. It then evicts what exceeds the memory budgets.
     pub(crate) fn add_committed(
         &mut self,
         partition: PartitionId,
@@ -54,6 +55,8 @@ impl Subscriptions<'_> {
         if entry.is_only_trim() {
             return;
         }
+        // The logs of a partition are reset for a new generation over several turns. Those that get this
+        // message have to be reset now, and some others if memory is short.
         if self.logs.has_pending_resets() {
             self.turn.work += self.logs.reset_outdated_matching(&entry.topic, partition);
             self.turn.work += self.logs.reset_outdated_for_memory();
@@ -72,13 +75,15 @@ impl Subscriptions<'_> {
             let copied_bytes_max = 0;
             return self.add_to_filters(partition, offset, entry, copied_bytes_max);
         };
+        // The message is not appended if a snapshot has said that later messages of its topic are lost.
         if self.partitions().append_to_log(slot, offset, prev, entry) {
             self.notify(slot, entry);
             self.begin_sample(slot, entry, self.turn.now);
             if self.logs.has_filters() {
                 self.add_to_filters(partition, offset, entry, COPIED_BYTES_MAX);
             }
-            // Eviction comes last, because readers and filters have to get the message first.
+            // Eviction comes last, because readers and filters have to get the message first. The first call
+            // only concerns the log of a session record on disk.
             self.logs.evict_if_unneeded(slot, entry);
             self.logs.evict_idle();
             self.logs.keep_within_budget();
@@ -143,6 +148,7 @@ impl Subscriptions<'_> {
     /// Applies a chunk of the leader's snapshot. Subscribers get gaps for the messages that the leader had
     /// evicted.
     pub(crate) fn add_chunk(&mut self, partition: PartitionId, chunk: &SnapshotChunk) {
+        // These logs have missed messages that the leader has evicted, so they begin anew after those.
         for (slot, lost) in self.partitions().begin_chunk(partition, chunk) {
             self.logs.lose(slot, lost);
             self.notify_change(slot);
@@ -157,6 +163,8 @@ impl Subscriptions<'_> {
             self.add_committed(partition, *offset, Some(*prev), entry);
         }
         starts.for_each(|start| self.adopt_start(partition, start));
+        // This applies the last values of the chunk, and the marks of the messages that sessions and groups
+        // still need.
         self.partitions().end_chunk(partition, chunk);
         self.logs.evict_idle();
     }
@@ -187,6 +195,8 @@ impl Subscriptions<'_> {
     /// Begins a new generation of a partition that keeps its messages up to `end` (D19). Subscribers get a
     /// gap, and then continue from their cursors (D21).
     pub(crate) fn relabel(&mut self, partition: PartitionId, end: Position) {
+        // The messages on disk stay in the store, so the logs begin empty after them. The chunk has no
+        // messages. In memory, the logs are the only copy, and keep their messages.
         if self.turn.config.classes.is_on_disk(partition.class) {
             let chunk = self.partitions().relabelled_chunk(partition, end.offset);
             self.begin_generation(partition, end);
@@ -219,6 +229,7 @@ impl Subscriptions<'_> {
         entry: &Arc<Entry>,
         stored_at: Time,
     ) {
+        // `append` returns false for a message that the copy has passed already.
         if let Some(slot) = self.feeds().find_copy(id)
             && self.feeds().append(slot, position, prev, entry)
         {
@@ -285,6 +296,8 @@ impl Subscriptions<'_> {
     /// progress.
     pub(super) fn notify_change(&mut self, slot: LogSlot) {
         if self.logs.at(slot).is_some() {
+            // If the log has a later generation than the routes of this shard, the next routes have to wake
+            // its subscribers again.
             self.note_if_early(slot);
             self.charge_fan_out(slot);
             self.wake(slot, UserId::default());

@@ -4,6 +4,9 @@
 //! Whatever is not reported as sent is found again by the next look, so messages that a slow client has not
 //! taken can still be evicted or conflated. In a class that conflates, a later message *stands for* the
 //! evicted ones before it, which then do not count as lost.
+//!
+//! A *lane* is the part of a partition that a group assigns to one member. A *moved value* is a last value
+//! that a change of the classes has stored again in the new partition of its topic.
 
 use super::catch_up::HeldPage;
 use crate::broker::log::topic_log::{NextStep, TopicLog};
@@ -98,7 +101,9 @@ pub(crate) struct Batch {
 }
 
 impl Lookahead<'_> {
-    /// What comes next, or `None` at the end of the log. Moves past the gaps, but not past the message.
+    /// What comes next, or `None` at the end of the log. Moves past the gaps, but not past the message. It
+    /// also returns `None` while the subscription needs a page or newer routes. The caller moves past the
+    /// message with [`Lookahead::take`].
     #[inline]
     pub(crate) fn next(&mut self) -> Option<Next> {
         let Some(NextStep { gap, expired, message }) = self.step() else {

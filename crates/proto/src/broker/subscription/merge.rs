@@ -33,7 +33,7 @@ pub(crate) trait OrderedSink: Sink {
     /// [preview](Self::preview).
     fn take_previews_wanted(&mut self) -> usize;
 
-    /// Shows a message that will be offered later.
+    /// Shows a message that will be offered later. It does not count as sent.
     fn preview(&mut self, from: &Outgoing<'_>, source: &CursorView<'_>, message: Offered<'_>);
 }
 
@@ -89,7 +89,9 @@ enum Merged {
 
 impl Merge {
     /// Serves each stream with a pending subscription at most once. After [`Stop::Blocked`], nothing can be
-    /// sent until the sink takes messages again or a further subscription is pending.
+    /// sent until the sink takes messages again or a further subscription is pending. [`Stop::Exhausted`]
+    /// means that no stream has anything left. [`Stop::Full`] and [`Stop::TooSlow`] end the call at once, and
+    /// the remaining streams stay pending.
     pub(crate) fn deliver(&mut self, from: &mut Outgoing<'_>, sink: &mut impl OrderedSink) -> Stop {
         let examined = self.collect(from, sink);
         let mut stop = Stop::Exhausted;
@@ -229,10 +231,13 @@ fn merge<S: OrderedSink>(
         input.is_pending = true;
         match from.deliver_from(input.sub, limit, sink) {
             Err(Blocked) => return Merged::Stopped(Stop::Blocked),
+            // The next message of this cursor lies beyond the limit. If the bound is the reason, it has to
+            // wait for a later call. Otherwise another cursor comes first, and this one returns to the heap.
             Ok(Served::Before(next)) if bound.is_some_and(|bound| bound.position < next) => {
                 held_back = lowest(held_back, Some(next));
             }
             Ok(Served::Before(next)) => heap.push(Reverse((next, index))),
+            // The cursor has no message at hand any more, so it now limits the others.
             Ok(Served::Stopped(Stop::Exhausted)) => {
                 input.is_pending = false;
                 from.mark_exhausted(input.sub);

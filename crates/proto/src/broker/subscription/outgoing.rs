@@ -3,6 +3,10 @@
 //! A protocol takes its answers from here, and passes a sink to [`Outgoing::deliver`] for its messages. Only
 //! the native protocol looks ahead and moves the cursors itself, because it does so only after its socket has
 //! accepted the frames.
+//!
+//! To *charge* a delivery is to count it as in flight until the client acknowledges it. Its *credit* is the
+//! number of bytes that it uses of the client's window. A *lane* is the part of a partition that a group
+//! assigns to one member.
 
 use super::Subscriptions;
 use super::catch_up::{CatchUps, HeldPage, is_before_log, reads_of};
@@ -255,7 +259,9 @@ impl<'a> Outgoing<'a> {
         SubscriberRef { client: self.id.slot, sub }
     }
 
-    /// Looks ahead from the cursor of a subscription. `None` while that waits for its partition.
+    /// Looks ahead from the cursor of a subscription. `None` while that waits for its partition. The result
+    /// is a copy of the cursor that finds the next gaps and messages, in the topic log or in a page, and
+    /// changes nothing.
     #[inline]
     pub(crate) fn lookahead(&self, index: SubIndex) -> Option<Lookahead<'a>> {
         let sub = &self.client.cursors[index];
@@ -392,6 +398,8 @@ impl<'a> Outgoing<'a> {
         self.charge(sub, to, credit, is_progress);
     }
 
+    /// Counts one delivery as in flight. For a member of a group, it also records the position that its
+    /// acknowledgement will cover.
     fn charge(&mut self, sub: SubIndex, to: Position, credit: u32, is_progress: bool) {
         self.client.window.add(self.runs, 1, credit, self.now);
         if self.client.is_in_group {
@@ -571,6 +579,7 @@ impl<'a> Outgoing<'a> {
         }
     }
 
+    /// Whether a cursor reads pages already, or has fallen before a log that only caches the latest messages.
     #[inline]
     fn may_need_page(&self, index: SubIndex) -> bool {
         let sub = &self.client.cursors[index];
@@ -592,7 +601,9 @@ impl Outgoing<'_> {
         self.client.cursors.clear_pending();
     }
 
-    /// Whether a subscription has a message at hand that may have overtaken one for another topic log.
+    /// Whether a subscription has a message at hand that may have overtaken one for another topic log. The
+    /// *watermark* of a partition is the position before which all logs of this shard have received their
+    /// messages.
     pub(super) fn is_beyond_watermark(&self, sub: SubIndex) -> bool {
         let log = self.log(sub);
         self.feeds.watermark(log.partition, self.partitions) < log.last()
@@ -614,6 +625,9 @@ impl Outgoing<'_> {
     pub(super) fn bound(&self, index: SubIndex) -> Bound {
         let sub = &self.client.cursors[index];
         let log = &self.logs[sub.log];
+        // A cursor that has not been placed may have any message. One that needs a page has none up to its
+        // position. Any other has none before the watermark of the partition, nor up to the progress of its
+        // log.
         let (position, awaits) = if sub.is_waiting() || self.awaits_routes(log, sub.cursor) {
             (Position::default(), Awaited::Start)
         } else if self.may_need_page(index) {

@@ -7,6 +7,9 @@
 //!
 //! Refusing a subscription can remove topic logs and other cursors. So the functions here that take a slot
 //! accept an empty one.
+//!
+//! A *replay* is the part of the stored messages that a subscription has asked to begin with. It is read in
+//! *pages*, which are batches of retained messages that a replica builds on request.
 
 use super::catch_up::reads_of;
 use super::lookahead::Reads;
@@ -110,6 +113,7 @@ impl Placement<'_> {
         match self.start {
             // Only a page can tell whether this start needs a gap for earlier messages.
             StartKind::First => has_everything,
+            // The log has the whole history of its topic, so a page could not add anything.
             _ if reads_of(log, turn) == Reads::Topic => true,
             // A filter starts with the last message of each of its topics, which its log does not know.
             StartKind::Last => {
@@ -131,6 +135,7 @@ impl Placement<'_> {
             (None, StartKind::First) => Replay::from_beginning(head.offset),
             (None, StartKind::Oldest) => {
                 let to = self.group_start.unwrap_or(head);
+                // The group has started in an earlier generation, whose offsets mean nothing in this one.
                 if to.generation != head.generation {
                     return None;
                 }
@@ -213,7 +218,8 @@ fn is_from_later_classes(cursor: &Cursor, turn: &Turn) -> bool {
 
 impl Subscriptions<'_> {
     /// The topic logs of a subscription without a group. `earlier` has the cursors that have come before
-    /// those of the request.
+    /// those of the request. It changes nothing. It also fails for an invalid topic or filter, and for a
+    /// start that does not fit it.
     ///
     /// # Errors
     /// [`ErrorCode::Offline`] if the client has seen later classes than this node. It would otherwise lose
@@ -273,7 +279,8 @@ impl Subscriptions<'_> {
     }
 
     /// Adds a subscription to all these topic logs, or to none. `request` is `None` for the system
-    /// subscription.
+    /// subscription. The subscription is answered now or once the state of its logs is known. After an error,
+    /// such as a limit of its user or a cursor past the end, the caller has to send the refusal.
     pub(crate) fn add(
         &mut self,
         id: ConnectionId,
@@ -389,6 +396,8 @@ impl Subscriptions<'_> {
             cursors_bytes_before + refund + released,
             cursors_bytes + charged,
         );
+        // For a copy, this requests the state of the log that it follows if that is needed, and says how many
+        // replies the cursor has to wait for.
         let replies_needed = self.feeds().follow(slot, sub.resumes_at());
         self.clients[id.slot].cursors[subscriber.sub].state =
             SubState::Waiting(Waiting { replies_needed, ..waiting });
@@ -439,6 +448,8 @@ impl Subscriptions<'_> {
             return Err(ErrorCode::CursorAhead);
         }
         let ready: Vec<SubIndex> = ready.into_iter().map(|(index, _)| index).collect();
+        // A channel is the number by which frames refer to a cursor. Each gets that of its log if it is free,
+        // so that stored frames can be sent unchanged.
         for (index, channel) in ready.iter().zip(self.clients[id.slot].cursors.free_channels(&ready)) {
             self.place_cursor(id, *index, channel);
         }
@@ -485,7 +496,8 @@ impl Subscriptions<'_> {
                 .is_some_and(|newest| sub.resumes_at() > Some(newest))
     }
 
-    /// Turns a waiting cursor into an active one at its start position, and makes it pending.
+    /// Turns a waiting cursor into an active one at its start position, and makes it pending. `channel` is
+    /// the number by which frames refer to it. A cursor with a replay begins to read pages.
     fn place_cursor(&mut self, id: ConnectionId, index: SubIndex, channel: ChannelId) {
         let subscriber = SubscriberRef { client: id.slot, sub: index };
         let cursors = &mut self.clients[id.slot].cursors;
@@ -536,16 +548,22 @@ impl Subscriptions<'_> {
         );
 
         self.turn.stats.add(Stat::Resumed, sub.resumes_at().is_some().into());
+        // Such a subscription also gets the last values that a change of the classes moves here later, and
+        // its answer reports the end of the replay as the head.
         let wants_values = matches!(placement.requested, Some(multibeam_wire::Replay::Values));
         cursors.start(index, channel, cursor, log.index_after(cursor), wants_values);
         cursors.push_pending(index);
         // The delivery history must not count the messages that a replay omits as sent.
         let from =
             replay.filter(|replay| replay.omits_messages()).map_or(cursor, |replay| log.position(replay.to));
+        // If the log has a later generation than the routes of this shard, the cursor may have to wait for
+        // the next routes, which then wake it.
         self.note_if_early(sub.log);
         if replay.is_some() {
             self.begin_catch_up(subscriber, replay);
             if has_lost_generation {
+                // This gives it an empty page, which yields the gap for the generation before the replay
+                // begins.
                 self.hold_start_of_generation(subscriber);
             }
         }
@@ -625,7 +643,8 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Starts a subscription if it still waits and all its logs are ready, or refuses it.
+    /// Starts a subscription if it still waits and all its logs are ready, or refuses it. An error in
+    /// `result` is the code with which the request for the state of one of its logs was refused.
     fn try_start(&mut self, subscriber: SubscriberRef, result: Result<(), ErrorCode>) {
         // The caller works through a list, and an earlier entry may have started or ended this subscription.
         let Some(sub) = self.clients.sub(subscriber).filter(|sub| sub.is_waiting()).copied() else { return };
@@ -638,7 +657,8 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Handles the reply of a home shard or upstream node to a request for the state of a topic log.
+    /// Handles the reply of a home shard or upstream node to a request for the state of a topic log. `id` is
+    /// the copy. It applies the state and starts the subscriptions that have waited for it, or refuses them.
     pub(crate) fn handle_followed(&mut self, id: TopicLogId, result: Result<TopicLogState, ErrorCode>) {
         // The last subscriber may have left while the request was on its way.
         let Some(slot) = self.feeds().find_copy(id) else { return };
@@ -668,6 +688,7 @@ impl Subscriptions<'_> {
                 self.apply_state(slot, state);
                 Ok(())
             }
+            // The refusal is passed on to the shards that wait for this log, which may remove it.
             Err(code) if is_proxied => {
                 self.feeds().refuse_readers(slot, code);
                 Err(code)
@@ -780,12 +801,17 @@ impl Subscriptions<'_> {
                 self.report_refusal(id, request, code);
             }
         }
+        // These start the subscriptions of crowded logs, wake the subscribers of the last message, announce
+        // how far quiet logs have come, wake the subscribers of large logs, and answer the requests to
+        // follow.
         self.advance_starts();
         self.wake_last();
         self.announce_progress();
         self.advance_broadcasts();
         self.feeds().answer_requests();
         self.state.is_end_final = false;
+        // Other shards learn which partitions can be reached again, and the entries that they have handled
+        // are freed.
         self.feeds().send_reachable();
         self.feeds().release_shared();
         // Scans over all logs of a partition get a part of each turn, so that they finish on a busy shard
@@ -807,7 +833,8 @@ impl Subscriptions<'_> {
     }
 
     /// Moves subscribers and readers between the log of a replica and the proxied one, once the state of the
-    /// new log is known. Subscribers that do not fit into one share of the turn are moved later.
+    /// new log is known. Subscribers that do not fit into one share of the turn are moved later. Called when
+    /// this node has got or lost its replica. A *proxied* log follows the log of another node.
     fn move_subscribers(&mut self, name: &TopicLogName) {
         // There is nothing to move unless both logs exist, and the new one is ready.
         let Some((from, to)) = self.feeds().move_readers(name) else { return };

@@ -144,6 +144,7 @@ impl LatencyReport {
         sums
     }
 
+    /// Adds the report of another shard or node.
     pub(crate) fn merge(&mut self, other: Self) {
         self.now = self.now.max(other.now);
         for (class, stages) in other.classes {
@@ -202,7 +203,8 @@ impl Default for Latencies {
 }
 
 impl Latencies {
-    /// Records a latency. `message` is called only if it is the slowest so far.
+    /// Records a latency. `message` is called only if it is the slowest so far. That means the slowest of
+    /// this stage in the present second. `us` is the duration in microseconds.
     #[inline]
     pub(crate) fn record(
         &mut self,

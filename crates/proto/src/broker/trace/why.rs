@@ -143,7 +143,8 @@ impl Report {
         self.sessions.truncate(SESSIONS_MAX);
     }
 
-    /// Ordered by position.
+    /// One line for each retained message with its most informative verdict, and one for each gap of a
+    /// session, ordered by position.
     #[must_use]
     pub fn verdicts(&self) -> Vec<Line> {
         let is_connected = self.sessions.iter().any(|session| session.ended.is_none());
@@ -167,7 +168,7 @@ impl Report {
     }
 
     /// What a session says about a message, or `None` if it has no information. `is_connected` says whether
-    /// the client has any open session.
+    /// the client has any open session. `age_ms` is the age of the message.
     fn judge(
         &self,
         session: &SessionReport,
@@ -216,6 +217,7 @@ impl Report {
         }
         // The subscription has not come as far as the message.
         if span.to < Some(position) {
+            // A subscription that was still open when its session ended was cut off by that end.
             let has_ended_first = session.ended.is_some() && span.is_open;
             return match (span.is_open, session.is_blocked) {
                 _ if has_ended_first => Some(Verdict::NotConnected),

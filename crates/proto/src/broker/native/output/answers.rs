@@ -81,7 +81,8 @@ impl Sender<'_> {
         }
     }
 
-    /// Receipts are sent no later than the acknowledgement of their publishes.
+    /// Stages all receipts, which tell the client where its messages were stored. Receipts are sent no later
+    /// than the acknowledgement of their publishes.
     fn stage_receipts(&mut self, output: &mut OutputBuilder<'_>) {
         let ack_before = output.sent_ack;
         let ack = output.ack;
@@ -107,6 +108,8 @@ impl Sender<'_> {
         }
     }
 
+    /// Stages the answer to HELLO, with the agreed features and the limits of the session. With
+    /// `names_nodes`, it lists the addresses of other nodes.
     fn stage_welcome(&self, names_nodes: bool, output: &mut OutputBuilder<'_>) {
         let client = self.out.client();
         let turn = self.out.turn();
@@ -130,6 +133,7 @@ impl Sender<'_> {
         output.frame(&Payload::Welcome(welcome), Effect::Answer);
     }
 
+    /// Stages GOAWAY, which tells the client to move to another node, or withdraws an earlier GOAWAY.
     pub(super) fn stage_redirect(&self, output: &mut OutputBuilder<'_>) {
         let advice = self.out.redirect_advice();
         let go_away = GoAway {

@@ -16,13 +16,17 @@ use crate::time::Time;
 use std::time::Duration;
 
 impl Native<'_> {
-    /// See [`crate::shard::Shard::commit`].
+    /// Applies the effects of the output that [`Native::stage`] has produced, of which the socket has
+    /// accepted the first `taken` bytes. Returns the end of the last frame that counts as sent. The event
+    /// loop has to send the rest up to there.
     #[inline]
     pub(crate) fn commit(&mut self, id: ConnectionId, taken: usize, staged: &[Staged], now: Time) -> usize {
         let jittered_interval = self.jittered_heartbeat();
         let was_large = self.state[id.slot].sending == Sending::LargeMessage;
         let end = self.sender(id, now).commit(taken, staged, jittered_interval);
         self.broker.end_output(id, now);
+        // A client can't acknowledge a large message before its end, so a piece may restart the timeout for
+        // that.
         if was_large || self.state[id.slot].sending == Sending::LargeMessage {
             self.broker.note_piece_sent(id, now);
             // The body is charged for as long as a session holds it.
@@ -35,7 +39,8 @@ impl Native<'_> {
 
 impl Sender<'_> {
     /// Applies the effects of the parts that begin within the first `taken` bytes. Returns where the last of
-    /// these frames ends, which may be beyond `taken`.
+    /// these frames ends, which may be beyond `taken`. `jittered_interval` is the time until the next
+    /// heartbeat.
     fn commit(&mut self, taken: usize, staged: &[Staged], jittered_interval: Duration) -> usize {
         if taken > 0 && !staged.is_empty() {
             self.restart_heartbeat(jittered_interval);
@@ -76,6 +81,7 @@ impl Sender<'_> {
                 }
             }
             end += bytes;
+            // Only the first messages of this batch count as sent, so no later part does.
             if bytes != part.bytes {
                 is_all_sent = false;
                 break;
@@ -105,7 +111,7 @@ impl Sender<'_> {
     }
 
     /// Charges the frames that begin within `accepted` bytes one by one, and at least one. Shortens the batch
-    /// to them, and returns their length.
+    /// to them, and returns their length. To *charge* a frame is to count it against the client's window.
     fn charge_accepted(&mut self, sub: SubIndex, batch: &mut Batch, accepted: usize) -> usize {
         let log = self.out.log(sub);
         let framing = self.framing(sub, log);
