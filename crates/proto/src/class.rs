@@ -333,6 +333,7 @@ impl ClassSet {
         has_all.then(|| self.ids[at])
     }
 
+    /// Checks the limits of each class and of the whole set, and returns the first rule that is broken.
     fn check(&self) -> Result<(), ClassError> {
         if self.classes.len() > CLASSES_MAX {
             return Err(ClassError::TooMany);
@@ -504,6 +505,8 @@ impl ClassSet {
             .any(|(class, indexes)| class == partition.class && indexes.contains(&partition.index))
     }
 
+    /// The classes that can have topics of a valid filter, each with the indexes of those partitions. That is
+    /// one partition if the filter fixes the key, and all of them otherwise.
     fn ranges_of_filter(&self, filter: &str) -> impl Iterator<Item = (ClassId, Range<u16>)> {
         // Later classes have no topics of the filter if one class covers it.
         let covering = self.classes.iter().position(|class| class.pattern.covers(filter));

@@ -136,6 +136,7 @@ impl Recorder {
         self.series.counters().map(|counters| counters.latencies).unwrap_or_default()
     }
 
+    /// Adds a reading to the series, and evaluates all alert rules with it.
     pub fn handle_reading(&mut self, reading: &Reading, now: Time) {
         self.busy_classes.push(&reading.shards, now);
         self.busy_threads.push(&reading.threads, now);

@@ -183,6 +183,8 @@ impl IndexMut<ClientSlot> for ClientsState {
 }
 
 impl ClientsState {
+    /// `threads` is the number of threads to which the shard has a ring. `secret` keys the hash by which the
+    /// ledger finds users.
     pub(crate) fn new(threads: usize, secret: u64) -> Self {
         Self {
             ledger: Ledger::new(secret),
@@ -326,7 +328,7 @@ impl ClientsState {
         }
     }
 
-    /// Queues an answer for a client.
+    /// Queues an answer for a client, and touches the client so that the answer is sent. A refusal is logged.
     pub(crate) fn answer(&mut self, slot: ClientSlot, answer: Answer) {
         log_refusal(self.id(slot), answer);
         self[slot].requests.answer(answer);
@@ -362,6 +364,8 @@ impl ClientsState {
         client.phase = Phase::Closing(code);
         // Its input is discarded from now on, so nothing has to resume it.
         client.stalled = None;
+        // It no longer counts among the connections of its user. If it is not admitted yet, it becomes the
+        // first of its address to be displaced.
         self.ledger.begin_close(slot);
         self.pending.end_grace(slot);
         self.touch(slot);
@@ -378,6 +382,7 @@ impl ClientsState {
     pub(crate) fn stop(&mut self) {
         debug!("closing all clients because the node stops");
         self.is_stopping = true;
+        // The announcement visits all clients, some in each turn, and closes them.
         self.begin_announcement();
     }
 
@@ -394,6 +399,7 @@ impl ClientsState {
         client.is_blocked = false;
     }
 
+    /// When the shard needs its next turn for the sake of its clients.
     pub(crate) fn wake(&self, turn: &Turn) -> Wake {
         let dismissal = Wake::at(self.next_dismissal(turn));
         Wake::earliest([
@@ -542,6 +548,7 @@ impl Clients<'_> {
     pub(crate) fn open(&mut self, id: ConnectionId, now: Time) {
         self.state.rows.put(id.slot, Client::new(id.generation, now));
         if id.has_socket() {
+            // It is pending until it is admitted. `set_address` supplies its address later.
             self.state.pending.insert(id.slot, ClientAddress::UNKNOWN, now);
         }
         self.turn.stats.add(Stat::Connections, 1);
@@ -554,6 +561,7 @@ impl Clients<'_> {
     /// the delivery history, unless it has neither been admitted nor been refused.
     pub(crate) fn remove(&mut self, id: ConnectionId) -> Option<Client> {
         let mut client = self.state.rows.take(id.slot).expect("the slot has a client");
+        // This drops the credentials of a handshake that was never completed.
         self.state.take_presented(id.slot);
         self.state.large_bodies.remove(id.slot, &mut self.state.ledger);
         self.state.ledger.remove(id.slot);
@@ -565,6 +573,7 @@ impl Clients<'_> {
         self.turn.stats.sub(Stat::Connections, connections);
         self.turn.stats.add(Stat::Closed, u64::from(!id.is_internal()));
         self.turn.stats.sub(Stat::Sessions, client.was_connected.into());
+        // A client that was refused in its handshake has a close detail, with the cause or the time to retry.
         let is_refused = self.state.close_details.remove(&id.slot).is_some();
         (client.was_connected || is_refused).then_some(client)
     }
@@ -603,6 +612,8 @@ impl Clients<'_> {
     }
 
     /// Stops reading the input of a client until the cause is gone.
+    ///
+    /// The client joins the queue from which that kind of stall is resumed, if the kind has one.
     pub(crate) fn stall(&mut self, id: ConnectionId, stall: Stall) {
         match stall {
             Stall::RingFull(to) => {
@@ -655,6 +666,7 @@ impl Clients<'_> {
 
     /// Whether its user's window for this storage allows a client one more publish.
     pub(crate) fn user_window(&mut self, id: ConnectionId, storage: Storage) -> UserWindow {
+        // A client that acts for the node itself has no window.
         if self.state[id.slot].is_trusted() {
             return UserWindow::Open;
         }
@@ -675,6 +687,7 @@ impl Clients<'_> {
     /// Charges the messages of a request to a window of its client's user, until the request returns.
     pub(crate) fn charge_user_window(&mut self, request: &mut PublishRequest, storage: Storage) {
         let user = self.state[request.connection.slot].user_id();
+        // The message is copied for each key. A publish without keys has one copy.
         let bytes = request.keys.len().max(1) * request.entry_bytes();
         self.state.user_windows(storage).charge(user, bytes);
         request.window_charge = Some(WindowCharge { user, storage, bytes });
@@ -703,6 +716,9 @@ impl Clients<'_> {
     }
 
     /// Passes the result of a publish on to its client.
+    ///
+    /// A publish with keys gets one reply from each home shard of its keys, and is answered after the last
+    /// one. A result that the client no longer waits for is dropped.
     pub(crate) fn handle_reply(&mut self, reply: Reply) {
         let mut request = match reply {
             Reply::One(id, request, result) => return self.end_publish(id, request, result),
@@ -731,6 +747,7 @@ impl Clients<'_> {
                 self.publish_answered(id);
             }
         }
+        // The request is kept for reuse.
         self.outbox.release_request(request);
     }
 
@@ -758,6 +775,7 @@ impl Clients<'_> {
         is_awaited
     }
 
+    /// A publish has got its result, so its client has output and may send a further request.
     fn publish_answered(&mut self, id: ConnectionId) {
         self.resume_for_requests(id);
         self.state.touch(id.slot);

@@ -192,7 +192,8 @@ impl MqttState {
 }
 
 impl Mqtt<'_> {
-    /// See [`crate::shard::Shard::open_mqtt`].
+    /// Adds the MQTT state for a connection whose client exists already. `first` are its first bytes, which
+    /// tell the version of the protocol. The time for its handshake counts from `accepted_at`.
     pub(crate) fn open(&mut self, id: ConnectionId, first: &[u8], accepted_at: Time) {
         let version = connect_version(first);
         let nonce = self.broker.turn().random.next_u64();
@@ -212,6 +213,8 @@ impl Mqtt<'_> {
     }
 
     /// Closes a connection with a reason code, and tells the log why.
+    ///
+    /// `code` is the broker's close code, and `reason` is the reason code of MQTT for the client.
     #[cold]
     fn fail(&mut self, id: ConnectionId, code: CloseCode, reason: u8, detail: String) -> Halted {
         // The first cause of a close is the one that the client is told.
@@ -262,6 +265,8 @@ impl Mqtt<'_> {
     }
 
     /// Passes on what has changed: acknowledgements, the state that has to be saved, and the memory in use.
+    ///
+    /// This may close the connection, if its user has no memory for it or if it never acknowledges a packet.
     fn settle(&mut self, id: ConnectionId, now: Time) {
         self.pass_on_acknowledgements(id, now);
         self.begin_save_if_due(id, now);
@@ -274,6 +279,8 @@ impl Mqtt<'_> {
     /// MQTT acknowledges single packets in any order, while the broker counts deliveries in order. So the
     /// broker is told of those before the first unacknowledged packet. A delivery at QoS 0 counts as
     /// acknowledged.
+    ///
+    /// It closes a connection whose oldest unacknowledged packet is [`UNACKNOWLEDGED_MAX`] deliveries behind.
     fn pass_on_acknowledgements(&mut self, id: ConnectionId, now: Time) {
         let in_flight = &self.state.connections[id.slot].session.in_flight;
         let client = self.broker.client(id);
@@ -291,8 +298,10 @@ impl Mqtt<'_> {
         }
     }
 
+    /// Passes the state of the session to the store if a save is due. [`News::Saved`] reports the result.
     fn begin_save_if_due(&mut self, id: ConnectionId, now: Time) {
         let connection = &mut self.state.connections[id.slot];
+        // This counts a save against the rate of the user, and returns when the save may begin.
         let schedule = || self.broker.schedule_save(id, now);
         if let Some(Save { claim, version, urgency }) = connection.ownership.poll_save(now, schedule) {
             let state = connection.session.encode();
@@ -306,6 +315,7 @@ impl Mqtt<'_> {
     fn handle_answers(&mut self, id: ConnectionId) {
         let now = self.broker.turn().now;
         let mut has_started = false;
+        // An answer counts as sent once it is taken, so its request is done then.
         while let Some(answer) = self.broker.outgoing(id, now).take_answer() {
             match answer {
                 Answer::Refused { request, code, .. } => self.handle_refusal(id, request, code),
@@ -315,6 +325,7 @@ impl Mqtt<'_> {
                 // An answer without a request means that a partition which was out of reach has started. The
                 // session has no cursor there yet.
                 Answer::Subscribed { request, .. } => has_started |= request.is_none(),
+                // The CONNACK is queued by the CONNECT itself, and the other answers have no packet in MQTT.
                 Answer::Connected { .. }
                 | Answer::Authorized
                 | Answer::SubscriptionAuthorized { .. }
@@ -330,6 +341,7 @@ impl Mqtt<'_> {
             let client = self.broker.client(id);
             self.state.connections[id.slot].finish_publishes(|request| client.is_done(request));
         }
+        // This frees what the finished requests have held, and resumes a client that had too many of them.
         self.broker.end_output(id, now);
     }
 
@@ -346,12 +358,14 @@ impl Mqtt<'_> {
     /// Clients of MQTT follow no redirect, so they are closed at the time at which a native client would
     /// leave.
     fn handle_redirect(&mut self, id: ConnectionId, now: Time) {
+        // The redirect counts as sent once it is taken.
         let Some(departure) = self.broker.outgoing(id, now).take_departure() else { return };
         let must_leave = matches!(departure.reason, GoAwayReason::Isolated | GoAwayReason::Drain);
         let extras = &mut self.state.connections[id.slot].extras;
         // A redirect that is only advice replaces an earlier order to leave, but is no reason to allocate the
         // extras.
         if must_leave || extras.is_some() {
+            // `leaves_at` is one of the deadlines at which the connection is closed.
             extras.get_or_insert_default().leaves_at = must_leave.then_some(departure.at);
         }
     }
@@ -359,6 +373,8 @@ impl Mqtt<'_> {
     /// Lets the sessions take the steps that are due, and passes their news to the connections.
     pub(crate) fn advance(&mut self) {
         let MqttState { store, client_ids, .. } = self.state;
+        // In the partitions that this shard leads, these holders have lost their client ids to later
+        // connections, and have to be told so.
         while client_ids.may_evict()
             && let Some(displaced) = self.broker.poll_displaced()
         {
@@ -394,6 +410,8 @@ impl Mqtt<'_> {
         is_open
     }
 
+    /// Applies what the store or the client ids report about the session of an open connection. The
+    /// connection is closed if it has lost its session, or if that cannot be stored.
     fn handle_news(&mut self, id: ConnectionId, news: News) {
         match news {
             News::Discarded(state) => self.handle_discarded(id, &state),
@@ -418,6 +436,9 @@ impl Mqtt<'_> {
 
     /// Gives up the session of a connection that is ending. It is called again when the connection is
     /// removed, and the record is closed only the first time.
+    ///
+    /// It releases the holds on shared subscriptions and the client id. If the session has a record, the
+    /// store writes its final state, and publishes its will unless that was discarded.
     fn close_session(&mut self, id: ConnectionId, now: Time) {
         let code = self.client(id).close_code();
         self.leave_groups(id);
@@ -450,6 +471,7 @@ impl SocketProtocol for Mqtt<'_> {
         self.handle_packets(id, bytes, now)
     }
 
+    /// The client has shut down its sending direction. It is not closed before its requests are answered.
     fn handle_end_of_input(&mut self, id: ConnectionId, now: Time) {
         if self.client(id).accepts_input() {
             // The time for the remaining answers is counted from here, see `Connection::deadlines`.
@@ -459,10 +481,15 @@ impl SocketProtocol for Mqtt<'_> {
         self.broker.touch(id);
     }
 
+    /// Handles the deadlines that have passed: of publishes, of the token, and of the connection itself. If
+    /// none of them closes it, it gets the retained messages and the counters that are due. `is_unread` means
+    /// that the socket may have unread input. Returns true if the connection can be dropped without further
+    /// output.
     fn handle_timeout(&mut self, id: ConnectionId, is_unread: bool, now: Time) -> bool {
         self.broker.turn().work += work::FRAME / 2;
         self.broker.expire_requests(id, now);
         self.broker.touch(id);
+        // A client whose token has expired loses its subscriptions. An error means that it is closed already.
         if self.broker.dismiss_if_expired(id, now).is_err() {
             return false;
         }
@@ -496,6 +523,8 @@ impl SocketProtocol for Mqtt<'_> {
         self.broker.restart_ack_timeout(id, now);
     }
 
+    /// Called before the event loop checks what the connection needs. It takes new answers and redirects, and
+    /// then gives up the session of an ending connection, or resumes the input of an open one if it can.
     fn handle_touched(&mut self, id: ConnectionId, now: Time) {
         self.handle_answers(id);
         self.handle_redirect(id, now);

@@ -114,6 +114,8 @@ impl QueriesState {
 }
 
 impl Queries<'_> {
+    /// Queues a query of the runtime thread, whose result is sent later with the same `id`. At
+    /// [`QUERIES_MAX`], the oldest result or query is dropped.
     pub(crate) fn handle_query(&mut self, id: u64, query: Arc<Query>) {
         let QueriesState { open, results, .. } = self.state;
         if open.len() + results.len() >= QUERIES_MAX {
@@ -148,6 +150,9 @@ impl Queries<'_> {
     }
 
     /// Works on one query, and sends results.
+    ///
+    /// It is called in each turn. A result that finds the ring to the runtime thread full waits for a later
+    /// call.
     pub(crate) fn advance(&mut self, now: Time) {
         if let Some(mut open) = self.state.open.pop_front() {
             match self.work_on(&mut open, now) {
@@ -189,6 +194,7 @@ impl Queries<'_> {
             Query::Groups { name } => {
                 Worked::Complete(QueryResult::Groups(self.shard.list_groups(name.as_deref())))
             }
+            // Whether the revocations up to this epoch have been applied to all clients of the shard.
             Query::Enforced { epoch } => {
                 let has_routes = self.shard.turn.routes().epoch >= *epoch;
                 let is_enforced = has_routes && self.shard.clients.are_rights_checked(*epoch);
@@ -243,6 +249,8 @@ impl Queries<'_> {
         self.shard.logs.find_both(&TopicLogName::of_topic(topic.clone(), partition))
     }
 
+    /// Counts the subscribers of a topic on this shard, and describes at most `listed` of them. Subscriptions
+    /// to filters are not included.
     fn find_subscribers(&mut self, topic: &SmolStr, listed: usize) -> QueryResult {
         let Services { turn, logs, clients, .. } = &self.shard;
         let count = self.logs_of(topic).map(|slot| logs[slot].subscribers.len() as u64).sum();

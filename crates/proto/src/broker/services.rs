@@ -189,6 +189,10 @@ impl ServicesState {
     }
 
     /// The routes of the shard are about to be replaced by these.
+    ///
+    /// A change of the members makes the groups assign their lanes again, and may cause an event for a node
+    /// that has gone. Any new epoch lets presence and groups check whether their stored values are still
+    /// there.
     pub(crate) fn handle_routes(&mut self, turn: &mut Turn, routes: &Routes, now: Time) {
         if routes.members != turn.routes().members {
             self.reassign_groups(now);
@@ -224,6 +228,8 @@ impl ServicesState {
 }
 
 impl Observer for ServicesState {
+    /// A subscription to `log` begins or ends, which may change the presence of its user. Returns the bytes
+    /// that have to be released and those that have to be charged for it.
     fn handle_presence(
         &mut self,
         turn: &mut Turn,
@@ -236,6 +242,8 @@ impl Observer for ServicesState {
         self.presence.handle_subscription(turn, log, connection, client, id, is_subscribed)
     }
 
+    /// Returns the position at which the new group of a member has begun in a partition. That is `head`, the
+    /// present end, for its first lane there.
     fn handle_new_lane(
         &mut self,
         client: ClientSlot,
@@ -246,6 +254,7 @@ impl Observer for ServicesState {
         self.groups.beginning(client, id, partition, head)
     }
 
+    /// Ends the membership `id` of a client in its group, or all of its memberships if that is `None`.
     fn handle_member_left(
         &mut self,
         turn: &Turn,
@@ -326,6 +335,7 @@ impl Services<'_> {
         let work_max = self.turn.end_of_share();
         while topics.has_capacity() {
             let has_published = presence.step(topics, self.turn, now);
+            // This looks at one stored value, and deletes it if its node has left the cluster.
             let has_scanned = presence.clean(&self.logs.values, summaries, topics, self.turn, now);
             let has_sent_event = connection_events.step(topics, self.turn);
             if !(has_published || has_scanned || has_sent_event) || self.turn.work >= work_max {
@@ -335,6 +345,8 @@ impl Services<'_> {
     }
 
     /// A client has been admitted, or is about to be removed.
+    ///
+    /// `is_open` is true in the first case. This queues a connection event if the settings ask for those.
     pub(crate) fn note_connection(&mut self, id: ConnectionId, is_open: bool) {
         let client = &self.clients[id.slot];
         // The internal client and those of the HTTP API are not connections. A client that was never admitted

@@ -166,6 +166,9 @@ impl ClassSet {
 }
 
 /// The first lane in each of the `partitions` that a group covers in a class.
+///
+/// Its `count` and `spread` apply to all lanes there. A partition stays whole if the group has enough
+/// partitions, or if all its messages have one key and have to stay in order.
 fn divide(class: &Class, text: &str, partitions: usize, order: GroupOrder) -> Lane {
     let has_one_key = !TopicFilter::has_wildcard(text) || class.pattern.key_of_filter(text).is_some();
     // A message can only stand for earlier ones of its topic if the same member gets them.

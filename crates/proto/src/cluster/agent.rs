@@ -143,6 +143,7 @@ impl Agent {
             holder: LeaseHolder::new(config.lease),
             grantor,
             basis: GrantBasis::default(),
+            // Until the driver calls `set_served`, only the epoch of the agent limits which grants count.
             served: Epoch(u64::MAX),
             isolation: IsolationTimer::new(now),
             elections: Elections::default(),
@@ -300,6 +301,10 @@ impl Agent {
     }
 
     /// A heartbeat arrived on a connection that the peer dialled. Returns the answer.
+    ///
+    /// The answer grants a lease only if this node is a voter that may grant, and the peer is a member that
+    /// it has not fenced. It also tells the peer of the voters, the Raft state and the clock. A voter queues
+    /// its metadata for a peer that has an older epoch.
     pub fn handle_heartbeat(&mut self, from: DiskId, heartbeat: &LinkHeartbeat, now: Time) -> Lease {
         let epoch = self.epoch();
         let is_voter = self.raft.voters.contains(self.own.disk);
@@ -333,6 +338,9 @@ impl Agent {
     }
 
     /// The answer to a heartbeat of this node arrived.
+    ///
+    /// It may extend the lease of this node. It also updates what is known of the peer: its clock, its Raft
+    /// state and the round trip.
     pub fn handle_lease(&mut self, from: DiskId, lease: &Lease, now: Time) {
         let Some(peer) = self.peers.handle_lease(from, lease, now) else {
             debug!(disk = ?from, "ignoring a lease from a peer without an accepted connection");
@@ -394,6 +402,9 @@ impl Agent {
 
     /// A controller asks this voter to fence members. Returns a vote for each. [`Agent::fences`] must be
     /// durable before the answer is sent; the times in it count from `now`.
+    ///
+    /// To *fence* a member is to promise that this voter grants it no lease any more, so that it can be
+    /// removed safely.
     pub fn handle_fence_requests(
         &mut self,
         requests: &[FenceRequest],
@@ -444,7 +455,8 @@ impl Agent {
         self.update(now);
     }
 
-    /// See [`Controller::handle_logs`].
+    /// The members have answered [`Action::RequestLogs`] with how far their logs go. Those that have not
+    /// answered are missing. The controller needs this to find the best copy of a partition.
     pub fn handle_logs(&mut self, logs: MemberLogs, now: Time) {
         self.controller.handle_logs(logs, now);
         self.update(now);
@@ -462,7 +474,8 @@ impl Agent {
         self.update(now);
     }
 
-    /// See [`Controller::abandon_offline`].
+    /// An operator gives up the messages of all partitions without a replica among the members, so that they
+    /// begin new generations. Returns how many there are.
     pub fn abandon_offline(&mut self, now: Time) -> usize {
         let count = self.controller.abandon_offline(&self.metadata);
         self.update(now);
@@ -586,7 +599,11 @@ impl Agent {
         self.peers.statuses(now)
     }
 
+    /// Takes the steps that depend on time: it sends the heartbeats and the reports of broken links that are
+    /// due, and evaluates the lease, the elections and the controller again.
     pub fn tick(&mut self, now: Time) {
+        // A tick that comes late shows that this process did not run, and that time is not silence of the
+        // peers.
         self.peers.standstill.handle_tick(now);
         if self.heartbeat_at <= now {
             self.heartbeat_at = now.next_multiple(self.config.heartbeat);
@@ -790,6 +807,8 @@ impl Agent {
         self.outputs.extend(self.controller.update(&input, now).into_iter().map(Output::Action));
     }
 
+    /// Finds out whether this node has a lease, and queues an output if its isolation has changed by that or
+    /// by an exclusion.
     fn update_lease(&mut self, now: Time) {
         let has_lease = self.lease_until(now).is_some();
         let is_excluded = self.metadata.is_excluded(self.own.node);

@@ -153,6 +153,9 @@ struct Layout {
 }
 
 impl Layout {
+    /// Updates the candidates for replicas: the members that do not drain, and the nodes that have been away
+    /// for less than `replace_after`. If they, their zones or the classes have changed, it computes the
+    /// leaders again and raises `version`.
     fn update(&mut self, metadata: &ClusterMetadata, replace_after: Duration, now: Time) {
         let members = metadata.members();
         for (node, Member { weight, zone, .. }) in members {
@@ -231,6 +234,8 @@ impl Layout {
             .flat_map(with_disk)
     }
 
+    /// The members that should have the replicas of a partition, with the leader first. A node that is away
+    /// or stops is skipped without a replacement, unless fewer than `min_in_sync` replicas would be left.
     fn placed(&self, metadata: &ClusterMetadata, partition: PartitionId) -> Vec<Replica> {
         let classes = metadata.classes().filter(|classes| classes.contains(partition));
         let replicas = classes.map_or(1, |classes| classes.class(partition.class).replicas);
@@ -253,6 +258,8 @@ impl Layout {
         placed
     }
 
+    /// The first of `in_sync` in the order of the partition, preferring members that are not about to stop.
+    /// If none of them is in that order, it is the first of `in_sync`. `None` only if that is empty.
     fn leader(
         &self,
         metadata: &ClusterMetadata,

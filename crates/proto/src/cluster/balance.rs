@@ -65,6 +65,9 @@ struct Trial {
 
 impl Trial {
     /// Whether the member may ask `leaving` more of its `clients` to leave.
+    ///
+    /// If so, they count as asked in the present trial. After a trial in which hardly any client has left,
+    /// the member has to pause.
     fn allows(&mut self, clients: u64, leaving: u64, now: Time) -> bool {
         if self.asked > 0 && now >= self.began_at + TRIAL {
             // The trial has failed if the member has lost less than a sixteenth of the clients that it asked
@@ -95,6 +98,9 @@ pub struct Balance {
 impl Balance {
     /// A member reports its number of clients. Returns how many of them should leave, at most `rate` for each
     /// report.
+    ///
+    /// None should leave unless all members that are up have reported recently, and this one has more than
+    /// 6/5 of the mean.
     pub fn report(
         &mut self,
         metadata: &ClusterMetadata,

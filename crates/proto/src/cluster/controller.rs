@@ -170,6 +170,10 @@ pub struct Controller {
 
 impl Controller {
     /// Compares the metadata with the state of the cluster, and returns what to do now.
+    ///
+    /// The agent calls it after each event, on every node. A node that is not the controller only observes,
+    /// and gets no actions. The result may have requests for fencing votes and for logs, and at most one
+    /// operation of the Raft group. A change of the voters waits until there is no batch to propose.
     pub fn update(&mut self, input: &ControllerInput<'_>, now: Time) -> Vec<Action> {
         let stood_still = self.observed.update(input, self.exclusion.has_broken_links(input.metadata), now);
         self.exclusion.observe(input, now);
@@ -189,6 +193,8 @@ impl Controller {
         }
         self.resign_if_unfit(input, now);
         let Some(leadership) = &mut self.leadership else { return Vec::new() };
+        // This begins to fence the members that are silent or have signed off. To *fence* a member is to
+        // collect the votes of a majority that grant it no further lease.
         leadership.fencing.update(input, self.observed.listening_since, now);
         let fencing = &mut leadership.fencing;
         let members = input.metadata.members();
@@ -199,10 +205,13 @@ impl Controller {
                 fencing.exclude(node, &members[&node]);
             }
         }
+        // A member that keeps joining and failing is excluded too, so that it has to pass a probation.
         if let Some(node) = self.exclusion.flapping(input, |node| fencing.is_leaving(node), now) {
             fencing.exclude(node, &members[&node]);
         }
         let is_leaving = |node| fencing.is_leaving(node);
+        // `choose` returns the fewest members without which all others can exchange data. If this node is
+        // among them, it may make this controller resign instead.
         let listening_since = self.observed.listening_since;
         for node in self.exclusion.choose(input, is_leaving, &mut self.resignation, listening_since, now) {
             fencing.exclude(node, &members[&node]);
@@ -233,6 +242,7 @@ impl Controller {
         }
         ops.truncate(OPS_MAX);
         // New leaders go into the same batch as the removals, so that a failover takes a single log entry.
+        // `complete` adds them to `ops`, and takes out and returns the operations that would be refused.
         for (op, refusal) in self.partitions.complete(input, &mut ops, now) {
             if let Some(node) = joining(&op) {
                 debug!(peer = %node.0, %refusal, "postponing a join that would be refused");
@@ -283,6 +293,7 @@ impl Controller {
             let earlier = self.last_refusal.filter(|_| !outcome.is_some_and(|outcome| outcome.changed));
             self.last_refusal = refused.map(|(_, refusal)| *refusal).or(earlier);
         }
+        // The next update examines all partition records again, even if the epoch is the same.
         self.partitions.invalidate();
     }
 
@@ -357,6 +368,10 @@ impl Controller {
 
 impl Observed {
     /// Updates the observations. Returns whether this process stood still.
+    ///
+    /// It *stood still* if it has not run for two heartbeats. `has_broken_links` says whether any member
+    /// reports a broken link. A standstill counts as a dropout, which can make a controller resign, only then
+    /// or if no majority is heard.
     fn update(&mut self, input: &ControllerInput<'_>, has_broken_links: bool, now: Time) -> bool {
         let ControllerInput { own, raft, config, .. } = input;
         let stood_still = now.since(std::mem::replace(&mut self.updated_at, now)) >= config.heartbeat * 2;
@@ -399,6 +414,8 @@ impl Term {
         }
     }
 
+    /// One request for fencing votes to each voter that this node has dialled, or none if they were asked
+    /// recently. A request may be empty, because its answer also lists the open votes of that voter.
     fn request_fences(&mut self, input: &ControllerInput<'_>, now: Time) -> Vec<Action> {
         let pause = if self.fencing.is_empty() { FENCE_REQUEST_IDLE } else { input.config.heartbeat };
         if self.fences_requested_at.is_some_and(|at| now.since(at) < pause) {

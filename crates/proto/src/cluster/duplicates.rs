@@ -32,7 +32,10 @@ pub(super) fn incumbent<'a>(metadata: &'a ClusterMetadata, peer: &Identity) -> O
     (!is_renamed || listed.disk == peer.disk).then_some(listed)
 }
 
-/// `agreed_ms` is the agreed time, if it is known.
+/// Decides whether the peer of `link` may act as the node that it names. It is refused if the incumbent still
+/// answers at another address, or if it shares only the name with an incumbent that is expected back. It is
+/// contested while the incumbent may still run. `agreed_ms` is the median of the voters' wall clocks, if that
+/// is known.
 pub(super) fn check_claim(
     link: &PeerLink<'_>,
     input: &ControllerInput<'_>,

@@ -91,6 +91,8 @@ impl Elections {
         stands
     }
 
+    /// Takes a new term of the Raft as the start of an election: of this node's own if it has just stood, and
+    /// otherwise of another voter's.
     fn observe_term(&mut self, term: u64, now: Time) {
         let before = std::mem::replace(&mut self.term, term);
         // A process that starts reads the term of an earlier election from its disk.

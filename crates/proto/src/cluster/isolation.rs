@@ -31,7 +31,8 @@ impl IsolationTimer {
         Self { last_lease: now, excluded_since: None, isolation: Isolation::None }
     }
 
-    /// Returns the isolation if it has changed.
+    /// Derives the isolation from whether this node has a lease now, and whether the metadata lists it as
+    /// excluded. Returns the isolation if it has changed.
     pub(super) fn update(
         &mut self,
         config: &ClusterConfig,

@@ -329,6 +329,7 @@ impl ClusterMetadata {
         let member = self.members.get(&own.node).filter(|_| self.is_current(&own));
         let replicas =
             self.classes.as_ref().map_or(usize::MAX, |classes| classes.class(id.class).replicas.into());
+        // The partition has all its replicas in sync on other nodes, and this process has none of them.
         let is_elsewhere = member.is_some_and(|member| member.state == MemberState::Up)
             && placed.len() >= replicas
             && !record.in_sync.contains(&own)

@@ -217,6 +217,9 @@ impl Peers {
     }
 
     /// A control connection is open, and [`super::proof::check_link`] has accepted it.
+    ///
+    /// `hello` is set if the peer has dialled, and has its addresses and settings. It is `None` if this node
+    /// has dialled.
     pub(super) fn handle_link_opened(
         &mut self,
         peer: &Identity,
@@ -270,6 +273,8 @@ impl Peers {
 
     /// A control connection is closed. Returns false if it was to another incarnation than the newest known
     /// one.
+    ///
+    /// `dialled` says whether it is the connection that this node has dialled.
     pub(super) fn handle_link_closed(
         &mut self,
         disk: DiskId,
@@ -296,6 +301,8 @@ impl Peers {
         self.by_disk.get(&disk).is_some_and(|peer| peer.incarnation == incarnation)
     }
 
+    /// Notes that a peer was heard, with the epoch of its metadata. Returns its state, or `None` if it is
+    /// unknown.
     pub(super) fn handle_heartbeat(
         &mut self,
         from: DiskId,
@@ -308,6 +315,7 @@ impl Peers {
         Some(peer)
     }
 
+    /// Notes what a peer says in its answer to a heartbeat. Returns its state, or `None` if it is unknown.
     pub(super) fn handle_lease(&mut self, from: DiskId, lease: &Lease, now: Time) -> Option<&mut PeerState> {
         let peer = self.by_disk.get_mut(&from)?;
         peer.heard = now;

@@ -136,6 +136,8 @@ impl Reachability {
         is_excluded || !self.report.is_clean() || !before.is_clean()
     }
 
+    /// Marks the link to each other member as down unless both its data and its control connection work. It
+    /// drops the outages of former members, and of links that have recovered.
     fn update_outages(&mut self, input: &ControllerInput<'_>, now: Time) {
         let members = input.metadata.members();
         for (node, member) in members.iter().filter(|(node, _)| **node != input.own.node) {

@@ -35,7 +35,9 @@ impl Readiness {
         self.joined_at.is_some() && !self.has_settled_vote
     }
 
-    /// Takes the partitions of the agent's metadata.
+    /// Counts the partitions that this node still waits for, see [`Readiness::copying`]: those that are not
+    /// created, have no leader, or lack the replica that is placed here. `partitions` are those of the
+    /// agent's metadata. It does nothing before the node is a member.
     pub fn update_replicas<'a>(
         &mut self,
         agent: &Agent,
@@ -66,7 +68,9 @@ impl Readiness {
             Some(partitions.filter(is_awaited).count() + expected.saturating_sub(metadata.records().len()));
     }
 
-    /// To be called after each input to the agent.
+    /// Finds out whether this member still waits for a vote, see [`Readiness::awaits_vote`]. It does while
+    /// its own vote is not committed, while the voters can grow, or while a voter has to be replaced. To be
+    /// called after each input to the agent.
     pub fn update_vote(&mut self, agent: &Agent, now: Time) {
         if self.has_settled_vote || !agent.metadata().is_current(&agent.own_replica()) {
             return;

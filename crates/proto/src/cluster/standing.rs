@@ -91,11 +91,13 @@ pub enum Standing {
 }
 
 impl Standing {
+    /// Compares what this node knows of itself with what a peer that it has dialled remembers of it.
     #[must_use]
     pub fn of(own: &OwnState<'_>, welcome: &LinkWelcome) -> Self {
         let Identity { cluster, disk, incarnation, .. } = *own.identity;
         let recorded = welcome.dialler;
         let theirs = welcome.identity.cluster;
+        // The peer's cluster has come from this node's by a recovery from a lost quorum.
         if theirs.succeeds(cluster) {
             return match (recorded.is_survivor, own.is_voter, own.has_lease) {
                 (true, _, false) => Self::Survivor(theirs),

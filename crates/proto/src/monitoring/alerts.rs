@@ -119,6 +119,8 @@ impl Alerts {
         }
     }
 
+    /// The alerts whose conditions have held at the last evaluation, whether they are pending or firing. The
+    /// two lists become the subjects of the alerts about classes and about threads.
     pub(super) fn active(
         &self,
         busy_classes: &[SmolStr],

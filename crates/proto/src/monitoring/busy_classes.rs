@@ -38,6 +38,8 @@ impl BusyClasses {
         self.readings.push_back((now, shards.to_vec()));
     }
 
+    /// The patterns of the classes with a single partition whose home shards were busy with storing during
+    /// the last [`SPAN`].
     pub(super) fn patterns(&self) -> Vec<SmolStr> {
         let Some(((from, before), (to, after))) = self.readings.front().zip(self.readings.back()) else {
             return Vec::new();

@@ -169,6 +169,8 @@ pub(super) struct Series {
 }
 
 impl Series {
+    /// Adds the sample for the time since the previous reading. The first reading gives no sample, because
+    /// the increases of its counters are unknown.
     pub(super) fn push(&mut self, reading: &Reading, busiest_thread: Option<ThreadLoad>, now: Time) {
         let Some((earlier, earlier_at)) = self.previous.replace((reading.counters.clone(), now)) else {
             self.samples.reserve_exact(SAMPLES_MAX);

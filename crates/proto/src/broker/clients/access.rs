@@ -66,7 +66,7 @@ impl Affected {
 
 #[derive(Debug, Default)]
 pub(super) struct AccessChecks {
-    /// See [`crate::shard::Shard::set_metadata_current_until`].
+    /// Until this time, the shard is known to have all revocations. From then on it accepts no token.
     current_until: Time,
     /// The clients whose rights may have shrunk since the present check began.
     due: Affected,
@@ -114,7 +114,7 @@ impl ClientsState {
         self.checks.report_close(id, code, code.sentence().to_owned());
     }
 
-    /// As [`ClientsState::report_close`], with a text of its own.
+    /// Tells the log that a client was closed, with `detail` in place of the usual sentence for the code.
     pub(crate) fn report_close_with(&mut self, id: ConnectionId, code: CloseCode, detail: String) {
         self.checks.report_close(id, code, detail);
     }
@@ -174,6 +174,8 @@ impl ClientsState {
 
     /// Begins the check if one is due. A check in progress is completed first, so that frequent revocations
     /// reach all slots.
+    ///
+    /// `epoch` is that of the metadata which the shard has now. See [`ClientsState::are_rights_checked`].
     pub(crate) fn begin_revocation_check(&mut self, epoch: u64) {
         if self.checks.unchecked.is_empty() && !self.checks.due.is_empty() {
             debug!(
@@ -198,6 +200,8 @@ impl ClientsState {
             }
         }
         loop {
+            // After the listed clients, the check goes down through the slots, if it has to visit all
+            // clients.
             let next = self.last_below(self.checks.unchecked.below);
             self.checks.unchecked.below = next.map_or(0, |id| id.slot);
             if self[next?.slot].phase == Phase::Open {
@@ -229,6 +233,8 @@ impl Clients<'_> {
         }
     }
 
+    /// Replaces the settings for tokens and rights. If the policy differs, all clients are checked against
+    /// it.
     pub(crate) fn set_access(&mut self, access: Access) {
         if self.turn.config.access.policy != access.policy {
             self.state.request_revocation_check();
@@ -296,6 +302,8 @@ impl Clients<'_> {
     }
 
     /// Checks that the token of a client is not revoked, or that clients still need none.
+    ///
+    /// The expiry of the token is not checked.
     pub(crate) fn check_revocation(&self, id: ConnectionId) -> Result<(), TokenError> {
         let policy = &self.turn.config.access.policy;
         match self.state[id.slot].authorization() {
@@ -305,6 +313,10 @@ impl Clients<'_> {
     }
 
     /// Sets or replaces the token of a subscription, and returns for how many milliseconds it is valid.
+    ///
+    /// The token is charged to the user of the client. The result is `u64::MAX` on a node without keys. The
+    /// request is refused if the token is invalid, if the client has too many such tokens, or if its user has
+    /// no memory for it.
     pub(crate) fn set_subscription_token(
         &mut self,
         id: ConnectionId,
@@ -353,6 +365,8 @@ impl Clients<'_> {
     }
 
     /// The subscriptions of a client whose tokens were revoked.
+    ///
+    /// That includes tokens whose user was removed from their topic after they were issued.
     pub(crate) fn revoked_subscription_tokens(&mut self, id: ConnectionId) -> Vec<SubscriptionId> {
         let policy = &self.turn.config.access.policy;
         let revoked = &self.turn.setup.routes.revoked;
@@ -386,6 +400,7 @@ impl Clients<'_> {
                 && !own.is_some_and(|own| policy.is_on_access_list(own))
         };
         let may_read_sys = || !policy.may_manage(None, Manage::Monitor) || reads_all();
+        // The right to monitor the node covers the topics of the console, and usually those below `$SYS`.
         let is_for_monitors =
             text.starts_with(CONSOLE_PREFIX) || (text.starts_with("$SYS.") && may_read_sys());
         if id.is_internal() || needs_no_right(text) || (is_for_monitors && is_monitor()) {
@@ -406,7 +421,9 @@ impl Clients<'_> {
         })
     }
 
-    /// Fails like [`Policy::check`].
+    /// Checks the right of a client to publish to a topic. The token of the connection or that of any
+    /// subscription may give it, and a client that acts for the node itself needs none. A missing right is
+    /// counted and logged, and fails with the code from [`Policy::check`].
     #[inline]
     pub(crate) fn check_publish(&mut self, id: ConnectionId, topic: &str) -> Result<(), ErrorCode> {
         match check(self.turn, self.state[id.slot].authorization(), Action::Publish, topic) {
@@ -437,7 +454,8 @@ impl Clients<'_> {
         result.or_else(|code| self.forbid(id, Action::Publish, topic, code))
     }
 
-    /// Fails like [`Policy::check`].
+    /// Checks the right of a subscription to a topic or filter with [`Clients::may_subscribe`]. Unlike that,
+    /// it counts and logs a missing right.
     pub(crate) fn check_subscribe(
         &mut self,
         id: ConnectionId,
@@ -526,7 +544,8 @@ impl Clients<'_> {
     }
 }
 
-/// Calls [`Policy::check`], and counts its work.
+/// Checks that a token allows an action on a topic or filter, and that no removal from that topic covers it.
+/// `token` is `None` for an anonymous client. The work is counted for the turn.
 #[inline]
 fn check(
     turn: &mut Turn,

@@ -191,6 +191,9 @@ impl Admission {
     }
 
     /// The next waiting client, for a token that is due.
+    ///
+    /// `None` if no client waits. Returning clients come first, except for one admission in [`NEW_EACH`]. The
+    /// caller takes the token.
     fn pop(&mut self, interval_ns: u64, now: Time) -> Option<ConnectionId> {
         // New clients lose their share while returning ones lag. Those come as fast as their own share serves
         // them, so chance alone would otherwise fill their queue.
@@ -274,7 +277,12 @@ impl Clients<'_> {
     }
 
     /// Decides about the handshake of a client. If it is admitted, it is open and has [`Answer::Connected`].
+    ///
+    /// The protocol calls this for each handshake, and again after [`Admitted::Later`]. A client is refused
+    /// if the node is excluded from its cluster or drains, if it gets no slot or cannot wait in a queue, if
+    /// its credentials are invalid, or if its user has reached a limit.
     pub(crate) fn connect(&mut self, id: ConnectionId, credentials: &Credentials<'_>, now: Time) -> Admitted {
+        // The node has been excluded from its cluster for so long that it closes all its connections.
         if self.state.redirects.all() == Redirect::Closed {
             self.state.begin_close(id.slot, CloseCode::Excluded);
             return Admitted::No;
@@ -291,6 +299,7 @@ impl Clients<'_> {
         // A client beyond the limit may get the slot of a silent connection or of a larger user, but there is
         // no slot in which it could wait.
         let is_surplus = self.state[id.slot].gate == Gate::Full;
+        // A silent connection is one that has a slot, but has not sent its handshake yet.
         let silent = is_surplus.then(|| self.state.silent_with_slot()).flatten();
         if is_surplus {
             let can_get_slot = silent.is_some() || self.state.ledger.can_free_slot();
@@ -302,6 +311,7 @@ impl Clients<'_> {
         }
         // Credentials are checked only after the surge control, because that is the expensive part of a
         // handshake.
+        // A password or a cookie is checked by another thread, which the client has to wait for.
         if self.begin_login(id, credentials.token, now) {
             return Admitted::Later(Stall::Login);
         }
@@ -320,6 +330,8 @@ impl Clients<'_> {
         let address = self.state[id.slot].address;
         let config = &self.turn.config;
         let needs_slot_of_other_user = is_surplus && silent.is_none();
+        // This charges the connection to its user. If it needs the slot of another user, it also marks that
+        // the user with the most connections has to lose one.
         let admitted = self.state.ledger.admit(
             id.slot,
             address,
@@ -356,6 +368,7 @@ impl Clients<'_> {
         client.requests.wants_receipts = credentials.wants_receipts;
         client.requests.answer(Answer::Connected { names_nodes: credentials.wants_nodes });
         if client.authorization.is_some() {
+            // This queues the answer that tells the client that its token is accepted.
             client.requests.answer_token();
         }
         self.turn.stats.add(Stat::Sessions, 1);
@@ -412,6 +425,7 @@ impl Clients<'_> {
         if queue.len() as u64 > (seconds * SECOND_NS / interval_ns).max(1) + borrowed as u64 {
             let is_of_crowd = queue.most_of_one_user() > queue.len() / 2 + 1;
             let schedule = if is_of_crowd { RetrySchedule::Crowd } else { RetrySchedule::Common };
+            // The newest client of the address with the most clients loses its place.
             if let Some(last) = queue.shed() {
                 self.refuse_in_surge(last, schedule, now);
             }
@@ -441,6 +455,8 @@ impl Clients<'_> {
     }
 
     /// Lends the next token, unless the returning clients here would then wait for more than a second.
+    ///
+    /// `to` is the shard that has asked for the token. It gets a reply in either case.
     pub(crate) fn lend_admission(&mut self, to: ShardId, now: Time) {
         let interval_ns = self.interval_ns();
         let Admission { bucket, returning, .. } = &mut self.state.admission;
@@ -475,6 +491,9 @@ impl Clients<'_> {
     }
 
     /// Refuses a client in a queue, unless it has left or was closed meanwhile.
+    ///
+    /// The client is closed with [`CloseCode::Surge`]. It is told the next retry-after time of `schedule`,
+    /// and the addresses of other nodes that have capacity.
     pub(crate) fn refuse_in_surge(&mut self, id: ConnectionId, schedule: RetrySchedule, now: Time) {
         if self.state.get(id).is_none_or(|client| client.phase != Phase::Connecting) {
             return;
@@ -502,6 +521,8 @@ impl Clients<'_> {
         self.refuse(id, CloseCode::Surge, retry_after, addresses);
     }
 
+    /// Refuses a client because of a limit of connections or of memory, which `code` names. Its retry-after
+    /// time is random, see [`LIMIT_PAUSE`].
     fn refuse_at_limit(&mut self, id: ConnectionId, code: CloseCode, now: Time) -> Admitted {
         // A limit in the token is no lack of capacity, so the client is not sent to another node.
         let addresses = if code != CloseCode::TokenLimit { self.other_nodes(now) } else { Vec::new() };
@@ -519,6 +540,7 @@ impl Clients<'_> {
         Admitted::No
     }
 
+    /// Closes a client that is not admitted, tells it when and where to try again, and logs that.
     fn refuse(&mut self, id: ConnectionId, code: CloseCode, retry_after: Duration, addresses: Vec<SmolStr>) {
         self.turn.stats.add(Stat::Rejected, 1);
         self.state.begin_close(id.slot, code);

@@ -37,6 +37,8 @@ impl Busiest {
         (now.0 / HALF_LIFE_US).saturating_sub(self.period).min(63)
     }
 
+    /// Charges all work since the last sample to `user`, after halving the earlier work for each half-life
+    /// that has passed.
     #[cold]
     fn sample(&mut self, user: &User, now: Time) {
         let work = std::mem::take(&mut self.unsampled);

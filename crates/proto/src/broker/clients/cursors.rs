@@ -225,6 +225,9 @@ impl Cursors {
     }
 
     /// Starts a waiting subscription after `cursor`. It keeps its channel if it moves to another log.
+    ///
+    /// `next_index` is the index in the topic log of the message after `cursor`. `wants_values` says whether
+    /// the subscription has asked for a replay of last values. It does not become pending by this.
     pub(crate) fn start(
         &mut self,
         index: SubIndex,
@@ -238,6 +241,7 @@ impl Cursors {
             SubState::Active { channel, next_index, has_delivered: false, reads_pages: false, wants_values };
     }
 
+    /// Removes a subscription, also from the queue, and returns it. The caller removes it from its topic log.
     pub(crate) fn remove(&mut self, index: SubIndex) -> Sub {
         self.remove_pending(index);
         let sub = self[index];

@@ -84,6 +84,9 @@ impl LargeBodies {
 
     /// An upload has become a publish, or was refused. Of the earlier ones, at most `window_bytes` can still
     /// be without a result.
+    ///
+    /// The charge for the buffer of the upload becomes one for its bytes, which lasts until
+    /// [`LargeBodies::release_published`].
     pub(crate) fn finish(
         &mut self,
         slot: ClientSlot,
@@ -109,6 +112,8 @@ impl LargeBodies {
 
     /// Records which body a connection is sending now. Returns whether it is the first to hold the body, so
     /// that the memory in use has grown.
+    ///
+    /// `None` means that it sends no large body any more. The body that it has sent before is released.
     #[inline]
     pub(crate) fn set_sending(
         &mut self,
@@ -134,6 +139,7 @@ impl LargeBodies {
         payer.is_none()
     }
 
+    /// Releases the body that a connection was sending, if any. If it has paid for it, the next holder pays.
     fn end_sending(&mut self, slot: ClientSlot, ledger: &mut Ledger) {
         let Some(body) = self.sending.remove(&slot) else { return };
         let holders = self.holders.get_mut(&address_of(&body)).expect("the body has holders");

@@ -216,6 +216,7 @@ impl Ledger {
             members: BTreeMap::new(),
             by_bytes: Ranking::new(RANKED_BYTES_MIN),
             by_connections: Ranking::new(RANKED_CONNECTIONS_MIN),
+            // Each user that is charged for any group is ranked.
             by_group_bytes: Ranking::new(1),
             owed: None,
         }
@@ -397,9 +398,9 @@ impl Ledger {
         self.adjust(slot, bytes, 0);
     }
 
-    /// As [`Ledger::adjust`], for the body of a large message that is being sent. Its publisher has chosen
-    /// the size, so it counts against the budget of the shard, but not against the limit in the reader's
-    /// token.
+    /// Charges and releases bytes for the body of a large message that is being sent to a connection. No
+    /// limit can refuse that. Its publisher has chosen the size, so it counts against the budget of the
+    /// shard, but not against the limit in the reader's token.
     pub(super) fn adjust_delivery(&mut self, slot: ClientSlot, released: usize, charged: usize) {
         let Some(account) = self.account_of(slot) else { return };
         let bytes = self.delivery_bytes.remove(&account).unwrap_or(0) + charged - released;
@@ -411,6 +412,9 @@ impl Ledger {
 
     /// Charges the user of a closing connection for bytes that are in use already, and stay so after the
     /// connection has gone.
+    ///
+    /// The charge lasts until the result is passed to [`Ledger::release_kept`]. `None` if the connection has
+    /// no account, so that nothing is charged.
     pub(crate) fn keep(&mut self, slot: ClientSlot, bytes: usize) -> Option<KeptCharge> {
         let account = self.account_of(slot)?;
         self.kept_bytes += bytes;
@@ -480,6 +484,8 @@ impl Ledger {
         self.can_free_slot_for(1)
     }
 
+    /// Whether a user with `own` connections may have a slot of the user with the most. That user must have
+    /// more than twice as many, and a large part of all connections.
     fn can_free_slot_for(&self, own: u32) -> bool {
         let largest = self.by_connections.largest().map_or(0, |largest| self.account(largest).connections);
         let usage = Usage { own: own as usize, total: self.connections, largest: largest as usize };
@@ -494,6 +500,11 @@ impl Ledger {
 
     /// Gives a connection to the user that its handshake has shown, and charges for it. `is_surplus` means
     /// that the shard has no slot for it.
+    ///
+    /// It fails if the user would exceed a limit in its token, if it needs a slot and no user is so much
+    /// larger that it has to give up one, or if the budget has no space. The connection stays with the
+    /// account of that user then, until the caller has closed it. A connection that gets the slot of a silent
+    /// one is not surplus.
     pub(super) fn admit(
         &mut self,
         slot: ClientSlot,
@@ -539,7 +550,7 @@ impl Ledger {
         self.bytes_of(user).into_iter().flat_map(move |_| self.connections(AccountId(user.0)))
     }
 
-    /// The same for the subject with this [id](subject_id).
+    /// The connections of the subject with this [id](subject_id) that are not closing, newest first.
     pub(super) fn connections_of_subject(&self, id: u64) -> impl Iterator<Item = ClientSlot> {
         let hash = keyed_hash(self.secret, id);
         let matches = |slot: &u32| {
@@ -608,6 +619,7 @@ impl ClientsState {
         let ledger = &self.ledger;
         let token = self.rows[slot].authorization();
         let Some(id) = ledger.account_of(slot) else { return Ok(()) };
+        // A user is a smaller one if the largest has more than twice its bytes.
         let is_spared = || {
             let usage = ledger.usage(id);
             usage.own < RANKED_BYTES_MIN || !ledger.stays_short(config) || usage.is_smaller()
@@ -640,12 +652,17 @@ impl ClientsState {
             return Err(Exceeded::Groups);
         }
         ledger.book_group(id, 0, bytes);
+        // If the budget for groups is short now, the user with the most loses a member, see `poll_displaced`.
         ledger.owed = budget.is_short(usage.total).then_some(Exceeded::Groups);
         Ok(id)
     }
 
     /// The next connection that has to be closed, because its user is the largest and others need what it
     /// holds.
+    ///
+    /// The result includes the limit that is short. `None` if no limit is, or if the largest user is spared
+    /// or has no connection whose close would help. The caller has to close the connection before it polls
+    /// again.
     pub(crate) fn poll_displaced(&mut self, config: &ShardConfig) -> Option<(ClientSlot, Exceeded)> {
         let is_short = self.ledger.stays_short(config);
         let limit = self.ledger.owed.take().or(is_short.then_some(Exceeded::Bytes))?;

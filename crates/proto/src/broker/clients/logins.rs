@@ -87,6 +87,8 @@ impl ClientsState {
         !self.logins.unanswered.is_empty() || !self.logins.delayed.is_empty()
     }
 
+    /// Handles the answer of the runtime thread to a login. It counts a wrong or right password, makes space
+    /// for the next logins of the address, and resumes the client.
     pub(crate) fn handle_login_result(&mut self, id: ConnectionId, result: LoginResult, now: Time) {
         let is_accepted = matches!(result, LoginResult::Accepted { .. } | LoginResult::InPasswordFile(_));
         match self.logins.unanswered.remove(&id).expect("the login was sent") {
@@ -148,6 +150,9 @@ impl ClientsState {
 impl Clients<'_> {
     /// Queues the login of a client without a token, if it has offered one. Returns whether the client has to
     /// wait for the answer.
+    ///
+    /// `token` is the one in the handshake, and is empty if there is none. The result is also false if the
+    /// login has its answer already, or is denied at once because the client lacks a required certificate.
     pub(super) fn begin_login(&mut self, id: ConnectionId, token: &str, now: Time) -> bool {
         let presented = self.state.presented.get(&id.slot).filter(|_| token.is_empty());
         let Some(Presented { required, certificate, login: Some(LoginStep::Offered(login)) }) = presented
@@ -181,6 +186,9 @@ impl Clients<'_> {
     }
 
     /// Passes queued logins to the runtime thread.
+    ///
+    /// It first queues the logins whose delay is over. It stops at [`LOGINS_MAX`] unanswered ones, or when
+    /// the ring to that thread is full.
     pub(crate) fn send_logins(&mut self) {
         while let Some(&(until, id)) = self.state.logins.delayed.first()
             && until <= self.turn.now

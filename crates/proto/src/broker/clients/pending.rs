@@ -133,6 +133,9 @@ impl ClientsState {
     /// Chooses a pending connection that has to be closed, with its close code. `new_address` is the address
     /// of a new connection that needs a slot, or `None` if only a socket is needed. The code is
     /// [`CloseCode::HandshakesMax`] if the chosen connection has a slot.
+    ///
+    /// `None` if no connection is pending, or if the first one to go still has time for its handshake. The
+    /// chosen one no longer counts as pending, and the caller closes it.
     pub(crate) fn displace_pending(
         &mut self,
         new_address: Option<ClientAddress>,

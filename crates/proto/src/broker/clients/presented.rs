@@ -67,7 +67,8 @@ impl ClientsState {
         }
     }
 
-    /// The client must have no login at present.
+    /// Stores how far the login of a client has come. An offered login is charged to the client until its
+    /// step is taken again. The client must have no login step at present.
     pub(super) fn set_login_step(&mut self, slot: ClientSlot, step: LoginStep) {
         if let LoginStep::Offered(login) = &step {
             self.ledger.force_charge(slot, login.bytes());
@@ -91,6 +92,9 @@ impl ClientsState {
 
 impl Clients<'_> {
     /// Whether the password of an MQTT client is to be verified as a token.
+    ///
+    /// It never is on a listener that requires a password. Elsewhere it is if it has the form of a token and
+    /// the node has keys, or if the node checks no passwords and the client has no certificate.
     pub(crate) fn is_token(&self, id: ConnectionId, password: &str) -> bool {
         let policy = &self.turn.config.access.policy;
         let presented = self.state.presented.get(&id.slot);
@@ -126,6 +130,9 @@ impl Clients<'_> {
     }
 
     /// Checks all credentials of a new client. Returns `None` for an anonymous client.
+    ///
+    /// It consumes what the client has presented, so it is called once, after any login has its answer. The
+    /// user is named by the answer to the login, or else by the token, or else by the certificate.
     pub(super) fn authenticate(
         &mut self,
         id: ConnectionId,
@@ -150,6 +157,7 @@ impl Clients<'_> {
             .with_if(Proof::Certificate, certificate.is_some())
             .with_if(Proof::Password, answer.is_some())
             .with_if(Proof::Token, has_token);
+        // This only checks which kinds of credentials are present. Their validity is checked below.
         policy.check_proofs(required, proofs)?;
         if proofs.is_empty() {
             return self.check_anonymous(id).map(|()| None);
@@ -183,6 +191,7 @@ impl Clients<'_> {
             None => return self.log_in(user, now).map(Some),
         };
         if let Some(chain) = user.chain {
+            // The authorization then ends no later than the certificate. This fails if that is revoked.
             self.turn.config.access.policy.add_certificate(&mut authorization, chain)?;
         }
         Ok(Some(authorization))
@@ -196,6 +205,8 @@ impl Clients<'_> {
         if is_admitted { Ok(()) } else { Err(TokenError::Missing) }
     }
 
+    /// The authorization for a user that the password file or a certificate has identified. It fails while
+    /// the shard may lack revocations.
     fn log_in(&self, user: UserLogin<'_>, now: Time) -> Result<Authorization, TokenError> {
         self.state.check_revocations_known(now)?;
         let access = &self.turn.config.access;

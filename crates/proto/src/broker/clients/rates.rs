@@ -61,6 +61,8 @@ fn cost_ns(rate: u32, count: usize) -> u64 {
 
 impl Clients<'_> {
     /// The messages per second that the user of a client may publish, if that is limited.
+    ///
+    /// A rate in its token replaces the setting. A client that acts for the node itself has no limit.
     #[inline]
     pub(crate) fn publish_rate(&self, id: ConnectionId) -> Option<u32> {
         let of_token =
@@ -99,6 +101,8 @@ impl Clients<'_> {
 
     /// Counts the first write of a stored session. Fails with [`ErrorCode::PublishRate`] if its user has to
     /// wait for that.
+    ///
+    /// A client without a rate or without an account always passes. A refused attempt uses none of the rate.
     pub(crate) fn admit_session(&mut self, id: ConnectionId) -> Result<(), ErrorCode> {
         let Some((rate, account)) = self.publish_rate(id).zip(self.state.ledger.account_of(id.slot)) else {
             return Ok(());

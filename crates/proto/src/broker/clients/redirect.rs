@@ -86,7 +86,9 @@ impl Redirects {
         self.all
     }
 
-    /// What a client is owed.
+    /// What a client has to be told, if [`Redirects::is_owed`] holds: to leave an isolated or draining node,
+    /// to move for the sake of balance, or that an earlier redirect is withdrawn. The caller calls
+    /// [`Redirects::mark_seen`] once that is sent.
     pub(crate) fn advice<'a>(
         &'a self,
         id: ConnectionId,

@@ -253,6 +253,9 @@ impl Requests {
     }
 
     /// Answers a publish without keys.
+    ///
+    /// A refusal is queued as an answer. A stored publish is done at once, and gets a receipt only if the
+    /// client wants those.
     pub(super) fn end_publish(&mut self, request: RequestNumber, result: PublishResult) {
         match result {
             Ok(stored) => {
@@ -295,6 +298,8 @@ impl Requests {
     }
 
     /// Answers the publishes whose deadlines have passed, and returns their number.
+    ///
+    /// Their outcome is reported as unknown. A publish with keys keeps the results that have come so far.
     pub(crate) fn expire(&mut self, now: Time) -> u64 {
         let mut expired = 0;
         while let Some(request) = self.overdue(now) {
@@ -316,6 +321,7 @@ impl Requests {
         self.pop_done();
     }
 
+    /// Moves `done` over the requests at the front that are done, and releases their credit and their keys.
     fn pop_done(&mut self) {
         let Some(tables) = &mut self.tables else { return };
         while let Some(request) = tables.open.pop_front_if(|request| request.state == State::Done) {
@@ -394,7 +400,8 @@ impl Requests {
         self.withdraw_where(|answer| answer.started() == Some(ended));
     }
 
-    /// As [`Requests::withdraw_subscribed`], for all subscriptions.
+    /// Removes the unsent [`Answer::Subscribed`] of all subscriptions, which have ended. Their requests are
+    /// done.
     pub(crate) fn withdraw_all_subscribed(&mut self) {
         self.withdraw_where(|answer| answer.started().is_some());
     }
@@ -455,8 +462,9 @@ impl Requests {
         }
     }
 
-    /// As [`Requests::release_memory`], but a client that publishes keeps its tables, so that its next
-    /// publish does not allocate.
+    /// Frees the tables if they are unused, unless the client has ever published. Such a client keeps them,
+    /// so that its next publish does not allocate. `acked` is the last delivery that the client has
+    /// acknowledged.
     #[inline]
     pub(crate) fn release_memory_unless_publishing(&mut self, acked: DeliveryNumber) {
         if !self.publishes {

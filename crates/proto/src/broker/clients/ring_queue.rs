@@ -81,6 +81,7 @@ impl RingQueue {
         free > kept
     }
 
+    /// Lets further clients be resumed, and frees the slots that were kept for [`KEPT_TURNS_MAX`] turns.
     pub(super) fn begin_turn(&mut self) {
         self.resumed = 0;
         self.taking = None;

@@ -70,6 +70,8 @@ struct Waiting {
 impl UserWindows {
     /// Whether a user may publish once more. While the budget of all users is short, each may have one
     /// publish in flight.
+    ///
+    /// `budget` is the memory for all publishes without a result.
     pub(super) fn is_open(&self, user: UserId, budget: Budget) -> bool {
         let own = self.bytes.of(user);
         let paced_bytes = PACED_BYTES_MIN + self.completed.present.max(self.completed.before);
@@ -102,6 +104,8 @@ impl UserWindows {
 
     /// Returns the clients that have waited for too long. They have to be resumed, so that their publishes
     /// are refused.
+    ///
+    /// Their users count as [stuck](UserWindows::is_stuck) until their next result.
     pub(super) fn take_overdue(&mut self, now: Time) -> Vec<ConnectionId> {
         if self.waiting.is_empty() {
             return Vec::new();

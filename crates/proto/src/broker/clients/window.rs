@@ -175,6 +175,7 @@ impl Window {
         self.window = window;
     }
 
+    /// Removes the oldest `deliveries` from those in flight, and frees their credit and their runs.
     fn release(&mut self, runs: &mut Runs, deliveries: u32) {
         let mut left = deliveries;
         self.deliveries -= deliveries;

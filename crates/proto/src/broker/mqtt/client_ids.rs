@@ -121,6 +121,8 @@ impl ClientIds {
 
     /// Begins a transient session. Its connection later gets [`News::Claimed`] or [`News::NeedsRecord`], and
     /// may get [`News::TakenOver`] at any time.
+    ///
+    /// `key` stands for the user and the client id. `payer` is the user in whose turn the request is sent.
     pub(super) fn claim(&mut self, id: ConnectionId, payer: Payer, key: SessionKey, turn: &mut Turn) {
         // If the clock of the former holder is ahead, this session is refused. It then wins by writing a
         // record.
@@ -182,6 +184,9 @@ impl ClientIds {
     }
 
     /// Takes the steps that are due, within one share of the turn.
+    ///
+    /// `user_of` returns the user of a client, so that reminders are sent round-robin by user. A *reminder*
+    /// reserves an id again for a session that has it already.
     pub(super) fn advance(
         &mut self,
         topics: &mut ServiceTopics,
@@ -234,6 +239,7 @@ impl ClientIds {
         }
     }
 
+    /// Another connection has got the client id of the holder with this id, so its session ends.
     fn handle_eviction(&mut self, holder_id: u64) {
         let slot = self.holders.find(mix(holder_id), |slot| self.sessions[*slot].holder_id == holder_id);
         match slot {
@@ -242,6 +248,8 @@ impl ClientIds {
         }
     }
 
+    /// Handles the leader's answer to a request. A first request ends with [`News::Claimed`] or
+    /// [`News::NeedsRecord`]. A reminder or a release that has failed is repeated after a pause.
     fn handle_result(&mut self, request: Request, result: Result<(), ErrorCode>, turn: &Turn) {
         self.requests.handle_done(request);
         // `ValueChanged` is an answer: the id has a record, or a later holder. Any other error leaves that
@@ -284,11 +292,16 @@ impl ClientIds {
     }
 
     /// A shard must not hold an id before it can be evicted.
+    ///
+    /// So it has to watch its evictions first, and its node has to be a member, because a holder names its
+    /// membership. Without sessions only releases are left, which need no watch.
     fn may_send(&self, turn: &Turn) -> bool {
         (self.evictions.is_receiving() || !self.has_sessions()) && turn.routes().own_membership().is_some()
     }
 
     /// Sends the next request. Returns false if none may begin.
+    ///
+    /// A request that is no longer needed is dropped instead, and the result is true then too.
     fn send_next(&mut self, topics: &mut ServiceTopics, turn: &mut Turn) -> bool {
         let Some(membership) = turn.routes().own_membership().filter(|_| self.may_send(turn)) else {
             return false;

@@ -51,6 +51,7 @@ impl Mqtt<'_> {
             self.restore_subscriptions(id, now)?;
             // A subscription may be refused now, and must then get no hold.
             self.wait(id, Wait::Requests)?;
+            // All shared subscriptions of the session store their holds, which keep their groups from ending.
             self.hold_groups(id, |_| true)?;
         }
         // This waits for the holds.
@@ -60,6 +61,9 @@ impl Mqtt<'_> {
     }
 
     /// Checks the CONNECT, and lets the broker authenticate the client.
+    ///
+    /// The password is verified as a token, or else passed on as a login. [`Halted`] means that the client is
+    /// refused, or that it waits for the surge control or for the check of its login.
     fn admit(&mut self, id: ConnectionId, connect: &Connect<'_>, now: Time) -> Result<(), Halted> {
         self.connection(id).terms.version = connect.version;
         let packet_bytes_max = connect.properties.number(Property::MaximumPacketSize);
@@ -86,6 +90,7 @@ impl Mqtt<'_> {
             self.broker.offer_login(id, login);
         }
         let client_id = self.client_id(id, connect);
+        // MQTT has no retry-after times, receipts or lists of nodes.
         let credentials = Credentials {
             client_id: &client_id,
             token: if is_token { &password } else { "" },
@@ -94,6 +99,7 @@ impl Mqtt<'_> {
             wants_receipts: false,
             wants_nodes: false,
         };
+        // A client of MQTT gets no system subscription.
         self.broker.connect(id, &credentials, SystemStart::None, now)
     }
 
@@ -120,6 +126,10 @@ impl Mqtt<'_> {
     }
 
     /// Begins to claim the record of the session, or only its client id if the session is transient.
+    ///
+    /// A session is *transient* if it has neither a will nor an expiry. This also sets the terms of the
+    /// connection and begins its setup, which then waits for the result. It closes the connection if the will
+    /// is refused, or if the user may not store a session now.
     fn claim(&mut self, id: ConnectionId, connect: &Connect<'_>, now: Time) -> Result<(), Halted> {
         let number = |property| connect.properties.number(property);
         let client = self.client(id);
@@ -132,12 +142,14 @@ impl Mqtt<'_> {
             Version::V3 => u32::MAX,
             Version::V5 => number(Property::SessionExpiry).unwrap_or(0),
         });
+        // The will in which a bridge of mosquitto reports its state is accepted, but never stored.
         let will = connect.will.filter(|will| !is_bridge_state(will.topic));
         let will = will.map(|will| self.will(id, &will, expiry_s)).transpose();
         let will = will.map_err(|code| self.fail_request(id, "setting the will", code))?;
         let client_id = self.client_id(id, connect);
         let key = SessionKey::new(self.client(id).subject(), &client_id);
         let short_id = &client_id[..client_id.floor_char_boundary(NAME_BYTES_MAX)];
+        // Operators find a stored session by this name, so only a persistent one has it.
         let name = match self.client(id).subject() {
             _ if expiry_s == 0 => SmolStr::default(),
             None => short_id.into(),
@@ -173,6 +185,8 @@ impl Mqtt<'_> {
         Ok(())
     }
 
+    /// Asks the store for the record of the session, and lets the setup wait for the result. It closes the
+    /// connection if the user stores sessions too fast, or has too many claims in progress.
     fn claim_record(&mut self, id: ConnectionId, request: Request) -> Result<(), Halted> {
         if let Err(code) = self.broker.admit_session(id) {
             return Err(self.fail_request(id, "storing the session", code));
@@ -207,6 +221,9 @@ impl Mqtt<'_> {
     }
 
     /// Checks a will, and makes the message that any node can publish for the client later.
+    ///
+    /// It fails if the client has no right to the topic, or if the will exceeds [`WILL_BYTES_MAX`].
+    /// `expiry_s` is that of the session.
     fn will(&mut self, id: ConnectionId, will: &Publish<'_>, expiry_s: u32) -> Result<Box<Will>, ErrorCode> {
         let mut topic = String::new();
         let mut headers = Vec::new();
@@ -218,6 +235,8 @@ impl Mqtt<'_> {
             return Err(ErrorCode::BodyTooLong);
         }
         let turn = self.broker.turn();
+        // With the mark, a message of the same client on a later connection can cancel a delayed will. It
+        // would link the messages of a client, so a class that hides senders gets none.
         let mark = (!turn.config.classes.hides_sender(&topic))
             .then(|| WillMark::new(will.payload, turn.wall_ms(turn.now)));
         // All copies of the will have this producer, so the partition stores it once, whichever nodes send
@@ -232,6 +251,7 @@ impl Mqtt<'_> {
             user: client.user_id(),
         };
         let producer = Some(bound_producer(client.subject(), producer));
+        // This keeps what the token allows for the topic, which is checked again when the will is due.
         let right = client.authorization().map(|token| token.defer(&topic));
         Ok(Box::new(Will {
             message: Message { topic: topic.into(), properties, body: will.payload.to_vec(), producer },
@@ -244,6 +264,9 @@ impl Mqtt<'_> {
     }
 
     /// The connection owns its session, and takes over the state of a resumed one.
+    ///
+    /// `first_claim` identifies the session across its connections, and `resumes` counts those after the
+    /// first. `resumed` is `None` for a new session. This ends the wait of the CONNECT for its claim.
     pub(super) fn handle_claimed(
         &mut self,
         id: ConnectionId,

@@ -357,6 +357,9 @@ impl Connection {
 
     /// The order that a publish has to keep. A message at QoS 0 only follows others, so it needs none while
     /// there are no others.
+    ///
+    /// The broker uses the result to store the messages of a connection in the order of their packets. Its
+    /// `retry` says whether the client will repeat this message if it fails.
     pub(super) fn ordered(&mut self, qos: Qos, classes: &Arc<ClassSet>) -> Option<Ordered<'_>> {
         if mutations::on(Mutation::MqttPublishOvertakes) {
             return None;
@@ -427,12 +430,16 @@ impl Connection {
 }
 
 impl SocketState for Connection {
+    /// Whether the connection has anything to write: control packets, the rest of a large message, or
+    /// messages.
     fn wants_to_send(&self, client: ClientView<'_>) -> bool {
         let has_deliveries = || self.may_deliver(client) && client.first_pending().is_some();
         self.has_control_output(client)
             || (client.phase() == Phase::Open && (self.unsent().is_some() || has_deliveries()))
     }
 
+    /// Whether a packet other than a PUBLISH can be written: a reply, a PUBREL, or the packet that ends the
+    /// connection.
     fn has_control_output(&self, client: ClientView<'_>) -> bool {
         let saved = self.ownership.saved();
         match client.phase() {
@@ -446,6 +453,8 @@ impl SocketState for Connection {
         }
     }
 
+    /// When the connection next needs its timer, for one of its [deadlines](Connection::deadlines), or while
+    /// it is open for its token, a publish, a save, the counters or a replay of retained messages.
     fn next_deadline(&self, client: ClientView<'_>) -> Option<Time> {
         // This runs several times for each message, and `flatten` with `min` compiles to much more code.
         let own = self

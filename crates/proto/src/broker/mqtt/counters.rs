@@ -58,6 +58,8 @@ fn messages(counters: &NodeCounters) -> impl Iterator<Item = (String, String)> {
 impl Mqtt<'_> {
     /// Sends the counters that match the subscriptions of a client, if they are due and it has the right to
     /// them.
+    ///
+    /// It sets the timer for the next time, or for a retry if the client cannot get them now.
     pub(super) fn send_counters(&mut self, id: ConnectionId, now: Time) {
         let connection = &mut self.state.connections[id.slot];
         let Some(extras) = connection.extras.as_mut() else { return };
@@ -93,6 +95,8 @@ impl Mqtt<'_> {
             let start = packets.len();
             let publish = Publish { topic: &topic, payload: payload.as_bytes(), ..Publish::default() };
             Packet::Publish(publish).encode(terms.version, &mut packets);
+            // Filters for the counters have no native subscription, so the right is checked here for each
+            // topic.
             let is_too_large = packets.len() - start > terms.packet_bytes_max as usize;
             if is_too_large || !self.broker.may_subscribe(id, *source, &native) {
                 packets.truncate(start);

@@ -66,13 +66,16 @@ enum Assigned {
 impl Sink for Deliveries<'_> {
     const STEP_WORK: u64 = work::MATCH;
 
+    /// Selects the native subscription and partition that the following messages and gaps belong to.
     fn begin(&mut self, source: &CursorView<'_>) {
         let index = self.connection.session.index_of(number_of(source.subscription));
         let index = index.expect("a native subscription has its MQTT subscription");
         self.source = Source { index, place: Place::of(source), partition: source.log.partition };
     }
 
-    /// The retained messages may have been sent before a moved value was stored again.
+    /// Whether the subscription gets a last value that is stored again because a change of the classes has
+    /// moved its topic. It does if it gets retained messages, because those may have been sent before that
+    /// value arrived.
     fn wants_values(&self) -> Option<bool> {
         let subscription = &self.connection.session.subscriptions[self.source.index];
         let is_new = true;
@@ -80,6 +83,8 @@ impl Sink for Deliveries<'_> {
         Some(subscription.options.wants_retained(is_new) && !is_shared())
     }
 
+    /// Tells the client of a gap if it has subscribed to `$gap`, and moves the cursor of the session past it.
+    /// [`Blocked`] means that the notice has to wait, so that the gap is offered again later.
     fn gap(&mut self, from: &mut Outgoing<'_>, _source: &CursorView<'_>, gap: Gap) -> Result<(), Blocked> {
         self.report_gap(from, gap).map_err(|Waits| self.refuse())?;
         debug!(
@@ -97,6 +102,8 @@ impl Sink for Deliveries<'_> {
         Ok(())
     }
 
+    /// Writes or skips a message, and moves the cursor of the session past it. [`Blocked`] means that it has
+    /// to wait for an acknowledgement or a save, so that it is offered again later.
     fn message(
         &mut self,
         from: &mut Outgoing<'_>,
@@ -131,6 +138,8 @@ impl OrderedSink for Deliveries<'_> {
             && self.connection.session.in_flight.sent() >= usize::from(self.connection.terms.in_flight_max)
     }
 
+    /// How many of the next messages should be passed to `preview`. It is 0 unless a packet id was reserved
+    /// since the last call.
     fn take_previews_wanted(&mut self) -> usize {
         let Connection { session, terms, .. } = &*self.connection;
         let free = usize::from(terms.in_flight_max).saturating_sub(session.in_flight.len());
@@ -245,6 +254,10 @@ impl<'a> Deliveries<'a> {
 
     /// Adds a packet in flight for the message after a position, or for the gap from there to `gap_end`. If
     /// it has to wait for a save, it asks for that.
+    ///
+    /// It fails if the client has all the packets in flight that it allows, or if too many packet ids were
+    /// used since the last save. The new packet has its id and counts as sent, so the caller has to write it
+    /// or to change its stage.
     fn add_packet(
         &mut self,
         from: &Outgoing<'_>,
@@ -275,6 +288,7 @@ impl<'a> Deliveries<'a> {
         }
         let replay_to =
             subscription.cursor(place).and_then(|cursor| cursor.replay_to).filter(|end| after.offset < *end);
+        // `push` sets the id of the packet, and the version 0 means that it waits for no save.
         let delivery = from.client().sent().plus(1);
         let packet =
             Packet { id: 0, qos, stage: Stage::Sent, place, after, replay_to, gap_end, version: 0, delivery };
@@ -282,6 +296,9 @@ impl<'a> Deliveries<'a> {
     }
 
     /// Tells the client of a gap, if the client has subscribed to `$gap` and may lack something in it.
+    ///
+    /// The notice is a PUBLISH to the topic `$gap`. This fails if that needs a packet id and has to wait for
+    /// one.
     fn report_gap(&mut self, from: &Outgoing<'_>, gap: Gap) -> Result<(), Waits> {
         let Some(qos) = self.connection.session.gap_qos() else { return Ok(()) };
         if self.was_delivered(gap.to) {
@@ -324,6 +341,11 @@ impl<'a> Deliveries<'a> {
 
     /// Writes a message, unless the client must not get it. `Ok` means that the subscription may pass the
     /// message.
+    ///
+    /// The message is skipped if it is the client's own and the subscription has No Local, if an overlapping
+    /// subscription delivers it, or if an earlier connection has delivered it. One that is larger than the
+    /// client allows is reported as a gap and counted as lost. `sub` is the index of the cursor in the
+    /// broker.
     fn write_message(
         &mut self,
         from: &mut Outgoing<'_>,
@@ -463,6 +485,7 @@ impl<'a> Deliveries<'a> {
         let position = message.position();
         let after = position.previous();
         let Connection { session, ownership, terms: Terms { in_flight_max, .. }, .. } = &mut *self.connection;
+        // An unsent packet has its id already, and only needs space among those that the client allows.
         let has_quota = self.has_unsent && session.in_flight.sent() < usize::from(*in_flight_max);
         if self.has_unsent
             && let Some(packet) = session.in_flight.find_unsent(self.source.place, after)
@@ -497,6 +520,8 @@ impl<'a> Deliveries<'a> {
 
     /// Reserves a packet id for the message at QoS 2 after a position. Returns false if it has to wait for
     /// that.
+    ///
+    /// It asks for a save of the session, and the packet stays unsent until that is stored.
     fn reserve(&mut self, from: &Outgoing<'_>, after: Position) -> bool {
         let gap_end = None;
         let Ok(packet) = self.add_packet(from, after, Qos::ExactlyOnce, gap_end) else { return false };

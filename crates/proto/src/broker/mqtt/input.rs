@@ -51,6 +51,10 @@ pub(super) fn is_bridge_state(topic: &str) -> bool {
 
 impl Mqtt<'_> {
     /// Handles packets until the input is used up, or the connection is paused or closed.
+    ///
+    /// The result has the number of bytes that are `used`, and the caller passes the others again. If these
+    /// end in an incomplete packet, `needed` is the number of bytes from `used` on with which a further call
+    /// is of use, and otherwise it is 0.
     pub(super) fn handle_packets(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received {
         let mut used = 0;
         // A packet that is halted stays in the input. The next iteration then finds the connection stalled or
@@ -60,6 +64,8 @@ impl Mqtt<'_> {
             let client = self.client(id);
             let bytes_max =
                 if client.phase() == Phase::Connecting { CONNECT_BYTES_MAX } else { PACKET_BYTES_MAX };
+            // `check_share` stalls the connection until the next turn if it has used up its share of this one
+            // and has input left.
             if !client.accepts_input() {
                 // The rest of the input of a closing connection is discarded.
                 return Received { used: bytes.len(), needed: 0 };
@@ -68,6 +74,8 @@ impl Mqtt<'_> {
             } else if self.broker.check_share(id, used < bytes.len()).is_err() {
                 continue;
             }
+            // A PUBLISH that is too long for the input buffer is collected piece by piece, and handled once
+            // it is complete.
             if let Some(length) = self.large_packet_length(id, &bytes[used..]) {
                 let received = self.receive_large(id, &bytes[used..], length, now);
                 used += received.used;
@@ -102,7 +110,8 @@ impl Mqtt<'_> {
         Received { used, needed }
     }
 
-    /// After [`Halted`], the packet is not used up, and comes again if the connection is resumed.
+    /// Handles one decoded packet. Until its CONNECT is accepted, a client may send nothing else. After
+    /// [`Halted`], the packet is not used up, and comes again if the connection is resumed.
     pub(super) fn handle_packet(
         &mut self,
         id: ConnectionId,
@@ -117,6 +126,7 @@ impl Mqtt<'_> {
         let connection = self.connection(id);
         // A packet that comes before the CONNACK is sent does not show that the client has got that.
         if connection.is_acknowledged && !connection.replies.has_barrier() {
+            // After the first such packet, a new persistent session is saved, and so counts as present.
             connection.ownership.handle_packet(packet, now);
         }
         match (packet, connection.is_acknowledged) {
@@ -131,6 +141,7 @@ impl Mqtt<'_> {
             (Packet::Ack(ack), true) => self.handle_ack(id, *ack, now),
             (Packet::PingReq, true) => {
                 let connection = self.connection(id);
+                // Like all answers, this waits for the save with which a new session becomes present.
                 connection.replies.push_after_save(Content::PingResp, connection.ownership.present_from());
                 // A ping is taken as a sign that the client is idle, so its buffers are freed.
                 connection.release_memory();
@@ -147,6 +158,8 @@ impl Mqtt<'_> {
         Ok(())
     }
 
+    /// Closes the connection at the wish of its client, which may set another session expiry and keep its
+    /// will. A session without an expiry must not get one now.
     fn handle_disconnect(&mut self, id: ConnectionId, reason: u8, properties: Properties<'_>) {
         let granted_s = self.connection(id).ownership.expiry_s();
         let expiry_s = properties
@@ -165,7 +178,9 @@ impl Mqtt<'_> {
         self.broker.close(id, CloseCode::Normal);
     }
 
-    /// PUBREC and PUBREL for an unknown packet are repetitions, and get the same answer as the first time.
+    /// Handles the PUBREL for a message of the client, and the PUBACK, PUBREC or PUBCOMP for a delivery.
+    /// PUBREC and PUBREL for an unknown packet are repetitions, and get the same answer as the first time. An
+    /// acknowledgement of the wrong kind closes the connection.
     fn handle_ack(&mut self, id: ConnectionId, ack: Ack, now: Time) {
         let connection = self.connection(id);
         let session = &mut connection.session;
@@ -200,6 +215,10 @@ impl Mqtt<'_> {
 
     /// Passes a message to the broker, and queues its acknowledgement. All waits come before that, because
     /// the packet is handled again after each of them.
+    ///
+    /// The acknowledgement is sent once the publish has its result. A repeated message at QoS 2 only gets its
+    /// earlier answer again. The *epoch* is a part of the sequence numbers of such messages, see
+    /// `session/received.rs`.
     fn handle_publish(&mut self, id: ConnectionId, publish: &Publish<'_>, now: Time) -> Result<(), Halted> {
         if is_bridge_state(publish.topic) && publish.properties.number(Property::TopicAlias).is_none() {
             let kind = if publish.qos == Qos::ExactlyOnce { AckKind::PubRec } else { AckKind::PubAck };
@@ -214,6 +233,8 @@ impl Mqtt<'_> {
         if !self.broker.is_within_rate(id, now) {
             self.wait(id, Wait::Requests)?;
         }
+        // This stalls a client with too many unanswered requests, and closes one that is dismissed or whose
+        // token has expired.
         self.broker.check_request(id, now)?;
         self.resolve_topic(id, publish)?;
         let mut content = None;
@@ -227,12 +248,15 @@ impl Mqtt<'_> {
                 content = Some(self.digest_of(publish));
             }
         }
+        // The session remembers this much of a refused message, to tell its repetition from a new message
+        // with the same packet id.
         let fingerprint = content.unwrap_or(0) as u32;
         if content.is_some() && publish.is_duplicate && self.answer_if_refused(id, publish.id, fingerprint) {
             return Ok(());
         }
         let of_qos_2 = content.map(|content| self.qos_2_producer_and_number(id, publish.id, content));
         let origin = self.connection(id).session.has_no_local().then(|| self.origin(id));
+        // A message to the topic of the client's own will cancels the delayed will of an earlier connection.
         let birth = self.birth_mark(id);
         let connection = &mut self.state.connections[id.slot];
         let buffers = &mut self.state.buffers;
@@ -253,6 +277,7 @@ impl Mqtt<'_> {
             flow::credit((buffers.topic.len() + buffers.metadata.len() + publish.payload.len()) as u32);
         let order = connection.ordered(publish.qos, &self.broker.turn().config.classes);
         let author = Author { producer: Some(producer), ..Author::CLIENT };
+        // `Halted` means that the broker has not taken the message. A refusal comes later, as an answer.
         let request = self.broker.publish_as(id, author, &native, order, credit, now)?;
         connection.producer.last_number += 1;
         match publish.qos {
@@ -304,6 +329,9 @@ impl Mqtt<'_> {
     /// Covers the cases in which the next message could overtake an earlier one although it names its
     /// predecessor: this node has refused the earlier one itself, or their topic has moved to another
     /// partition.
+    ///
+    /// It handles the queued refusals, and after a change of the classes waits until all earlier publishes
+    /// have their results. [`Halted`] means that the connection waits or was closed.
     fn await_predecessors(&mut self, id: ConnectionId) -> Result<(), Halted> {
         if self.client(id).has_answers() {
             self.handle_answers(id);
@@ -329,6 +357,9 @@ impl Mqtt<'_> {
     }
 
     /// Puts the native topic of a PUBLISH into the buffer, and sets or uses its topic alias.
+    ///
+    /// An alias that is out of range or not set closes the connection. The topic itself is checked by the
+    /// broker.
     fn resolve_topic(&mut self, id: ConnectionId, publish: &Publish<'_>) -> Result<(), Halted> {
         let extras = &mut self.state.connections[id.slot].extras;
         let topic = &mut self.state.buffers.topic;
@@ -402,8 +433,10 @@ impl Mqtt<'_> {
         (unordered_producer(self.client(id).subject(), session), number)
     }
 
-    /// MQTT 3 can't refuse a publish, and an acknowledgement would claim that it is stored (P1). So the
-    /// connection is closed.
+    /// The broker has refused the publish `request`. A client of MQTT 5.0 gets a lasting cause as the reason
+    /// code of its acknowledgement. After a temporary one the connection is closed, so that the client
+    /// repeats the message. It is also closed in MQTT 3, which can't refuse a publish, because an
+    /// acknowledgement would claim that the message is stored (P1).
     pub(super) fn handle_refused_publish(
         &mut self,
         id: ConnectionId,
@@ -425,6 +458,7 @@ impl Mqtt<'_> {
             // A message at QoS 0 has no acknowledgement, so its client learns nothing.
             None => {}
         }
+        // This only tells the log, and only for the first refusal of a client.
         self.broker.report_refusal(id, code);
     }
 

@@ -35,6 +35,9 @@ impl Mqtt<'_> {
     }
 
     /// Takes input for a packet of this length, and handles the packet once it is complete.
+    ///
+    /// The result has the bytes of `input` that are `used`. Its `needed` is above 0 if the caller has to wait
+    /// for more input, and 0 if the packet was handled, refused or halted.
     pub(super) fn receive_large(
         &mut self,
         id: ConnectionId,
@@ -49,6 +52,7 @@ impl Mqtt<'_> {
         }
         if !input.is_empty() {
             self.connection(id).received_at = now;
+            // The bytes are charged to the user, and the connection is closed if that has no memory for them.
             self.broker.add_to_upload(id, &input[..missing.min(input.len())], length, now);
         }
         if input.len() < missing || !self.client(id).accepts_input() {
@@ -77,7 +81,8 @@ impl Mqtt<'_> {
         Received { used: missing - 1, needed: 0 }
     }
 
-    /// Returns false if the packet was halted, and has to be passed again.
+    /// Handles a complete large packet, of which only the payload may be large. Returns false if the packet
+    /// was halted, and has to be passed again.
     fn handle_large(&mut self, id: ConnectionId, packet: &Packet<'_>, length: usize, now: Time) -> bool {
         let payload = if let Packet::Publish(publish) = packet { publish.payload.len() } else { 0 };
         self.broker.turn().work += work::FRAME + work::of_parsed(length - payload);
@@ -89,7 +94,8 @@ impl Mqtt<'_> {
         self.handle_packet(id, packet, now).is_ok()
     }
 
-    /// Closes the connection as soon as the topic of the packet is known for the log.
+    /// Refuses a packet whose `length` exceeds the limit. It closes the connection as soon as the topic of
+    /// the packet is known for the log, and asks for more input until then.
     fn refuse_large(&mut self, id: ConnectionId, input: &[u8], length: usize) -> Received {
         let topic = publish_topic(input);
         if topic.is_none() && input.len() < HEAD_BYTES {

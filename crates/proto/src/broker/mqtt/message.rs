@@ -52,6 +52,8 @@ fn hash_of_origin(salt: u64, secret: u64) -> u64 {
 }
 
 /// Replaces `out` by the headers of a message. It stops once they are longer than a message may have.
+///
+/// `origin` is set if the client has a No Local subscription, and so has to recognise this message.
 pub(super) fn encode_headers(publish: &Publish<'_>, origin: Option<Origin>, out: &mut Vec<u8>) {
     out.clear();
     // It returns the length of all headers so far. The QoS and the origin come first, because `qos_of` and

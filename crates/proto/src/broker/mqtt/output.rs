@@ -40,8 +40,9 @@ pub(super) struct Limits {
 }
 
 impl Mqtt<'_> {
-    /// See [`crate::shard::Shard::stage`]. It exceeds `bytes_max` by at most one message with its gaps, or
-    /// the head of a large one.
+    /// Appends the output of a connection to `out`, and returns its length. The output counts as sent from
+    /// then on. It exceeds `bytes_max` by at most one message with its gaps, or the head of a large one. The
+    /// connection is closed if it is too slow for a class that disconnects such subscribers.
     pub(crate) fn stage(
         &mut self,
         id: ConnectionId,
@@ -62,6 +63,7 @@ impl Mqtt<'_> {
         };
         let is_too_slow = writer.write() == Stop::TooSlow;
         self.broker.turn().work += work::of_bytes(out.len() - start);
+        // The broker notes what a member of a group was sent, and frees what finished requests have held.
         self.broker.end_output(id, now);
         let unsent = self.state[id.slot].unsent();
         // The client can't acknowledge a large message before its end, and its user pays for the body until
@@ -75,6 +77,7 @@ impl Mqtt<'_> {
             self.broker.turn().stats.add(Stat::TooSlow, 1);
             self.broker.close(id, CloseCode::TooSlow);
         }
+        // Writing may have moved cursors or asked for a save, and has changed the memory in use.
         self.settle(id, now);
         // The input may have waited for the replies that were just written.
         self.resume_if_possible(id);
@@ -84,6 +87,10 @@ impl Mqtt<'_> {
 
 impl Writer<'_> {
     /// Writes the rest of a large message, the replies, the PUBRELs and the deliveries, in this order.
+    ///
+    /// A closing connection gets its last packet in place of PUBRELs and deliveries. The result says why the
+    /// output has stopped: [`Stop::Exhausted`] if nothing more can be written now, [`Stop::Full`] at the
+    /// limits of this turn, or any reason for which the deliveries have stopped.
     fn write(&mut self) -> Stop {
         let phase = self.from.client().phase();
         if self.connection.is_ended || matches!(phase, Phase::Connecting | Phase::Ending) {
@@ -129,6 +136,9 @@ impl Writer<'_> {
     }
 
     /// Writes the CONNACK that refuses the connection, or the DISCONNECT that ends it.
+    ///
+    /// In some cases there is no such packet, and the socket is only closed: after the client's own
+    /// DISCONNECT, in an accepted connection of MQTT 3, and for a refusal that the client should retry.
     fn write_end(&mut self, code: CloseCode) {
         let Connection { terms: Terms { version, .. }, close_reason, is_acknowledged, .. } = *self.connection;
         let mut text = Vec::new();
@@ -155,6 +165,7 @@ impl Writer<'_> {
         self.connection.is_ended = true;
     }
 
+    /// Writes the messages and gaps of the subscriptions that have some, and returns why it has stopped.
     fn write_deliveries(&mut self) -> Stop {
         let mut deliveries = Deliveries::new(self.connection, self.buffers, self.out, self.limits);
         let stop = self.merge.deliver(&mut self.from, &mut deliveries);

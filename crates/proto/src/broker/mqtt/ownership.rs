@@ -225,9 +225,9 @@ impl Ownership {
         self.required()
     }
 
-    /// As [`Ownership::require_save`], for a request that has changed nothing. It needs a save only if this
-    /// connection has had none, because a new session is not present until then, and a resumed one may have
-    /// lost subscriptions.
+    /// Returns the save that the answer to a request has to wait for, if that request has changed nothing. It
+    /// asks for a new save only if this connection has had none, because a new session is not present until
+    /// then, and a resumed one may have lost subscriptions.
     pub(super) fn require_first_save(&mut self) -> u32 {
         match self.required() {
             NO_SAVE => self.require_save(),
@@ -267,7 +267,8 @@ impl Ownership {
         Some(Save { claim, version: owned.begun, urgency })
     }
 
-    /// Returns whether this save allows further packet ids.
+    /// The saves up to `version` are stored. Returns whether they include the one that deliveries wait for
+    /// because they have run out of packet ids.
     pub(super) fn handle_saved(&mut self, version: u32) -> bool {
         self.change(|owned| {
             owned.saved = version;
@@ -277,6 +278,9 @@ impl Ownership {
 
     /// Ends all saves. The first time, it returns how the session goes on without the connection. A will is
     /// delayed by at least `will_after`.
+    ///
+    /// `state` encodes the session, and is only called if the record needs it. The result is `None` for a
+    /// session without a record, and for each later call.
     pub(super) fn end(
         &mut self,
         state: impl FnOnce() -> Vec<u8>,

@@ -97,6 +97,9 @@ impl Replies {
 
     /// Lets the acknowledgements go ahead whose publishes have their results, in their order. `receive` notes
     /// a message at QoS 2, and returns the save that its PUBREC waits for.
+    ///
+    /// `waits` tells whether a publish has no result yet, and the first such one ends the pass. `receive`
+    /// gets the PUBREC and the fingerprint of the message.
     pub(super) fn finish_publishes(
         &mut self,
         mut waits: impl FnMut(RequestNumber) -> bool,

@@ -59,7 +59,8 @@ pub(super) fn holds_of(key: SessionKey, subscriptions: &[Subscription]) -> Vec<(
 }
 
 impl Mqtt<'_> {
-    /// A client of MQTT 3 without a client id gets a random key.
+    /// The key of the session of a connection, from which the ids of its holds are derived. A client of MQTT
+    /// 3 without a client id gets a random key.
     fn session_key(&self, id: ConnectionId) -> SessionKey {
         let connection = &self.state[id.slot];
         let stored = connection.ownership.claim().and_then(|claim| self.state.store.key_of(claim));
@@ -77,6 +78,10 @@ impl Mqtt<'_> {
 
     /// Restarts the groups of the new shared subscriptions, unless they are held. These have started as
     /// ordinary subscriptions.
+    ///
+    /// To *restart* a group is to move its progress to where those subscriptions have started. This only
+    /// begins the restarts, and the setup waits for their results. A subscription whose restart is refused is
+    /// treated as lost, which may close the connection.
     pub(super) fn restart_groups(&mut self, id: ConnectionId) -> Result<(), Halted> {
         self.connection(id).setup().step = SetupStep::RestartingGroups;
         // A refusal removes its subscription, which moves the later ones.
@@ -101,6 +106,9 @@ impl Mqtt<'_> {
         if self.client(id).accepts_input() { Ok(()) } else { Err(Halted) }
     }
 
+    /// Begins the restart of the group `group` for the native subscription `source` to the topic or filter
+    /// `text`. A stored hold with the id `own_hold` is left from an earlier subscription of this session, and
+    /// does not keep the group from being restarted.
     fn restart_group(
         &mut self,
         id: ConnectionId,
@@ -126,6 +134,8 @@ impl Mqtt<'_> {
         Ok(())
     }
 
+    /// Begins a pass over the lanes of a group, and lets the setup wait for its result. It fails if the user
+    /// has too many in progress.
     fn begin_pass(&mut self, id: ConnectionId, restart: Restart, pass: Pass) -> Result<(), ErrorCode> {
         let user = self.client(id).user_id();
         let context = self.broker.service_context();
@@ -135,6 +145,9 @@ impl Mqtt<'_> {
     }
 
     /// Stores the holds of the shared subscriptions that `is_wanted` accepts.
+    ///
+    /// This only begins the writes, and the setup waits for one result for each. It closes the connection if
+    /// its user has too many such writes in progress.
     pub(super) fn hold_groups(
         &mut self,
         id: ConnectionId,
@@ -168,6 +181,7 @@ impl Mqtt<'_> {
     pub(super) fn join_groups(&mut self, id: ConnectionId) {
         self.connection(id).setup().step = SetupStep::JoiningGroups;
         for (index, _) in self.members(id, |subscription| subscription.is_starting) {
+            // For a shared subscription, this subscribes as a member of its group.
             self.resume(id, index);
         }
     }
@@ -182,6 +196,8 @@ impl Mqtt<'_> {
     }
 
     /// The connection has ended. Its holds last as long as its session.
+    ///
+    /// It also cancels the restarts that a SUBSCRIBE has begun. It may be called more than once.
     pub(super) fn leave_groups(&mut self, id: ConnectionId) {
         let connection = &self.state.connections[id.slot];
         let step = connection.setup.as_ref().map(|setup| setup.step);
@@ -206,6 +222,9 @@ impl Mqtt<'_> {
 
     /// The connection has ended before its CONNECT was complete. The expiry of a resumed session begins again
     /// all the same.
+    ///
+    /// So the holds of its stored subscriptions are written again with `expiry_s`, or they would expire
+    /// before the session.
     fn renew_holds(&mut self, id: ConnectionId, expiry_s: u32) {
         let claim = self.state[id.slot].ownership.claim();
         // A session that was not resumed has no holds from earlier connections.

@@ -128,6 +128,9 @@ impl SessionStore {
 
     /// The connection of a session has ended. It gets no further news. `charge` is called if the session goes
     /// on.
+    ///
+    /// The record is released with the final state in `ending`, and the will is published after its delay.
+    /// `charge` makes the user pay for the session until then, see [`SessionStore::poll_ended_charge`].
     pub(super) fn close(
         &mut self,
         id: ClaimId,
@@ -227,11 +230,16 @@ impl SessionStore {
                 resumed: session.resumed(),
             },
             records::News::Saved(version) => News::Saved(version),
+            // Another connection asks for the open session, or has won the race for its record.
             records::News::Wanted | records::News::Outrun => News::TakenOver,
             records::News::Lost => News::Lost,
             records::News::Refused(code) => News::Refused(code),
+            // This shard closes the session for a node that has left the cluster, so it also times the will.
             records::News::Adopted => return self.delay_will(id),
+            // The connection waits for `Opened` and not for the first write, and a cancelled will needs
+            // nothing.
             records::News::Taken | records::News::Cancelled => return,
+            // The only messages that the claim of a session publishes or drops are wills.
             records::News::Published => return turn.stats.add(Stat::MqttWills, 1),
             records::News::Dropped => return turn.stats.add(Stat::MqttWillsDropped, 1),
             records::News::Done => {

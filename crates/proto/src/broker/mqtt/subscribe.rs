@@ -156,6 +156,7 @@ impl Mqtt<'_> {
         filters: Filters<'_>,
         now: Time,
     ) -> Result<(), Halted> {
+        // These close a client whose token has expired, or that was dismissed and has to reconnect.
         self.broker.check_expiry(id, now)?;
         self.broker.check_dismissal(id)?;
         if self.connection(id).setup.is_none() {
@@ -193,12 +194,15 @@ impl Mqtt<'_> {
         self.track_cursors(id, now);
         self.finish_starts(id, now)?;
         let reasons = self.connection(id).setup().reasons();
+        // A reason below 128 is a granted QoS.
         let has_changed = reasons.iter().any(|reason| *reason < reason::UNSPECIFIED_ERROR);
         self.reply(id, &Packet::SubAck { id: packet_id, reasons: &reasons }, has_changed);
         Ok(())
     }
 
     /// Marks the new subscriptions as started, so that they are saved from now on, and finds their overlaps.
+    ///
+    /// [`Halted`] means that the connection has used up its share of the turn, and goes on in the next one.
     fn finish_starts(&mut self, id: ConnectionId, now: Time) -> Result<(), Halted> {
         // Each attempt finishes at least one, however small the share of the connection is.
         let mut has_progress = false;
@@ -224,6 +228,9 @@ impl Mqtt<'_> {
     }
 
     /// Ends the setup with a SUBACK or UNSUBACK, which waits until the session is saved.
+    ///
+    /// `has_changed` says whether the packet has changed any subscription. If not, the reply needs no new
+    /// save unless the connection has had none.
     fn reply(&mut self, id: ConnectionId, reply: &Packet<'_>, has_changed: bool) {
         let connection = self.connection(id);
         let mut packet = Vec::new();
@@ -249,6 +256,9 @@ impl Mqtt<'_> {
     }
 
     /// Adds a subscription or replaces the options of one, and notes the reason for SUBACK.
+    ///
+    /// `identifier` is the Subscription Identifier of MQTT 5.0, or 0. A filter that is refused only gets its
+    /// reason code. [`Halted`] means that the connection was closed.
     fn add_filter(
         &mut self,
         id: ConnectionId,
@@ -396,6 +406,8 @@ impl Mqtt<'_> {
     }
 
     /// Removes subscriptions. It is called again if the share of the connection ends before the last filter.
+    ///
+    /// It ends by queueing the UNSUBACK.
     pub(super) fn handle_unsubscribe(
         &mut self,
         id: ConnectionId,
@@ -426,6 +438,10 @@ impl Mqtt<'_> {
     }
 
     /// Subscribes again for each subscription of a resumed session. Their rights are checked anew.
+    ///
+    /// It is a step of CONNECT, and is called again after each pause. A subscription that is no longer valid
+    /// or no longer fits into the record is removed. At the end, it gives up the packets in flight whose
+    /// messages no cursor will come to.
     pub(super) fn restore_subscriptions(&mut self, id: ConnectionId, now: Time) -> Result<(), Halted> {
         // Each attempt restores at least one, however small the share of the connection is.
         let mut has_progress = false;
@@ -477,6 +493,9 @@ impl Mqtt<'_> {
     }
 
     /// Makes the native subscriptions for a subscription that has started before.
+    ///
+    /// A tracked one continues after its cursors, and a shared one joins its group. Any other gets only new
+    /// messages.
     pub(super) fn resume(&mut self, id: ConnectionId, index: usize) {
         if self.subscription(id, index).is_tracked {
             return self.resume_from_cursors(id, index);
@@ -537,6 +556,7 @@ impl Mqtt<'_> {
 
     /// Notes the positions at which partitions have started, for the tracked subscriptions.
     pub(super) fn track_cursors(&mut self, id: ConnectionId, now: Time) {
+        // `None` adds no subscription to the tracked ones.
         self.add_missing_cursors(id, None, now);
     }
 

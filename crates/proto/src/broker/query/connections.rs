@@ -7,7 +7,8 @@ use crate::broker::mail::query::{ConnectionFilter, ConnectionRow, SocketId};
 use multibeam_wire::TopicFilter;
 
 impl Queries<'_> {
-    /// Continues the search. Returns whether it is complete.
+    /// Continues the search for the connections that match `filter`, for one share of the turn, and adds them
+    /// to `query.connections`. Returns whether it is complete.
     pub(super) fn find_connections(&mut self, filter: &ConnectionFilter, query: &mut OpenQuery) -> bool {
         let work_max = self.shard.turn.end_of_share();
         let list = &mut query.connections;

@@ -11,6 +11,7 @@ use smol_str::SmolStr;
 use std::collections::BTreeMap;
 
 impl Queries<'_> {
+    /// Collects from the delivery history when the message at a position has passed each step on this shard.
     /// Sends are only counted if the `topic` is known, because a subscription also passes the positions of
     /// other topics.
     pub(super) fn trace_message(
@@ -61,6 +62,8 @@ impl Queries<'_> {
     }
 
     /// Counts the sends in the delivery history that have included the message.
+    ///
+    /// It adds their number to `found`, with the times of the first and the last one.
     fn count_sends(
         &mut self,
         partition: PartitionId,

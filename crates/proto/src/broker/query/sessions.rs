@@ -77,6 +77,9 @@ impl Draft {
 
 impl Queries<'_> {
     /// Continues the search for the open sessions of a client. Returns whether it is complete.
+    ///
+    /// It works for one share of the turn, and adds them to `query.found`. A *session* is an admitted
+    /// connection here.
     pub(super) fn find_sessions(&mut self, client: &ClientName, query: &mut OpenQuery) -> bool {
         let work_max = self.shard.turn.end_of_share();
         while self.shard.turn.work < work_max
@@ -102,6 +105,9 @@ impl Queries<'_> {
 
     /// Builds the report from the delivery history, the open subscriptions, and the `last` retained messages
     /// of the topic.
+    ///
+    /// `open` are the connections that [`Queries::find_sessions`] has found. The report has one *span* for
+    /// each subscription that gets the topic, with the positions that it has covered.
     pub(super) fn report(
         &mut self,
         client: &ClientName,
@@ -157,6 +163,8 @@ impl Queries<'_> {
     }
 
     /// Starts a report for each open session of the client, and for its most recently closed ones.
+    ///
+    /// It returns one more than a report may have, which shows that the report is cut.
     fn drafts(
         &self,
         name: &ClientName,
@@ -189,6 +197,8 @@ impl Queries<'_> {
             indexes: Vec::new(),
         };
         let of_open = |id: ConnectionId, session: &Client| {
+            // The number is the time since the end in milliseconds, which is 0 for a connection that still
+            // exists.
             let ended = session.ending().map(|ending| (ending, 0));
             let mut draft = draft(
                 session.info(),
@@ -232,6 +242,7 @@ impl Queries<'_> {
             // A subscription to another topic may have had the index before.
             if span.from < Some(send.to) && Some(send.to) <= span.to {
                 match u32::try_from(draft.acked.distance(send.number)) {
+                    // The send comes this many deliveries after the last acknowledged one.
                     Ok(frames @ 1..) => push_last(&mut span.unacked, (send.to, frames)),
                     Ok(0) | Err(_) => span.acked_to = Some(send.to),
                 }

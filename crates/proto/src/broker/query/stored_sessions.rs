@@ -30,6 +30,10 @@ pub(super) struct SessionSearch {
 
 impl Queries<'_> {
     /// Continues the search for sessions. Returns whether it is complete.
+    ///
+    /// It works for one share of the turn. A session matches if its name begins with `prefix` and sorts after
+    /// `after`, where the previous page has ended, or if `prefix` is its id. All matches are counted, also
+    /// those for which the list has no space.
     pub(super) fn find_stored_sessions(
         &mut self,
         prefix: &str,
@@ -62,6 +66,9 @@ impl Queries<'_> {
     }
 
     /// Continues to count the messages after the cursors. Returns whether that is complete.
+    ///
+    /// The results go to `query.unread`, by the index of their cursor. Cursors in partitions that this shard
+    /// does not lead get none.
     pub(super) fn count_unread(&mut self, cursors: &[StoredCursor], query: &mut OpenQuery) -> bool {
         let work_max = self.shard.turn.end_of_share();
         while self.shard.turn.work < work_max
@@ -74,8 +81,9 @@ impl Queries<'_> {
         query.unchecked == 0
     }
 
-    /// `None` unless this shard leads the partition. The result is an upper bound if the messages are on
-    /// disk, or take long to find.
+    /// The number of messages of a topic or filter after a stored cursor. `None` unless this shard leads the
+    /// partition and the cursor is valid. The result is an upper bound if the messages are on disk, or take
+    /// long to find.
     fn unread_after(&mut self, StoredCursor { text, partition, position }: &StoredCursor) -> Option<Lag> {
         let Services { logs, turn, partitions, .. } = &mut self.shard;
         let leads = turn.routes().leader(*partition) == Some(turn.routes().own.node);
@@ -84,6 +92,8 @@ impl Queries<'_> {
             return None;
         }
         let end = partitions.newest_message(*partition, turn)?;
+        // A position of an earlier generation moves to the present one, as far as both have the same
+        // messages.
         let position = turn.routes().continued(*partition, *position);
         // The count begins at the cursor, but not outside of the present generation of the partition.
         let mut counted_to = end.min(position).max(Position { offset: Offset(0), ..end });

@@ -33,6 +33,8 @@ impl Queries<'_> {
                 continue;
             };
             self.shard.turn.work += work::LOG;
+            // A filter has a log in each of its partitions, all with the same subscribers, so only one is
+            // listed.
             if !log.filter
                 || first_partition(&self.shard.turn.config.classes, &log.text) == Some(log.partition)
             {
@@ -49,6 +51,8 @@ impl Queries<'_> {
         query.unchecked == 0
     }
 
+    /// The rows for these topics and filters, as far as this shard has subscribers or messages for them.
+    /// Invalid names and those beyond [`TOPICS_LISTED_MAX`] are left out.
     pub(super) fn look_up_topics(&mut self, names: &[SmolStr], now: Time) -> TopicList {
         let classes = &self.shard.turn.config.classes;
         let logs = &self.shard.logs;

@@ -16,7 +16,9 @@ fn row_of(account: &Account) -> UserRow {
 }
 
 impl Queries<'_> {
-    /// Continues the search. Returns whether it is complete.
+    /// Continues the search for the largest users, for one share of the turn. Returns whether it is complete.
+    /// `query.users` then has the top `listed` users by memory, by connections and by work, which can be
+    /// three times as many rows.
     pub(super) fn find_users(&mut self, listed: usize, query: &mut OpenQuery, now: Time) -> bool {
         let work_max = self.shard.turn.end_of_share();
         let clients = &*self.shard.clients;

@@ -133,6 +133,8 @@ impl Census {
         }
     }
 
+    /// When the census can take its next step. `has_page` says whether the page of records that it has asked
+    /// for has arrived.
     pub(super) fn wake(&self, logs: &Logs, has_page: bool, turn: &Turn) -> Wake {
         let has_work = match &self.phase {
             Phase::Idle => self.is_due(logs, turn),
@@ -158,6 +160,8 @@ impl Census {
             || (self.awaits_copy && logs.last_copy_finished_at() >= self.began_at)
     }
 
+    /// Counts the backlogs that a census has not protected, and reports them at most once per
+    /// [`REPORT_INTERVAL`].
     fn handle_refused(&mut self, refused: UnprotectedBacklogs, now: Time) {
         debug!(
             count = refused.count,
@@ -217,12 +221,15 @@ impl Services<'_> {
             }
             // An incomplete census may have missed the cursor that a mark is for, so it releases none.
             Phase::Releasing(slot) if census.is_complete && slot < self.logs.end() => {
+                // This takes the mark off the messages that this census has not admitted.
                 self.logs.release_mark(slot, census.began_at);
                 Phase::Releasing(slot + 1)
             }
             Phase::Releasing(_) => Phase::Settling(0),
             Phase::Settling(slot) if slot < self.logs.end() => {
                 self.turn.work += work::MATCH;
+                // This marks the admitted messages. It returns false if it cannot, because their partition is
+                // still being copied to this node.
                 census.awaits_copy |= !self.logs.settle_mark(slot, census.began_at);
                 Phase::Settling(slot + 1)
             }
@@ -257,6 +264,8 @@ impl Services<'_> {
                 cursors.extend(group_cursor(&record));
                 for mut cursor in cursors {
                     let partition = cursor.name.partition;
+                    // A position of an earlier generation moves to the present one, as far as both have the
+                    // same messages.
                     cursor.position = self.turn.routes().continued(partition, cursor.position);
                     // Only a partition whose home is this shard has an end here. Messages on disk are not
                     // lost by an eviction from memory.

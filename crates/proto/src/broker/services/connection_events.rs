@@ -69,6 +69,9 @@ impl ConnectionEvents {
     }
 
     /// A client has been admitted, or its connection has ended.
+    ///
+    /// `is_open` is true in the first case. This queues the event in the topic of the client's subject or
+    /// address.
     pub(super) fn handle_client(
         &mut self,
         turn: &mut Turn,
@@ -153,6 +156,8 @@ impl ConnectionEvents {
             events.and_then(VecDeque::pop_front).expect("a topic in the queue has an event");
         self.bytes.adjust(user, EVENT_BYTES + body.len(), 0);
         turn.work += work::FRAME;
+        // A put replaces an unstored body of its topic, which is why the next event waits until this is
+        // stored.
         topics.put(user, &topic, body.into(), Kind::Message);
         self.storing.push(topic);
         // The report waits for the earlier ones, so that it sums up the losses of a burst.

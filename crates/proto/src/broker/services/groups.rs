@@ -273,6 +273,9 @@ impl Groups {
 
     /// Ends one membership of a client, or all of them. Later acknowledgements do not count, because a client
     /// also acknowledges the messages that it discards.
+    ///
+    /// `subscription` is `None` for all of them. The lanes of the member are assigned again at the next check
+    /// of its group, which is due at once.
     pub(super) fn leave(
         &mut self,
         id: ConnectionId,
@@ -339,6 +342,7 @@ impl Groups {
         // keep the shards busy.
         let after_pause = Some(now + SAVE_EACH);
         match watched {
+            // The check that is scheduled below can now assign the lanes.
             Watched::Current => {}
             Watched::Skipped | Watched::Lost | Watched::Interrupted => {
                 // The next roster of this shard has a new count of gaps, which makes the others repeat
@@ -355,6 +359,8 @@ impl Groups {
                 };
                 turn.work += work::of_parsed(body.len());
                 if roster.node == turn.routes().own && ShardId(roster.shard) == turn.setup.id {
+                    // The other shards can see this roster too, so the time in which they have to repeat
+                    // theirs begins.
                     group.others.handle_own_roster(&roster, now);
                 } else {
                     debug!(
@@ -469,6 +475,10 @@ impl ServicesState {
 
 impl Services<'_> {
     /// Makes a subscription, whose id is not in use, a member of a group. It gets its lanes later.
+    ///
+    /// `name` is the name of the group, and `text` is its topic or filter. The client needs the right to
+    /// both. On success, `request` is answered at once. The first member on this shard opens the group, and
+    /// its user pays for it. After an error nothing has changed, and the caller refuses the request.
     pub(crate) fn join_group(
         &mut self,
         connection: ConnectionId,
@@ -522,7 +532,9 @@ impl Services<'_> {
         Ok(())
     }
 
-    /// See [`crate::broker::interface::Broker::restart_of_group`].
+    /// Prepares the writes that make the unordered group `name` begin at the cursors of `subscription`, which
+    /// is an ordinary subscription to the same topic or filter `text`. Nothing is written yet. It fails if
+    /// the group is invalid, if the client has no right to it, or if the cluster has no class for groups.
     pub(crate) fn restart_of_group(
         &mut self,
         connection: ConnectionId,
@@ -547,6 +559,8 @@ impl Services<'_> {
     }
 
     /// Records, for the messages just sent to a member, which acknowledgement will cover each position.
+    ///
+    /// It also charges the user for these records, and schedules the check that stores the progress.
     pub(crate) fn note_sent_to_member(&mut self, client: ClientSlot, now: Time) {
         let window = &self.clients[client].window;
         let in_flight = window.acked().distance(window.sent()).unsigned_abs() as usize;
@@ -589,6 +603,10 @@ impl Services<'_> {
 
     /// Advances a group, and returns the time until its next check. `None` if it is removed, or if only an
     /// event can give it something to do.
+    ///
+    /// It assigns the lanes if that is due, takes a step for each lane of this shard, and publishes the
+    /// roster. A group without members and lanes is removed. `work_max` is the work of the turn at which the
+    /// remaining lanes are left to the next check.
     fn advance_group(&mut self, key: &GroupKey, work_max: u64, now: Time) -> Option<Duration> {
         let group = self.state.groups.group_mut(key);
         if group.others.remove_silent(now) {

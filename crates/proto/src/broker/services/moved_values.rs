@@ -85,6 +85,8 @@ impl MovedValues {
         Wake::at(may_send.then_some(self.paused_until))
     }
 
+    /// Handles the results of the values in flight, and publishes the next ones. A refused value is repeated
+    /// after a pause until [`MOVE_MAX`] is over, and then counts as a lost message.
     #[inline]
     pub(super) fn advance(&mut self, topics: &mut ServiceTopics, turn: &mut Turn, now: Time) {
         while let Some(Event::Sent { send, result }) = topics.poll(self.mailbox) {
@@ -128,6 +130,8 @@ fn message_for(value: &Entry, now: Time) -> Option<Message> {
     if let Some(expires_at) = value.expires_at() {
         properties.ttl_ms = ttl_ms(Some(expires_at.since(now)).filter(|left| !left.is_zero())?);
     }
+    // The header makes the publish conditional on the topic having no value. A value that has a condition in
+    // its headers already gets no second one.
     if value.expected_tag().is_none() {
         Headers::encode([(MOVED_HEADER, "true")], &mut properties.headers);
     }

@@ -80,7 +80,8 @@ impl Orphans {
         }
     }
 
-    /// Looks at one value.
+    /// Looks at the next of the `values` that `rules` select, if a scan is due or in progress. After the last
+    /// one, it schedules the next scan and returns [`Scanned::Nothing`]. It deletes nothing itself.
     pub(super) fn step<'a>(
         &mut self,
         rules: &Rules,

@@ -141,8 +141,10 @@ impl Presence {
         true
     }
 
-    /// See [`crate::broker::subscription::Observer::handle_presence`]. It may be called again for a
-    /// subscription that stays.
+    /// The subscription `id` of a client to `log` begins or ends, as `is_subscribed` says. It may be called
+    /// again for a subscription that stays. Only the subscription of a socket to a single topic with
+    /// presence, or to its summary, counts. Returns the bytes that the caller has to release and those that
+    /// it has to charge.
     pub(super) fn handle_subscription(
         &mut self,
         turn: &mut Turn,
@@ -238,8 +240,10 @@ impl Presence {
         }
     }
 
-    /// Looks for values that were refused.
+    /// Takes note of the values whose publish has ended. One that was refused for lack of capacity is
+    /// published again after [`FULL_PAUSE`].
     pub(super) fn handle_results(&mut self, topics: &mut ServiceTopics, now: Time) {
+        // `is_stored` is also true for a value that was given up.
         let ended: Vec<_> = self.storing.extract_if(.., |(name, _)| topics.is_stored(name)).collect();
         for (name, key) in ended {
             if topics.take_refusal(&name).is_some()
@@ -288,6 +292,7 @@ impl Presence {
         self.repeated_to = Some(key);
     }
 
+    /// Queues an entry for being published, round-robin by user, unless it is queued already.
     fn enqueue(&mut self, key: Key, turn: &Turn) {
         let entry = self.entries.get_mut(&key).expect("only entries are queued");
         if entry.ticket.is_none() {

@@ -69,6 +69,8 @@ impl Probe {
         self.deadline
     }
 
+    /// Publishes the message of a path once its watch is current, and notes when that message or a gap
+    /// arrives.
     fn handle_watched(&mut self, watch: SubscriptionId, watched: &Watched, topics: &mut ServiceTopics) {
         let Some(path) = self.paths.iter_mut().find(|path| path.watch == watch) else { return };
         // The message of this path has arrived already.
@@ -93,6 +95,10 @@ impl Probe {
 
 impl Services<'_> {
     /// Begins a probe in place of any earlier one. Returns the result if it is known at once.
+    ///
+    /// `id` is the number of the query. Otherwise [`Services::poll_probe`] has the result within
+    /// [`PROBE_MAX`]. The probe watches one topic that this node leads and up to [`PROBED_LEADERS`] that
+    /// others lead, and then publishes to each.
     pub(crate) fn begin_probe(&mut self, id: u64, now: Time) -> Option<Probed> {
         self.end_probe();
         self.turn.work += work::SUBSCRIPTION * u64::from(PROBED_NAMES);
@@ -154,6 +160,9 @@ impl Services<'_> {
     }
 
     /// The number of the query and the result, once the probe is over.
+    ///
+    /// It succeeds as soon as one path of each kind that it has tried works, and fails at its deadline
+    /// otherwise. `None` while it is running, or if there is no probe.
     pub(crate) fn poll_probe(&mut self, now: Time) -> Option<(u64, Probed)> {
         let probe = self.state.probe.as_mut()?;
         // A partition that has gone offline since the probe began says nothing about this node (P12).

@@ -186,6 +186,9 @@ impl<H: Holder> Records<H> {
 
     /// Begins to claim a record. While another owner uses it, it is read again up to `patience` times, and
     /// then taken from that owner.
+    ///
+    /// `holder` makes the state of the claim from its id, and `payer` is the user for whom the record is
+    /// stored. The outcome comes from [`Records::poll_news`].
     pub(crate) fn claim(
         &mut self,
         holder: impl FnOnce(ClaimId) -> H,
@@ -323,6 +326,8 @@ impl<H: Holder> Records<H> {
         has_run_timer || has_verified || has_scanned || has_begun
     }
 
+    /// Registers a new or adopted claim, counts it among those that do not own their record yet, and queues
+    /// its first operation.
     fn add(&mut self, id: ClaimId, claim: Claim<H>, payer: Payer) {
         debug!(
             kind = H::NAME,
@@ -384,6 +389,7 @@ impl<H: Holder> Records<H> {
             }
             match event {
                 Event::News(news) => self.news.push_back((id, news)),
+                // The owners of this kind of record learn by other means when to release it.
                 Event::Evict(_) if !H::EVICTS_WHILE_WAITING => {}
                 Event::Evict(owner) => self.evictions.push(Eviction { owner, user, is_replaced: false }),
                 Event::Replaced(owner) => self.evictions.push(Eviction { owner, user, is_replaced: true }),
@@ -392,6 +398,7 @@ impl<H: Holder> Records<H> {
         self.enqueue(id, urgency);
     }
 
+    /// Passes the result of a write or of a due message to its claim, which pauses if it has to try again.
     fn handle_sent(&mut self, send: SendId, result: SendResult, now: Time) {
         // The evictions share the mailbox.
         let Some((id, bytes)) = self.sending.remove(&send) else {
@@ -416,6 +423,8 @@ impl<H: Holder> Records<H> {
         self.pause_if_repeating(id, now);
     }
 
+    /// Handles what the read of a record or the watch on the evictions has received. A read is complete when
+    /// its watch is current, and its claim then gets the record, if one was found.
     fn handle_watched(
         &mut self,
         watch: SubscriptionId,
@@ -495,6 +504,8 @@ impl<H: Holder> Records<H> {
     }
 
     /// Handles the next timer. Returns false if none is due.
+    ///
+    /// A claim is queued again when its pause is over, or when its read is given up, so that it reads anew.
     fn run_timer(&mut self, topics: &mut ServiceTopics, now: Time) -> bool {
         let Some((at, id, timer)) = self.timers.first().copied().filter(|(at, ..)| *at <= now) else {
             return false;
@@ -590,6 +601,8 @@ impl<H: Holder> Records<H> {
             .map(|queue| queue.has_user(|user| self.sending_bytes.of(user) < USER_BYTES_MAX))
     }
 
+    /// Publishes a write or a due message for a claim, and counts it against [`USER_BYTES_MAX`] until its
+    /// result.
     fn send(&mut self, id: ClaimId, message: Message, topics: &mut ServiceTopics) {
         // A message to any other topic is a will.
         let bytes_min = if is_internal(&message.topic) { 0 } else { MESSAGE_BYTES_MIN };
@@ -621,6 +634,8 @@ impl<H: Holder> Records<H> {
         true
     }
 
+    /// Asks a claim for its next operation, and hands that to the internal client. `own` is the membership of
+    /// this node, by which a write names its owner. A due message that may no longer be published is dropped.
     fn begin_operation(&mut self, id: ClaimId, own: Membership, topics: &mut ServiceTopics, turn: &mut Turn) {
         let Claimed { claim, payer, .. } = &mut **self.all.get_mut(&id).expect("the claim exists");
         // The claim has an operation in progress, whose result queues it again, or has nothing to do.

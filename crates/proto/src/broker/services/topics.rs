@@ -181,6 +181,9 @@ impl ServiceTopics {
     }
 
     /// Stores the latest value of a topic, in the share of a user.
+    ///
+    /// It replaces an earlier body of the topic that is not stored yet. The publish is repeated until it
+    /// succeeds, unless there is no capacity for it, see [`ServiceTopics::take_refusal`].
     pub(super) fn put(&mut self, user: UserId, topic: &SmolStr, body: Vec<u8>, kind: Kind) {
         // A value that is not stored yet has its task already. A second one could overtake it.
         if self.values.insert(topic.clone(), Value { user, body, kind, is_newer: true }).is_none() {
@@ -230,7 +233,8 @@ impl ServiceTopics {
         }
     }
 
-    /// Whether the last value that was put there is stored.
+    /// Whether nothing that was put to this topic is pending. It is then stored, or was given up for lack of
+    /// capacity, which [`ServiceTopics::take_refusal`] tells.
     pub(super) fn is_stored(&self, topic: &str) -> bool {
         !self.values.contains_key(topic)
     }
@@ -245,7 +249,8 @@ impl ServiceTopics {
         self.values.len() < UNSTORED_MAX
     }
 
-    /// `text` has to be in one partition.
+    /// Subscribes to the topic or filter `text`, which has to be in one partition. The mailbox gets its
+    /// messages from `start` on, until [`ServiceTopics::unwatch`] is called with the returned id.
     pub(crate) fn watch(&mut self, mailbox: Mailbox, text: SmolStr, start: WatchStart) -> SubscriptionId {
         // The ids wrap around below that of the system subscription, and a watch may outlive a whole round.
         let id = loop {
@@ -277,6 +282,8 @@ impl ServiceTopics {
         Wake::now_if(has_events).min(Wake::at(self.retries.front().map(|(at, _)| *at)))
     }
 
+    /// Queues a task for the internal client. Those of the readiness probe and the self-check get the queue
+    /// that does not wait for its window.
     fn enqueue(&mut self, task: Task) {
         let is_probe = match &task {
             Task::Publish(topic) => self.values[topic].kind == Kind::Probe,

@@ -109,6 +109,8 @@ impl Exclusion {
         }
     }
 
+    /// Tracks when each process has joined, and counts its short memberships in a row for
+    /// [`Exclusion::flapping`].
     fn observe_memberships(&mut self, input: &ControllerInput<'_>, now: Time) {
         let is_recent = |membership: &Membership| now.since(membership.since) < input.config.exclude_after;
         let is_initial = self.memberships.is_empty();
@@ -182,6 +184,10 @@ impl Exclusion {
 
     /// The members to exclude now. `is_leaving`: whether a member is about to be removed anyway.
     /// `listening_since`: since when this node has been running and hearing a majority.
+    ///
+    /// The result is empty while the controller waits for further reports or cannot trust its own view. If
+    /// the best choice includes this node, it resigns through `resignation` and leaves the exclusion to its
+    /// successor.
     pub(super) fn choose(
         &mut self,
         input: &ControllerInput<'_>,
@@ -214,6 +220,7 @@ impl Exclusion {
         let cost = |excluded: &[NodeId]| cost(input, excluded);
         // If the controller is excluded already, choosing it has no further cost.
         let forced = if input.metadata.is_excluded(own) { vec![own] } else { Vec::new() };
+        // A cover is a smallest set of nodes that touches every broken link. It includes those in `forced`.
         let excluded = graph.cover(&forced, cost);
         if !excluded.contains(&own) {
             return excluded;
@@ -233,6 +240,9 @@ impl Exclusion {
 
     /// Pairs of members that cannot exchange data. A member without a majority of the voters is paired with
     /// itself.
+    ///
+    /// Members for which `is_leaving` holds are left out, because they are removed anyway. Unstable links
+    /// count only if there is no broken one.
     fn broken_links(
         &self,
         input: &ControllerInput<'_>,

@@ -135,7 +135,8 @@ impl Fencing {
         open.map(request).collect()
     }
 
-    /// Returns whether a vote is new.
+    /// Records the `votes` of a voter, and the members on which it has open votes (`pending`), which may stem
+    /// from an earlier controller. Returns whether it has cast a vote that was not known yet.
     pub(super) fn handle_votes(
         &mut self,
         voter: DiskId,

@@ -57,6 +57,10 @@ impl Partitions {
 
     /// Appends what the records will need once `ops` are applied. Operations that would be refused are taken
     /// out, and returned with the reason.
+    ///
+    /// A partition without a leader gets an election if an in-sync replica is a member, and a new generation
+    /// if its replicas are given up. A partition without a record is created. What exceeds [`OPS_MAX`] is
+    /// left to the next batch.
     pub(super) fn complete(
         &mut self,
         input: &ControllerInput<'_>,
@@ -94,6 +98,8 @@ impl Partitions {
             // simply elected, it could give their offsets to other messages.
             if has_member && metadata.predates_recovery(record.generation) {
                 let running = running_replicas(input, metadata, record, now);
+                // `of_all` returns `None` until all members have said how far their logs go, and has them
+                // asked.
                 let logs = if running.is_empty() { None } else { self.copies.of_all(metadata) };
                 let op =
                     logs.and_then(|logs| renew_at_survivor(metadata, &self.assignment, *id, running, logs));
@@ -154,6 +160,9 @@ impl Partitions {
 
     /// Begins a new generation of an offline partition, unless it has to keep waiting for its replicas. For a
     /// partition on disk, this first has the logs of all members requested, and returns `None` meanwhile.
+    ///
+    /// The replicas are given up if all are dead and no absent node may have a copy, if the partition
+    /// `is_overdue` by `abandon_after`, or if an operator has abandoned it.
     fn renew_if_given_up(
         &mut self,
         metadata: &ClusterMetadata,
@@ -218,6 +227,9 @@ fn running_replicas(
 
 /// Begins the first generation after a recovery with the log of the survivor that has committed most, so that
 /// the others can keep theirs.
+///
+/// `survivors` are the nodes with a running in-sync replica, and `logs` has an entry for each of them. `None`
+/// if there is no survivor.
 fn renew_at_survivor(
     metadata: &ClusterMetadata,
     assignment: &Assignment,

@@ -30,6 +30,10 @@ pub(super) struct VoterChange {
 
 impl VoterChange {
     /// The next step, if one is needed.
+    ///
+    /// The controller calls it when it has no batch to propose. `None` also means that a change has to wait:
+    /// for a commit, for a learner to catch up, or for a successor after this controller has resigned through
+    /// `resignation` because it is to lose its vote.
     pub(super) fn next_step(
         &mut self,
         input: &ControllerInput<'_>,
@@ -52,6 +56,7 @@ impl VoterChange {
                 self.silent.push((*disk, now));
             }
         }
+        // `matched` has all nodes that get the log. Learners that are no members any more are dropped.
         let is_member = |disk: &DiskId| input.metadata.member_with(*disk).is_some();
         let left = raft.matched.keys().filter(|disk| !voters.contains(disk) && !is_member(disk));
         let left: Vec<DiskId> = left.copied().collect();
@@ -69,6 +74,7 @@ impl VoterChange {
         let any_stops = voters.iter().any(|disk| is_stopping(input, *disk));
         let is_endangered = (any_stops || voters.iter().copied().any(is_excluded))
             && !raft.voters.majority(|disk| stays(input, disk, now));
+        // Each of these returns the voters that there should be, or `None` if it has no change to make.
         let wanted = if is_endangered {
             self.with_majority(input, now).or_else(|| self.without_gone(input, now))
         } else {
@@ -247,6 +253,8 @@ fn has_caught_up(input: &ControllerInput<'_>, learner: DiskId) -> bool {
 }
 
 /// Changes the voters, or first makes the new ones learners and lets them catch up.
+///
+/// `None` while a learner is still catching up.
 fn change_to(input: &ControllerInput<'_>, voters: Vec<DiskId>) -> Option<Action> {
     let new = || voters.iter().copied().filter(|disk| !input.raft.voters.contains(*disk));
     if let Some(candidate) = new().find(|disk| !input.raft.matched.contains_key(disk)) {

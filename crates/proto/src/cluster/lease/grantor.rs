@@ -109,6 +109,10 @@ impl Grantor {
     }
 
     /// Grants a lease if the node is a member in that incarnation and not fenced.
+    ///
+    /// Returns whether it has done so. It also refuses while `metadata` is older than the end of its last
+    /// fencing vote. The time of the grant is remembered, because a later vote takes effect only after the
+    /// grant has ended.
     pub fn grant(
         &mut self,
         node: NodeId,

@@ -142,6 +142,9 @@ impl LeaseHolder {
     }
 
     /// When the grants of a majority of `set` end.
+    ///
+    /// `None` if no majority has a grant that counts with metadata of `epoch`. `until` returns the end of one
+    /// grant, or `None` if that is to be left out.
     fn majority_until(
         &self,
         set: &VoterSet,

@@ -222,6 +222,8 @@ pub enum Refusal {
 }
 
 impl ClusterMetadata {
+    /// Applies the operations of a batch in order. One that is refused changes nothing, and does not stop the
+    /// others. The batch makes one new epoch if any operation has changed something.
     pub fn apply(&mut self, batch: &Batch) -> Outcome {
         let before = self.epoch;
         let mut outcome = Outcome { epoch: before, changed: false, refused: Vec::new() };
@@ -318,6 +320,8 @@ impl ClusterMetadata {
         }
     }
 
+    /// Applies [`Op::Join`]. Returns false if the node is this member already. An *incarnation* is one
+    /// process of a node, and a later one has a higher number.
     fn join(&mut self, node: NodeId, mut member: Member) -> Result<bool, Refusal> {
         let Member { incarnation, disk, ref address, ref clients, weight, .. } = member;
         let fits = (1..=ADDRESS_BYTES_MAX).contains(&address.len())
@@ -424,6 +428,8 @@ impl ClusterMetadata {
         }
     }
 
+    /// Applies [`Op::Drain`], and returns whether the state of the member has changed. A member that leaves
+    /// for good never goes back to one that only stops.
     fn drain(&mut self, node: NodeId, incarnation: Incarnation, for_good: bool) -> Result<bool, Refusal> {
         let has_successor = self.has_successor(node);
         let member = self.members.get_mut(&node).filter(|member| member.incarnation == incarnation);
@@ -452,6 +458,8 @@ impl ClusterMetadata {
         self.records.values_mut().for_each(|record| record.min_in_sync = record.min_in_sync.min(copies_max));
     }
 
+    /// Applies [`Op::Remove`]: the member becomes a former one, and its partitions lose their leader. At
+    /// [`DEPARTED_MAX`] former members, the oldest one is dropped.
     fn remove(&mut self, node: NodeId, incarnation: Incarnation, reason: Departure) -> Result<bool, Refusal> {
         let member = self.members.get(&node).filter(|member| member.incarnation == incarnation);
         let Member { disk, store, address, zone, feature_level, state, predecessor, .. } =
@@ -502,6 +510,9 @@ impl ClusterMetadata {
         Ok(is_higher)
     }
 
+    /// Applies [`Op::SetClasses`], and returns whether the classes have changed. It lowers the `min_in_sync`
+    /// of a record to that of its class, but never raises it. The controller creates the new partitions
+    /// later.
     fn set_classes(&mut self, classes: &[Class]) -> Result<bool, Refusal> {
         let set = match &self.classes {
             Some(present) => present.replaced_by(classes.to_vec()),
@@ -594,6 +605,8 @@ impl ClusterMetadata {
         if is_current { Ok(()) } else { Err(Refusal::NotCurrent(leader)) }
     }
 
+    /// Applies [`Op::Elect`]. It is refused unless the record is still at the partition_epoch `if_epoch`, has
+    /// no leader, and has `leader` as an in-sync replica that is a member.
     fn elect(&mut self, partition: PartitionId, if_epoch: u64, leader: NodeId) -> Result<bool, Refusal> {
         let record = self.expected(partition, if_epoch)?;
         if let Some(present) = record.leader {
@@ -608,6 +621,9 @@ impl ClusterMetadata {
         Ok(true)
     }
 
+    /// Applies [`Op::Change`]. It is refused unless the record is still at the partition_epoch `if_epoch`,
+    /// and `proposer` leads the partition. A new replica on a member that is about to stop is left out
+    /// without a refusal.
     fn change(
         &mut self,
         partition: PartitionId,
@@ -644,6 +660,9 @@ impl ClusterMetadata {
         Ok(true)
     }
 
+    /// Applies [`Op::Renew`]. The present epoch becomes the new generation. It begins empty, unless `kept` is
+    /// set and `in_sync` has only the leader, which then continues its log. The *ancestors* record up to
+    /// which offsets that log agrees with earlier generations.
     fn renew(
         &mut self,
         partition: PartitionId,

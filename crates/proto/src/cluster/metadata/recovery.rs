@@ -154,6 +154,7 @@ impl ClusterMetadata {
             record.partition_epoch += PARTITION_EPOCHS_SKIPPED;
             record.leader = None;
             record.leader_epoch = record.partition_epoch;
+            // An in-sync set is never empty, so the lost replicas stay in it if no other one is left.
             if record.in_sync.iter().any(|replica| !lost.contains(&replica.node)) {
                 record.in_sync.retain(|replica| !lost.contains(&replica.node));
             }

@@ -290,6 +290,8 @@ impl InFlight {
             // Its subscription may not have passed the message yet, and would then take it for a new one. It
             // is sent again under its id.
             (AckKind::PubRec, Qos::ExactlyOnce, Stage::Restored) => {}
+            // These complete a delivery. A PUBCOMP in the stage `Received` answers the PUBREL of an earlier
+            // connection.
             (AckKind::PubAck, Qos::AtLeastOnce, _)
             | (AckKind::PubComp, _, Stage::Received | Stage::Released) => {
                 self.packets.remove(index);

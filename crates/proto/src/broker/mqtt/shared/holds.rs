@@ -122,6 +122,9 @@ impl Holds {
     }
 
     /// Stores a hold, and keeps it until it is released. The connection gets one result.
+    ///
+    /// `source` is the native subscription that the hold is for, and `payer` is the user for whom its record
+    /// is stored. The result comes from [`Holds::poll_result`].
     pub(super) fn take(
         &mut self,
         connection: ConnectionId,
@@ -154,6 +157,7 @@ impl Holds {
         self.results.pop_front()
     }
 
+    /// Lets the claims take their steps, claims lost holds again after their pause, and queues the results.
     pub(super) fn advance(&mut self, context: &mut ServiceContext<'_>) {
         let now = context.turn.now;
         self.records.receive(context.topics, context.turn);
@@ -166,14 +170,16 @@ impl Holds {
         }
     }
 
-    /// After a pause, the hold may have been released, or its member may have been replaced by one that has a
-    /// claim.
+    /// Begins to claim the record of a hold, if the member still needs that. After a pause, the hold may have
+    /// been released, or its member may have been replaced by one that has a claim.
     fn claim(&mut self, member: Member, turn: &mut Turn) {
         if let Some(wanted) = self.wanted.get_mut(&member).filter(|wanted| wanted.claim.is_none()) {
             wanted.claim = Some(self.records.claim(|_| wanted.holder.clone(), wanted.payer, PATIENCE, turn));
         }
     }
 
+    /// Handles what has happened to a claim. Only the first success or refusal becomes a result for the
+    /// connection. A hold that is lost later is claimed again without its connection knowing.
     fn handle_news(&mut self, claim: ClaimId, news: News, now: Time) {
         let member = self.records.holder(claim).expect("a claim with news exists").member;
         let wanted = member.and_then(|member| self.wanted.get_mut(&member));
@@ -196,6 +202,8 @@ impl Holds {
                 }
                 return;
             }
+            // A claim that has lost its record ends with `Done`, which is handled above. An adopted one
+            // closes the record by itself, and the rest does not concern holds.
             News::Adopted
             | News::Taken
             | News::Saved(_)

@@ -215,6 +215,8 @@ impl Restarts {
         }
     }
 
+    /// Begins or repeats the work of a task. A restart reads first, and a completion writes at once. A task
+    /// whose connection has gone ends instead.
     fn begin_round(&mut self, id: TaskId, topics: &mut ServiceTopics, turn: &mut Turn) {
         let task = &self.tasks[&id];
         match task.pass {
@@ -224,6 +226,7 @@ impl Restarts {
         }
     }
 
+    /// Begins a watch on the stored progress or on the holds of the group of a task.
     fn read(&mut self, id: TaskId, reading: Reading, topics: &mut ServiceTopics) {
         let task = &self.tasks[&id];
         let filter = match reading {
@@ -233,6 +236,8 @@ impl Restarts {
         self.reads.insert(topics.watch(self.mailbox, filter, WatchStart::Values), (id, reading));
     }
 
+    /// Handles what the read of a task has received. [`Watched::Current`] means that the watch has delivered
+    /// all stored values. The task goes on to write as soon as it knows whether the group is held.
     fn handle_watched(
         &mut self,
         watch: SubscriptionId,
@@ -244,6 +249,7 @@ impl Restarts {
         let task = self.tasks.get_mut(&id).expect("a task outlives its read");
         turn.work += work::MATCH;
         match (watched, reading) {
+            // This notes the stored version of a lane, and returns whether the group has had a native member.
             (Watched::Message(body), Reading::Progress) => task.is_held |= task.restart.handle_progress(body),
             (Watched::Message(body), Reading::Holds | Reading::UpToMarker(_)) => {
                 // This can overwrite the flag, because the holds are only read while it is false.
@@ -305,6 +311,8 @@ impl Restarts {
     fn write(&mut self, id: TaskId, topics: &mut ServiceTopics, turn: &mut Turn) {
         let task = self.tasks.get_mut(&id).expect("the task exists");
         let is_held = std::mem::take(&mut task.is_held);
+        // A held group only gets the lanes that it lacks. Any other one is also moved forwards to the new
+        // start.
         let writes = task.restart.take_writes(is_held, task.user, turn);
         debug!(
             client = ?task.connection,
@@ -320,6 +328,8 @@ impl Restarts {
         self.end_round_if_done(id, turn.now);
     }
 
+    /// Handles the result of a write. A conflict makes its task repeat the round after a pause. Any other
+    /// failure is reported to the connection at once, and the task ends after its remaining writes.
     fn handle_sent(&mut self, send: SendId, result: SendResult, topics: &mut ServiceTopics, now: Time) {
         let id = match self.writes.remove(&send).expect("the write is in progress") {
             Writer::Restart(id) => {
@@ -365,6 +375,7 @@ impl Restarts {
         }
     }
 
+    /// Removes a task. Its connection gets a success, unless it has gone or has got an error already.
     fn finish(&mut self, id: TaskId) {
         let task = self.tasks.remove(&id).expect("the task exists");
         self.counts.adjust(task.user, 1 + task.restart.lanes(), 0);

@@ -71,6 +71,9 @@ impl StoredSession {
     }
 
     /// The connection has ended.
+    ///
+    /// This sets the final content of the record. The will is discarded, or is delayed by its own delay or by
+    /// `will_after`, whichever is longer.
     pub(super) fn close(&mut self, ending: Ending, now: Time) {
         let Ending { state, expiry_s, will_after } = ending;
         // Without a final state the record keeps the one that was resumed, which is no more exact than it was
@@ -130,6 +133,9 @@ impl Holder for StoredSession {
         record.owner.is_none().then(|| ends_at.since(turn.now))
     }
 
+    /// Resumes the session in the record that this claim has `found`, or discards it, and decides whether its
+    /// will has to be published. `is_in_use` means that its connection has not ended. It may be called again
+    /// with a newer record.
     fn inherit(&mut self, found: SessionRecord, is_in_use: bool) {
         // The will is cancelled if the client returns within its delay, or after its node has failed or
         // disconnected it. A clean connect ends the former session, and with it the delay. A will without a
@@ -153,6 +159,8 @@ impl Holder for StoredSession {
         }
     }
 
+    /// The session with which this shard closes a record whose node has left the cluster. `None` if the topic
+    /// has no valid key.
     fn adopt(topic: &str, mut record: SessionRecord, now: Time) -> Option<Self> {
         // The node has failed, and not the client, which may be connected elsewhere under another id by now.
         if let Some(will) = &mut record.will {
@@ -179,7 +187,9 @@ impl Holder for StoredSession {
         self.stored_state = (stored.state != self.record.state).then_some(stored.state);
     }
 
-    /// The stored state takes no more space than it has now. The client resumes from it as after a crash.
+    /// There is no capacity for the final state, so it goes back to the stored one, which takes no more space
+    /// than it has now. The client resumes from that as after a crash. Returns false if the state is the
+    /// stored one already.
     fn shrink(&mut self) -> bool {
         let Some(state) = self.stored_state.take() else { return false };
         self.record.state = state;
@@ -187,6 +197,8 @@ impl Holder for StoredSession {
         true
     }
 
+    /// Makes the will of a closed session due once its delay is over. Returns whether it has done so, so that
+    /// the record has to be written before the will is published.
     fn mark_due_message(&mut self) -> bool {
         // The record lists one due message at a time, and a will that is inherited from a former connection
         // comes first.
@@ -197,6 +209,7 @@ impl Holder for StoredSession {
         is_due
     }
 
+    /// The will that is due. `None` if it has to be dropped.
     fn due_message(&self, turn: &mut Turn) -> Option<Message> {
         // The client may have lost its right since it has set the will.
         let will = self.record.due.as_ref().filter(|will| will.is_allowed(turn))?;

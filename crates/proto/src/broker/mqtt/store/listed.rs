@@ -18,6 +18,8 @@ use multibeam_wire::Position;
 
 /// Describes a last value, if it is the record of a persistent session and `is_wanted` accepts its name and
 /// its id.
+///
+/// The id is the key of the session in hexadecimal digits, as it is in the topic of the record.
 pub(crate) fn list_session(
     value: &Value,
     routes: &Routes,

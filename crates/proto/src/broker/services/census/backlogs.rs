@@ -166,8 +166,11 @@ impl Backlogs {
 
     /// Adds the backlog of one queued cursor, unless it is plainly empty. Returns false if no cursor was
     /// queued.
+    ///
+    /// The backlog is refused if its user has used up its share of the memory of the census.
     pub(super) fn add_next(&mut self, logs: &Logs, turn: &mut Turn) -> bool {
         let Some((user, cursor, end)) = self.incoming.pop() else { return false };
+        // This looks only at the first few topics of the cursor. `rest` is set if there are more.
         let TopicSearch { examined, rest } = logs.find_topics(&cursor.name, "", STEP, &mut self.found);
         turn.work += work::SUBSCRIPTION * (1 + examined as u64);
         let has_messages =
@@ -198,6 +201,9 @@ impl Backlogs {
     }
 
     /// Takes one step after all cursors are added. Returns false once all backlogs are marked or refused.
+    ///
+    /// It finishes the present walk first. Then it measures all backlogs, then ranks them by the running
+    /// total of their user, and then admits them in that order.
     pub(super) fn step(&mut self, logs: &mut Logs, turn: &mut Turn) -> bool {
         turn.work += work::SUBSCRIPTION;
         if let Some(walk) = self.walk.take() {
@@ -219,6 +225,8 @@ impl Backlogs {
     }
 
     /// Begins to measure the first of the unmeasured backlogs, or passes it on if its size is known.
+    ///
+    /// The backlog of a filter is refused instead if its user has used up [`PASSES_PER_USER`].
     fn measure(&mut self, user: UserId, id: BacklogId, logs: &Logs) {
         if self.examined.user != user {
             self.examined = Tally { user, sum: 0 };
@@ -240,6 +248,8 @@ impl Backlogs {
         self.unmeasured.pop_first();
     }
 
+    /// Begins the walk that protects a backlog, unless that was decided for another user. One that does not
+    /// fit is measured again first, because a part of it may be admitted for others by now.
     fn admit(&mut self, id: BacklogId) {
         if !std::mem::replace(&mut self.all[id].is_decided, true) {
             let fits = self.all[id].size.is_some_and(|size| size.is_within(self.free));
@@ -268,6 +278,8 @@ impl Backlogs {
             walk.bytes.messages += bytes.messages;
             walk.bytes.topics += bytes.topics;
             if walk.purpose == Purpose::Admit && !mutations::on(Mutation::OwedNotMarked) {
+                // This only notes the messages. They get their mark early if the backlog is small, and
+                // otherwise at the end of the census.
                 logs.admit_after(slot, *position);
                 if is_small {
                     let added = logs.mark_early(slot, *position, self.free_early, self.began_at);

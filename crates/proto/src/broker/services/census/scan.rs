@@ -73,7 +73,9 @@ impl Scan {
         self.awaits_page
     }
 
-    /// `answer` has to be set if it [awaits a page](Scan::awaits_page).
+    /// Returns the next record, or says what the scan needs next. `answer` is the result of the last
+    /// [`Scanned::Request`], and has to be set exactly if the scan [awaits a page](Scan::awaits_page). The
+    /// scan ends as incomplete if it has skipped or given up a partition.
     pub(super) fn step(&mut self, answer: Option<Result<Box<Page>, Unavailable>>, turn: &Turn) -> Scanned {
         assert_eq!(std::mem::take(&mut self.awaits_page), answer.is_some());
         match answer {
@@ -129,6 +131,7 @@ impl Scan {
         self.after = Position::default();
     }
 
+    /// The request for the next page of last values in a partition. The scan awaits its answer from now on.
     fn request(&mut self, partition: PartitionId, turn: &Turn) -> PageRequest {
         let generation = turn.routes().partition(partition).generation;
         // Offsets of another generation mean nothing in this one, so the partition is read from its

@@ -117,6 +117,9 @@ impl ClaimedLane {
     }
 
     /// Notes that the progress may move to a position once the member has acknowledged a delivery.
+    ///
+    /// If it has delivered something, or the consumer has just begun, the progress up to there will be saved
+    /// without the delay for positions that were only passed over.
     pub(super) fn note_sent(&mut self, sent: &SentToMember, now: Time) {
         if let Some(consumer) = &mut self.consumer {
             // The dropped send is covered by this one, so its position only counts later.
@@ -194,7 +197,9 @@ impl ClaimedLane {
                 records.verify(id);
                 return false;
             }
+            // Another shard has the record, or it was lost. The next check revokes the consumer.
             News::Lost => self.ownership = Ownership::Ending,
+            // Another shard has won the race for the record, so the next claim comes after a pause.
             News::Outrun => {
                 self.ownership = Ownership::Ending;
                 self.paused_until = turn.now + RETRY;
@@ -291,6 +296,10 @@ struct History {
 impl Services<'_> {
     /// Takes the next steps for a lane. Returns when it has to be checked again, unless the news of its claim
     /// will cause that.
+    ///
+    /// It moves the progress over what is acknowledged and saves it, and then revokes, acquires or releases
+    /// the lane as the assignment demands. Once the work of the turn has reached `work_max`, it only asks to
+    /// be checked again at once.
     pub(super) fn advance_claim(
         &mut self,
         key: &GroupKey,
@@ -378,6 +387,7 @@ impl Services<'_> {
                     Ownership::Claiming(groups.records.claim(held, group.payer, patience, self.turn));
                 None
             }
+            // The news of the claim cause the next check.
             Ownership::Claiming(_) | Ownership::Ending => None,
             Ownership::Owned(_, generation) if claim.progress.is_none() => {
                 let topic = progress_topic(key, lane);
@@ -416,6 +426,7 @@ impl Services<'_> {
         }
     }
 
+    /// Lets a member read a lane that this shard owns, from the progress of the lane on.
     fn begin_consumer(&mut self, key: &GroupKey, lane: LaneId, member: Member) {
         let group = self.state.groups.group_mut(key);
         let claim = group.claims.get_mut(&lane).expect("the lane is claimed");

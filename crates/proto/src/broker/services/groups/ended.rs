@@ -132,6 +132,7 @@ impl EndedGroups {
             // Its member may fail before it stores a hold. This also finds the groups of a replica that is
             // restored or copied.
             (false, ValueChange::Created) if candidate.is_none() => (now + GRACE, grace_until),
+            // A new hold cannot end a group. Any other change of the progress leaves the checks as they are.
             (true, ValueChange::Created) | (false, _) => return,
         };
         self.schedule(key.into(), Candidate { check_at, pause: PAUSE_MIN, grace_until });
@@ -171,6 +172,7 @@ fn judge(key: &GroupKey, values: &Values, turn: &mut Turn) -> Verdict {
         return Verdict::Later;
     }
     let deletions = records.into_iter().map(|(value, record)| {
+        // A write without a record deletes the progress, if that is still the version that was examined.
         let write = Write::<LaneProgress> { expected: Some(record.tag), record: None };
         let ttl = None;
         let mut deletion = write.message(value.topic().into(), value.user(), ttl);

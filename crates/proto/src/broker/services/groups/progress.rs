@@ -126,6 +126,7 @@ impl Holder for HeldProgress {
         Some(turn.config.group_expiry)
     }
 
+    /// Takes over the progress that the former owner has stored.
     fn inherit(&mut self, found: LaneProgress, _is_in_use: bool) {
         self.progress.position = found.position;
         self.progress.has_native_member |= found.has_native_member;

@@ -65,10 +65,15 @@ impl Services<'_> {
     }
 
     /// The messages of a lane after a position.
+    ///
+    /// `None` if this shard has no log for the lane whose state is known.
     fn lag_after(&self, text: &SmolStr, lane: LaneId, progress: Position) -> Option<LaneLag> {
         let name = TopicLogName::of_lane(text.clone(), lane);
         let log = self.logs.find_both(&name).map(|slot| &self.logs[slot]).find(|log| log.has_state())?;
         let in_log = log.next_index().saturating_sub(log.index_after(progress));
+        // The log may begin after the progress. The offsets in between are reported apart, because the log
+        // cannot tell which of them are messages of this lane. Trims at their end are no messages, and are
+        // left out.
         let before_log = self.partitions.without_trims(lane.partition, log.first_prev());
         Some(LaneLag { in_log, offsets_before: offsets_between(progress, before_log) })
     }

@@ -213,6 +213,8 @@ impl Summaries {
 }
 
 impl Count {
+    /// Counts one value as a user of the topic, or as a reader who could pay for the summary. `present_payer`
+    /// is the user who pays for the stored summary, if there is one.
     fn add(&mut self, value: &Value, present_payer: Option<UserId>, values: &Values) {
         self.after = value.topic().into();
         self.values += 1;

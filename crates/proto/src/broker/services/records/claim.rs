@@ -195,6 +195,9 @@ impl<H: Holder> Claim<H> {
 
     /// The next operation, unless one is in progress or nothing has to be done. The claim runs on `shard` of
     /// a member.
+    ///
+    /// The operation counts as in progress from then on, until its result is passed to the claim. A refused
+    /// one is returned again.
     pub(crate) fn poll(&mut self, membership: Membership, shard: u16) -> Option<Operation<H::Content>> {
         // A successor may have given up the message, so a refused one is not repeated before the record is
         // verified.
@@ -213,6 +216,8 @@ impl<H: Holder> Claim<H> {
         Some(pending.operation.clone())
     }
 
+    /// Chooses a new operation: a read while another owner is in the way, a write if the stored record may be
+    /// outdated, or else the publish of a due message. `own` is this claim as the owner of a record.
     fn next_operation(&mut self, own: Owner) -> Option<Operation<H::Content>> {
         match self.phase {
             Phase::Done => return None,
@@ -240,6 +245,10 @@ impl<H: Holder> Claim<H> {
 
     /// Handles the result of [`Operation::Read`]. It may be outdated. `has_ended` tells whether a node has
     /// left the cluster.
+    ///
+    /// `found` is `None` if there is no record. While another owner uses the record and patience is left, the
+    /// claim asks for its eviction and reads again. It ends if a third claim has taken the record meanwhile.
+    /// Otherwise its holder inherits the content, and it goes on to write itself into the record.
     pub(crate) fn handle_read(
         &mut self,
         found: Option<Record<H::Content>>,
@@ -330,6 +339,8 @@ impl<H: Holder> Claim<H> {
             || (code != ErrorCode::BodyTooLong && pending.refusals < REFUSALS_MAX);
         let may_wait = is_closed && is_worth_waiting;
         let is_publish = pending.operation == Operation::Publish;
+        // `ValueChanged` means that a condition has failed. For a message, a later one has superseded it. For
+        // a write, the record is not the version that was expected.
         if is_publish && code == ErrorCode::ValueChanged {
             self.end_message(News::Cancelled, events);
         } else if is_publish && is_full && !may_wait {
@@ -357,6 +368,8 @@ impl<H: Holder> Claim<H> {
             if pending.is_in_doubt
                 && let Operation::Write(write) = &mut pending.operation
             {
+                // If the first attempt was stored, another claim may have taken and deleted the record since,
+                // and a repetition must not create it again.
                 write.forbid_creation();
             }
             // The claim has to learn the outcome of its write, but its client need not wait for that.
@@ -369,6 +382,10 @@ impl<H: Holder> Claim<H> {
     }
 
     /// A write has stored this record, or has deleted the record if that is `None`.
+    ///
+    /// `version` is that of the last change in the write, and `generation` is that of the partition which has
+    /// stored it. A former owner is told that it is replaced. The claim opens unless a message is still due,
+    /// and is done if the record has no owner any more.
     fn handle_stored(
         &mut self,
         record: Option<Record<H::Content>>,

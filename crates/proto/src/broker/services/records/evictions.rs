@@ -129,6 +129,9 @@ impl Evictions {
     }
 
     /// Sends one eviction. Returns false if none is due.
+    ///
+    /// New evictions come before repetitions. One for a node that has left is dropped, and the result is true
+    /// then too.
     pub(crate) fn send_next(&mut self, topics: &mut ServiceTopics, turn: &mut Turn) -> bool {
         if self.queued.is_empty() && self.next_retry().is_some_and(|at| at <= turn.now) {
             self.queued.extend(self.retries.pop_front().map(|(_, eviction)| eviction));
@@ -165,6 +168,9 @@ impl Evictions {
     }
 
     /// Handles what the watch on the evictions for this shard has received.
+    ///
+    /// Returns the claim that is evicted, or a gap once the watch is current again after it. `None` if the
+    /// caller has nothing to do.
     pub(crate) fn handle_watched(&mut self, watched: &Watched) -> Option<Received> {
         let inbox = self.inbox.as_mut().expect("the watch is that of the inbox");
         match watched {

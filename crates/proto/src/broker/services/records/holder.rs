@@ -45,7 +45,9 @@ pub(crate) trait Holder: Debug + Sized {
     /// call has to replace the effect of this one.
     fn inherit(&mut self, found: Self::Content, is_in_use: bool);
 
-    /// The holder that closes an orphan, see [`Holder::ORPHANS`].
+    /// The holder that closes an *orphan*, which is a record whose owner's node has left the cluster, see
+    /// [`Holder::ORPHANS`]. The arguments are the topic and the content of that record. With `None`, the
+    /// record is left alone.
     fn adopt(_topic: &str, _content: Self::Content, _now: Time) -> Option<Self> {
         None
     }
