@@ -230,6 +230,7 @@ impl NodeConfig {
             capacity::choose_sizes(&mut config, memory_bytes);
         }
         config.check()?;
+        // The rest derives the settings of each shard and of the store from those of the node.
         config.shard.messages_bytes_max = config.messages_bytes_max / config.shards;
         config.shard.message_bytes_max = config.shard.message_bytes_max.min(config.longest_storable());
         config.shard.values_bytes_max = config.values_bytes_max / config.shards;

@@ -143,7 +143,8 @@ pub enum ClusterError {
 }
 
 impl<P: Platform> Cluster<P> {
-    /// Starts the consensus from the store. No task runs yet; see [`Cluster::spawn`].
+    /// Starts the consensus from the store. No task runs yet; see [`Cluster::spawn`]. The caller has to pass
+    /// the returned receiver, which gets the outgoing RPCs of the consensus, on to that function.
     ///
     /// # Errors
     /// See [`ClusterError`].
@@ -191,6 +192,8 @@ impl<P: Platform> Cluster<P> {
         let mut agent = Agent::new(own, config, fences, platform.now()).map_err(|error| {
             ClusterError::Consensus(format!("{error}: start with an empty data directory"))
         })?;
+        // This does not block. For a short time, the agent grants no lease until it has dialled all other
+        // voters, because one of them may know that this node's disk was rolled back.
         agent.await_witnesses(platform.now());
         let links = Links {
             platform: platform.clone(),
@@ -289,7 +292,8 @@ impl<P: Platform> Cluster<P> {
         Ok((cluster, rpcs_receiver))
     }
 
-    /// Starts all tasks. `listener` accepts links of other nodes.
+    /// Starts all tasks. `listener` accepts links of other nodes. Before that, it completes an interrupted
+    /// bootstrap, restore or recovery, and creates the cluster of a new node that has no section `[cluster]`.
     ///
     /// # Errors
     /// An interrupted bootstrap can't be completed.
@@ -300,6 +304,7 @@ impl<P: Platform> Cluster<P> {
         listener: Option<P::LinkListener>,
     ) -> Result<(), ClusterError> {
         let platform = &self.base.platform;
+        // This passes the wall clock to the agent.
         self.clock.read();
         let resumed = operator::resume_bootstrap(&self.operator).await;
         resumed.map_err(|error| ClusterError::Consensus(error.to_string()))?;
@@ -450,7 +455,9 @@ impl<P: Platform> Cluster<P> {
         self.drain.drain().await;
     }
 
-    /// As [`Cluster::drain`], but it never returns while the node has a replica or its vote (R11).
+    /// Gives this node's partitions, clients and vote to other nodes before it leaves for good. Unlike
+    /// [`Cluster::drain`], it has no time limit: it never returns while the node has a replica or its vote
+    /// (R11).
     pub async fn drain_for_good(&self) {
         self.drain.drain_for_good().await;
     }
@@ -465,6 +472,7 @@ impl<P: Platform> Cluster<P> {
         self.drain.await_departure().await;
     }
 
+    /// Stops the consensus. It is called when the node ends, after any sign-off.
     pub async fn shutdown(&self) {
         self.base.consensus.shutdown().await;
     }
@@ -539,7 +547,8 @@ impl Opened {
     }
 }
 
-/// Opens the node's store and starts a new incarnation.
+/// Opens the node's store and starts a new incarnation. An *incarnation* identifies one run of the node's
+/// process, and grows with each start.
 ///
 /// # Errors
 /// See [`IdentityError`].

@@ -179,8 +179,8 @@ type LastProbe = Option<(Instant, Option<Probed>)>;
 const PROBE_KEPT: Duration = Duration::from_millis(250);
 
 impl AdminState {
-    /// Requests that wait together share one check, so that no number of them is too many. `None` if the node
-    /// is ending.
+    /// Checks whether the shards respond. Requests that wait together share one check, so that no number of
+    /// them is too many. `None` if the node is ending.
     async fn health(&self) -> Option<Health> {
         let asked_at = Instant::now();
         let mut last = self.checked.lock().await;
@@ -198,7 +198,8 @@ impl AdminState {
         result
     }
 
-    /// `None` if a shard did not answer.
+    /// Lets the shards test whether a message is delivered, unless there is a result from the last
+    /// [`PROBE_KEPT`]. `None` if a shard did not answer.
     async fn probe(&self) -> Option<Probed> {
         let mut last = self.probed.lock().await;
         if last.is_none_or(|(at, _)| at.elapsed() >= PROBE_KEPT) {
@@ -218,7 +219,7 @@ impl AdminState {
         }
     }
 
-    /// Asks the shards of this node.
+    /// Asks the shards of this node. Returns `None` if they are late, have too many queries, or stop.
     async fn ask(&self, query: Query) -> Option<QueryResult> {
         tokio::time::timeout(2 * PROBE_TIMEOUT, self.control.ask(query)).await.ok()?
     }
@@ -326,6 +327,7 @@ impl Endpoints for AllEndpoints {
     }
 }
 
+/// The routes of the admin server, grouped by the right that they need.
 fn router(admin: Admin) -> Router {
     let monitoring = Router::new()
         .route("/metrics", get(metrics))
@@ -535,6 +537,7 @@ fn unready(health: Option<&Health>, lease: Option<&LeaseStatus>) -> Option<Strin
     health_trouble(health).map(str::to_owned).or_else(|| lease.not_ready_reason())
 }
 
+/// Why the result of a probe makes the node not ready; `None` if it does not.
 const fn undelivered(probed: Option<Probed>) -> Option<&'static str> {
     match probed {
         Some(Probed::Delivered | Probed::Unavailable) => None,

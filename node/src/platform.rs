@@ -63,6 +63,7 @@ pub trait Supervisor: std::fmt::Debug + Send + Sync {
     /// The time without [`Liveness::Alive`] after which it restarts the node, if it has such a limit.
     fn timeout(&self) -> Option<Duration>;
 
+    /// Tells the service manager the state of the node. It does nothing if there is none.
     fn report(&self, liveness: Liveness<'_>);
 }
 
@@ -78,6 +79,7 @@ pub enum Liveness<'a> {
 
 /// Runs work that would stall the admin thread.
 pub trait Background: std::fmt::Debug + Send + Sync {
+    /// Starts `work` on another thread, and does not wait for it.
     fn spawn(&self, work: Box<dyn FnOnce() + Send>);
 }
 
@@ -155,6 +157,7 @@ pub trait Platform: Clone + 'static {
     /// The monotonic clock. It continues while the machine is suspended, so that leases expire then.
     fn now(&self) -> Time;
 
+    /// The clock of [`Platform::now`], as a handle that other threads can use.
     fn monotonic_clock(&self) -> Arc<dyn MonotonicClock>;
 
     fn supervisor(&self) -> Arc<dyn Supervisor>;
@@ -204,13 +207,14 @@ pub trait Platform: Clone + 'static {
     fn timer(&self) -> io::Result<impl AsyncFnMut(Time) -> io::Result<()>>;
 
     /// Allows the current thread to ignore its sockets, timers and signals until this time. Other threads
-    /// still wake it.
+    /// still wake it. `None` ends that. An idle node saves wake-ups this way.
     fn defer_input(&self, until: Option<Time>);
 
     /// Starts a task on the current thread.
     fn spawn(&self, task: impl Future<Output = ()> + 'static);
 
     /// Runs `work`, which may block, on a new thread with this name. It continues if the future is dropped.
+    /// It fails if the thread can't be started.
     fn run_blocking<T: Send + 'static>(
         &self,
         name: &str,
@@ -265,7 +269,9 @@ pub trait Platform: Clone + 'static {
     /// Names the address.
     fn bind_admin(&self, address: SocketAddr) -> impl Future<Output = io::Result<Self::AdminListener>>;
 
-    /// Runs the admin thread or an API thread, where requests delay no heartbeat and no lease.
+    /// Starts the admin thread or an API thread, where requests delay no heartbeat and no lease, and returns
+    /// at once. The thread is called `name`, and has an async runtime of its own. It calls `serve` with
+    /// `mailbox`, which is only passed on, and ends when that returns.
     ///
     /// # Errors
     /// The system has no room for another thread.
@@ -276,7 +282,10 @@ pub trait Platform: Clone + 'static {
         serve: impl AsyncFnOnce(Self::RuntimeMailbox) + Send + 'static,
     ) -> io::Result<()>;
 
-    /// Runs the link thread or the store thread, where messages delay no heartbeat and no lease.
+    /// Starts the link thread or the store thread, where messages delay no heartbeat and no lease, and
+    /// returns at once. The thread is called `name`, and has an async runtime of its own. It calls `serve`
+    /// with its [`LinkThread`] and with `mailbox`, which is only passed on, and ends when that returns.
+    /// Nothing joins the thread, so `serve` has to send any result through a channel.
     ///
     /// # Errors
     /// The system has no room for another thread.
@@ -285,7 +294,8 @@ pub trait Platform: Clone + 'static {
         F: AsyncFnOnce(Self::LinkThread, Self::RuntimeMailbox) + Send + 'static;
 
     /// Starts the shards. `make` runs on the thread or task of each shard, with the kernel that was created
-    /// there.
+    /// there. It gets the index of the shard, and returns the event loop that then runs until the shard
+    /// stops.
     ///
     /// # Errors
     /// Names the address that can't be bound.
@@ -297,7 +307,8 @@ pub trait Platform: Clone + 'static {
     where
         F: Fn(usize, Self::Kernel) -> Loop<Self::Kernel> + Clone + Send + 'static;
 
-    /// Starts to watch the node through the operating system, if there is one.
+    /// Starts to watch the node through the operating system, if there is one. The simulator has none, and
+    /// returns `None`.
     ///
     /// # Errors
     /// The system has no room for another thread.

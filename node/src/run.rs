@@ -127,6 +127,7 @@ pub async fn run<P: Platform>(
     let policy = certificates.complete(config.auth.load().map_err(RunError::Keys)?);
     config.shard.access = Access::new(policy, platform.wall_ms(), platform.now());
     let (current, settings) = Current::cell(config.clone(), certificates.transports(&config));
+    // It becomes part of the name of the console's topic, so that clients cannot guess that.
     let mut secret = [0; 16];
     platform.entropy(&mut secret);
     let admin_listener = platform.bind_admin(config.admin).await.map_err(RunError::Admin)?;
@@ -231,11 +232,13 @@ pub async fn run<P: Platform>(
         biased;
         end = &mut ended => Err(unexpected_end(end)),
         Ok(Err(error)) = &mut store_ended => {
+            // After damage, this also leaves a note in the data directory that refuses later starts.
             Err(RunError::Storage(storage::stop_reason(&platform, &config, &error)))
         }
         Ok(Err(error)) = &mut admin_ended => Err(RunError::Admin(error)),
         failure = cluster.failure() => Err(failure_error(&cluster, failure)),
         for_good = drained(&platform, &cluster, &metrics, &mut shutdown, &node) => {
+            // The shards are about to stop, so the HTTP API refuses further calls to them.
             calls.close();
             let stopped = stop(&platform, &config, &control, ended).await;
             // A shard that still runs may act as leader; without a sign-off other nodes wait for the lease to
@@ -247,6 +250,7 @@ pub async fn run<P: Platform>(
             stopped
         }
     };
+    // The admin server still answers meanwhile, so that an operator sees the end of the drain.
     if is_drained {
         tokio::select! {
             biased;
@@ -345,6 +349,8 @@ fn shard_count(config: &NodeConfig) -> u16 {
     shards
 }
 
+/// Starts the shards, and opens the client ports. `own` identifies this process. `restored` has the replicas
+/// that were found on disk, and each shard takes those of the partitions whose home it is.
 async fn start<P: Platform>(
     platform: &P,
     config: &NodeConfig,
@@ -391,6 +397,8 @@ async fn start<P: Platform>(
     platform.start_shards(&setup, make).await.map_err(RunError::Listen)
 }
 
+/// Starts the link thread, and returns the handle that passes data connections to it. The thread ends when
+/// that is dropped. `node` is the id of this node for logs.
 fn spawn_links<P: Platform>(
     platform: &P,
     config: &NodeConfig,
@@ -434,7 +442,8 @@ fn spawn_store<P: Platform>(
     Ok((stop, ended))
 }
 
-/// Opens the files of the data directory, or creates them for a new node.
+/// Opens the files of the data directory, or creates them for a new node. Returns the consensus store with
+/// the node's identity, the message store, and the replicas in that. This starts a new incarnation.
 fn open_files<P: Platform>(
     platform: &P,
     config: &NodeConfig,
@@ -452,6 +461,8 @@ fn open_files<P: Platform>(
             config.data_dir.display()
         )));
     }
+    // If the store is damaged, `stop_reason` also leaves a note in the data directory that refuses later
+    // starts.
     let (storage, restored) = Storage::open(platform, config.store)
         .map_err(|error| RunError::Storage(storage::stop_reason(platform, config, &error)))?;
     Ok((opened, storage, restored))
@@ -497,6 +508,7 @@ fn failure_error<P: Platform>(cluster: &Cluster<P>, failure: String) -> RunError
     if cluster.wants_restart() { RunError::Restart } else { RunError::Cluster(failure) }
 }
 
+/// Converts an error from opening the consensus store, and adds the remedy if the file is damaged.
 fn open_error(config: &NodeConfig, error: IdentityError) -> RunError {
     let Some(damage) = error.damage() else { return ClusterError::from(error).into() };
     let remedy = if config.cluster.is_configured() {
@@ -517,6 +529,7 @@ fn unexpected_end(end: Result<(), ShardError>) -> RunError {
     RunError::Shard(end.err().unwrap_or(ShardError::NotAskedToStop))
 }
 
+/// Tells the shards to stop, and waits for `ended`. Fails if a shard fails or does not end in time.
 async fn stop<P: Platform>(
     platform: &P,
     config: &NodeConfig,

@@ -163,6 +163,10 @@ struct StoreTask<M> {
 
 /// Runs the store thread until `stop` completes, and then closes the store as `process`.
 ///
+/// `process` is this node's incarnation, and the store records that it has closed its replicas in order.
+/// `shards` is the number of shards, and `reply_slots` the number of requests that each may have here at a
+/// time.
+///
 /// # Errors
 /// The first error of the store. The node has to stop then.
 pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
@@ -248,6 +252,8 @@ impl<M: RuntimeMailbox> StoreTask<M> {
             }
         }
         self.mailbox.drained();
+        // With a backlog, the writes wait until maintenance has flushed earlier ones, which bounds their
+        // memory.
         let has_backlog = || self.storage.store.has_backlog(self.writes.iter().map(|(_, write)| write));
         // Only one batch is written at a time. The writes that arrive meanwhile share the next sync.
         if self.writing_since.is_none() && !self.writes.is_empty() && !has_backlog() {
@@ -317,7 +323,7 @@ impl<M: RuntimeMailbox> StoreTask<M> {
     }
 
     /// Sends the present status to the shards that lack it. A status has no reserved slot, so it waits while
-    /// the ring of a shard is full.
+    /// the ring of a shard is full. Returns [`Next::Again`] if it has to be called again without a wake-up.
     fn send_status(&mut self, now: Time) -> Next {
         let mut status = self.storage.store.status();
         let mut next = Next::Sleep;

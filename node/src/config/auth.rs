@@ -132,7 +132,8 @@ impl Auth {
         self.load_keys(users.unwrap_or_else(|| Arc::clone(&self.policy.users)))
     }
 
-    /// As [`Auth::load`], with users that were read before.
+    /// Reads the key files and the provider's cached keys, and returns the policy with them and with `users`.
+    /// It blocks like [`Auth::load`], but does not read the files of users.
     pub(crate) fn load_keys(&self, users: Arc<Users>) -> Result<Policy, AuthError> {
         let mut policy = Policy { users, ..self.policy.clone() };
         let read = |path: &Path, setting| {
@@ -268,7 +269,8 @@ impl AuthFile {
 }
 
 /// Completes the rights of anonymous clients once all settings are known. Without keys there are no tokens,
-/// so the admin server is open to every caller and must be on a loopback address.
+/// so the admin server is open to every caller and must be on a loopback address. It also refuses settings
+/// that would leave the admin or API address open to other machines.
 pub(super) fn complete(config: &mut NodeConfig) -> Result<(), ConfigError> {
     if config.auth.has_keys() {
         config.auth.check_api_address(config.api)?;
@@ -280,6 +282,8 @@ pub(super) fn complete(config: &mut NodeConfig) -> Result<(), ConfigError> {
     let has_logins = config.auth.takes_passwords() || config.auth.policy.accepts_certificates;
     let public = config.public_client_address();
     let anonymous = &mut config.auth.policy.anonymous;
+    // Configured rights apply. Otherwise anonymous clients get none if there are logins, and all topics if
+    // only this machine can connect. With a public address, the operator has to choose.
     let rights = anonymous.take().or(has_logins.then(Rights::default));
     let rights = rights.or_else(|| public.is_none().then(Rights::all_topics));
     *anonymous =

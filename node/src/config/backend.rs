@@ -73,7 +73,8 @@ impl Backend {
         Value::from_iter(fields.into_iter().filter_map(|(name, value)| Some((name, value?)))).to_string()
     }
 
-    /// Whether an answer stays valid for as long as the cache would keep it.
+    /// Whether an answer stays valid for as long as the cache would keep it. Only an accepted login is
+    /// cached.
     pub(crate) fn may_cache(&self, result: &LoginResult) -> bool {
         let LoginResult::Accepted { claims, issued_s } = result else { return false };
         let expires_s = serde_json::from_str::<Value>(claims).ok().and_then(|claims| claims["exp"].as_u64());
@@ -87,6 +88,7 @@ impl Backend {
             Ok(BackendResponse { status: 200, body }) => {
                 match serde_json::from_slice::<Map<String, Value>>(&body) {
                     Ok(mut claims) => {
+                        // A login for which the back end names no expiry does not expire.
                         claims.entry("exp").or_insert(u32::MAX.into());
                         LoginResult::Accepted { claims: Value::from(claims).to_string(), issued_s }
                     }

@@ -146,6 +146,7 @@ pub struct Ceilings {
     pub keyed_per_second: usize,
 }
 
+/// Estimates what fits into the memory budgets of `config`.
 #[must_use]
 pub fn ceilings(config: &NodeConfig) -> Ceilings {
     // A class gets the common reserve, and what the shards of its partitions own.

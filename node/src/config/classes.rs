@@ -124,6 +124,8 @@ fn patterns(tables: &[ClassTable], source: Source<'_>) -> Result<Vec<Pattern>, C
 }
 
 impl ClassTable {
+    /// The class of this table. Missing keys come from the built-in class with the same pattern, or else from
+    /// the catch-all `everything`. `source` locates errors in the file.
     fn class(&self, pattern: &Pattern, everything: &Class, source: Source<'_>) -> Result<Class, ConfigError> {
         let built_in = built_in_with(everything.clone()).into_iter().find(|class| class.pattern == *pattern);
         let base = built_in.unwrap_or_else(|| Class {
@@ -154,6 +156,7 @@ impl ClassTable {
         })
     }
 
+    /// The age limit of this table, or `inherited` if it has no such key. `None` means no limit.
     fn age(&self, inherited: Option<Duration>, source: Source<'_>) -> Result<Option<Duration>, ConfigError> {
         let Some(seconds) = &self.retain_seconds else { return Ok(inherited) };
         if seconds.get_ref().as_str() == Some("none") {

@@ -105,6 +105,7 @@ impl Jwks {
         set.map_err(|error| FetchError::Request(Box::new(error)))
     }
 
+    /// Replaces the cached set by a rename, so that a reader never sees a part of it.
     fn store(&self, set: &[u8]) -> io::Result<()> {
         if fs::read(&self.cache).is_ok_and(|cached| cached == set) {
             return Ok(());
@@ -121,6 +122,7 @@ impl Jwks {
     }
 }
 
+/// Parses a key set, which may contain only public keys.
 fn parse(set: &[u8]) -> Result<Vec<Key>, FetchError> {
     if !set.trim_ascii().starts_with(b"{") {
         return Err(FetchError::NotAKeySet);

@@ -113,6 +113,8 @@ pub(super) struct Layers {
 }
 
 impl Layers {
+    /// Collects the layers: the file at `path` or else the one that [`CONFIG_VARIABLE`] names, the variables
+    /// that `environment` looks up, and `overrides`. They are not parsed yet.
     pub(super) fn read(
         path: Option<&Path>,
         overrides: Overrides,
@@ -170,6 +172,7 @@ impl Layers {
         self.at(error.span().map_or(0, |span| span.start)).malformed(error)
     }
 
+    /// The layer that has the position `at`.
     fn at(&self, at: usize) -> &Layer {
         let layer = self.layers.iter().find(|layer| at <= layer.text.len());
         layer.unwrap_or_else(|| unreachable!("position {at} is in no layer"))

@@ -28,6 +28,8 @@ impl NodeConfig {
         warnings
     }
 
+    /// Warns if a listener that other machines can reach lets anybody publish, or takes credentials without
+    /// TLS.
     fn check_public_listener(&self, listener: ListenerRules, warnings: &mut Vec<String>) {
         let ListenerRules { address, requires_tls, required } = listener;
         let auth = &self.auth;
@@ -131,6 +133,8 @@ impl NodeConfig {
         }
     }
 
+    /// Warns of files with keys or rights that every user of this machine may change, or may read although
+    /// they are secret. The second argument of `check` says whether a file is secret.
     fn check_files(&self, warnings: &mut Vec<String>) {
         let auth = &self.auth;
         let mut check = |path: &Path, is_secret| warnings.extend(check_permissions(path, is_secret));

@@ -69,7 +69,9 @@ impl<P: Platform> Backups<P> {
         Self { base: Rc::clone(base), logs: Rc::clone(logs), messages, reading: Arc::default() }
     }
 
-    /// Begins a backup. Returns `None` if this node has not joined a cluster yet.
+    /// Begins a backup. Returns `None` if this node has not joined a cluster yet. The manifest has the
+    /// metadata, and the position up to which each partition on disk has to be read. It leaves out partitions
+    /// of which no in-sync replica answers. Waiting for commits can take [`COMMITS_WAIT_MAX`].
     pub(super) async fn manifest(&self) -> Option<Manifest> {
         // A replica that becomes in sync later may still have been copying when it answered.
         let metadata = self.base.metadata();
@@ -100,6 +102,7 @@ impl<P: Platform> Backups<P> {
         let logs = self.logs.of_members().await;
         let extent_of = |(id, record): (&PartitionId, &PartitionRecord)| {
             let log_at = |replica: &Replica| match logs.get(&replica.node)?.get(id) {
+                // The node has answered and has no log for this partition, which counts as an empty one.
                 None => Some((Offset(0), Offset(0))),
                 Some(log) => (log.generation == record.generation).then_some((log.commit, log.end)),
             };
@@ -114,6 +117,7 @@ impl<P: Platform> Backups<P> {
 
     /// Reads a page from the first in-sync replica that has it, beginning with this node.
     pub(super) async fn page(&self, cursor: &Cursor) -> PageResult {
+        // The partition had no committed message when the backup began.
         if cursor.end == Offset(0) {
             return Ok(frame(&Page::default()));
         }
@@ -155,6 +159,8 @@ impl<P: Platform> Backups<P> {
         result.await.ok()
     }
 
+    /// Requests a page from another node. Returns `None` if that is not a member, does not answer in time, or
+    /// is stopping. The last byte of its answer is 1 after a frame, and 0 after the text of an error.
     async fn page_of(&self, node: NodeId, cursor: &Cursor) -> Option<Result<Vec<u8>, PageError>> {
         let disk = self.base.metadata().members().get(&node)?.disk;
         let answer =
@@ -166,7 +172,8 @@ impl<P: Platform> Backups<P> {
         }
     }
 
-    /// The answer to [`requests::BACKUP_PAGE`].
+    /// Reads a page for another node's [`requests::BACKUP_PAGE`], and encodes it for [`Backups::page_of`].
+    /// The answer is empty if this node is stopping.
     pub(super) async fn answer(&self, cursor: Cursor) -> Vec<u8> {
         match self.own_page(cursor).await {
             Some(Ok(frame)) => [&frame[..], &[1]].concat(),

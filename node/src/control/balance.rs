@@ -34,7 +34,8 @@ impl<P: Platform> Balancer<P> {
         Self { base: Rc::clone(base), drain: Rc::clone(drain), balance: RefCell::default() }
     }
 
-    /// Runs as long as the node.
+    /// Reports the load once per [`REPORT_INTERVAL`], and passes the controller's answer on to the shards.
+    /// Runs as long as the node, unless its timer fails.
     pub(super) async fn run(self: Rc<Self>) -> io::Result<Infallible> {
         let mut wait_until = self.base.platform.timer()?;
         let heartbeat = self.base.settings.times.heartbeat.min(REPORT_INTERVAL);
@@ -50,6 +51,7 @@ impl<P: Platform> Balancer<P> {
             let is_quiet = is_alone || self.base.is_isolated() || self.drain.is_draining();
             let answer = if is_quiet { None } else { self.report_clients(room).await };
             let (mut surplus, mut room) = answer.unwrap_or_default();
+            // Clients must not learn the addresses of other nodes. They are still asked to reconnect.
             if !self.base.settings.announce_nodes {
                 surplus.to_nodes = Default::default();
                 room = SpareCapacity::default();
@@ -78,7 +80,8 @@ impl<P: Platform> Balancer<P> {
         room.checked_ilog2().map_or(0, |bits| 1 << bits.min(u32::BITS - 1))
     }
 
-    /// `None` if the controller is unknown.
+    /// Tells the controller how many clients this node has, and its `room`. Returns the clients that should
+    /// leave, and the other nodes with capacity. Returns `None` if no controller has answered.
     async fn report_clients(&self, room: u32) -> Option<(Surplus, SpareCapacity)> {
         let node = self.base.own().node;
         let clients = self.base.clients();

@@ -56,6 +56,7 @@ impl<P: Platform> Base<P> {
         self.agent.borrow().node_identity().clone()
     }
 
+    /// Whether this node has been without a lease for `isolated_after`, or is excluded from its cluster.
     pub(super) fn is_isolated(&self) -> bool {
         self.agent.borrow().is_isolated()
     }
@@ -69,7 +70,7 @@ impl<P: Platform> Base<P> {
         self.agent.borrow().accepts_changes(self.now())
     }
 
-    /// Whether this node has metadata, and no majority of the voters in reach.
+    /// Whether this node has metadata, is isolated, and hears no majority of the voters.
     pub(super) fn has_lost_quorum(&self) -> bool {
         let agent = self.agent.borrow();
         agent.metadata().epoch() > 0 && agent.has_lost_quorum(self.now())
@@ -98,7 +99,9 @@ impl<P: Platform> Base<P> {
         self.links.table.borrow().close_all();
     }
 
-    /// Sends a request to another node. Returns its answer, or `None` if there is none in time.
+    /// Sends a request to another node. Returns its answer, or `None` if there is none in time. It also
+    /// returns `None` at once if there is no link to that node. `kind` is one of the constants in
+    /// `requests.rs`. A timeout may close the connection.
     pub(super) async fn request(
         &self,
         to: DiskId,
@@ -130,7 +133,9 @@ impl<P: Platform> Base<P> {
         }
     }
 
-    /// Sends a request to one voter after the other, until `of_controller` accepts an answer.
+    /// Sends a request to one voter after the other, until `of_controller` accepts an answer. That function
+    /// decodes an answer, and returns `None` for one from a voter that is not the controller. The result is
+    /// `None` if no voter has answered as the controller.
     pub(super) async fn ask_controller<T>(
         &self,
         kind: u16,

@@ -159,6 +159,8 @@ impl Certificates {
         self.read(config).unwrap_or_else(|error| unreachable!("a reload has added a certificate: {error}"))
     }
 
+    /// Reads the files that `config` names. It fails only for a certificate of which `self` has no earlier
+    /// version to keep, which is the case at the start.
     fn read(&self, config: &NodeConfig) -> Result<Self, UnusableCertificate> {
         let clients = config
             .tls
@@ -229,6 +231,7 @@ impl Certificates {
         }
     }
 
+    /// When each certificate that is in use expires.
     #[must_use]
     pub fn expiries(&self) -> Vec<Expiry> {
         let expiry = |(purpose, validity): (Purpose, Option<Validity>)| {
@@ -246,7 +249,8 @@ impl Certificates {
         validities.into_iter().filter_map(expiry).collect()
     }
 
-    /// Logs each expiry that is near once per day. `logged`: the result of the last call.
+    /// Logs each certificate that expires soon or has expired, once per day. Returns their purposes with the
+    /// days that are left, which the next call has to get as `logged`.
     pub(super) fn log_expiries(&self, logged: &[(Purpose, i64)]) -> Vec<(Purpose, i64)> {
         let days = |expiry: Expiry| Some((expiry.purpose, expiry.days_to_warn_of()?));
         let due: Vec<_> = self.expiries().into_iter().filter_map(days).collect();

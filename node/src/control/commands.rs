@@ -134,6 +134,8 @@ impl<P: Platform> RequestServer<P> {
     }
 }
 
+/// Answers requests until all handles are dropped. Those that have to wait run in tasks of their own, so that
+/// they do not delay the others.
 async fn serve<P: Platform>(server: Rc<RequestServer<P>>, mut requests: mpsc::Receiver<Request>) {
     let changes = Changes { platform: server.platform.clone(), busy: Rc::default() };
     while let Some(request) = requests.recv().await {
@@ -230,7 +232,8 @@ struct Changes<P: Platform> {
 
 impl<P: Platform> Changes<P> {
     /// Starts a change and answers when it is done or late. A late change still runs to its end, since an
-    /// interrupted one would be left half done.
+    /// interrupted one would be left half done. While another change runs, it answers [`ControlError::Busy`]
+    /// instead.
     fn start<T: 'static, E: 'static>(
         &self,
         change: impl Future<Output = Result<T, E>> + 'static,

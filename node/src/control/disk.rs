@@ -26,6 +26,7 @@ impl<P: Platform> DiskReporter<P> {
     pub(super) fn update(&self, state: DiskState, now: Time) {
         let own = self.base.agent.borrow().own_replica();
         let metadata = self.base.metadata();
+        // `is_current` means that this process is a member. Until then, the metadata has no entry for it.
         let is_outdated = metadata.is_current(&own) && metadata.members()[&own.node].disk_state != state;
         if !is_outdated || now < self.next_report.get() || !self.base.settings.is_configured() {
             return;

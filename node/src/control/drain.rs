@@ -66,7 +66,8 @@ impl<P: Platform> Drain<P> {
         Self { base: Rc::clone(base), proposer: Rc::clone(proposer), deadline: Cell::default() }
     }
 
-    /// Returns once an operator wants this node to drain and stop.
+    /// Returns once the metadata says that this node is about to stop. Unless the node has announced that
+    /// itself, an operator wants it to drain.
     pub(super) async fn requested(&self) {
         while !self.is_leaving() {
             self.base.progress.notified().await;
@@ -81,7 +82,7 @@ impl<P: Platform> Drain<P> {
         member.is_some_and(|member| member.incarnation == own.incarnation && member.state != MemberState::Up)
     }
 
-    /// Whether another member is alive that does not drain.
+    /// Whether a member other than `node` is alive and not about to stop. That may be this node.
     pub(super) fn has_live_successor(&self, node: NodeId) -> bool {
         let agent = self.base.agent.borrow();
         let own = agent.node_identity().node;
@@ -113,11 +114,13 @@ impl<P: Platform> Drain<P> {
         while self.can_drain_soon().await {
             self.announce(for_good).await;
             let left @ Left { clients, leads, replicas } = self.left(HandOver::Movable);
+            // `may_stop` only concerns the vote: it is true once no change of the voters would help.
             let may_stop = self.base.agent.borrow().may_stop(self.base.now());
             if may_stop && left == Left::default() {
                 return tracing::info!(%node, "drained");
             }
             if may_stop && self.base.now() >= until {
+                // With `drain_ms = 0`, the operator has chosen not to wait.
                 if !self.base.settings.drain_max.is_zero() {
                     tracing::warn!(
                         %node,
@@ -146,8 +149,9 @@ impl<P: Platform> Drain<P> {
         );
     }
 
-    /// As [`Drain::drain`], for a node whose disk may be deleted next. It never returns while the node has a
-    /// replica or its vote (R11). While no other node can take over, this one serves.
+    /// Gives all replicas, clients and the vote to other nodes, because this node's disk may be deleted next.
+    /// It never returns while the node has a replica or its vote (R11). While no other node can take over,
+    /// this one stops redirecting its clients and serves.
     pub(super) async fn drain_for_good(&self) {
         while !self.hand_over_all().await {
             tracing::warn!(
@@ -163,7 +167,8 @@ impl<P: Platform> Drain<P> {
         }
     }
 
-    /// Returns false if no other node can take over any more.
+    /// Redirects the clients, and returns true once this node has neither a replica nor a vote. It waits for
+    /// clients only for `drain_max`. Returns false if no other node can take over any more.
     async fn hand_over_all(&self) -> bool {
         let node = self.base.id();
         let until = self.begin_redirect();
@@ -226,7 +231,8 @@ impl<P: Platform> Drain<P> {
         until
     }
 
-    /// Tells the controller that this node is about to stop, unless the metadata says so.
+    /// Tells the controller that this node is about to stop, unless the metadata says so. `for_good` means
+    /// that the node is not expected back. The request may be lost, so callers repeat it.
     async fn announce(&self, for_good: bool) {
         if !self.is_leaving() {
             let own = self.base.own();
@@ -257,7 +263,8 @@ impl<P: Platform> Drain<P> {
         }
     }
 
-    /// Tells the shards whether to redirect their clients.
+    /// Tells the shards whether to redirect their clients. That depends on the drain, and else on the
+    /// isolation of the node, so it has to be called when either changes.
     pub(super) fn update_redirect(&self) {
         let redirect = match (self.deadline.get(), self.base.agent.borrow().isolation()) {
             (Some(until), _) => Redirect::Drain { until, within: self.redirect_within(until) },

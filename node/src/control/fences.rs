@@ -15,6 +15,9 @@ use tokio::sync::Mutex;
 
 /// The controller repeats its requests with every heartbeat. This state keeps them from piling up while a
 /// disk is slow.
+///
+/// To *fence* a node, a voter promises to grant it no more leases, so that other nodes can take over its
+/// partitions.
 pub(super) struct Fences<P: Platform> {
     base: Rc<Base<P>>,
     /// The fencing votes that are durable. Locked while newer ones are written.
@@ -71,6 +74,7 @@ impl<P: Platform> Fences<P> {
             // If this future is dropped during the write, it is not known what the disk has.
             stored.clear();
             let written = fences.clone();
+            // A counted write is reported to peers, so they can notice if this disk later loses it.
             let put = move |store: &Store| store.put_counted_property(identity::FENCES, &written);
             if let Err(error) = self.base.store.in_background(put).await {
                 self.base.fail(error.to_string());

@@ -101,6 +101,8 @@ pub(super) fn open<P: Platform>(
     Ok((store, identity))
 }
 
+/// Reads the ids from the store, chooses those that are missing and the next incarnation, and makes them
+/// durable. Fails if the configured name differs from the stored one.
 fn identify<P: Platform>(
     platform: &P,
     settings: &ClusterSettings,

@@ -56,7 +56,8 @@ impl<P: Platform> Lease<P> {
     }
 
     /// Logs and counts the beginning or the end of a lease, and wakes the tasks that wait for one. `before`
-    /// is the previous value of the cell, which is 0 if there was no lease.
+    /// is the previous value of the cell, which is 0 if there was no lease. `until` is its new value, or
+    /// `None` without a lease.
     fn record_change(&self, before: Time, until: Option<Time>, now: Time) {
         match until {
             Some(_) if before <= now => {

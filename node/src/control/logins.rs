@@ -79,7 +79,8 @@ impl<P: Platform> Logins<P> {
         Self { base: Rc::clone(base), reloader: Rc::clone(reloader) }
     }
 
-    /// Runs as long as the node.
+    /// Checks each login in a task of its own, and sends the result to its shard. The password file decides
+    /// if it lists the name or if there is no back end. Runs as long as the node.
     pub(super) async fn serve(self: Rc<Self>, mut logins: mpsc::UnboundedReceiver<ShardLogin>) {
         let mut checker = None;
         let calls = Rc::new(Semaphore::new(CALLS_MAX));
@@ -111,6 +112,8 @@ impl<P: Platform> Logins<P> {
         }
     }
 
+    /// Checks a login against the password file, on another thread. It is also denied if there is no such
+    /// file, or if the name or the password is missing.
     async fn check_password(&self, users: Arc<Users>, hashes: &Semaphore, login: Login) -> LoginResult {
         let _hash = hashes.acquire().await;
         let verify = move || users.passwords()?.verify(&login.username?, &login.password?);
@@ -121,7 +124,8 @@ impl<P: Platform> Logins<P> {
         }
     }
 
-    /// Returns the checker for the present settings.
+    /// Returns the checker for the present settings. A change of them replaces `last_checker`, and so empties
+    /// the cache.
     async fn update_checker(
         &self,
         last_checker: &mut Option<Rc<Checker<P>>>,
@@ -134,6 +138,8 @@ impl<P: Platform> Logins<P> {
         Ok(Rc::clone(last_checker.insert(Rc::new(Checker { backend, client, cache: RefCell::default() }))))
     }
 
+    /// Returns the cached answer for the same request, or else asks the back end. `calls` limits the calls in
+    /// progress.
     async fn check_login(&self, checker: &Checker<P>, calls: &Semaphore, login: &Login) -> LoginResult {
         let request = Backend::request(login);
         let key = digest(&[request.as_bytes()]);

@@ -33,7 +33,8 @@ impl<P: Platform> StoredLogs<P> {
         answers.into_iter().filter_map(|(node, logs)| Some((node, logs?))).collect()
     }
 
-    /// As [`StoredLogs::of_members`], with the logs in memory. Of those, only the commit offset is known.
+    /// The logs on disk and in memory of the members that answer in time. Of a log in memory, only the commit
+    /// offset is known, which also counts as its end.
     pub(super) async fn with_memory(&self) -> MemberLogs {
         let own = self.queries.ask_shards(Query::Commits);
         let in_memory = self.queries.ask_members(requests::QUERY, requests::encode(&Query::Commits), own);

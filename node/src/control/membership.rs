@@ -105,7 +105,9 @@ impl<P: Platform> Membership<P> {
         self.update_consensus();
     }
 
-    /// Lets a voter write to its disk also while the metadata does not change.
+    /// Lets a voter write to its disk also while the metadata does not change. The store times each write,
+    /// which reveals a slow disk; the written value has no meaning. Runs as long as the node, and stops the
+    /// node if a write fails.
     pub(super) async fn probe_disk(self: Rc<Self>) {
         loop {
             self.base.platform.sleep(DISK_PROBE_INTERVAL).await;
@@ -136,7 +138,8 @@ impl<P: Platform> Membership<P> {
         }
     }
 
-    /// Passes the state of the consensus and the newest metadata to the agent.
+    /// Passes the state of the consensus and the newest metadata to the agent. It then carries out the
+    /// agent's outputs.
     pub(super) fn update_consensus(self: &Rc<Self>) {
         let now = self.base.now();
         let metadata = self.base.consensus.metadata();
@@ -214,6 +217,7 @@ impl<P: Platform> Membership<P> {
         self.base.platform.spawn(send);
     }
 
+    /// Logs a change of this node's isolation, and tells the shards whether to redirect their clients.
     fn handle_isolation(&self, isolation: Isolation) {
         let node = self.base.id();
         match isolation {
@@ -239,6 +243,8 @@ impl<P: Platform> Membership<P> {
         self.parts.drain.update_redirect();
     }
 
+    /// Sends a peer that has the epoch `since` the changes after it, or all of the metadata if those changes
+    /// are no longer kept.
     fn send_metadata(&self, to: DiskId, since: Epoch) {
         if let Some((epoch, changes)) = self.base.consensus.changes_since(since.0) {
             let state = MetadataToSend { since: Some(since), epoch: Epoch(epoch), bytes: Rc::new(changes) };
@@ -255,7 +261,8 @@ impl<P: Platform> Membership<P> {
         self.base.links.table.borrow().send_metadata(to, last.insert(state));
     }
 
-    /// Closes control connections of silent peers.
+    /// Closes control connections of silent peers. It checks the dialled and the accepted connection of each
+    /// peer with which this node exchanges heartbeats.
     pub(super) fn close_silent(&self, now: Time) {
         let agent = self.base.agent.borrow();
         let links = self.base.links.table.borrow();
@@ -268,6 +275,7 @@ impl<P: Platform> Membership<P> {
         }
     }
 
+    /// Starts a task for an action of the controller, which passes the result back to the agent.
     fn run_action(self: &Rc<Self>, action: Action) {
         let membership = Rc::clone(self);
         let timeout = self.base.settings.times.consensus_timeout;
@@ -331,6 +339,7 @@ impl<P: Platform> Membership<P> {
         }
     }
 
+    /// Tells the agent that a change of the voters or learners has ended, whether or not it has succeeded.
     async fn action_done(self: &Rc<Self>, changed: Result<(), ProposeError>) {
         if let Err(error) = changed {
             tracing::debug!(node = %self.base.id(), %error, "change of voters failed");
@@ -338,6 +347,7 @@ impl<P: Platform> Membership<P> {
         // Delays the retry of a change of voters that was rejected.
         self.base.platform.sleep(self.base.settings.times.heartbeat).await;
         self.update_consensus();
+        // Only a batch of changes to the metadata has an outcome to pass.
         self.base.agent.borrow_mut().handle_action_done(None, self.base.now());
         self.process_outputs();
     }
@@ -345,6 +355,8 @@ impl<P: Platform> Membership<P> {
     /// Tells the voters that this node is stopping and leads no partition any more, so that the present or
     /// the next controller removes it without fencing. The shards have stopped before.
     pub(super) async fn sign_off(self: &Rc<Self>) {
+        // The process gives up its lease for good, and the shards' lease cell is cleared before any voter is
+        // told.
         self.base.agent.borrow_mut().sign_off();
         self.process_outputs();
         let own = self.base.own();
@@ -365,7 +377,9 @@ impl<P: Platform> Membership<P> {
         self.base.platform.timeout(ACKNOWLEDGED_MAX, acknowledged).await;
     }
 
-    /// Returns the number of partitions that are offline; `None` if this node is not the controller.
+    /// Makes the controller give up the replicas of all offline partitions, which then begin a new
+    /// generation. Returns the number of those partitions. Returns `None`, and does nothing, if this node is
+    /// not the controller.
     pub(super) fn abandon_as_controller(self: &Rc<Self>) -> Option<usize> {
         if !self.base.is_controller() {
             return None;

@@ -59,7 +59,8 @@ impl<P: Platform> Proposer<P> {
         }
     }
 
-    /// Asks the controller to propose operations. Only the metadata shows whether that succeeded.
+    /// Asks the controller to propose operations. Only the metadata shows whether that succeeded. The
+    /// controller answers 1, and any other voter answers 0.
     pub(super) async fn propose_changes(self: &Rc<Self>, ops: Vec<Op>) {
         if self.base.accepts_changes() {
             return self.merge_changes(ops);
@@ -69,7 +70,8 @@ impl<P: Platform> Proposer<P> {
     }
 
     /// Proposes the operations that `missing` returns, once per heartbeat, until it returns none. Returns
-    /// false if that has not happened by `deadline`.
+    /// false if that has not happened by `deadline`. `missing` gets the present metadata each time, and an
+    /// error of it ends the attempts.
     pub(super) async fn propose_until<E>(
         self: &Rc<Self>,
         deadline: Time,
@@ -127,7 +129,7 @@ impl<P: Platform> Proposer<P> {
     }
 
     /// Adds an operation that advances the epoch to the agreed time (R13). Right after its start, a node has
-    /// to wait until it knows that time.
+    /// to wait until it knows that time. It fails if that takes longer than the timeout of the consensus.
     async fn add_time(&self, mut batch: Batch) -> Result<Batch, ProposeError> {
         let times = &self.base.settings.times;
         let deadline = self.base.now() + times.consensus_timeout;

@@ -54,6 +54,7 @@ impl<P: Platform> Queries<P> {
         Self { base: Rc::clone(base), permits: Permits::new() }
     }
 
+    /// Asks the shards of all members, including this node, and merges their results.
     pub(super) async fn query(&self, query: &Query) -> ClusterAnswer {
         let own = self.ask_shards(query.clone());
         let mut merged_answer = ClusterAnswer::default();
@@ -68,6 +69,7 @@ impl<P: Platform> Queries<P> {
     }
 
     /// Sends a request to the other members. Returns the answer of each, that of this node first.
+    /// `own_answer` computes that one. An answer is `None` if it is late or can't be decoded.
     pub(super) async fn ask_members<T: DeserializeOwned>(
         &self,
         kind: u16,
@@ -96,6 +98,8 @@ impl<P: Platform> Queries<P> {
         all
     }
 
+    /// The merged result of this node's shards. Returns `None` if they are late, have too many queries, or
+    /// stop.
     pub(super) async fn ask_shards(&self, query: Query) -> Option<QueryResult> {
         self.base.platform.timeout(ANSWER_MAX, self.base.control.ask(query)).await?
     }

@@ -74,7 +74,8 @@ impl<P: Platform> Reloader<P> {
         self.base.control.settings_changed();
     }
 
-    /// Reads all settings again, and applies those that need no restart. An error changes nothing.
+    /// Reads all settings again, and applies those that need no restart. An error changes nothing. Returns
+    /// all settings that differ, including those that need a restart.
     pub(super) async fn reload(&self) -> Result<Vec<Change>, ReloadError> {
         let read = self.read_files(|present, certificates| {
             let source = present.reload.as_ref().ok_or(ReloadError::NoSource)?;
@@ -152,7 +153,9 @@ impl<P: Platform> Reloader<P> {
         read.await.map_err(ReloadError::Thread)
     }
 
-    /// Puts what was read in force. The shards are woken only if something has changed for them.
+    /// Puts what was read in force. The shards are woken only if something has changed for them. `config` is
+    /// `None` if the settings stay as they are. This also updates the shards' offset to the wall clock, and
+    /// the certificates for links.
     async fn install(&self, config: Option<NodeConfig>, policy: Policy, certificates: Certificates) {
         let access =
             Access::new(certificates.complete(policy), self.base.platform.wall_ms(), self.base.now());

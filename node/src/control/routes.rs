@@ -38,7 +38,9 @@ impl<P: Platform> RouteSender<P> {
         Self { base: Rc::clone(base), messages, routed: Cell::default(), readiness: RefCell::default() }
     }
 
-    /// Gives the shards the present metadata, unless they have it.
+    /// Gives the shards the present metadata, unless they have it. It also sends new routes when the
+    /// assignment of replicas or the agreed time has changed, and updates the node's readiness. It stops the
+    /// node if its stored messages belong to another cluster.
     pub(super) fn update(&self) {
         let agent = self.base.agent.borrow();
         let metadata = agent.metadata();
@@ -56,6 +58,7 @@ impl<P: Platform> RouteSender<P> {
         }
         self.readiness.borrow_mut().update_vote(&agent, now);
         let own = agent.own_replica();
+        // With this offset, a shard derives the voters' wall clock from its own monotonic clock.
         let agreed_offset_ms =
             self.base.agreed_ms().map(|agreed_ms| agreed_ms.cast_signed() - (now.0 / 1000).cast_signed());
         let has_time_moved = agreed_offset_ms.is_some_and(|offset_ms| {
@@ -88,7 +91,7 @@ impl<P: Platform> RouteSender<P> {
     }
 
     /// Whether the store has messages that are not from the cluster with this origin. Using it would discard
-    /// them (D13).
+    /// them (D13). The *origin* identifies the cluster, and is 0 while this node does not know it.
     fn has_foreign_messages(&self, origin: u64) -> bool {
         origin != 0
             && self.messages.upgrade().and_then(|store| store.origin()).is_some_and(|own| own != origin)

@@ -119,6 +119,8 @@ pub struct Requests {
     login_results: mpsc::UnboundedReceiver<(usize, ShardCommand)>,
 }
 
+/// Creates the channels of the mailbox task: its handle, the argument for [`serve_mailbox`], and the
+/// receivers for what the shards send to the cluster tasks.
 #[must_use]
 pub fn control() -> (Control, Requests, FromShards) {
     let (logins, logins_out) = mpsc::unbounded_channel();
@@ -247,6 +249,7 @@ pub async fn serve_mailbox<P: Platform>(
     task.logins = inbox.logins;
     let mut timeout = None;
     loop {
+        // `false`: further commands have arrived, so the task must not wait yet.
         if !task.settle() {
             continue;
         }
@@ -378,6 +381,7 @@ impl<M: Mailbox> MailboxTask<M> {
         self.mailbox.is_empty()
     }
 
+    /// Handles a command or an answer from the shard with the index `from`.
     fn handle_command(&mut self, from: usize, command: RuntimeCommand) {
         match command {
             RuntimeCommand::Propose(proposals) => {
@@ -492,6 +496,7 @@ impl<M: Mailbox> MailboxTask<M> {
         }
     }
 
+    /// Divides the clients that should leave this node equally among the shards.
     fn balance(&mut self, surplus: Surplus) {
         let clients = surplus.clients.div_ceil(u32::try_from(self.shards.len()).unwrap_or(u32::MAX));
         self.tell_all(&ShardCommand::Balance { clients, to: surplus.to_nodes });
@@ -502,6 +507,7 @@ impl<M: Mailbox> MailboxTask<M> {
         self.shards.iter_mut().for_each(|shard| shard.routes_pending = true);
     }
 
+    /// Lets a health request wait for the next round of probes. If it is dropped, its caller gets `None`.
     fn enqueue(&mut self, answer: oneshot::Sender<Health>) {
         if self.waiting.len() < WAITING_MAX {
             self.waiting.push(answer);
@@ -524,6 +530,7 @@ impl<M: Mailbox> MailboxTask<M> {
         true
     }
 
+    /// Answers the health requests of the current round, once all shards have answered or the time is over.
     fn end_round(&mut self) {
         let silent = |&(_, shard): &(usize, &ShardState)| !shard.answered;
         let silent = self.shards.iter().enumerate().filter(silent).map(|(index, _)| index).collect();

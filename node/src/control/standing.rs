@@ -44,8 +44,8 @@ pub(super) struct OwnStanding<P: Platform> {
 }
 
 impl<P: Platform> OwnStanding<P> {
-    /// Signs the agent off if an earlier process has learned that the cluster was recovered without this
-    /// node.
+    /// Reads what earlier processes have stored. If one has learned that the cluster was recovered without
+    /// this node, the agent gives up its lease for good.
     pub(super) fn load(base: &Rc<Base<P>>, lease: &Rc<Lease<P>>) -> Result<Self, IdentityError> {
         let stored = base.store.property(identity::WITNESS)?;
         let witness = stored.and_then(|bytes| requests::decode(&bytes)).unwrap_or_default();
@@ -63,7 +63,12 @@ impl<P: Platform> OwnStanding<P> {
         })
     }
 
-    /// Runs as long as the node.
+    /// Saves the *witness* whenever it has changed, if this node is a voter. The witness is the highest
+    /// number of disk writes that each peer has reported. A peer that later has fewer was rolled back to an
+    /// earlier state of its disk, and saving the numbers lets this node notice that even after its own
+    /// restart.
+    ///
+    /// Runs as long as the node, and stops the node if a write fails.
     pub(super) async fn store_witness(self: Rc<Self>) {
         let mut stored = self.witness.borrow().clone();
         loop {
@@ -76,6 +81,8 @@ impl<P: Platform> OwnStanding<P> {
             }
             stored.clone_from(&self.witness.borrow());
             let bytes = requests::encode(&stored);
+            // A hint takes only one sync. Damage to the file can undo it without notice, so no guarantee may
+            // depend on it.
             let put = move |store: &Store| store.put_hint(identity::WITNESS, &bytes);
             let began = self.base.now();
             if let Err(error) = self.base.store.in_background(put).await {
@@ -120,13 +127,19 @@ impl<P: Platform> OwnStanding<P> {
                 );
                 self.restart(process_outputs, || identity::give_up_disk(store, welcome.identity.cluster))?;
             }
+            // The cluster remembers this node with another disk, and with an incarnation that is at least as
+            // high as the present one.
             Standing::IncarnationTooLow(highest) => self.restart_above(highest, process_outputs)?,
+            // The cluster was recovered with this node, which keeps its messages. The connection still ends,
+            // because its handshake has named the old cluster id.
             Standing::Survivor(cluster) => {
                 identity::store_recovered(store, cluster)?;
                 self.base.enter_cluster(cluster);
                 let cluster = format!("{:032x}", cluster.0);
                 tracing::info!(%node, %peer, %cluster, "joined the recovered cluster");
             }
+            // The cluster was recovered without this node, which has no vote. It restarts with an empty
+            // consensus store and a new disk id.
             Standing::LeftOut(cluster) => {
                 tracing::info!(
                     %node,
@@ -135,6 +148,8 @@ impl<P: Platform> OwnStanding<P> {
                 );
                 self.restart(process_outputs, || identity::give_up_disk(store, cluster))?;
             }
+            // The cluster was recovered without this voter. Its disk may have changes that the recovered
+            // cluster lacks, so only an operator may give it up.
             Standing::Superseded(cluster) => {
                 self.withdraw(Withdrawal::Superseded(cluster), process_outputs);
                 identity::store_superseded(store, cluster)?;
@@ -144,6 +159,7 @@ impl<P: Platform> OwnStanding<P> {
         Ok(false)
     }
 
+    /// What the LINK_WELCOME from `address` means for this node. One from an untrusted peer changes nothing.
     fn standing(&self, welcome: &LinkWelcome, address: &str) -> Standing {
         let agent = self.base.agent.borrow();
         let metadata = agent.metadata();
@@ -161,7 +177,10 @@ impl<P: Platform> OwnStanding<P> {
         if is_trusted { Standing::of(&own, welcome) } else { Standing::Unchanged }
     }
 
-    /// Acts on new metadata as [`OwnStanding::handle_welcome`] does on a LINK_WELCOME.
+    /// Acts on a new epoch of the metadata: notes its feature level, and restarts the node if the metadata
+    /// has an incarnation that keeps this process from joining. A LINK_WELCOME does not always show that,
+    /// because the join of an earlier process may be committed later. `process_outputs` is called only before
+    /// a restart.
     pub(super) fn handle_metadata(&self, process_outputs: impl FnOnce()) {
         self.handle_feature_level(self.base.metadata().feature_level());
         let own = self.base.agent.borrow().handshake_identity();
@@ -172,7 +191,8 @@ impl<P: Platform> OwnStanding<P> {
         }
     }
 
-    /// Notes a higher feature level in the store, so that older versions refuse the data directory.
+    /// Notes a higher feature level in the store, so that older versions refuse the data directory. A level
+    /// that this version does not support is only logged.
     fn handle_feature_level(&self, level: u16) {
         if level <= self.feature_level.get() {
             return;
@@ -197,6 +217,7 @@ impl<P: Platform> OwnStanding<P> {
         });
     }
 
+    /// Restarts the node with an incarnation above `highest`.
     fn restart_above(&self, highest: Incarnation, process_outputs: impl FnOnce()) -> Result<(), StoreError> {
         tracing::warn!(
             node = %self.base.id(),
@@ -226,6 +247,8 @@ impl<P: Platform> OwnStanding<P> {
         Ok(())
     }
 
+    /// Takes this process out of its cluster: it gives up its lease for good, and closes its control
+    /// connections. `process_outputs` passes the end of the lease on to the shards.
     fn withdraw(&self, withdrawal: Withdrawal, process_outputs: impl FnOnce()) {
         self.withdrawal.set(Some(withdrawal));
         self.base.agent.borrow_mut().sign_off();

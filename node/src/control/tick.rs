@@ -27,6 +27,7 @@ pub(super) struct Ticker<P: Platform> {
 }
 
 impl<P: Platform> Ticker<P> {
+    /// Ticks the agent whenever it is due, and does the periodic work of the other owners once per heartbeat.
     /// Runs as long as the node, unless its timer fails.
     pub(super) async fn run(self) -> io::Result<Infallible> {
         let base = &self.base;
@@ -42,6 +43,7 @@ impl<P: Platform> Ticker<P> {
             let now = base.now();
             if heartbeat_at <= now {
                 heartbeat_at = now.next_multiple(base.settings.times.heartbeat);
+                // This passes the wall clock to the agent.
                 self.clock.read();
                 base.agent.borrow_mut().set_store_stalled(self.reporter.storage.is_stalled());
                 self.disk.update(self.reporter.storage.disk_state(), now);

@@ -38,6 +38,7 @@ impl<P: Platform> TicketKeys<P> {
         if !self.base.is_controller() {
             return;
         }
+        // Until the voters' time is known, the key has to wait for a later heartbeat.
         let Some(created_ms) = self.base.agreed_ms() else { return };
         if let Some(number) = self.base.metadata().due_ticket_key(rotation, created_ms) {
             let mut key = TicketKey { number, created_ms, secret: [0; _] };

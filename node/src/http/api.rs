@@ -129,6 +129,8 @@ impl AsRef<[u8]> for Charged {
     }
 }
 
+/// Answers with `json`, which stays charged to the user until it is sent.
+///
 /// # Errors
 /// The response is larger than the charge, and the user has its share.
 fn respond_charged(status: StatusCode, json: Vec<u8>, mut charge: Charge) -> Result<Response, Problem> {

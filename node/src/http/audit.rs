@@ -133,7 +133,7 @@ struct Callers {
 }
 
 impl RefusedActions {
-    /// See [`RefusalLog::count`].
+    /// Counts a refused request of `user`. If it is to be logged, returns how many were left out before it.
     fn count(&mut self, user: User, now: Time) -> Option<u64> {
         let Callers { own, shared } = match user {
             User::Subject(_) => &mut self.subjects,

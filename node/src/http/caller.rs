@@ -62,6 +62,9 @@ impl FromRequestParts<Admin> for Caller {
     }
 }
 
+/// Verifies the token of a request. Returns `None` for an anonymous caller, which is any caller if the node
+/// has no keys. Fails if TLS or a token is required and missing, if the token is invalid or revoked, or if
+/// the node can't know the revocations.
 async fn authenticate(
     parts: &Parts,
     admin: &Admin,
@@ -88,6 +91,7 @@ async fn authenticate(
     if !is_for_repair(parts) {
         await_first_metadata(admin).await;
     }
+    // Without a recent lease, the node may have missed a revocation.
     let is_current = admin.monotonic_clock.now() < admin.lease.metadata_current_until();
     if !is_current && !is_for_repair(parts) {
         return Err(TokenError::NotReady.into());
@@ -95,9 +99,11 @@ async fn authenticate(
     let verified =
         lock(&admin.verified_tokens).verify(policy, text, &admin.control.routes().revoked, admin.wall_ms());
     if matches!(verified, Err(TokenError::UnknownKey(_))) {
+        // This makes the node fetch the keys of the identity provider again soon.
         let _ = admin.cluster.ask(control::Request::UnknownKey).await;
     }
     let token = verified?;
+    // Only a repair gets here, for which the last revocations that this node knows have to do.
     if !is_current {
         let revocations = admin.cluster.ask(control::Request::LastKnownRevocations).await.ok().flatten();
         let revocations = revocations.ok_or(TokenError::NotReady)?;
@@ -106,8 +112,8 @@ async fn authenticate(
     Ok(Some(token))
 }
 
-/// A proxy without health checks sends requests as soon as the port is open, and does not repeat a POST that
-/// is refused.
+/// Waits briefly for the first lease of the node, before which it accepts no token. A proxy without health
+/// checks sends requests as soon as the port is open, and does not repeat a POST that is refused.
 async fn await_first_metadata(admin: &Admin) {
     let deadline = admin.monotonic_clock.now() + START_WAIT_MAX;
     while admin.lease.metadata_current_until() == Time::default() && admin.monotonic_clock.now() < deadline {
@@ -131,6 +137,9 @@ fn cookie(headers: &HeaderMap) -> Option<&str> {
 }
 
 impl Caller {
+    /// Authenticates a request, and counts its connection as one of that user from now on. A refusal is
+    /// logged.
+    ///
     /// # Errors
     /// The request has no valid token and needs one, or it has to use TLS.
     pub(super) async fn new(parts: &Parts, admin: &Admin, peer: &Peer) -> Result<Self, Problem> {
@@ -180,6 +189,8 @@ impl Caller {
         admin.log_refusal(self.address, Problem::refused(ErrorCode::Forbidden, error))
     }
 
+    /// Checks that the caller has a right, and logs a refusal.
+    ///
     /// # Errors
     /// The caller lacks the right. One without a token is asked for one.
     pub(super) fn require(&self, admin: &Admin, right: Manage) -> Result<(), Problem> {
@@ -225,7 +236,8 @@ pub(super) async fn require(
 }
 
 impl AdminState {
-    /// Logs the problem like a refusal on the client port, and returns it.
+    /// Logs the problem like a refusal on the client port, and returns it. Only problems with a code of the
+    /// protocol are logged, and at a limited rate.
     pub(super) fn log_refusal(&self, address: IpAddr, problem: Problem) -> Problem {
         if let Some(Code { number: code, name: reason }) = problem.body.code
             && let Some(omitted) = lock(&self.refusals).count(Time(self.wall_ms() * 1000))

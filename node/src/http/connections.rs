@@ -61,6 +61,7 @@ pub(super) async fn list(
     let snapshot = Arc::clone(&tracked);
     let read = move || {
         let mut sockets = Vec::new();
+        // `true`: with round-trip times and counts of retransmissions.
         sock_diag::read(&listening, true, |socket| {
             sockets.extend(options.selects(&socket, &snapshot).then_some(socket))
         })?;
@@ -75,6 +76,8 @@ pub(super) async fn list(
         Some(QueryResult::Connections(list)) => Ok(list),
         Some(_) | None => Err(Problem::shards_stalled()),
     };
+    // Only the shards know clients and topics. With `listed: 0`, they return just the ids of the sockets that
+    // match.
     if name.is_some() || topic.is_some() {
         let mut meeting =
             ask(ConnectionFilter { sockets: ids(&sockets), client: name, topic, listed: 0 }).await?.sockets;

@@ -100,6 +100,7 @@ pub(super) async fn feed(admin: Admin) {
     }
 }
 
+/// Summarizes the overviews of all members. Rates and percentiles cover the time since `earlier`.
 fn summary(now: &Overviews, earlier: &Overviews) -> ClusterSummary {
     let answered = || now.iter().filter_map(|(node, overview)| Some((*node, overview.as_ref()?)));
     // A node that has started again has no rates yet.
@@ -142,10 +143,12 @@ fn summary(now: &Overviews, earlier: &Overviews) -> ClusterSummary {
     }
 }
 
+/// Whether `earlier` is from before `now`, with no sign of a restart between them.
 fn is_earlier(earlier: &Overview, now: &Overview) -> bool {
     earlier.now < now.now && earlier.stats.get(Stat::Turns.metric()) <= now.stats.get(Stat::Turns.metric())
 }
 
+/// Summarizes one node. Rates and percentiles cover the time since its overview `base`.
 fn of_node(now: &Overview, base: &Overview) -> NodeSummary {
     let seconds = now.now.since(base.now).as_secs_f64().max(f64::EPSILON);
     let rate = |now: Option<&u64>, base: Option<&u64>| {

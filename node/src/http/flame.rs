@@ -26,7 +26,9 @@ pub(super) async fn flame(
         )));
     }
     let seconds = seconds.unwrap_or(seconds_max);
+    // This only turns the sampling of waits on, so they appear in the graphs of later requests.
     profile.sample_waits(Duration::from_secs(off_cpu_seconds.unwrap_or(0)));
+    // Without `all`, only the samples of the slowest 1 % of the turns count.
     let window = profile.window(Duration::from_secs(seconds), !all);
     let note = window.sampling.shortcoming();
     if matches!(window.sampling, Sampling::Off | Sampling::Refused(_)) {

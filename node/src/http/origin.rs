@@ -22,8 +22,9 @@ use axum::middleware::Next;
 use axum::response::Response;
 use std::net::IpAddr;
 
-/// Applies to all requests. A request with a token may have come through a reverse proxy, so its `Host` is
-/// not checked.
+/// Returns the refusal for a request to a loopback address whose `Host` does not name this machine. It
+/// applies to all paths. A request with a token may have come through a reverse proxy, so its `Host` is not
+/// checked.
 pub(super) fn refuse_host(peer: &Peer, headers: &HeaderMap) -> Option<Response> {
     let config = &peer.current.config;
     let address = config.api.filter(|_| peer.is_api_only).unwrap_or(config.admin);
@@ -75,6 +76,7 @@ pub(super) async fn check_command(
     }
 }
 
+/// Fails if a command comes from a web page other than the console, or lacks the content type of JSON.
 fn may_command(headers: &HeaderMap, has_token: bool) -> Result<(), (StatusCode, &'static str)> {
     let is_console = is_same_origin(headers) && (has_token || is_local(headers));
     if headers.contains_key(header::ORIGIN) && !is_console {

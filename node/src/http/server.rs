@@ -213,6 +213,7 @@ pub(super) async fn serve<L: HttpListener>(
         let stopped = stopped.clone();
         let accepted = Accepted { at, address, is_api_only, slot: slot.clone(), stopped, tls: None };
         let task = spawn_local(Rc::clone(&api_threads).dispatch(io, accepted, Rc::clone(&handler)));
+        // The task is aborted if the connection has to give way to another one.
         slot.set_task(task.abort_handle());
         // The new connection reads its request before further ones are accepted, which could displace it.
         yield_now().await;
@@ -287,6 +288,8 @@ impl<L: HttpListener> ApiThread<L> {
 impl<E: Endpoints> Handler<E> {
     /// Completes the TLS handshake if the client has begun one, and serves the connection.
     async fn open(self: Rc<Self>, io: impl AsyncRead + AsyncWrite + Unpin + 'static, accepted: Accepted) {
+        // The connection has reached its thread, and counts as waiting for its client until a request is
+        // read.
         accepted.slot.set_served(false);
         let Some(tls) = accepted.tls.as_deref().map(acceptor) else { return self.serve(io, accepted).await };
         if let Ok(Ok(io)) = timeout_at(accepted.at + self.limits.wait, tls.accept(io)).await {
@@ -307,6 +310,8 @@ impl<E: Endpoints> Handler<E> {
         let activity = Cell::new(Activity::Waiting(accepted.at));
         let answer = service_fn(|request: Request<Incoming>| {
             activity.set(Activity::Answering(Instant::now()));
+            // While a body is still to come, the node waits for the client. Such connections are closed first
+            // at a limit.
             slot.set_served(request.body().is_end_stream());
             let current = Arc::clone(&self.settings.load());
             let is_local = address.is_loopback();

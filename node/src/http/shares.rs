@@ -182,8 +182,8 @@ impl State {
         least.map(|(id, _)| id)
     }
 
-    /// Whether a user may take further bytes. If it takes them from the end of the budget, the largest user
-    /// has to give them up.
+    /// Whether a user may take further bytes. If a smaller user takes them from the end of the budget, this
+    /// closes connections of the largest user that wait for their client, until they cover as many bytes.
     fn make_room(&mut self, user: &User, bytes: usize) -> bool {
         let budget = Budget::revocable(self.bytes_max, RESERVE_PART);
         let own = self.accounts.get(user).map_or(0, |account| account.bytes);
@@ -208,6 +208,8 @@ impl State {
         budget.admits(usage)
     }
 
+    /// Replaces `released` bytes by `charged` ones for a user, and for the connection `id` if that is still
+    /// open.
     fn book(&mut self, id: u64, user: &User, released: usize, charged: usize) {
         let change = |bytes: &mut usize| *bytes = *bytes + charged - released;
         change(&mut self.totals[group(user)].bytes);
@@ -259,6 +261,8 @@ impl Slot {
         lock(&self.shares.state).remove(self.id);
     }
 
+    /// Charges bytes to a user until the result is dropped. That may close connections of a larger user.
+    ///
     /// # Errors
     /// The user has its share.
     pub(super) fn charge(&self, user: &User, bytes: usize) -> Result<Charge, Problem> {
@@ -274,6 +278,8 @@ impl Charge {
         self.resize(self.bytes + bytes)
     }
 
+    /// Sets the charge to `bytes`. Growing it may close connections of a larger user.
+    ///
     /// # Errors
     /// The charge would grow, and the user has its share.
     pub(super) fn resize(&mut self, bytes: usize) -> Result<(), Problem> {

@@ -42,6 +42,7 @@ pub(super) async fn message(
         Ok(_) => Err(Problem::no_node_answered()),
         Err(error) => Err(Problem::unavailable(error)),
     };
+    // The first query only finds the topic of the message, and the second one collects its events.
     let Some(topic) = ask(None).await?.0.topic else {
         let error = "no node remembers this message; check the partition and position, or raise \
             limits.delivery_history_entries_per_shard to trace older messages";

@@ -40,7 +40,8 @@ impl<M> EpollKernel<M> {
         self.io.wait(timeout)
     }
 
-    /// As [`EpollKernel::wait`], until a time of `clock`. May return earlier without an event.
+    /// Blocks until a socket event, the doorbell, or the time `until` of `clock`. With `None`, there is no
+    /// time limit. It may return earlier without an event.
     ///
     /// # Errors
     /// As [`EpollKernel::wait`].

@@ -158,6 +158,7 @@ pub enum ServeError {
     Run(RunError),
 }
 
+/// Opens a listener. The text of an error begins with `failure`, and names `remedy` if the address is in use.
 async fn bind(address: SocketAddr, failure: &str, remedy: &str) -> io::Result<TcpListener> {
     TcpListener::bind(address).await.map_err(|error| {
         let in_use = format!("the address is in use; stop the process that listens there, or {remedy}");

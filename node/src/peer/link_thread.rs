@@ -176,7 +176,8 @@ impl Shared {
     }
 }
 
-/// Runs the link thread until the [`DataLinks`] are dropped.
+/// Runs the link thread until the [`DataLinks`] are dropped. It starts a task for each connection from
+/// `new_links`, and runs the router between them and the shards' `mailbox`.
 pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
     thread: T,
     mailbox: M,
@@ -195,6 +196,7 @@ pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
             biased;
             link = links.recv() => {
                 let Some(link) = link else { return };
+                // `None`: there already is a link to a later incarnation of that node.
                 let Some(port) = router.open(link.peer) else {
                     let _ = link.ended.send(LinkEnd::Replaced);
                     continue;
@@ -208,6 +210,7 @@ pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
     }
 }
 
+/// Runs one data connection on this thread, and then tells the runtime thread why it has ended.
 async fn run_link<T: LinkThread>(thread: T, link: DataLink<T::Stream>, port: Rc<Port>, shared: Rc<Shared>) {
     let DataLink { mut stream, input, ended, .. } = link;
     let node = shared.setup.node.clone();

@@ -125,6 +125,7 @@ impl LinkTls {
         let dialled = self.connector.connect(name.clone(), stream).await;
         let stream = dialled.map_err(|error| refused(HandshakeFailure::of(error)))?;
         let connection = stream.get_ref().1;
+        // rustls checks no certificate when a session is resumed, so one that has expired would still pass.
         let verified = self.verifier.resumed_server(connection, &name);
         verified.map_err(|error| refused(HandshakeFailure::of_tls(&error)))?;
         check_alpn(connection).map_err(refused)?;
@@ -146,6 +147,7 @@ impl LinkTls {
         let accepted = self.acceptor.accept(stream).await;
         let stream = accepted.map_err(|error| refused(HandshakeFailure::of(error)))?;
         let connection = stream.get_ref().1;
+        // rustls checks no certificate when a session is resumed, so one that has expired would still pass.
         let verified = self.verifier.resumed_client(connection);
         verified.map_err(|error| refused(HandshakeFailure::of_tls(&error)))?;
         check_alpn(connection).map_err(refused)?;

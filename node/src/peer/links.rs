@@ -62,6 +62,8 @@ pub(crate) trait ControlPlane: Clone + 'static {
     /// after each input.
     fn agent(&self) -> &RefCell<Agent>;
 
+    /// Carries out what the agent has decided, such as sending heartbeats or passing a lease on to the
+    /// shards. It borrows the agent and the link table, so the caller must hold neither.
     fn process_outputs(&self);
 
     /// Notified when the lease, the metadata, the consensus or a link has changed.
@@ -76,12 +78,17 @@ pub(crate) trait ControlPlane: Clone + 'static {
     /// The numbers of durable writes that other nodes have reported.
     fn witness(&self) -> &RefCell<Witness>;
 
-    /// Acts on the LINK_WELCOME of the node at `address`. Returns whether the connection may continue.
+    /// Acts on the LINK_WELCOME of the node at `address`. Returns whether the connection may continue. If the
+    /// peer knows that this node's disk or incarnation is out of date, or that the cluster was recovered,
+    /// this may restart the node or change its cluster id.
     fn handle_welcome(&self, welcome: &LinkWelcome, address: &str) -> Result<bool, StoreError>;
 
-    /// Makes this node, which has no cluster yet, a part of `cluster`.
+    /// Makes this node, which has no cluster yet, a part of `cluster`. It waits for the disk, and closes all
+    /// control connections.
     fn join(&self, cluster: ClusterId) -> Result<(), StoreError>;
 
+    /// Answers a request of `peer`, which is an RPC of the consensus or another request between nodes. `kind`
+    /// says which, and so how `bytes` are encoded.
     async fn handle_request(&self, peer: &Identity, kind: u16, bytes: &[u8]) -> Reply;
 }
 
@@ -246,7 +253,8 @@ impl LinkTable {
         }
     }
 
-    /// Sends a request to a peer.
+    /// Sends a request to a peer. `response` gets the answer, or [`Unreachable`] if there is no connection,
+    /// its queue is full, or it ends. The caller sets the timeout.
     pub(crate) fn request(
         &self,
         to: DiskId,
@@ -312,6 +320,7 @@ impl LinkTable {
         others.filter(move |target| target.disk.get() == Some(disk))
     }
 
+    /// Closes all control connections. Data connections stay open.
     pub(crate) fn close_all(&self) {
         self.established.values().for_each(|link| link.outbox.close());
     }

@@ -262,6 +262,8 @@ impl<K: Kernel> Loop<K> {
             let capacity = self.kernel.free_capacity(usize::from(to.0));
             self.shard.set_quota(to, capacity);
         }
+        // A *sweep* is work that concerns many clients, such as a revocation or a redirect. It may only give
+        // output to so many connections in one turn.
         self.shard.advance_sweeps(self.writers.capacity(&self.limits));
         self.take_events();
         self.take_commands(now);
@@ -307,6 +309,8 @@ impl<K: Kernel> Loop<K> {
         self.shard.stats().add(Stat::BusyMicroseconds, time.as_micros() as u64);
     }
 
+    /// Logs the subscribers that have missed messages, at a limited rate, and the unread messages that are no
+    /// longer protected from eviction.
     fn log_losses(&mut self, now: Time) {
         if let Some(unprotected) = self.shard.poll_unprotected() {
             tracing::warn!(

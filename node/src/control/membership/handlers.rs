@@ -51,11 +51,15 @@ impl<P: Platform> ControlPlane for Rc<Membership<P>> {
     }
 
     fn join(&self, cluster: ClusterId) -> Result<(), StoreError> {
+        // `None`: only the node that bootstraps a cluster stores its first voters.
         identity::store_cluster(&self.base.store, cluster, None)?;
+        // This also closes all control connections, so that their next handshakes name the cluster.
         self.base.enter_cluster(cluster);
         Ok(())
     }
 
+    /// Answers a request of a peer; `requests.rs` describes each kind. One that is malformed, or that this
+    /// peer may not send, closes the connection.
     async fn handle_request(&self, peer: &Identity, kind: u16, bytes: &[u8]) -> Reply {
         // A node without a cluster does not vote.
         if self.base.agent.borrow().node_identity().cluster == ClusterId::default() {
@@ -150,6 +154,7 @@ impl<P: Platform> ControlPlane for Rc<Membership<P>> {
                     ),
                 }
             }
+            // All other kinds are RPCs of the consensus.
             _ => match self.base.consensus.handle_rpc(kind, bytes).await {
                 Ok(bytes) => Reply::Bytes(bytes),
                 Err(RpcError::Malformed(_)) => Reply::Close,
@@ -159,8 +164,8 @@ impl<P: Platform> ControlPlane for Rc<Membership<P>> {
     }
 }
 
-/// A node proposes changes of the partitions that it leads, the state of its disk, and the changes of its
-/// operator.
+/// Whether `node` may send this operation to the controller. A node proposes changes of the partitions that
+/// it leads, the state of its disk, and the commands of its operator. Only the controller creates the others.
 fn may_propose(op: &Op, node: NodeId) -> bool {
     match op {
         Op::Change { proposer, .. } | Op::SetDiskState { node: proposer, .. } => *proposer == node,

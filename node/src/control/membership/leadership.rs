@@ -27,7 +27,9 @@ struct Elected {
 }
 
 impl LeaderWatch {
-    /// `timeout`: time without an answer of a majority after which a leader does not count as one.
+    /// Converts the present `status` for the agent. A leader does not count as one after `timeout` without an
+    /// answer of a majority, unless it is the only voter. `write_time` is the duration of this node's latest
+    /// disk write, and is only passed on.
     pub(super) fn raft_state(
         &mut self,
         status: Status,

@@ -37,6 +37,7 @@ impl<P: Platform> Monitoring<P> {
         self.queries.ask_members(requests::OVERVIEW, Vec::new(), self.overview()).await.into_iter().collect()
     }
 
+    /// The overview of this node. Returns `None` if its shards do not answer.
     pub(crate) async fn overview(&self) -> Option<Overview> {
         let QueryResult::Load { latencies: report, bytes_sent } =
             self.queries.ask_shards(Query::Load).await?

@@ -34,6 +34,7 @@ impl<P: Platform> Monitoring<P> {
                 None => all.silent.push(node),
             }
         }
+        // The answer of this node is the first one.
         if let Some(((_, own), others)) = all.answered.split_first_mut() {
             others.iter_mut().for_each(|(_, other)| other.shift_to(own.time_ms));
         }
@@ -53,7 +54,8 @@ impl<P: Platform> Monitoring<P> {
         }
     }
 
-    /// Completes a reading with the latencies, and records it.
+    /// Completes a reading with the latencies, and records it. If the shards do not answer, it uses the
+    /// previous latencies.
     async fn record(self: Rc<Self>, mut reading: Reading) {
         let recorder = &self.recorder;
         let now = self.base.now();

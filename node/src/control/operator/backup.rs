@@ -67,6 +67,7 @@ impl<P: Platform> Operator<P> {
                 return Err(RestoreError::EpochAhead);
             }
             for some in backup.revocations.iter().collect::<Vec<_>>().chunks(REVOCATIONS_AT_ONCE) {
+                // This waits until the cluster has agreed on them.
                 self.add_revocations(some, self.base.now() + APPLIED_MAX).await?;
             }
             let may_discard_messages = false;

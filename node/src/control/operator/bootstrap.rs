@@ -77,6 +77,7 @@ pub(in crate::control) async fn resume<P: Platform>(operator: &Operator<P>) -> R
     let own = operator.base.own();
     let first = identity::first_voters(&operator.base.store).map_err(failed)?;
     if let Some(metadata) = identity::first_metadata(&operator.base.store).map_err(failed)? {
+        // A recovery stores no first voters, because this node becomes the only one.
         let voters = first.unwrap_or_else(|| vec![own.disk]);
         operator.base.consensus.replace(&voters, &metadata).await.map_err(failed)?;
         identity::remove_first_metadata(&operator.base.store).map_err(failed)?;
@@ -90,6 +91,7 @@ pub(in crate::control) async fn resume<P: Platform>(operator: &Operator<P>) -> R
         None if own.cluster == ClusterId::default() && !operator.base.settings.is_configured() => {
             create(operator, &[own.disk]).await
         }
+        // The node has joined a cluster that it did not bootstrap, or still waits for one.
         None => Ok(()),
     }
 }
@@ -98,6 +100,8 @@ fn failed(error: impl ToString) -> BootstrapError {
     BootstrapError::Failed(error.to_string())
 }
 
+/// Creates a cluster with a new id and these voters. Both are stored first, so that [`resume`] can finish
+/// after a crash.
 async fn create<P: Platform>(operator: &Operator<P>, voters: &[DiskId]) -> Result<(), BootstrapError> {
     let id = identity::new_cluster_id(&operator.base.platform);
     identity::store_cluster(&operator.base.store, id, Some(voters)).map_err(failed)?;
@@ -196,6 +200,7 @@ impl<P: Platform> Operator<P> {
         Ok(voters.into_keys().collect())
     }
 
+    /// The disk id of the node at `address`. Fails unless that node is linked and belongs to no cluster.
     fn clusterless_disk_at(&self, address: &str, links: &LinkTable) -> Result<DiskId, BootstrapError> {
         let Some(peer) = links.at(address) else {
             let reason =
@@ -210,6 +215,7 @@ impl<P: Platform> Operator<P> {
         }
     }
 
+    /// Whether `address` is the advertised address of this node, or a dial of it has led to this node.
     fn is_own(&self, address: &str) -> bool {
         self.base.agent.borrow().node_identity().address == address
             || self.base.links.table.borrow().is_own(address)

@@ -80,6 +80,8 @@ impl<P: Platform> Operator<P> {
             return Err(ClassesError::Discards(discarded));
         }
         let is_applied = |set: &ClassSet| set.iter().map(|(_, class)| class).eq(&classes);
+        // The closure returns what still has to be proposed. The result is false if the deadline passes
+        // first.
         let agreed =
             self.proposer.propose_until(self.base.now() + APPLIED_MAX, |metadata| match metadata.classes() {
                 Some(set) if is_applied(set) => Ok(Vec::new()),

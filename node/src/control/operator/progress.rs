@@ -59,6 +59,10 @@ pub struct MayStop {
 }
 
 impl<P: Platform> Operator<P> {
+    /// Tells how far the drain of a node has got, and what it waits for. `name` is its id or its link
+    /// address. If it still has replicas, the members are asked for their logs, to estimate what is left to
+    /// copy.
+    ///
     /// # Errors
     /// See [`UnknownNode`].
     pub async fn drain_progress(&self, name: &str) -> Result<DrainProgress, UnknownNode> {
@@ -73,6 +77,7 @@ impl<P: Platform> Operator<P> {
         let state = match (member.map(|member| member.state), departed.map(|gone| gone.reason)) {
             (Some(MemberState::Up), _) => DrainState::Up,
             (Some(MemberState::Draining), _) => DrainState::Draining,
+            // The node is no longer a member, but its disk is still one of the voters.
             (None, Some(Departure::Drained)) if has_vote => DrainState::Draining,
             (None, Some(Departure::Drained)) => DrainState::Drained,
             _ => DrainState::Interrupted,

@@ -74,12 +74,16 @@ impl<P: Platform> Operator<P> {
     /// # Errors
     /// See [`RecoverError`]. Nothing was changed, except with [`RecoverError::Failed`].
     pub async fn recover(&self, options: RecoverOptions) -> Result<RecoveryReport, RecoverError> {
+        // Entries that this node does not know to be committed may have been acknowledged, so they count too.
         let logged = self.base.consensus.metadata_of_whole_log().await.map_err(failed)?;
         let before = ClusterMetadata::later_of(&logged, &self.base.metadata());
         if let Some(reason) = self.standing.superseded() {
             return Err(RecoverError::Superseded(reason));
         }
         let own = self.base.own();
+        // This also decides whether the recovery is allowed. It fails if there is no metadata, if a majority
+        // of the voters is still reachable, if a linked node is the better one to recover from, or if this
+        // node's clock is ahead and not trusted.
         let others = self.base.agent.borrow().survivors(&before, options.trust_clock, self.base.now())?;
         let recovery = Recovery {
             cluster: own.cluster.recovered(self.base.platform.random()),
@@ -96,6 +100,8 @@ impl<P: Platform> Operator<P> {
         if options.survivors.is_some_and(|confirmed| confirmed != report.survivors) {
             return Err(RecoverError::SurvivorsChanged);
         }
+        // This stores the new cluster id, closes the control connections, and replaces the log of the
+        // consensus. `None` for the first voters makes this node the only one.
         self.begin_with(recovery.cluster, None, &after).await.map_err(failed)?;
         let cluster = format!("{:032x}", recovery.cluster.0);
         tracing::warn!(
@@ -105,10 +111,13 @@ impl<P: Platform> Operator<P> {
             partitions_renewed = report.partitions_renewed,
             "cluster recovered from a lost quorum; this node is the only voter until others join"
         );
+        // The recovery is durable by now, so it has succeeded even if the lease takes longer.
         self.lease.wait(ELECTED_MAX).await;
         Ok(RecoveryReport { recovered: true, cluster, ..report })
     }
 
+    /// Describes what `recovery` keeps and loses, from the metadata before and after it. The report is that
+    /// of a dry run, with the old cluster id.
     fn report(
         &self,
         before: &ClusterMetadata,

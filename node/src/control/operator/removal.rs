@@ -71,7 +71,8 @@ pub(super) fn find_node(metadata: &ClusterMetadata, name: &str) -> Option<NodeId
 
 impl<P: Platform> Operator<P> {
     /// Lets a member leave for good: it gives up its partitions, clients and vote, and stops. Works at each
-    /// node. Returns its id.
+    /// node. `name` is the member's id or link address. Returns its id as soon as the metadata records the
+    /// drain, without waiting for its end.
     ///
     /// # Errors
     /// See [`DrainError`].
@@ -92,6 +93,7 @@ impl<P: Platform> Operator<P> {
         }
         let drain = Op::Drain { node: *node, incarnation: member.incarnation, for_good: true };
         let agreed = self.proposer.propose_until(self.base.now() + self.proposer.agreed_max(), |metadata| {
+            // Nothing is left to propose once the member drains, or that process is no longer a member.
             let present = metadata.members().get(node);
             if present.is_none_or(|present| {
                 present.state == MemberState::Draining || present.incarnation != member.incarnation
@@ -103,7 +105,9 @@ impl<P: Platform> Operator<P> {
         agreed.await?.then_some(*node).ok_or(DrainError::NotAgreed)
     }
 
-    /// Declares a node lost for good. Other members take over its vote and its replicas at once.
+    /// Declares a node lost for good. Other members take over its vote and its replicas at once. `name` is
+    /// its id or link address. The node must have stopped, and this waits briefly until the cluster has ended
+    /// its membership.
     ///
     /// # Errors
     /// See [`RemoveError`]. With [`RemoveError::NotAgreed`] the removal may still follow.
@@ -138,6 +142,7 @@ impl<P: Platform> Operator<P> {
         agreed.await?.then_some(()).ok_or(RemoveError::NotAgreed)
     }
 
+    /// Whether `node` is this node, or a peer that is alive and has not signed off.
     fn hears(&self, node: NodeId) -> bool {
         let agent = self.base.agent.borrow();
         let mut peers = agent.peers(self.base.now()).filter(|status| status.peer.node == node);
@@ -154,6 +159,8 @@ impl<P: Platform> Operator<P> {
         let deadline = self.base.now() + self.proposer.agreed_max();
         let mut total = 0;
         while self.base.now() < deadline {
+            // The request is repeated until no partition is offline. `None` means that no controller has
+            // answered.
             let offline = match self.membership.abandon_as_controller() {
                 None => {
                     self.base.ask_controller(requests::ABANDON, &[], |answer| requests::decode(answer)?).await

@@ -54,6 +54,8 @@ impl<P: Platform> Operator<P> {
         issued_up_to_s: Option<u64>,
     ) -> Result<u64, RevokeError> {
         let deadline = self.base.now() + APPLIED_MAX;
+        // The time comes from the clocks of the voters. It is unknown while too few of them have answered, or
+        // while they disagree.
         let now_ms = loop {
             let agreed_ms = self.base.agent.borrow().clocks().revocation_ms(self.base.now());
             match agreed_ms {
@@ -108,6 +110,7 @@ impl<P: Platform> Operator<P> {
         if is_in_cluster && !self.base.is_isolated() {
             return None;
         }
+        // A process that has had a lease had the current metadata at that time.
         if !is_in_cluster || self.lease.has_ever_held() {
             return Some(Arc::clone(self.base.metadata().revoked()));
         }
@@ -117,6 +120,8 @@ impl<P: Platform> Operator<P> {
         Some(Arc::clone(ClusterMetadata::later_of(&logged, &self.base.metadata()).revoked()))
     }
 
+    /// Proposes the revocations that the metadata lacks, until it has all of them. Fails if it has no
+    /// capacity for the next one, or at `deadline`.
     pub(super) async fn add_revocations(
         &self,
         revocations: &[Revocation],

@@ -17,7 +17,8 @@ const PAUSE_MIN: Duration = Duration::from_secs(3);
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 impl<P: Platform> Reloader<P> {
-    /// Runs as long as the node.
+    /// Fetches the provider's keys into their cache file, each [`REFRESH_INTERVAL`] and soon after a token
+    /// has named an unknown key. It logs only the first failure and the recovery. Runs as long as the node.
     pub(crate) async fn refresh_jwks(self: Rc<Self>) {
         let mut due_at = self.base.now();
         let mut unknown_before = 0;

@@ -37,6 +37,7 @@ pub struct AbsentStatus {
     pub silence_ms: Option<u64>,
 }
 
+/// The former members that are expected back.
 pub(super) fn absent(agent: &Agent, now: Time) -> Vec<AbsentStatus> {
     let silences: BTreeMap<DiskId, Duration> =
         agent.peers(now).map(|peer| (peer.disk, peer.silence)).collect();
@@ -110,6 +111,7 @@ pub(super) fn shortages(agent: &Agent, config: &ClusterConfig, under_replicated:
     sentences
 }
 
+/// What an operator can do about partitions that have too few copies.
 fn remedy_for_copies(metadata: &ClusterMetadata) -> String {
     let classes = metadata.classes().into_iter().flat_map(|classes| classes.iter());
     let replicas = classes.map(|(_, class)| class.replicas.into()).max().unwrap_or(0);
@@ -134,9 +136,11 @@ fn remedy_for_copies(metadata: &ClusterMetadata) -> String {
     }
 }
 
-/// Says how many partitions accept no publishes because a node is away, and how to end the wait.
+/// Says how many partitions accept no publishes because a node is away, and how to end the wait. Returns
+/// `None` if no partition waits for it.
 fn awaited(metadata: &ClusterMetadata, node: NodeId, gone: &Departed) -> Option<String> {
     let waits = |(id, record): &(&PartitionId, &PartitionRecord)| {
+        // A replica is *current* if its process is a member, and *dead* if it can never return.
         let present = record.in_sync.iter().filter(|replica| metadata.is_current(replica)).count();
         let living = || record.in_sync.iter().filter(|replica| !metadata.is_dead(**id, replica));
         // Without any in-sync replica, the node may have the best copy (D19).
@@ -155,6 +159,7 @@ fn awaited(metadata: &ClusterMetadata, node: NodeId, gone: &Departed) -> Option<
     })
 }
 
+/// The warning about a node that is excluded or has failed. One that was stopped in order gets none.
 fn absence(AbsentStatus { address, state, silence_ms, .. }: &AbsentStatus) -> Option<String> {
     if state == Departure::Excluded.label() {
         return Some(format!(

@@ -392,6 +392,7 @@ impl ClusterMetric {
 }
 
 impl<P: Platform> Reporter<P> {
+    /// The state of the lease, and all else that decides whether this node is ready for clients.
     pub(crate) fn lease_status(&self) -> LeaseStatus {
         let now = self.base.now();
         let agent = self.base.agent.borrow();

@@ -11,7 +11,8 @@ use multibeam_proto::store::Space;
 use std::sync::Arc;
 
 impl<P: Platform> Reporter<P> {
-    /// Reads everything but the latencies.
+    /// Reads everything but the latencies. Those need an answer of the shards, so the caller adds them.
+    /// `time_ms` is the wall clock.
     pub(crate) fn reading(&self, time_ms: u64) -> Reading {
         let usage = self.base.platform.usage();
         let tracked = self.monitor.as_ref().map(|monitor| monitor.tracker.tracked()).unwrap_or_default();
@@ -61,6 +62,7 @@ impl<P: Platform> Reporter<P> {
         Reading { time_ms, counters, gauges, shards: self.shard_loads(), threads: P::thread_times() }
     }
 
+    /// How full each memory budget is, in percent, on the shard where it is fullest.
     fn budgets(&self) -> Budgets {
         let fullest =
             |stat| self.base.metrics.iter().map(|shard| shard.load(stat)).max().unwrap_or(0).min(100) as u8;
@@ -77,6 +79,7 @@ impl<P: Platform> Reporter<P> {
         }
     }
 
+    /// The load of each shard, with the classes whose only partition is on that shard.
     fn shard_loads(&self) -> Vec<ShardLoad> {
         let load = |shard: &Arc<ShardMetrics>| ShardLoad {
             busy_us: shard.load(Stat::BusyMicroseconds),

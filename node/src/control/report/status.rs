@@ -235,6 +235,7 @@ impl<P: Platform> Reporter<P> {
         }
     }
 
+    /// All warnings for the status. If the cluster was recovered without this node, that is the only one.
     fn warnings(&self) -> Vec<String> {
         if let Some(superseded) = self.standing.superseded() {
             return vec![superseded];
@@ -285,6 +286,7 @@ impl<P: Platform> Reporter<P> {
         warnings
     }
 
+    /// The warning about a slow replica. Returns `None` if its process is no longer a member.
     fn slow_warning(&self, replica: &Replica) -> Option<String> {
         let metadata = self.base.metadata();
         let member = metadata.members().get(&replica.node).filter(|_| metadata.is_current(replica))?;

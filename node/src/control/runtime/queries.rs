@@ -34,6 +34,7 @@ impl Control {
 }
 
 impl<M: Mailbox> MailboxTask<M> {
+    /// Queues a query for all shards, unless the node is stopping or too many are pending.
     pub(super) fn begin_query(&mut self, pending: PendingQuery) {
         self.queries.retain(|_, pending| !pending.reply.is_closed());
         if self.stopping || (self.queries.len() >= QUERIES_MAX && *pending.query != Query::Probe) {
@@ -52,6 +53,7 @@ impl<M: Mailbox> MailboxTask<M> {
         self.queries.insert(self.queries_begun, pending);
     }
 
+    /// Merges one shard's result into the query `id`, and replies to its caller after the last shard.
     pub(super) fn handle_answer(&mut self, id: u64, result: QueryResult) {
         // The query is gone if its caller has given up.
         let Some(pending) = self.queries.get_mut(&id) else { return };

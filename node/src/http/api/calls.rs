@@ -107,7 +107,8 @@ impl Calls {
         self.closed.get_or_init(|| ());
     }
 
-    /// Returns the result, and the charge for the response.
+    /// Lets a shard carry out a request with the token and the address of `caller`. Returns the result, and
+    /// `charge` again, which the caller needs for the response.
     ///
     /// # Errors
     /// The node is stopping. Or the shard has not answered, so it is unknown what it has done.
@@ -171,7 +172,8 @@ impl Calls {
         hasher.finish() as usize % self.shards
     }
 
-    /// `None` if the shard has not answered in time.
+    /// Queues a call for a shard, and returns its result with `charge`. `None` if the shard has not answered
+    /// in time.
     async fn run(
         &self,
         shard: usize,
@@ -186,7 +188,8 @@ impl Calls {
 }
 
 impl CallTask {
-    /// Runs until every [`Calls`] is dropped.
+    /// Sends the queued calls to the shards, and passes their results back. Runs until every [`Calls`] is
+    /// dropped.
     pub async fn serve(mut self, mut mailbox: impl RuntimeMailbox) {
         // All calls share one timer. A timer for each would cost a system call, with which tokio wakes its
         // own thread.
@@ -243,7 +246,7 @@ impl CallTask {
     }
 
     /// Sends calls while the ring has free slots. After that, the shard wakes this task when it has one
-    /// again.
+    /// again. A call whose caller has left or whose deadline has passed is dropped instead.
     fn send(&mut self, shard: usize, mailbox: &mut impl RuntimeMailbox) {
         while !self.unsent[shard].is_empty() {
             if mailbox.free_capacity(shard) == 0 {

@@ -46,6 +46,7 @@ pub(super) async fn history(
     let limit = options.limit()?;
     let cursor_bytes = options.after.iter().chain(&options.before).map(String::len).sum();
     let mut charge = caller.charge(cursor_bytes)?;
+    // A user may have only a few such requests in progress. This one counts until the permit is dropped.
     let _costly = charge.begin_costly().await?;
     charge.add(PAGE_BYTES + CURSOR_PART_BYTES * cursor_bytes.min(PARTITIONS_MAX))?;
     let request = HistoryRequest { topic: topic.into(), range: options.range()?, limit };
@@ -72,6 +73,7 @@ pub(super) async fn current_cursor(
         .await
 }
 
+/// Lets a shard read one page of history, and turns the result into the response.
 async fn read(
     admin: &Admin,
     caller: &Caller,

@@ -121,6 +121,7 @@ impl Options {
         Ok(options)
     }
 
+    /// Checks one message. With `keys`, `topic` is a template in which each key replaces the `*`.
     pub(super) fn check(self, topic: String, keys: Option<Vec<String>>, body: Vec<u8>) -> Checked {
         let topics = match keys.as_deref() {
             None | Some([]) => smallvec![cut(&topic).into()],
@@ -128,6 +129,7 @@ impl Options {
                 keys.iter().map(|key| cut(&cut(&topic).replacen('*', cut(key), 1)).into()).collect()
             }
         };
+        // `true`: an invalid message is certainly not stored.
         let message = self.message(topic, keys, body).map_err(|problem| problem.with_outcome(true));
         Checked { topics, message }
     }
@@ -153,6 +155,7 @@ impl Options {
         let keys = keys.unwrap_or_default();
         let ttl_ms = self.ttl_ms.map(|ttl_ms| ttl_ms.get().min(multibeam_wire::limits::TTL_MS_MAX));
         Ok(CallMessage {
+            // The caller sets it when it knows how many earlier messages of the request are invalid.
             invalid_before: 0,
             topic,
             keys,

@@ -45,6 +45,7 @@ pub(super) async fn presence(
         Err(ErrorCode::Forbidden) => return Err(caller.forbidden(&admin, "subscribe", &stream)),
         Err(code) => return Err(Problem::refused(code, code.sentence())),
     }
+    // The list is charged only after the wait for one of the user's few permits for costly requests.
     let mut charge = caller.charge(0)?;
     let _costly = charge.begin_costly().await?;
     charge.add(listed * LISTED_BYTES)?;

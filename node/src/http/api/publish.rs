@@ -180,7 +180,9 @@ async fn next_data(body: &mut impl RequestBody) -> Result<Option<Bytes>, Problem
     Ok(frame.transpose().map_err(Problem::malformed)?.map(|frame| frame.into_data().unwrap_or_default()))
 }
 
-/// Reads a body, if the caller may publish at all and has the bytes for it.
+/// Reads a body, if the caller may publish at all and has the bytes for it. Returns it with its charge.
+/// `topic` is only for the text of an error, and is `None` for a batch. The rest of a refused body is read
+/// and discarded.
 async fn read(
     admin: &Admin,
     caller: &Caller,
@@ -213,6 +215,7 @@ async fn read(
         Ok(Err(problem)) => Err(discard(admin, body, problem).await),
         received => received.flatten(),
     };
+    // The node no longer waits for the client, so this connection is not the first to be closed at a limit.
     caller.slot.set_served(true);
     received
 }
@@ -229,7 +232,8 @@ fn append(bytes: &mut Vec<u8>, data: &[u8], bytes_max: usize, charge: &mut Charg
     Ok(())
 }
 
-/// Publishes the valid messages, and returns the outcome for each topic of all messages.
+/// Publishes the valid messages, and returns the outcome for each topic of all messages. `key` is the
+/// idempotency key of the request. An error applies to the request as a whole.
 async fn store(
     admin: &Admin,
     caller: &Caller,
@@ -260,6 +264,7 @@ async fn store(
     let mut results = Vec::new().into_iter();
     if !messages.is_empty() {
         let called = admin.calls.call(caller, CallRequest::Publish { key, messages }, charge).await;
+        // `false`: the shard may have stored the messages, so their outcome is unknown.
         match called.map_err(|problem| problem.with_outcome(false))? {
             (CallResult::Published(published), returned) => {
                 results = published.into_iter();
@@ -272,6 +277,7 @@ async fn store(
     if let [Err(PublishRefusal { code: code @ ErrorCode::PublishRate, .. }), ..] = *results.as_slice() {
         return Err(unsent(has_key)(Problem::refused(code, code.sentence())));
     }
+    // `Caller::forbidden` writes to the log, so it is used for the first forbidden topic only.
     let mut is_logged = false;
     let outcome = |(topic, problem): (SmolStr, Option<Problem>)| {
         let result = problem.map_or_else(|| Ok(results.next().expect("each topic has a result")), Err);

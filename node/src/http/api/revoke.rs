@@ -59,6 +59,8 @@ fn malformed(example: &str) -> Problem {
     ))
 }
 
+/// Revokes the tokens of `sub` on all nodes, only for `topic` if there is one. Returns the Unix time in
+/// seconds up to which issued tokens are revoked, which the node chooses if `issued_up_to` is `None`.
 async fn revoke(
     admin: &Admin,
     caller: &Caller,

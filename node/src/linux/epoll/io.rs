@@ -82,7 +82,8 @@ impl EpollIo {
         Self { sockets, ready: Vec::with_capacity(EVENTS_MAX) }
     }
 
-    /// See [`super::EpollKernel::wait`].
+    /// Blocks until an event or `timeout`, and keeps the events for [`Io::events`]. With `None`, there is no
+    /// time limit.
     pub(super) fn wait(&mut self, timeout: Option<Duration>) -> std::io::Result<()> {
         let timeout = timeout.map(timespec);
         debug_assert!(self.ready.is_empty(), "events of the last wait were not read");
@@ -241,6 +242,7 @@ fn event(token: Token, flags: epoll::EventFlags) -> Event {
     }
 }
 
+/// Sends both buffers in one system call. Returns how many bytes the socket has accepted.
 fn send_one(sock: &OwnedFd, bufs: &[IoSlice<'_>; 2]) -> Result<usize, Errno> {
     debug_assert!(bufs.iter().any(|buf| !buf.is_empty()), "a send without data");
     // Without NOSIGNAL a broken connection would end the process by SIGPIPE.

@@ -97,6 +97,9 @@ impl Ebpf {
         Self::attach(listening, connections_max).map_err(EbpfError::Load)
     }
 
+    /// Loads the programs and attaches them to their tracepoints. They watch only connections to the
+    /// `listening` addresses in this network namespace, and remember the start of up to `connections_max` of
+    /// them.
     fn attach(listening: &[SocketAddr], connections_max: u32) -> Result<Self, Box<dyn Error>> {
         let namespace = std::fs::metadata("/proc/self/ns/net")?.ino() as u32;
         let mut ports = [0_u16; 1 + LISTENERS_MAX];
@@ -110,6 +113,7 @@ impl Ebpf {
         let btf = Btf::from_sys_fs()?;
         let mut programs = EbpfLoader::new()
             .btf(Some(&btf))
+            // `true` makes it an error if the programs lack the variable.
             .override_global("NAMESPACE", &namespace, true)
             .override_global("PORTS", &ports, true)
             .override_global("ADDRESSES", &addresses, true)
@@ -143,6 +147,8 @@ impl Ebpf {
             self.suspects.iter().take(2 * super::tracker::TROUBLED_MAX).flatten().collect();
         let mut troubled = Vec::new();
         for (socket, [trouble, since, last, _]) in suspects {
+            // The programs store 0 for a half-close, which lasts until now. Retransmissions count only up to
+            // the latest one.
             let (trouble, lasted) =
                 if trouble == 0 { (Trouble::HalfClosed, now) } else { (Trouble::Unanswered, last) };
             // Pauses between retransmissions double, and begin below a second.

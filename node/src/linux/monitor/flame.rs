@@ -24,7 +24,8 @@ const SAMPLES_MIN: usize = 100;
 /// Microseconds of each stack, whose frames are joined by `;`, outermost first.
 pub type Folded = BTreeMap<String, u64>;
 
-/// Reads the symbols of this program, which takes up to seconds.
+/// Names the functions of each sampled stack, and adds up the time of equal stacks. It reads the symbols of
+/// this program, which takes up to seconds.
 #[must_use]
 pub fn fold(window: &Window) -> Folded {
     let mut names = BTreeMap::new();

@@ -188,6 +188,7 @@ impl Profile {
         let shared = &mut *self.shared.try_lock().ok()?;
         let number = now.0 / 1_000_000;
         if shared.seconds.back().is_none_or(|last| last.number < number) {
+            // A new second begins. If the turns of the previous one were slow, waits are sampled too.
             let p99 = shared.seconds.back().map(|last| Duration::from_micros(last.turns.p99_us()));
             if settings.off_cpu_above.is_some_and(|limit| p99 > Some(limit)) {
                 shared.off_cpu_until = now + OFF_CPU_MAX;

@@ -44,6 +44,8 @@ pub struct Sampler {
     pending: Vec<Sample>,
 }
 
+/// Starts to sample the stack of the calling thread, once per `period` events. `with_kernel` also takes
+/// samples while the thread is in the kernel.
 fn open(event: Software, period: u64, with_kernel: bool) -> io::Result<perf_event::Sampler> {
     Builder::new(event)
         .sample_period(period)
@@ -84,6 +86,8 @@ impl Sampler {
         }
     }
 
+    /// Records the turn that began at `began`, with its samples. At intervals it passes them to the profile,
+    /// and follows changes of `settings`. Without settings, nothing is sampled.
     pub fn end_turn(&mut self, began: Time, settings: Option<&CurrentReader>) {
         let now = self.clock.now();
         let began_us = self.clock.boot_us(began);
@@ -121,6 +125,7 @@ impl Sampler {
         }
     }
 
+    /// Opens or closes the perf events for the parts of the plan that have changed.
     fn apply(&mut self, plan: SamplingPlan) {
         let before = std::mem::replace(&mut self.plan, plan);
         if plan.interval != before.interval {
@@ -140,6 +145,7 @@ impl Sampler {
             self.profile.set_sampling(sampling);
         }
         if plan.samples_waits != before.samples_waits {
+            // Every context switch is sampled. If the system refuses that, waits are left out.
             self.off_cpu =
                 plan.samples_waits.then(|| open(Software::CONTEXT_SWITCHES, 1, true).ok()).flatten();
         }

@@ -77,6 +77,7 @@ pub fn read(listening: &[SocketAddr], with_details: bool, mut found: impl FnMut(
     listening.iter().try_for_each(|listener| read_listener(*listener, with_details, &mut found))
 }
 
+/// Requests the connections of one listener, and reads the netlink messages of the answer up to its end.
 fn read_listener(listening: SocketAddr, with_details: bool, mut found: impl FnMut(Socket)) -> io::Result<()> {
     let family = AddressFamily::NETLINK;
     let protocol = Some(netlink::SOCK_DIAG);
@@ -101,6 +102,7 @@ fn read_listener(listening: SocketAddr, with_details: bool, mut found: impl FnMu
     }
 }
 
+/// Encodes the request: a netlink header, and an `inet_diag_req_v2` that selects states and the local port.
 fn request(listening: SocketAddr, with_details: bool) -> Vec<u8> {
     let family = if listening.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
     let states = (0..).zip(STATES).filter(|(_, name)| !["", "close"].contains(name));
@@ -143,6 +145,7 @@ fn parse(body: &[u8], listening: SocketAddr) -> Option<Socket> {
     })
 }
 
+/// The value of the first netlink attribute of this kind.
 fn attribute(mut rest: &[u8], kind: u16) -> Option<&[u8]> {
     loop {
         let length = usize::from(u16_at(rest, 0)?);

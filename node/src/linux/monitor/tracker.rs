@@ -196,6 +196,8 @@ fn cpu_time() -> Duration {
 }
 
 impl Task {
+    /// Checks the connections at intervals and publishes the result, until this task has the last handle. It
+    /// also turns tracking on and off when the settings change.
     async fn run(mut self) {
         let reader = self.setup.settings.register();
         let mut active_until = Time(0);
@@ -223,6 +225,7 @@ impl Task {
         }
     }
 
+    /// Loads the eBPF programs if the process may, and returns the method by which connections are tracked.
     fn load(&self, config: &NodeConfig) -> Source {
         let has = rustix::thread::capabilities(None).map_or(CapabilitySet::empty(), |sets| sets.effective);
         let may = has.contains(CapabilitySet::BPF | CapabilitySet::PERFMON)
@@ -251,6 +254,8 @@ impl Task {
         }
     }
 
+    /// Sweeps if that is due, and reports the troubles that have lasted for `after` and the confirmed
+    /// differences between the kernel and the shards.
     async fn check(&mut self, after: Duration) {
         if self.state.sweep_at <= self.clock.now() {
             self.sweep().await;
@@ -264,12 +269,15 @@ impl Task {
         self.report(troubled).await;
     }
 
+    /// Reads the kernel's table, notes since when each connection shows its trouble, and schedules the next
+    /// sweep. It also compares the table with those of the shards, if that is due.
     async fn sweep(&mut self) {
         let now = self.clock.now();
         let cpu_before = cpu_time();
         let state = &mut self.state;
         let mut sockets = Vec::new();
         let mut signs = BTreeMap::new();
+        // `false`: without round-trip times and counts of retransmissions, which take longer to read.
         let read = sock_diag::read(&self.tracker.listening, false, |socket| {
             sockets.push(socket.id);
             if let Some(sign) =
@@ -295,6 +303,8 @@ impl Task {
         }
     }
 
+    /// Finds the sockets that only the kernel has, or only a shard. It changes nothing if the shards do not
+    /// answer.
     async fn compare(&mut self, mut of_kernel: Vec<SocketId>) {
         let Some(ConnectionList { sockets: mut of_shards, .. }) = self.ask(ConnectionFilter::default()).await
         else {
@@ -315,7 +325,8 @@ impl Task {
         state.compare_at = self.clock.now() + COMPARE_INTERVAL;
     }
 
-    /// Finds and logs the clients of the connections whose trouble is new.
+    /// Finds and logs the clients of the connections whose trouble is new. It also forgets the troubles that
+    /// have ended.
     async fn report(&mut self, troubled: BTreeMap<SocketId, Trouble>) {
         let reported = &mut self.state.tracked.troubled;
         reported.retain(|socket, reported| troubled.get(socket) == Some(&reported.trouble));
@@ -334,6 +345,7 @@ impl Task {
             let Some(client) = rows.remove(&socket).or((trouble == Trouble::Leaked).then_some(None)) else {
                 continue;
             };
+            // `None`: too many lines were logged recently.
             if let Some(omitted) = self.state.log.count(self.clock.now()) {
                 let of = client.as_ref();
                 tracing::warn!(

@@ -78,6 +78,7 @@ impl DataDir {
             // After a failed sync, Linux keeps pages in its cache that have never reached the disk. This
             // process must not build on them.
             let _ = fadvise(&file, 0, None, Advice::DontNeed);
+            // A single thread, with unchanged priority.
             let jobs = start_threads([format!("write-{name}")], 0)?;
             let lock = Arc::clone(&self.lock);
             Ok(DiskFile { file, path: path.clone(), jobs, reads: OnceLock::new(), _lock: lock })

@@ -30,6 +30,7 @@ impl InputPause {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Sets the end of the pause, with the clock that it refers to. `None` means no pause.
     pub(super) fn set(&self, until: Option<(Clock, Time)>) {
         self.state().until = until;
     }
@@ -48,6 +49,7 @@ impl InputPause {
         .await
     }
 
+    /// Blocks until the pause ends or a task is woken. Without a pause, it returns at once.
     pub(super) fn wait(&self) {
         let state = self.state();
         if let Some((clock, until)) = state.until {

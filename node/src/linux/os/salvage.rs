@@ -80,6 +80,8 @@ impl<F: Fn(u64)> Job<'_, F> {
         remove_if_present(&path(COPY_FILE))?;
         let copy: Arc<dyn Disk> = Arc::new(directory.open_disk(COPY_FILE)?);
         let copied = self.copy(&directory, &copy);
+        // This gives the file its final name. That also happens after a failure, so that the next line can
+        // remove it.
         copy.keep()?;
         let (report, _locks) = copied.inspect_err(|_| drop(fs::remove_file(path(COPY_FILE))))?;
         give_to_owner(&path(COPY_FILE), &path(MESSAGES_FILE))?;
@@ -144,7 +146,8 @@ impl<F: Fn(u64)> Job<'_, F> {
         Ok(version::open_compatible(self.data_dir, FEATURE_LEVEL)?)
     }
 
-    /// Also returns the old file of messages, which stays locked while it is open.
+    /// Copies all that is readable in the store to `copy`. A missing journal counts as an empty one. Also
+    /// returns the old file of messages, which stays locked while it is open.
     fn copy(
         &self,
         directory: &DataDir,

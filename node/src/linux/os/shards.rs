@@ -43,7 +43,9 @@ impl Future for ShardsEnded {
 /// Prefix of the thread names of shards.
 const SHARD_THREAD: &str = "shard-";
 
-/// Binds all listeners, then starts one thread per shard, each with at most `sockets_max` connections.
+/// Binds all listeners, then starts one thread per shard, each with at most `sockets_max` connections. Each
+/// thread calls `make` with its index and its kernel, runs the resulting loop, and passes its stack samples
+/// to `profile`.
 pub(super) fn start<F>(
     clock: Clock,
     profile: &Arc<Profile>,

@@ -31,7 +31,8 @@ pub(super) fn open_compatible(path: &Path, feature_level: u16) -> io::Result<Dat
     Ok(directory)
 }
 
-/// Describes what is too new in one file.
+/// Describes what is too new in one file. Returns `None` if nothing is, or if the file is missing or
+/// unreadable.
 fn newer_content(directory: &DataDir, name: &str, feature_level: u16) -> Option<String> {
     if !directory.has_disk(name).ok()? {
         return None;

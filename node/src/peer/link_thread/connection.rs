@@ -86,12 +86,14 @@ impl<T: LinkThread> Connection<T> {
         self.end(end)
     }
 
+    /// Tells the router that the connection has ended, and returns `end` unchanged.
     pub(super) fn end(self, end: LinkEnd) -> LinkEnd {
         self.port.has_ended.set(true);
         self.shared.changed_ports.add(&self.port);
         end
     }
 
+    /// Reads, writes and counts the intervals for keep-alives, until the connection ends. Returns the reason.
     async fn exchange(&mut self) -> LinkEnd {
         let thread = self.thread.clone();
         let port = Rc::clone(&self.port);
@@ -106,6 +108,7 @@ impl<T: LinkThread> Connection<T> {
                     () = port.changed.notified() => Ok(()),
                     moved = self.transfer() => moved,
                 };
+                // The router closes the port of a running connection only when a newer link replaces it.
                 if port.is_closed.get() {
                     return LinkEnd::Replaced;
                 }
@@ -187,7 +190,8 @@ impl<T: LinkThread> Connection<T> {
         .await
     }
 
-    /// Writes once. Returns whether bytes were written.
+    /// Writes once. Returns whether bytes were written. Buffers that are written completely go back to their
+    /// shards through the router. With nothing to write, it flushes TLS instead.
     fn poll_send(&mut self, cx: &mut Context<'_>) -> Result<bool, LinkEnd> {
         let mut to_send = self.port.to_send.borrow_mut();
         if to_send.is_empty() {

@@ -36,7 +36,8 @@ pub(super) struct Splitter {
 }
 
 impl Splitter {
-    /// Calls `each` with the partition's number and the bytes of each whole message, prefix included.
+    /// Calls `each` with the partition's number and the bytes of each whole message, prefix included. An
+    /// incomplete message at the end is kept for the next call. A keep-alive counts as a message.
     pub(super) fn split(
         &mut self,
         mut bytes: &[u8],

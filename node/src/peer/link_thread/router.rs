@@ -230,7 +230,8 @@ impl<M: Mailbox> Router<M> {
         }
     }
 
-    /// Tells the shards about new and ended links.
+    /// Tells the shards about new and ended links. If the ring of a shard is full, the node stays in
+    /// `unannounced` for the next call.
     fn announce_links(&mut self) {
         for node in std::mem::take(&mut self.unannounced) {
             let Some(peer) = self.peers.get_mut(&node) else { continue };

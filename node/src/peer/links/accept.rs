@@ -46,6 +46,7 @@ struct Accept<C: ControlPlane> {
 }
 
 impl<C: ControlPlane> Accept<C> {
+    /// Performs the TLS handshake if links are encrypted, and runs the connection until it ends.
     async fn serve(self, stream: Stream<C>) {
         match self.control.links().tls() {
             None => self.run(MaybeTls::Plain(stream)).await,
@@ -60,6 +61,8 @@ impl<C: ControlPlane> Accept<C> {
         }
     }
 
+    /// Performs the link handshake, waits for the proof of the peer's identity, and runs the connection until
+    /// it ends.
     async fn run(&self, mut stream: MaybeTls<Stream<C>>) {
         let control = &self.control;
         let established = match self.in_time(handshake::accept(control, &mut stream)).await {
@@ -73,6 +76,7 @@ impl<C: ControlPlane> Accept<C> {
         self.end_handshake();
         // Without TLS the address is the proof of a node's identity, so only the resolver may tell it.
         if control.links().tls().is_some() {
+            // Later dials of the peer's name then also try the IP address that it has connected from.
             control.links().table.borrow().names.seen_at(&established.address, self.from);
         }
         control.links().table.borrow_mut().accepted += 1;
@@ -116,6 +120,8 @@ impl<C: ControlPlane> Accept<C> {
         self.control.links().table.borrow_mut().end_handshake(&self.displaced);
     }
 
+    /// Ends a handshake that has failed. A failure that needs an operator is also shown in the status and
+    /// logged as a warning, unless this node has only dialled itself.
     fn reject(&self, Failed { peer, error }: &Failed) {
         self.end_handshake();
         if error.is_lasting() && !error.is_itself() {

@@ -77,6 +77,8 @@ pub(super) fn peer_link<'a, C: ControlPlane>(
 ) -> PeerLink<'a> {
     let links = control.links();
     let agent = control.agent().borrow();
+    // The *incumbent* is the node that the metadata has under the peer's node id. Its address is vacated if
+    // dialling it has failed or led to another disk, or if this node never dials it.
     let is_address_vacated = agent.incumbent(peer).is_none_or(|(disk, address)| {
         let is_never_dialled = address == agent.node_identity().address || !links.settings.may_dial(address);
         is_never_dialled || links.table.borrow().is_vacated(address, disk)
@@ -174,6 +176,8 @@ pub(super) async fn run<C: ControlPlane>(
     }
 }
 
+/// Registers a control connection with the link table and the agent, and exchanges frames until it ends. It
+/// then unregisters the connection, and sends a BYE if the peer is to learn the reason.
 async fn run_control<C: ControlPlane>(
     control: &C,
     stream: MaybeTls<Stream<C>>,
@@ -195,6 +199,7 @@ async fn run_control<C: ControlPlane>(
         store: established.store,
         cluster_name: &control.links().settings.cluster_name,
     };
+    // Only the dialling side sends LINK_HELLO, so these fields are known only for an accepted connection.
     let hello = (!established.dialled).then_some(&hello);
     let link = established.link(control);
     control.agent().borrow_mut().handle_link_opened(&link, hello, now);
@@ -245,6 +250,7 @@ async fn run_control<C: ControlPlane>(
 }
 
 impl<C: ControlPlane> Connection<C> {
+    /// Handles the frames that arrive and sends those of the outbox, until the connection ends.
     async fn exchange_frames(&mut self) -> Ended {
         loop {
             if let Err(ended) = self.handle_frames() {
@@ -278,7 +284,9 @@ impl<C: ControlPlane> Connection<C> {
         }
     }
 
-    /// Sends the number of disk writes ahead of the output, which may depend on those writes.
+    /// Sends the number of disk writes ahead of the output, which may depend on those writes. The peer
+    /// remembers it, and so can notice later if this node's disk was rolled back. Nothing is added if the
+    /// number is unchanged.
     fn send_disk_writes(&mut self) {
         let writes = self.control.disk_writes();
         if !self.output.is_empty() && std::mem::replace(&mut self.disk_writes, writes) != writes {
@@ -347,6 +355,7 @@ impl<C: ControlPlane> Connection<C> {
         self.in_progress.get() + self.outbox.queued_responses() >= REQUESTS_MAX
     }
 
+    /// Handles all complete frames in `input`, and keeps the rest. An error ends the connection.
     fn handle_frames(&mut self) -> Result<(), Ended> {
         let input = std::mem::take(&mut self.input);
         let mut at = 0;
@@ -367,6 +376,8 @@ impl<C: ControlPlane> Connection<C> {
         result
     }
 
+    /// Handles one frame, which also shows that the peer is alive. The dialling side sends heartbeats, and
+    /// the accepting side answers with leases and metadata. An error ends the connection.
     fn handle_frame(&mut self, frame: &LinkFrame<'_>) -> Result<(), Ended> {
         let control = self.control.clone();
         let peer = self.established.peer.disk;
@@ -434,6 +445,7 @@ impl<C: ControlPlane> Connection<C> {
         Ok(())
     }
 
+    /// Collects one part of the metadata or of its changes, and applies the whole after the last part.
     fn handle_metadata_part(&mut self, seq: multibeam_wire::Seq, state: &State<'_>) -> Result<(), Ended> {
         if !self.outbox.receive_sequenced(seq) {
             return Err(Ended::violation(CloseCode::SeqBroken, "metadata part out of order"));
@@ -497,7 +509,8 @@ impl<C: ControlPlane> Connection<C> {
             && (!raft.is_controller || raft.voters.contains(peer.disk))
     }
 
-    /// Answers a request in a task of its own.
+    /// Answers a request in a task of its own. If too many are in progress or the answer takes too long, the
+    /// peer gets none.
     fn respond(&self, number: u64, kind: u16, bytes: Vec<u8>) {
         if self.is_busy() {
             let peer = self.established.peer.node;

@@ -7,7 +7,8 @@ use crate::platform::Platform;
 use multibeam_proto::Replica;
 use multibeam_wire::link::Epoch;
 
-/// Hands a connection over to the link thread, and waits until it has ended.
+/// Hands a connection over to the link thread, and waits until it has ended. It first waits until this node
+/// has the peer's epoch of the metadata, and closes the connection if that takes too long.
 pub(super) async fn run<C: ControlPlane>(
     control: &C,
     stream: MaybeTls<Stream<C>>,
@@ -33,6 +34,7 @@ pub(super) async fn run<C: ControlPlane>(
     if let Some(at) = links.data.iter().position(|other| *other == key) {
         links.data.swap_remove(at);
     }
+    // Other addresses of the same node were not dialled while this connection was open.
     links.other_targets(peer.disk, &address).for_each(|target| target.changed.notify_one());
     Ended::Data(end)
 }

@@ -72,6 +72,7 @@ pub(crate) fn update_targets<C: ControlPlane>(control: &C) {
             target.due.notify_one();
         }
         *target.expected.borrow_mut() = expected;
+        // An unexpected node answers at this address, so its name is looked up again.
         if target.misdirected_to().is_some() {
             target.name.refresh();
         }
@@ -104,7 +105,8 @@ pub(crate) fn update_targets<C: ControlPlane>(control: &C) {
     }
 }
 
-/// Addresses to dial, each with the disks expected there.
+/// Addresses to dial, each with the disks expected there. The list of disks is empty for an address that only
+/// the configuration names.
 fn wanted<C: ControlPlane>(control: &C) -> BTreeMap<String, Vec<DiskId>> {
     let settings = &control.links().settings;
     let agent = control.agent().borrow();
@@ -193,6 +195,7 @@ impl<C: ControlPlane> Dialler<C> {
                     pause = self.pause_after(&ended, lasted, pause);
                     (ended.to_string(), AttemptEnd::Disconnected)
                 }
+                // The address leads to this node, and no other one is expected there, so that is no failure.
                 Err(error) if error.is_itself() && self.target.expected.borrow().is_empty() => {
                     self.target.is_own.set(true);
                     *self.target.last_error.borrow_mut() = None;
@@ -255,7 +258,8 @@ impl<C: ControlPlane> Dialler<C> {
         }
     }
 
-    /// A connection that ends soon counts like a failed dial.
+    /// The pause before the next dial, after a connection that was established for `lasted`. One that ends
+    /// soon counts like a failed dial, and doubles the previous `pause`.
     fn pause_after(&self, ended: &Ended, lasted: Duration, pause: Duration) -> Duration {
         if ended.is_lasting() {
             PAUSE_REJECTED
@@ -316,11 +320,14 @@ impl<C: ControlPlane> Dialler<C> {
         let (stream, at) = self.connect().await?;
         let result = self.secure_and_run(stream, at).await;
         if result.is_err() {
+            // The next dial tries the other IP addresses of the name first.
             self.target.name.failed_at(at);
         }
         result
     }
 
+    /// Performs the TLS handshake if links are encrypted, and runs the connection. `at` is the IP address and
+    /// port that `stream` leads to.
     async fn secure_and_run(
         &self,
         stream: Stream<C>,
@@ -401,6 +408,7 @@ impl<C: ControlPlane> Dialler<C> {
         }
     }
 
+    /// Performs the link handshake, and runs the connection. Returns how it ended, and how long it lasted.
     async fn run_connection(
         &self,
         mut stream: MaybeTls<Stream<C>>,
@@ -417,6 +425,7 @@ impl<C: ControlPlane> Dialler<C> {
         Ok((ended, control.links().platform.now().since(began)))
     }
 
+    /// Records which node has answered at the address, and runs the control connection until it ends.
     async fn run_control(
         &self,
         stream: MaybeTls<Stream<C>>,
@@ -428,6 +437,7 @@ impl<C: ControlPlane> Dialler<C> {
         target.is_own.set(false);
         target.has_failed.set(false);
         target.connected_to.set(Some(at));
+        // The next dial tries this IP address first.
         target.name.worked_at(at);
         if target.misdirected_to().is_some() {
             target.name.refresh();

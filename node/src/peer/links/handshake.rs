@@ -111,7 +111,8 @@ struct Hello {
     cluster_name: String,
 }
 
-/// The dialling side.
+/// The dialling side: sends LINK_HELLO, and checks the peer's LINK_WELCOME. `address` is the one that was
+/// dialled. A node without a cluster joins that of the peer, if its configuration names the address.
 pub(super) async fn dial<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
     control: &C,
     stream: &mut S,
@@ -144,6 +145,7 @@ pub(super) async fn dial<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
         Claim::Contested => return Err(HandshakeError::Contested(received.identity.node)),
         Claim::Refused(refused) => return Err(HandshakeError::Rejected(refused)),
     }
+    // Depending on what the peer knows, this may also restart this node or change its cluster id.
     check_welcome(control, &received.welcome.ok_or(HandshakeError::NotALink)?, &witness, address)?;
     let invited = control.links().settings.names(address);
     if let Some(cluster_id) = check_peer(control, &received.identity, invited)? {
@@ -154,6 +156,7 @@ pub(super) async fn dial<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
         purpose,
         dialled,
         address: address.to_owned(),
+        // Only LINK_HELLO has these four fields, so they are placeholders on this side.
         clients: String::new(),
         weight: 1,
         zone: String::new(),
@@ -166,7 +169,9 @@ pub(super) async fn dial<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
     Ok(established)
 }
 
-/// The accepting side. A rejected peer is told the reason.
+/// The accepting side: checks the peer's LINK_HELLO, and answers with LINK_WELCOME. A rejected peer is told
+/// the reason. With TLS, a node without a cluster joins that of a peer that its configuration names. The
+/// caller still has to wait for the proof of the peer's identity.
 pub(super) async fn accept<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
     control: &C,
     stream: &mut S,
@@ -231,7 +236,8 @@ pub(super) async fn accept<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
     })
 }
 
-/// The answer to the LINK_HELLO of `peer`; see [`Witness::describe_dialler`] for `None`.
+/// The answer to the LINK_HELLO of `peer`, with what this node remembers about it. Returns `None` just after
+/// a recovery, while this node can't tell yet whether the peer is one of the survivors.
 fn welcome<C: ControlPlane>(control: &C, peer: &Identity) -> Option<LinkWelcome> {
     let agent = control.agent().borrow();
     let identity = agent.handshake_identity();
@@ -262,7 +268,9 @@ fn check_welcome<C: ControlPlane>(
     Ok(())
 }
 
-/// Checks the peer's identity. Returns the cluster that this node should join, if it has none.
+/// Checks the peer's identity. Returns the cluster that this node should join, if it has none. `invited`
+/// means that the configuration names the peer's address, without which this node joins no cluster. It also
+/// fails if the table of peers is full.
 fn check_peer<C: ControlPlane>(
     control: &C,
     peer: &Identity,

@@ -44,6 +44,8 @@ impl Default for Names {
 }
 
 impl Names {
+    /// The entry for a `host:port`, which is created if necessary. An IP address needs no look-up, and is not
+    /// cached.
     pub(super) fn name(&mut self, text: &str) -> Rc<Name> {
         if let Ok(address) = text.parse() {
             let name = Name::default();
@@ -57,6 +59,7 @@ impl Names {
         Rc::clone(self.by_text.entry(text.to_owned()).or_insert_with(new))
     }
 
+    /// Removes the names that are not being dialled, and wakes their tasks so that these end.
     fn evict_unused(&mut self) {
         self.by_text.retain(|_, name| {
             // This table has one reference, and the task of the name has another.
@@ -181,7 +184,7 @@ impl Addresses {
     }
 }
 
-/// Looks up a name whenever that is requested, until it is evicted.
+/// Looks up a name whenever that is requested, until it is evicted. `text` is its `host:port`.
 pub(super) async fn look_up<C: ControlPlane>(control: C, text: String, name: Rc<Name>) {
     let platform = &control.links().platform;
     let look_ups = Rc::clone(&control.links().table.borrow().names.look_ups);

@@ -139,6 +139,8 @@ impl Outbox {
         frame
     }
 
+    /// Queues a request, whose answer goes to `response`. That gets [`Unreachable`] at once if the outbox is
+    /// full or closed, and later if the connection ends without an answer.
     pub(super) fn request(&self, kind: u16, bytes: Vec<u8>, response: ResponseSender) {
         let mut pending = self.pending.borrow_mut();
         // Requests whose sender has given up free their slots.
@@ -237,7 +239,8 @@ impl Outbox {
         self.seq.get()
     }
 
-    /// Appends what to send next: all urgent frames, or one other frame.
+    /// Appends what to send next: all urgent frames, or one other frame. They then count as sent. `out` has
+    /// to be empty, and may stay so although further frames wait.
     pub(super) fn fill(&self, out: &mut Vec<u8>) {
         for frame in self.urgent.borrow_mut().drain(..) {
             out.extend_from_slice(&frame);
@@ -274,6 +277,7 @@ impl Outbox {
         }
     }
 
+    /// Appends the next part of the first request or response in the queue.
     fn fill_bulk(&self, out: &mut Vec<u8>) {
         let mut bulk = self.bulk.borrow_mut();
         let Some((message, bytes, at)) = bulk.pop_front() else { return };

@@ -21,7 +21,8 @@ pub(super) struct Parts {
 }
 
 impl Parts {
-    /// Adds a part. Returns the message if it is complete.
+    /// Adds a part. Returns the message if it is complete. `number` identifies the message, because the parts
+    /// of several may alternate.
     pub(super) fn add(&mut self, number: u64, part: &Part<'_>) -> Result<Option<Vec<u8>>, LimitExceeded> {
         if !part.more && !self.incomplete.contains_key(&number) {
             return Ok(Some(part.bytes.to_vec()));

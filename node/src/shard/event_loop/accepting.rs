@@ -51,6 +51,7 @@ impl<K: Kernel> Loop<K> {
             // keep all others out.
             if self.connections.open() >= self.limits.connections_max + self.limits.refusals_max {
                 for _ in 0..self.limits.accept_budget.div_ceil(DISPLACED_PART) {
+                    // Only a socket is needed, because the next connection is not accepted yet.
                     let new_address = None;
                     self.displace_pending(new_address, now);
                 }
@@ -136,6 +137,7 @@ impl<K: Kernel> Loop<K> {
         let new_address = if is_proxied { ClientAddress::UNKNOWN } else { client };
         // Connections that are being refused go first, and have no slot to give.
         let mut displaced = std::iter::from_fn(|| self.displace_pending(Some(new_address), now));
+        // `HandshakesMax` is the code with which a displaced connection frees a slot.
         let is_surplus = full && !displaced.any(|code| code == CloseCode::HandshakesMax);
         debug!(shard = self.shard.id().0, client = ?id, ?address, is_surplus, "accepted a connection");
         self.shard.opened(id, now);
@@ -150,8 +152,9 @@ impl<K: Kernel> Loop<K> {
         self.refresh(token.slot(), now);
     }
 
-    /// Closes a connection that is not admitted; see [`multibeam_proto::shard::Shard::displace_pending`].
-    /// Returns `None` if none has to give way.
+    /// Begins to close a connection that is not admitted, and returns its close code, or `None` if none has
+    /// to give way. `new_address` is that of a new connection that needs a slot, or `None` if only a socket
+    /// is needed. The code is [`CloseCode::HandshakesMax`] if a slot is freed.
     fn displace_pending(&mut self, new_address: Option<ClientAddress>, now: Time) -> Option<CloseCode> {
         let (id, code) = self.shard.displace_pending(new_address, now)?;
         debug!(
@@ -172,6 +175,8 @@ impl<K: Kernel> Loop<K> {
         Some(code)
     }
 
+    /// Logs when the limit of connections is reached or left. `full` says whether a new connection has just
+    /// met it.
     fn log_connection_limit(&mut self, full: bool, now: Time) {
         let shard = self.shard.id().0;
         let connections_max = self.limits.connections_max;

@@ -34,7 +34,9 @@ pub(super) enum CloseMode {
 }
 
 impl<K: Kernel> Loop<K> {
-    /// Advances the close of a connection whose session or client has ended it.
+    /// Advances the close of a connection whose session or client has ended it. It is called at each refresh
+    /// of such a connection, until it returns [`CloseState::Closed`]. The close is forced at the deadline,
+    /// when the client keeps sending, or when others need its memory or its slot.
     pub(super) fn advance_close(&mut self, slot: u32, now: Time) -> CloseState {
         let id = self.connections.id(slot);
         let flushed = self.connections.tail(slot).is_empty();
@@ -92,6 +94,8 @@ impl<K: Kernel> Loop<K> {
                 return CloseState::Closed;
             }
             if waits_for_client {
+                // This only tells the shard that the connection keeps its memory for now. The shard closes
+                // other clients if that memory is needed.
                 self.shard.linger(id);
             }
         } else if flushed && self.shard.finished(id) && !self.holds_many_bytes(slot) {

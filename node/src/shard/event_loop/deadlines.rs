@@ -38,6 +38,7 @@ impl<K: Kernel> Loop<K> {
     /// closes.
     pub(super) fn run_timers(&mut self, now: Time) {
         self.timers.take_expired(now, &mut self.due);
+        // This is the shard's own periodic work, such as evicting expired messages.
         self.shard.tick(now);
         let work_max = self.shard.turn_work() + self.shard.config().connection_work_max;
         let open = self.connections.open();
@@ -80,7 +81,10 @@ impl<K: Kernel> Loop<K> {
         }
         // Input that this node has not read yet may have a heartbeat, so the client must not count as silent.
         let unread = connection.flags.has(Flags::READABLE) || self.shard.stalled(id).is_some();
+        // This charges the socket's buffers to the user, which may close the session.
         self.measure_buffers(slot, now);
+        // The session handles its expired deadlines. The result is true only if the client has ended its
+        // input, and the time to answer its requests is over.
         let has_given_up_answers = self.shard.timeout(id, unread, now);
         if has_given_up_answers {
             self.close(slot, CloseReason::PeerEnded, CloseMode::Forced);

@@ -40,7 +40,9 @@ pub(super) struct Loans {
     borrowed: StoredBytes,
 }
 
-/// Borrows or gives back what is due for one budget, and returns the limit of the shard.
+/// Borrows or gives back what is due for one budget, and returns the limit of the shard. `part` is the
+/// shard's equal part of the budget, `used` is what it stores, and `loan` is what it has borrowed, which is
+/// updated.
 #[inline]
 fn adjust(reserve: &Reserve, part: usize, used: usize, loan: &mut usize) -> usize {
     let wanted = StoredBytes::wanted_loan(part, used, *loan);

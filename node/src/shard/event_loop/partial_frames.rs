@@ -81,7 +81,8 @@ impl PartialFrames {
         id
     }
 
-    /// Replaces the undecoded bytes of a partial frame with `more`.
+    /// Replaces the undecoded bytes of a partial frame with `more`. `more` begins with whatever the transport
+    /// has made of those bytes, and `decode_state` describes the result.
     pub(super) fn append(&mut self, id: PartialId, more: &[u8], decode_state: DecodeState) {
         let Some(input) = self.inputs.get_mut(&id) else {
             unreachable!("{id:?} is not a stored partial frame")

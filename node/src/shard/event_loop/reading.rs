@@ -225,7 +225,9 @@ impl<K: Kernel> Loop<K> {
         self.receive(slot, partial, count, now);
     }
 
-    /// Passes input through the transport, if there is one, and to the session.
+    /// Passes input through the transport, if there is one, and to the session. The input is the stored
+    /// `partial` frame and `count` new bytes in the scratch buffer. What the session does not use becomes the
+    /// next partial frame.
     fn receive(&mut self, slot: u32, partial: Option<PartialId>, count: usize, now: Time) {
         let DecodeState { held, needed } =
             partial.map_or_else(DecodeState::default, |id| self.partial.decode_state(id));
@@ -273,7 +275,9 @@ impl<K: Kernel> Loop<K> {
     }
 
     /// Stores the unused bytes of the scratch buffer as a partial frame: those up to the end of `new`, and
-    /// the `held` ones after them.
+    /// the `held` ones after them. `new` is the range of the session's bytes that `partial` does not have
+    /// yet. `received` says how many bytes the session has used, and how many it needs to go on. The memory
+    /// is charged to the user, which may close the session.
     fn keep_unused(
         &mut self,
         slot: u32,

@@ -145,6 +145,8 @@ impl<K: Kernel> Loop<K> {
         }
         let tail = connection.tail().len();
         let flags = connection.flags;
+        // For a client that has timed out before its protocol was known, `mute_if_silent` sets a transport
+        // that drops the BYE.
         if flags.has(Flags::TRANSPORT) || (flags.has(Flags::OPENING) && self.mute_if_silent(slot)) {
             return self.stage_encoded(slot, tail, now);
         }
@@ -226,6 +228,7 @@ impl<K: Kernel> Loop<K> {
                 let total = connection.tail().len() + send.bytes.len() + range;
                 assert!((1..=total).contains(&count), "the kernel sent {count} of {total} bytes");
                 // What the socket has not accepted may wait in the tail.
+                // After many bytes, a timer has the socket's buffers measured and charged to the user.
                 if let Some(at) = connection.buffered.add(total, now) {
                     self.timers.set(slot, at);
                 }

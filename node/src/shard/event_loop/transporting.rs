@@ -96,7 +96,8 @@ impl<K: Kernel> Loop<K> {
         }
     }
 
-    /// Stages output after the `tail` unsent bytes of the connection, and commits it.
+    /// Stages output after the `tail` unsent bytes of the connection, and commits it. The frames count as
+    /// sent for the session from here on, whatever the socket accepts.
     pub(super) fn stage_encoded(&mut self, slot: u32, tail: usize, now: Time) {
         let start = self.staged_bytes.len();
         let id = self.connections.id(slot);

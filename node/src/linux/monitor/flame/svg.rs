@@ -76,7 +76,8 @@ struct Frame<'a> {
     callees: BTreeMap<&'a str, Frame<'a>>,
 }
 
-/// Callers are above their callees. Each frame has its full name and its time as a tooltip.
+/// Draws the graph, in which callers are above their callees. Each frame has its full name and its time as a
+/// tooltip. Frames that are too narrow are left out with their callees.
 #[must_use]
 pub fn svg(folded: &Folded, heading: &Heading) -> String {
     let mut root = Frame::default();
