@@ -24,11 +24,12 @@ impl Parts {
     /// Adds a part. Returns the message if it is complete. `number` identifies the message, because the parts
     /// of several may alternate.
     pub(super) fn add(&mut self, number: u64, part: &Part<'_>) -> Result<Option<Vec<u8>>, LimitExceeded> {
-        if !part.more && !self.incomplete.contains_key(&number) {
+        let is_first_part = !self.incomplete.contains_key(&number);
+        if is_first_part && !part.more {
             return Ok(Some(part.bytes.to_vec()));
         }
         self.bytes += part.bytes.len();
-        if self.bytes > BYTES_MAX || self.incomplete.len() >= MESSAGES_MAX {
+        if self.bytes > BYTES_MAX || (is_first_part && self.incomplete.len() >= MESSAGES_MAX) {
             return Err(LimitExceeded);
         }
         let message = self.incomplete.entry(number).or_default();
@@ -61,5 +62,6 @@ mod tests {
         let mut parts = Parts::default();
         let ends = (0..100).find(|number| parts.add(*number, &part(true, b"")).is_err());
         assert_eq!(ends, Some(MESSAGES_MAX as u64));
+        assert_eq!(parts.add(0, &part(false, b"end")), Ok(Some(b"end".to_vec())), "it was within the limit");
     }
 }
