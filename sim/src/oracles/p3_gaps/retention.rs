@@ -38,31 +38,19 @@ impl Known<'_> {
         if class.age_ms.is_some_and(may_have_age) || self.is_spent(message, now_us) {
             return false;
         }
-        let (fits_burst, fits_limits) = self.fits_burst_and_limits(message, own, now_us);
-        fits_limits || (fits_burst && !may_have_age(class.effective_burst_ms()))
-    }
-
-    /// Whether a message and the later ones of its topic fit into the bytes of a burst, and into the limits
-    /// of their class.
-    fn fits_burst_and_limits(&self, message: MessageId, own: &PublishInfo, now_us: u64) -> (bool, bool) {
-        let class = self.plan.class(message.1);
-        let sizes: Vec<usize> = self
-            .later(message, now_us)
-            .map(|(_, asked)| asked)
-            .chain([own])
-            .map(|asked| size(self, message.1, asked))
-            .collect();
-        let bytes: usize = sizes.iter().sum();
+        let is_young = !may_have_age(class.effective_burst_ms());
         // Messages with QoS 0 displace only each other (K6).
         let is_spared = class.overflow != OverflowPlan::Conflate && !self.is_at_most_once(message);
-        let count = self
-            .later(message, now_us)
-            .filter(|(later, _)| !(is_spared && self.is_at_most_once(*later)))
-            .count()
-            + 1;
-        let fits_limits =
-            sizes.len() == 1 || (count <= class.messages as usize && bytes <= class.bytes as usize);
-        (bytes <= BURST_BYTES, fits_limits)
+        let mut bytes = size(self, message.1, own);
+        let mut count = 1;
+        // The search stops at the first message that displaces this one. Otherwise it would take minutes in a
+        // run with a flood.
+        self.later(message, now_us).all(|(later, asked)| {
+            bytes += size(self, message.1, asked);
+            count += usize::from(!(is_spared && self.is_at_most_once(later)));
+            let fits_limits = count <= class.messages as usize && bytes <= class.bytes as usize;
+            fits_limits || (is_young && bytes <= BURST_BYTES)
+        })
     }
 
     /// Whether a node with a correct wall clock may take a message to be `age_ms` old at that time.
