@@ -185,7 +185,7 @@ impl Shard {
         }
     }
 
-    /// Handles expired deadlines. `unread` means that the connection may have unread input, which restarts
+    /// Handles expired deadlines. `unread` means that the connection may have unread input, which postpones
     /// its heartbeat timeout.
     ///
     /// Returns true if the client has ended its input and the time for answers is over, so that the
