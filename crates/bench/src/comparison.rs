@@ -103,7 +103,7 @@ impl Contender {
     /// # Errors
     /// The generator's error after the contender's name.
     pub(crate) fn order(&mut self, order: Order, progress: impl FnMut(u64)) -> Result<Reply> {
-        self.generator.order(order, progress).with_context(|| format!("{}", self.name))
+        self.generator.order(order, progress).with_context(|| self.name.to_string())
     }
 
     /// Runs until the record of deliveries is full, and topic logs evict as much as they get. Their buffers

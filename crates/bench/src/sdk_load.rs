@@ -158,7 +158,7 @@ pub(crate) fn connect(servers: Vec<String>) -> Client {
 
 /// Publishes an empty message, and returns its partition as the status of a cluster names it.
 pub(crate) async fn partition_of(client: &Client, topic: &str) -> Result<String> {
-    let published = client.publish(topic, "").await.with_context(|| format!("{topic}"))?;
+    let published = client.publish(topic, "").await.with_context(|| topic.to_string())?;
     let receipt = published.receipts.first().context("a publish has no receipt")?;
     Ok(receipt.partition.to_string())
 }

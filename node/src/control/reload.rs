@@ -157,11 +157,14 @@ impl<P: Platform> Reloader<P> {
     /// `None` if the settings stay as they are. This also updates the shards' offset to the wall clock, and
     /// the certificates for links.
     async fn install(&self, config: Option<NodeConfig>, policy: Policy, certificates: Certificates) {
+        // `complete` adds the authorities for client certificates, and the revoked serial numbers.
         let access =
             Access::new(certificates.complete(policy), self.base.platform.wall_ms(), self.base.now());
         let before = self.current().config.shard.access.clone();
         let has_new_policy = access.policy != before.policy;
         let is_clock_set = access.wall_offset_ms.abs_diff(before.wall_offset_ms) > CLOCK_STEP_MS;
+        // Files with the same bytes keep their `Arc` when they are read again, so another pointer means
+        // another certificate.
         let old_certificate = self.certificates.borrow().clients().map(Arc::as_ptr);
         let new_certificate = certificates.clients().filter(|new| Some(Arc::as_ptr(new)) != old_certificate);
         if config.is_some() || has_new_policy || is_clock_set || new_certificate.is_some() {

@@ -129,7 +129,7 @@ impl Run {
         let watch = Stopwatch::start();
         let cpu_ns = self.node.accounts().cpu_ns()?;
         let deliveries = self.crowd.deliveries();
-        work(self).with_context(|| format!("{name}"))?;
+        work(self).with_context(|| name.to_string())?;
         self.crowd.serve_for(SETTLE)?;
         let phase = Phase {
             name,

@@ -57,6 +57,7 @@ pub(super) fn check_claim(
     {
         return Claim::Accepted;
     }
+    // `other.dialled` means that this node's own control connection to the incumbent is open.
     if let Some(other) = input.peers.get(listed.disk).filter(|other| other.dialled) {
         // A restarted node may arrive before the end of its earlier connection is noticed.
         let answers = other.is_watched() && input.peers.contact(other, now) == Contact::Alive;
@@ -71,6 +72,7 @@ pub(super) fn check_claim(
     if !has_same_address && listed.disk != peer.disk && is_expected_back(peer, input, agreed_ms) {
         return Claim::Refused(RefusedPeer::NameTaken(peer.node));
     }
+    // The address is vacated if the last dial of it has failed, or has led to another disk.
     if was_accepted || link.is_address_vacated { Claim::Accepted } else { Claim::Contested }
 }
 

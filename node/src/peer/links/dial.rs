@@ -72,7 +72,8 @@ pub(crate) fn update_targets<C: ControlPlane>(control: &C) {
             target.due.notify_one();
         }
         *target.expected.borrow_mut() = expected;
-        // An unexpected node answers at this address, so its name is looked up again.
+        // An unexpected node answers at this address, so its name is looked up again. The name has led to
+        // another node than expected. If it resolves to another IP address now, this connection is closed.
         if target.misdirected_to().is_some() {
             target.name.refresh();
         }

@@ -184,6 +184,7 @@ impl Default for ShardConfig {
             users_bytes_max: 8 << 30,
             // This is enough for a group on the widest filter.
             groups_bytes_max: 18 << 20,
+            // A node replaces this by a value that it computes from its settings.
             connection_bytes: 4608,
             values_bytes_per_user_max: 1 << 40,
             group_expiry: Duration::from_secs(7 * 24 * 3600),

@@ -530,6 +530,8 @@ impl Mqtt<'_> {
                 let place = Place { source: source.0, partition: partition.number() };
                 let found = stored.binary_search_by_key(&place, |cursor| cursor.place);
                 let cursor = found.map_or(Cursor { place, ..Cursor::default() }, |at| stored[at]);
+                // The session keeps its cursor, but delivery resumes before the first message that is still
+                // in flight.
                 let ResumePoint { position, replay_to } = session.in_flight.resume_point(&cursor);
                 debug!(
                     client = ?id,

@@ -230,7 +230,8 @@ impl Partitions<'_> {
     }
 
     /// Takes the next publish to forward to a node, if that node leads. The publish then counts as sent. Also
-    /// returns `None` during a pause, and while the first publish to a new leader has no answer.
+    /// returns `None` during a pause, and while the first publish to a new leader has no answer: a node that
+    /// is just becoming the leader could refuse the first one and store the second.
     pub(crate) fn poll_forward(
         &mut self,
         id: PartitionId,

@@ -92,9 +92,10 @@ fn equal_parts<T>(items: &[T], length_max: usize) -> impl Iterator<Item = &[T]> 
 }
 
 /// Advances the hand by one step, and returns about the number of bytes that the next flush has to write for
-/// that. Ages are measured at `horizon_ms`. Neither a flush nor another call of this function may run
-/// meanwhile. `retention` decides how long a topic without messages keeps its head, and `block_bytes` how
-/// many heads a block takes.
+/// that. Ages are measured at `horizon_ms`, a time that follows jumps of the clock only slowly, because a
+/// deletion cannot be undone. Neither a flush nor another call of this function may run meanwhile.
+/// `retention` decides how long a topic without messages keeps its head, and `block_bytes` how many heads a
+/// block takes.
 ///
 /// # Errors
 /// Those of the source.
