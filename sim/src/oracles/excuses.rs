@@ -104,7 +104,7 @@ excuses! {
 
     /// A cursor lacks a partition, because that partition was removed.
     PartitionRemoved { partition: u32, period: Period },
-    oracles: "P4", in_production: false,
+    oracles: "P3, P4", in_production: false,
     permitted_by: "A change of the topic classes can remove a partition, and the cursor of a filter then \
         drops its position in that partition.";
 

@@ -3,7 +3,8 @@
 
 use super::known::MessageId;
 use super::{Known, Replays, SubscriptionLog};
-use crate::history::{End, Fact};
+use crate::history::{End, Fact, Period};
+use crate::oracles::Excuse;
 use crate::plan::{Interface, OverflowPlan, StartPlan, Target};
 use multibeam_wire::{GapReason, Position};
 
@@ -27,7 +28,11 @@ impl SubscriptionLog {
         if reason == GapReason::Generation && from.generation == to.generation {
             return Err(format!("received a gap for a new generation within one, from {from} to {to}"));
         }
-        if let Some(kept) = goes_back_before(known, partition, from, to) {
+        // A restore can bring back a partition that was removed, when no cursor has a position in it any
+        // more.
+        if let Some(kept) = goes_back_before(known, partition, from, to)
+            && !(Excuse::PartitionRemoved { partition, period: Period::until(now_us) }).applies(known.facts)
+        {
             return Err(format!("was sent back from {from} to {to}, although the log was kept up to {kept}"));
         }
         let has_pages = matches!(known.subscription(self.subscription), Some((Interface::Http, _)));
