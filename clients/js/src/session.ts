@@ -256,6 +256,9 @@ export class Session {
       // The node is reachable, and the token may only have expired during an outage.
       this.#wasTokenRefused = true;
       this.#backoff.shorten();
+      // The same node gets the new token, because the next one may be down and cost a whole timeout.
+      const index = this.#servers.indexOf(current.server);
+      if (index >= 0) this.#nextServerIndex = index;
     }
     const hasFailed =
       !current.welcome && ending.error.kind !== "replaced" && nowMs >= this.#retryAfter.othersAtMs;

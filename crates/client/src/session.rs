@@ -381,6 +381,12 @@ impl Session {
         // The node is reachable, and the token may only have expired during an outage.
         if error.is_token_refusal() && !std::mem::replace(&mut self.was_token_refused, true) {
             self.backoff.shorten();
+            // The same node gets the new token, because the next one may be down and cost a whole timeout.
+            let refusing = self.status.server.as_ref();
+            if let Some(index) = self.known_servers().into_iter().position(|server| Some(server) == refusing)
+            {
+                self.dials = index;
+            }
         }
         self.status.last_error = Some(error);
         // A server that is down says nothing about those that the client has not tried yet.

@@ -242,3 +242,23 @@ fn token_that_has_expired_during_an_outage_costs_only_a_short_pause() {
     supply_token(&mut rig);
     assert!(pause_ms(&rig) <= 2_100, "{} ms", pause_ms(&rig));
 }
+
+#[test]
+fn node_that_has_refused_an_expired_token_gets_the_new_one_once() {
+    let token = Some(TokenSource::from_fn(|| async { Ok::<_, String>(String::new()) }));
+    let servers = vec!["node:1".to_owned(), "node:2".to_owned()];
+    let mut rig = Rig::new(Config { token, servers, ..config() });
+    let mut dialled = Vec::new();
+    for _ in 0..3 {
+        // The pause is over before the token arrives, so the client need not ask for a fresher one.
+        rig.now_ms += 60_000;
+        assert!(rig.session.poll_token_fetch(rig.now_ms));
+        rig.session.handle_token(Ok("token".to_owned()), rig.now_ms);
+        rig.open();
+        dialled.push(rig.server.clone());
+        let bye = rig.node.frame(&Payload::bye(CloseCode::TokenExpired));
+        rig.input(&bye);
+        rig.lose();
+    }
+    assert_eq!(dialled, ["node:1", "node:1", "node:2"]);
+}
