@@ -205,7 +205,9 @@ impl World {
         let mut classes = example_classes();
         classes.last_mut().unwrap().partitions += 1;
         let mut routes = Routes::alone(Replica::default(), Generation(4));
-        routes.classes = Some(Arc::new(shard_config().classes.replaced_by(classes).unwrap()));
+        routes.classes = Some(Arc::new(
+            shard_config().classes.replaced_by(classes, &[]).unwrap().switched(Default::default()),
+        ));
         self.node.send(ShardCommand::Routes(Arc::new(routes)));
     }
 }

@@ -111,7 +111,7 @@ fn patterns(tables: &[ClassTable], source: Source<'_>) -> Result<Vec<Pattern>, C
                 )));
             }
             // The catch-all always has the lowest precedence.
-            if !other.is_everything() && other.covers(pattern.as_filter()) {
+            if !other.is_everything() && other.scope().covers(pattern.scope()) {
                 return Err(wrong(format!(
                     "the class {pattern} would have no topics, because the earlier class {other} in line \
                      {line} matches all of them; put {pattern} before it"
@@ -218,6 +218,9 @@ fn locate(tables: &[ClassTable], error: &ClassError, source: Source<'_>) -> Conf
     let (pattern, key) = match error {
         ClassError::TooMany
         | ClassError::TooManyPartitions(_)
+        | ClassError::TooManySets
+        | ClassError::TooManyChildren { .. }
+        | ClassError::PlanRunning
         | ClassError::NotEverything
         | ClassError::IdsUsedUp => ("", "pattern"),
         ClassError::Twice(pattern) => (pattern.as_str(), "pattern"),
@@ -229,6 +232,9 @@ fn locate(tables: &[ClassTable], error: &ClassError, source: Source<'_>) -> Conf
         ClassError::Twice(_) => "; remove one of them",
         ClassError::Range { .. }
         | ClassError::TooManyPartitions(_)
+        | ClassError::TooManySets
+        | ClassError::TooManyChildren { .. }
+        | ClassError::PlanRunning
         | ClassError::NotEverything
         | ClassError::IdsUsedUp => "",
         ClassError::OnConnect(_) => "; give it partitions = 1, or set on_connect = false",

@@ -137,7 +137,7 @@ impl ClusterSettings {
     /// clients.
     #[must_use]
     pub fn cluster_config(&self, shard: &ShardConfig) -> ClusterConfig {
-        let classes = shard.classes.iter().map(|(_, class)| class.clone()).collect();
+        let classes = shard.classes.configured().to_vec();
         // The last client that is redirected needs some time to connect elsewhere.
         let close_after = shard.goaway_spread + Duration::from_secs(2);
         ClusterConfig { classes, close_after, ..self.times.clone() }

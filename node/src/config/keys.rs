@@ -100,9 +100,7 @@ pub fn keys() -> Vec<Key> {
         key("storage", Text, CLASSES, |config| {
             config.shard.classes.iter().last().map(|(_, class)| class.storage)
         }),
-        key("class", Toml, CLASSES, |config| {
-            config.shard.classes.iter().map(|(_, class)| class.clone()).collect::<Vec<_>>()
-        }),
+        key("class", Toml, CLASSES, |config| config.shard.classes.configured().to_vec()),
         key("auth.keys", List, None, |config| {
             config.auth.key_files.iter().map(|file| path(file)).collect::<Vec<_>>()
         }),

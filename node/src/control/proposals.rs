@@ -52,6 +52,7 @@ impl<P: Platform> Proposer<P> {
                 proposer,
                 leader: change.leader,
                 in_sync: change.in_sync.clone(),
+                split: change.split,
             };
             for changes in changes.chunks(OPS_MAX) {
                 self.propose_changes(changes.iter().map(op).collect()).await;

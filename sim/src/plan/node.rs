@@ -205,7 +205,7 @@ impl Plan {
 }
 
 fn change_classes(config: &mut NodeConfig, change: impl Fn(&mut Class)) {
-    let mut classes: Vec<Class> = config.shard.classes.iter().map(|(_, class)| class.clone()).collect();
+    let mut classes: Vec<Class> = config.shard.classes.configured().to_vec();
     classes.iter_mut().for_each(change);
     config.shard.classes = Arc::new(ClassSet::complete(classes).expect("the patterns are the same"));
 }

@@ -29,7 +29,7 @@ pub(super) async fn change_classes(world: Rc<World>, node: usize, cluster: Clust
         requested.notified().await;
         let Some(classes) = cluster.metadata().classes().cloned() else { continue };
         let current = classes.class(classes.partition_of(topic).class).clone();
-        let mut classes: Vec<Class> = classes.iter().map(|(_, class)| class.clone()).collect();
+        let mut classes: Vec<Class> = classes.configured().to_vec();
         let at = classes.iter().position(|class| *class == current).unwrap_or_default();
         if !splits.get() {
             classes[at].partitions = classes[at].partitions % 3 + 1;

@@ -183,7 +183,7 @@ struct LaggingGroup {
 impl Difference {
     fn between(present: Vec<Class>, wanted: &[Class]) -> Result<Self> {
         let present = ClassSet::complete(present)?;
-        let after = present.replaced_by(wanted.to_vec())?;
+        let after = present.replaced_by(wanted.to_vec(), &[])?.switched(Default::default());
         let mut changes = Vec::new();
         for class in wanted {
             match present.iter().find(|(_, existing)| existing.pattern == class.pattern) {
@@ -205,7 +205,7 @@ impl Difference {
         }
         let restarted = after.iter().filter(|(id, _)| present.is_later(*id));
         let restarted = restarted.map(|(_, class)| class.pattern.to_string()).collect();
-        let discarded = present.discarded_by(&after).map(|(_, class)| class.pattern.to_string()).collect();
+        let discarded = Vec::new();
         Ok(Self { changes, restarted, discarded, present, after })
     }
 

@@ -188,7 +188,7 @@ impl Turn {
     /// has replaced another one, or because its class has taken topics from another class.
     pub(crate) fn has_predecessor(&self, partition: PartitionId) -> bool {
         self.routes().record(partition).is_some_and(|record| record.is_renewed)
-            || self.config.classes.is_added_later(partition.class)
+            || self.config.classes.has_predecessor(partition.class)
     }
 
     /// Whether a partition has had no other generation since a client has learnt `learnt_epoch`. A client

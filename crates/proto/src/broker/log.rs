@@ -368,7 +368,12 @@ impl Logs {
     /// with the partition that it was in. The caller has to remove the logs that have moved, and then call
     /// [`Logs::end_class_change`].
     pub(crate) fn set_classes(&mut self, classes: Arc<ClassSet>) -> Vec<(PartitionId, Arc<Entry>)> {
-        let losing: Vec<ClassId> = self.classes.losing_topics_to(&classes).map(|(id, _)| id).collect();
+        let losing: Vec<ClassId> = {
+            let loses_topics = |id: &PartitionId| classes.has_lost_topics_since(*id, self.classes.version());
+            let sets: BTreeSet<ClassId> =
+                self.classes.partitions().filter(loses_topics).map(|id| id.class).collect();
+            sets.into_iter().collect()
+        };
         let moved = self.values.remove_moved(&losing, |topic| classes.partition_of(topic));
         debug!(
             losing_classes = ?losing, moved_values = moved.len(), "changing the classes of the topic logs"

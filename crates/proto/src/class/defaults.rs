@@ -1,8 +1,8 @@
 //! The built-in classes, and the defaults of the classes that an operator adds.
 
 use super::{
-    BURST_DEFAULT, Class, LIVE_PATTERN, NOTICE_PATTERN, OWN_PATTERN, Overflow, Pattern, RETAIN_BYTES_MAX,
-    Retention, Storage, USER_PATTERN, is_internal,
+    BURST_DEFAULT, Class, LIVE_PATTERN, NOTICE_PATTERN, OWN_PATTERN, Overflow, PartitionSet, Pattern,
+    RETAIN_BYTES_MAX, Retention, Storage, USER_PATTERN, is_internal,
 };
 use std::time::Duration;
 
@@ -15,16 +15,13 @@ pub(super) fn add_missing(classes: &mut Vec<Class>, defaults: Vec<Class>) {
         let is_configured = classes.iter().any(|other| other.pattern == class.pattern);
         // Only one class may have `on_connect`.
         let is_second_on_connect = class.on_connect && classes.iter().any(|other| other.on_connect);
+        let overlaps = |other: &Class| other.pattern.scope().overlaps_filter(class.pattern.as_filter());
         // An internal class comes before all classes that would take its topics. The others only come before
         // a class for topics of any name, such as `{app}.>`.
-        let is_general = |other: &Class| {
-            other.pattern.as_filter().starts_with('*') && other.pattern.overlaps(class.pattern.as_filter())
-        };
+        let is_general = |other: &Class| other.pattern.as_filter().starts_with('*') && overlaps(other);
         let at = match class.pattern.as_str() {
             OWN_PATTERN => classes.iter().position(takes_topics_of_groups),
-            LIVE_PATTERN => {
-                classes.iter().position(|other| other.pattern.overlaps(class.pattern.as_filter()))
-            }
+            LIVE_PATTERN => classes.iter().position(overlaps),
             ">" => None,
             _ => classes.iter().position(is_general),
         };
@@ -35,8 +32,13 @@ pub(super) fn add_missing(classes: &mut Vec<Class>, defaults: Vec<Class>) {
 }
 
 /// Whether a class matches internal topics that belong to the class of [`OWN_PATTERN`].
-pub(super) fn takes_topics_of_groups(class: &Class) -> bool {
-    class.pattern.overlaps("$.*.>") && class.pattern.as_str() != LIVE_PATTERN
+fn takes_topics_of_groups(class: &Class) -> bool {
+    class.pattern.scope().overlaps_filter("$.*.>") && class.pattern.as_str() != LIVE_PATTERN
+}
+
+/// The same for a partition set.
+pub(super) fn has_topics_of_groups(set: &PartitionSet) -> bool {
+    set.scope.overlaps_filter("$.*.>") && set.settings.pattern.as_str() != LIVE_PATTERN
 }
 
 /// The [`Retention::burst`] of a class that does not set it. Classes that conflate and internal classes want

@@ -4,7 +4,7 @@
 //! messages by a hash, so every shard can tell which lane a message is in, and the partition stores nothing
 //! for it.
 
-use super::{Class, ClassSet, Overflow, PartitionId, stable_hash};
+use super::{Layout, Overflow, PartitionId, PartitionSet, stable_hash};
 use multibeam_wire::limits::{LANE_SHIFT, PARTITIONS_MAX};
 use multibeam_wire::{Offset, TopicFilter};
 use serde::{Deserialize, Serialize};
@@ -140,15 +140,15 @@ impl LaneId {
     }
 }
 
-impl ClassSet {
+impl Layout {
     /// The lanes of a group on a valid topic or filter, ordered by partition.
     #[must_use]
     pub fn lanes_of(&self, text: &str, order: GroupOrder) -> Vec<LaneId> {
         let mut lanes = Vec::new();
-        for (id, indexes) in self.ranges_of_filter(text) {
-            let divided = divide(self.class(id), text, indexes.len(), order);
+        for (set, indexes) in self.ranges_of_filter(text) {
+            let divided = divide(set, text, indexes.len(), order);
             for index in indexes {
-                let partition = PartitionId { class: id, index };
+                let partition = PartitionId { class: set.id, index };
                 lanes.extend(
                     (0..divided.count).map(|index| LaneId { partition, lane: Lane { index, ..divided } }),
                 );
@@ -165,20 +165,20 @@ impl ClassSet {
     }
 }
 
-/// The first lane in each of the `partitions` that a group covers in a class.
+/// The first lane in each of the `partitions` that a group covers in a set.
 ///
 /// Its `count` and `spread` apply to all lanes there. A partition stays whole if the group has enough
 /// partitions, or if all its messages have one key and have to stay in order.
-fn divide(class: &Class, text: &str, partitions: usize, order: GroupOrder) -> Lane {
-    let has_one_key = !TopicFilter::has_wildcard(text) || class.pattern.key_of_filter(text).is_some();
+fn divide(set: &PartitionSet, text: &str, partitions: usize, order: GroupOrder) -> Lane {
+    let has_one_key = !TopicFilter::has_wildcard(text) || set.key_of_filter(text).is_some();
     // A message can only stand for earlier ones of its topic if the same member gets them.
-    let is_unordered = order == GroupOrder::Unordered && class.overflow != Overflow::Conflate;
+    let is_unordered = order == GroupOrder::Unordered && set.settings.overflow != Overflow::Conflate;
     if partitions >= LANES_MIN.into() || (has_one_key && !is_unordered) {
         return Lane::WHOLE;
     }
-    let spread = match class.pattern.key_segment() {
+    let spread = match set.key {
         _ if is_unordered => Spread::Offset,
-        Some(at) => Spread::Segment(at as u8),
+        Some(at) => Spread::Segment(at),
         None => Spread::Topic,
     };
     Lane { index: 0, count: LANES_MIN.div_ceil(partitions as u8), spread }
@@ -187,7 +187,7 @@ fn divide(class: &Class, text: &str, partitions: usize, order: GroupOrder) -> La
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::class::{Pattern, catch_all};
+    use crate::class::{Class, ClassSet, Pattern, catch_all};
     use std::collections::BTreeSet;
 
     fn classes() -> ClassSet {

@@ -1,11 +1,15 @@
 //! Pattern of a topic class.
 
+use super::Scope;
 use multibeam_wire::mqtt::names::{NATIVE_SPELLING, has_mqtt_wildcard};
 use multibeam_wire::{FilterError, PRESENCE_PREFIX, TopicFilter};
 use std::fmt;
 
 /// A filter in which one segment may be `{name}`. It matches like `*`, and the matched segment is the key
 /// that determines the partition. Without such a segment the whole topic name is the key.
+///
+/// In a pattern with a key, a final `>` also matches no segment. `device.{id}.>` thus has `device.7` too, as
+/// the MQTT filter `device/7/#` does, so that this filter needs only one partition.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct Pattern {
@@ -13,7 +17,8 @@ pub struct Pattern {
     /// `text` with `*` in place of the key.
     filter: String,
     /// Index of the key segment.
-    key: Option<usize>,
+    key: Option<u8>,
+    scope: Scope,
 }
 
 /// Why a string is not a valid pattern.
@@ -57,7 +62,12 @@ impl Pattern {
         }
         let filter = segments.join(".");
         TopicFilter::check(&filter)?;
-        Ok(Self { text: text.to_owned(), filter, key })
+        let scope = match key {
+            Some(_) => Scope::of_filter_with_empty_tail(&filter),
+            None => Scope::of_filter(&filter),
+        };
+        // A valid filter has fewer segments than a byte can count.
+        Ok(Self { text: text.to_owned(), filter, key: key.map(|at| at as u8), scope })
     }
 
     #[must_use]
@@ -73,7 +83,7 @@ impl Pattern {
 
     /// The index of the segment that is the key, if there is one.
     #[must_use]
-    pub const fn key_segment(&self) -> Option<usize> {
+    pub const fn key_segment(&self) -> Option<u8> {
         self.key
     }
 
@@ -83,62 +93,22 @@ impl Pattern {
         self.filter == ">"
     }
 
-    /// The key of `topic`; `None` if the pattern does not match.
+    /// The topics that it matches.
     #[must_use]
-    pub fn key<'t>(&self, topic: &'t str) -> Option<&'t str> {
-        if !TopicFilter::matches(&self.filter, topic) {
-            return None;
-        }
-        match self.key {
-            // Faster for short segments than the pattern '.'.
-            Some(at) => topic.split(['.']).nth(at),
-            None => Some(default_key(topic)),
-        }
+    pub const fn scope(&self) -> &Scope {
+        &self.scope
     }
 
-    /// The key of all topics that match both this pattern and `filter`, if the filter has no wildcard in its
-    /// place.
+    /// Whether two patterns differ at most in the name of their key.
     #[must_use]
-    pub fn key_of_filter<'f>(&self, filter: &'f str) -> Option<&'f str> {
-        self.key
-            .map_or(Some(default_key(filter)), |at| filter.split('.').nth(at))
-            .filter(|key| !TopicFilter::has_wildcard(key))
-    }
-
-    /// Whether every topic that matches `filter`, a valid filter, matches this pattern.
-    #[must_use]
-    pub fn covers(&self, filter: &str) -> bool {
-        let mut own = self.filter.split('.');
-        let mut others = filter.split('.');
-        loop {
-            match (own.next(), others.next()) {
-                (None, None) | (Some(">"), Some(_)) => return true,
-                (Some("*"), Some(b)) if b != ">" => {}
-                (Some(a), Some(b)) if a == b => {}
-                _ => return false,
-            }
-        }
-    }
-
-    /// Whether a topic can match both this pattern and `filter`, a valid filter.
-    #[must_use]
-    pub fn overlaps(&self, filter: &str) -> bool {
-        let mut own = self.filter.split('.');
-        let mut others = filter.split('.');
-        loop {
-            match (own.next(), others.next()) {
-                (None, None) => return true,
-                (Some(">"), Some(_)) | (Some(_), Some(">")) => return true,
-                (Some(a), Some(b)) if a == b || a == "*" || b == "*" => {}
-                _ => return false,
-            }
-        }
+    pub fn is_equivalent(&self, other: &Self) -> bool {
+        self.filter == other.filter && self.key == other.key
     }
 }
 
 /// The key of a topic or filter whose class names none. All users of one topic have their presence in the
 /// same partition.
-fn default_key(text: &str) -> &str {
+pub(super) fn default_key(text: &str) -> &str {
     let is_presence = text.starts_with(PRESENCE_PREFIX) && !text.ends_with('>');
     is_presence.then(|| text.rsplit_once('.')).flatten().map_or(text, |(key, _)| key)
 }
@@ -186,37 +156,12 @@ mod tests {
             assert_eq!(Pattern::new(bad), Err(error), "{bad}");
         }
         let pattern = Pattern::new("user.{id}.msg").unwrap();
-        assert_eq!((pattern.as_filter(), pattern.key("user.7.msg")), ("user.*.msg", Some("7")));
-        assert_eq!(pattern.key("user.7"), None);
+        assert_eq!((pattern.as_filter(), pattern.key_segment()), ("user.*.msg", Some(1)));
     }
 
     #[test]
-    fn pattern_covers_narrower_filters() {
-        for (pattern, filter, covers) in [
-            ("alarm.*", "alarm.*", true),
-            ("alarm.*", "alarm.fire", true),
-            ("alarm.*", "alarm.>", false),
-            ("alarm.>", "alarm.*", true),
-            ("alarm.fire", "alarm.*", false),
-            (">", "a.b", true),
-        ] {
-            assert_eq!(Pattern::new(pattern).unwrap().covers(filter), covers, "{pattern} {filter}");
-        }
-    }
-
-    #[test]
-    fn pattern_overlaps_filter_with_common_topics() {
-        for (pattern, filter, overlaps) in [
-            ("alarm.*", "alarm.>", true),
-            ("alarm.*", "alarm.*.x", false),
-            ("alarm.*", "*.fire", true),
-            ("alarm.*", "sys.*", false),
-            ("alarm.*", "alarm", false),
-            ("a.>", "*.b.c", true),
-            ("a.>", "a", false),
-            (">", "x", true),
-        ] {
-            assert_eq!(Pattern::new(pattern).unwrap().overlaps(filter), overlaps, "{pattern} {filter}");
-        }
+    fn final_wildcard_matches_no_segment_only_in_a_pattern_with_a_key() {
+        let matches = |pattern| Pattern::new(pattern).unwrap().scope().matches("device.7");
+        assert_eq!(["device.{id}.>", "device.*.>", "{kind}.7.>"].map(matches), [true, false, true]);
     }
 }

@@ -1,5 +1,7 @@
 //! Tests of the lists of classes.
 
+mod changes;
+
 use super::*;
 
 #[test]
@@ -74,31 +76,6 @@ fn configured_classes_precede_and_replace_built_in_ones() {
     assert_eq!(classes.class(classes.class_of("anything").0).partitions, 2);
 }
 
-fn ids(classes: &ClassSet) -> Vec<(&str, u16)> {
-    classes.iter().map(|(id, class)| (class.pattern.as_str(), id.0)).collect()
-}
-
-#[test]
-fn class_keeps_its_id_while_no_topics_come_to_it() {
-    let everything = catch_all();
-    let class = |pattern| Class { pattern: Pattern::new(pattern).unwrap(), ..everything.clone() };
-    let first = ClassSet::complete(vec![class("a.>"), class("b.*"), class(">")]).unwrap();
-    assert_eq!(ids(&first), [("a.>", 0), ("b.*", 1), (">", 2)]);
-    // The class loses topics, and its settings change.
-    let longer = Class { replicas: 5, ..class("a.>") };
-    let second = first.replaced_by(vec![class("a.x"), longer, class("b.*"), class(">")]).unwrap();
-    assert_eq!(ids(&second), [("a.x", 3), ("a.>", 0), ("b.*", 1), (">", 2)]);
-    // `a.x` moves to `a.>`, and not to `>`.
-    let third = second.replaced_by(vec![class("b.*"), class("a.>"), class(">")]).unwrap();
-    assert_eq!(ids(&third), [("b.*", 1), ("a.>", 4), (">", 2)]);
-    let fewer = Class { partitions: 2, ..class("b.*") };
-    let last = third.replaced_by(vec![fewer, class("a.>"), class(">")]).unwrap();
-    assert_eq!(ids(&last), [("b.*", 5), ("a.>", 4), (">", 2)]);
-    assert!(last.is_later(ClassId(6)));
-    assert!(!last.is_later(ClassId(1)));
-    assert_eq!(last.class(ClassId(1)).pattern, class(">").pattern);
-}
-
 #[test]
 fn invalid_classes_are_rejected() {
     let alarm = Class { pattern: Pattern::new("alarm.*").unwrap(), ..catch_all() };
@@ -153,24 +130,6 @@ fn class_for_topics_of_any_name_leaves_the_built_in_classes_their_topics() {
         ["user.1.msg", "$notice.a", "$presence.a.b", "user.1.typing"].map(pattern_of),
         [USER_PATTERN, NOTICE_PATTERN, "$presence.>", "{app}.>"]
     );
-}
-
-#[test]
-fn changes_that_lose_messages_on_disk_are_found() {
-    let class =
-        |pattern: &str, storage| Class { pattern: Pattern::new(pattern).unwrap(), storage, ..catch_all() };
-    let orders = class("order.>", Storage::Disk);
-    let rest = class(">", Storage::Memory);
-    let before = ClassSet::complete(vec![orders.clone(), rest.clone()]).unwrap();
-    let discards = |classes: &[&Class]| {
-        let next = before.replaced_by(classes.iter().copied().cloned().collect()).unwrap();
-        before.discarded_by(&next).count() == 1
-    };
-    assert!(!discards(&[&class("chat.>", Storage::Memory), &Class { replicas: 2, ..orders.clone() }, &rest]));
-    assert!(discards(&[&rest]));
-    assert!(discards(&[&class("order.>", Storage::Memory), &rest]));
-    assert!(discards(&[&Class { partitions: 3, ..orders.clone() }, &rest]));
-    assert!(discards(&[&class("order.eu.*", Storage::Disk), &orders, &rest]));
 }
 
 #[test]

@@ -296,7 +296,9 @@ pub(super) mod tests {
             let classes = built_in().into_iter().map(class).collect();
             let assignment = Assignment::default();
             let mut cluster = Self { metadata: ClusterMetadata::default(), assignment, now: Time(1_000_000) };
-            cluster.apply(nodes.iter().map(|node| join(*node)).chain([Op::SetClasses { classes }]));
+            cluster.apply(
+                nodes.iter().map(|node| join(*node)).chain([Op::SetClasses { classes, discard: Vec::new() }]),
+            );
             cluster
         }
 
@@ -351,7 +353,7 @@ pub(super) mod tests {
     #[test]
     fn disk_that_is_full_or_hangs_gets_replicas_only_if_no_other_one_can() {
         let mut cluster = Cluster::of(&[1, 2, 3, 4], 3);
-        cluster.apply([Op::SetClasses { classes: crate::class::built_in_with_disk() }]);
+        cluster.apply([Op::SetClasses { classes: crate::class::built_in_with_disk(), discard: Vec::new() }]);
         let on_disk_at_one = |cluster: &Cluster| {
             let mut placed = cluster.placed();
             assert!(placed.values().all(|nodes| nodes.len() == 3));
@@ -381,7 +383,7 @@ pub(super) mod tests {
     #[test]
     fn full_disk_is_not_replaced_by_a_nearly_full_one_and_its_replacement_outlasts_its_stop() {
         let mut cluster = Cluster::of(&[1, 2, 3, 4], 3);
-        cluster.apply([Op::SetClasses { classes: crate::class::built_in_with_disk() }]);
+        cluster.apply([Op::SetClasses { classes: crate::class::built_in_with_disk(), discard: Vec::new() }]);
         let mut placed = cluster.placed();
         placed.retain(|id, nodes| cluster.metadata.is_on_disk(*id) && !nodes.contains(&4));
         let [early, late] = [(); 2].map(|()| placed.pop_first().unwrap().0);
@@ -438,7 +440,7 @@ pub(super) mod tests {
             .into_iter()
             .map(|class| Class { storage: crate::class::Storage::Disk, ..class })
             .collect();
-        cluster.apply([Op::SetClasses { classes }]);
+        cluster.apply([Op::SetClasses { classes, discard: Vec::new() }]);
         cluster.apply([remove(2)]);
         cluster.wait(14 * REPLACE_AFTER);
         assert!(cluster.placed().values().any(|placed| placed.len() == 2));

@@ -234,7 +234,7 @@ impl Controller {
         ops.extend(joins(input, now).into_iter().filter(|join| joining(join).is_some_and(is_due)));
         if input.metadata.classes().is_none() && !input.config.classes.is_empty() {
             // The classes of a new cluster are those in the configuration of its first controller.
-            ops.insert(0, Op::SetClasses { classes: input.config.classes.clone() });
+            ops.insert(0, Op::SetClasses { classes: input.config.classes.clone(), discard: Vec::new() });
         }
         let to = supported_level(input);
         if to > input.metadata.feature_level() {

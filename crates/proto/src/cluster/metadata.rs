@@ -13,6 +13,7 @@
 
 mod apply;
 mod changes;
+mod classes;
 mod codec;
 mod recovery;
 mod revocations;
@@ -22,14 +23,15 @@ mod tickets;
 
 pub use apply::{Batch, Op, Outcome, Refusal, RenewReason};
 pub use changes::RecentChanges;
+pub use classes::DropReason;
 pub use codec::{BATCH_BYTES_MAX, Undecodable};
 pub use recovery::{Backup, BadBackup, Recovery};
 pub use revocations::REVOKED_BYTES_MAX;
 pub use tickets::TicketKey;
 
-use crate::class::{ClassSet, PartitionId, stable_hash};
+use crate::class::{ClassSet, PartitionId, PlanId, stable_hash};
 use crate::ids::Replica;
-use crate::replication::{Ancestors, PartitionInfo};
+use crate::replication::{Ancestors, PartitionInfo, SplitInfo, SplitStage};
 use crate::store::DiskState;
 use multibeam_token::Revocations;
 use multibeam_wire::Generation;
@@ -167,6 +169,7 @@ pub struct PartitionRecord {
     /// offsets (D19).
     pub first_generation: Generation,
     pub ancestors: Ancestors,
+    pub split: SplitStage,
 }
 
 /// A former member.
@@ -206,6 +209,7 @@ pub struct ClusterMetadata {
     members: BTreeMap<NodeId, Member>,
     /// `None` until the first controller has set them.
     classes: Option<Arc<ClassSet>>,
+    dropped_plan: Option<(PlanId, DropReason)>,
     records: BTreeMap<PartitionId, PartitionRecord>,
     departed: BTreeMap<NodeId, Departed>,
     /// Whether the progress of groups was lost by a restore, or with their class. New partitions then count
@@ -354,6 +358,11 @@ impl ClusterMetadata {
             keeps_log: record.keeps_log,
             ancestors: record.ancestors.clone(),
             predecessor: member.and_then(|member| member.predecessor),
+            split: self.is_parent(id).then(|| SplitInfo {
+                stage: record.split,
+                // Only a parent that is near itself needs this, which saves most visits of all parents.
+                is_switch_near: record.split != SplitStage::Copying && self.is_switch_near(),
+            }),
         }
     }
 

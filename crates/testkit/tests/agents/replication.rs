@@ -499,7 +499,14 @@ impl World {
             if in_sync != record.in_sync {
                 let if_epoch = record.partition_epoch;
                 let (partition, leader) = (*id, own.node);
-                ops.push(Op::Change { partition, if_epoch, proposer: leader, leader, in_sync });
+                ops.push(Op::Change {
+                    partition,
+                    if_epoch,
+                    proposer: leader,
+                    leader,
+                    in_sync,
+                    split: Default::default(),
+                });
             }
         }
         let leader = process.agent.leader(now);

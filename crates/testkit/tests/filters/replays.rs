@@ -238,7 +238,7 @@ fn group_gets_a_gap_for_messages_that_a_change_of_the_classes_has_discarded() {
     let mut classes: Vec<Class> = before.iter().map(|(_, class)| class.clone()).collect();
     classes.insert(0, class("a.1.*", 1, Overflow::Gap, 1));
     // The partition of the progress goes on in its generation.
-    world.node.set_classes(before.replaced_by(classes).unwrap(), 3);
+    world.node.set_classes(before.replaced_by(classes, &[]).unwrap().switched(Default::default()), 3);
     assert_eq!(read_group(&mut world).gaps, [(0, 0, GapReason::Generation)]);
 }
 
@@ -268,7 +268,7 @@ fn moved_value_is_only_delivered_to_subscriptions_that_want_values() {
     let before = example_class_set(vec![class("a.>", 1, Overflow::Gap, 10)]);
     let mut classes: Vec<Class> = before.iter().map(|(_, class)| class.clone()).collect();
     classes.insert(0, class("a.{key}.*", 2, Overflow::Gap, 10));
-    world.node.set_classes(before.replaced_by(classes).unwrap(), 4);
+    world.node.set_classes(before.replaced_by(classes, &[]).unwrap().switched(Default::default()), 4);
     world.node.advance(Duration::from_secs(1));
     world.publish(["a.1.1"]);
     for text in TEXTS {
@@ -289,7 +289,7 @@ fn moved_value_does_not_undo_a_deletion() {
     let before = example_class_set(vec![class("a.>", 1, Overflow::Gap, 10)]);
     let mut classes: Vec<Class> = before.iter().map(|(_, class)| class.clone()).collect();
     classes.insert(0, class("a.{key}.*", 2, Overflow::Gap, 10));
-    world.node.send_classes(before.replaced_by(classes).unwrap(), 4);
+    world.node.send_classes(before.replaced_by(classes, &[]).unwrap().switched(Default::default()), 4);
     world.node.turn();
     world.publish_value(&format!("a.{VALUES}.1"), true, None);
     world.node.advance(Duration::from_secs(1));

@@ -64,7 +64,14 @@ impl History {
     fn change(&mut self, in_sync: &[Replica]) -> Result<(), Refusal> {
         let (if_epoch, leader) = (self.record().partition_epoch, self.record().leader.unwrap());
         let in_sync = in_sync.to_vec();
-        self.apply(Op::Change { partition: P, if_epoch, proposer: leader, leader, in_sync })
+        self.apply(Op::Change {
+            partition: P,
+            if_epoch,
+            proposer: leader,
+            leader,
+            in_sync,
+            split: Default::default(),
+        })
     }
 
     fn renew(&mut self, on: u64, reason: RenewReason) -> Result<(), Refusal> {
@@ -129,7 +136,8 @@ fn change_without_a_difference_settles_earlier_proposals() {
     history.change(&[replica(1, 1)]).unwrap();
     assert_eq!(history.record().partition_epoch, if_epoch + 1);
     let (leader, in_sync) = (NodeId(1), vec![replica(1, 1), replica(2, 1)]);
-    let late = Op::Change { partition: P, if_epoch, proposer: leader, leader, in_sync };
+    let late =
+        Op::Change { partition: P, if_epoch, proposer: leader, leader, in_sync, split: Default::default() };
     assert_eq!(history.apply(late), Err(Refusal::StaleEpoch(if_epoch + 1)));
 }
 

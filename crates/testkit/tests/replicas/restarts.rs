@@ -53,7 +53,7 @@ impl World {
     fn new(seed: u64, has_story: bool) -> Self {
         let mut metadata = ClusterMetadata::default();
         let classes = vec![Class { storage: Storage::Disk, ..catch_all() }];
-        metadata.apply(&Batch { if_epoch: None, ops: vec![Op::SetClasses { classes }] });
+        metadata.apply(&Batch { if_epoch: None, ops: vec![Op::SetClasses { classes, discard: Vec::new() }] });
         let mut world = Self {
             random: Random::new(seed),
             network: Network::new(NODES.len()),
@@ -399,6 +399,7 @@ impl World {
         if let Some(it) = process.replication.poll_proposal(true, &mut SlowReplicas::default(), now) {
             let (partition, proposer) = (self.partition, node(at));
             self.proposals.push(Op::Change {
+                split: Default::default(),
                 partition,
                 if_epoch: it.if_epoch,
                 proposer,

@@ -357,11 +357,18 @@ impl World {
     }
 
     pub(crate) fn apply_proposal(&mut self, at: usize) {
-        let (proposer, Proposal { if_epoch, leader, in_sync }) = self.proposals.remove(at);
+        let (proposer, Proposal { if_epoch, leader, in_sync, split }) = self.proposals.remove(at);
         self.reached.handed_over += u64::from(proposer != leader);
         let before = self.newest().records().get(&PARTITION).map_or(0, |record| record.in_sync.len());
         let small = in_sync.len() < before.min(self.min_in_sync);
-        let applied = self.apply(Op::Change { partition: PARTITION, if_epoch, proposer, leader, in_sync });
+        let applied = self.apply(Op::Change {
+            partition: PARTITION,
+            if_epoch,
+            proposer,
+            leader,
+            in_sync,
+            split: Default::default(),
+        });
         if applied {
             self.reached.changes += 1;
             assert!(!small, "P1: the in-sync set shrinks below min_in_sync");

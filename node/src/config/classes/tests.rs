@@ -3,7 +3,7 @@ use super::*;
 
 fn classes(text: &str) -> Vec<Class> {
     let config = parse(text).unwrap_or_else(|error| panic!("{error}\n{text}"));
-    config.shard.classes.iter().map(|(_, class)| class.clone()).collect()
+    config.shard.classes.configured().to_vec()
 }
 
 #[test]

@@ -169,7 +169,11 @@ impl<P: Platform> ControlPlane for Rc<Membership<P>> {
 fn may_propose(op: &Op, node: NodeId) -> bool {
     match op {
         Op::Change { proposer, .. } | Op::SetDiskState { node: proposer, .. } => *proposer == node,
-        Op::SetClasses { .. } | Op::Drain { .. } | Op::DeclareLost { .. } | Op::Revoke(_) => true,
+        Op::SetClasses { .. }
+        | Op::DropPlan { .. }
+        | Op::Drain { .. }
+        | Op::DeclareLost { .. }
+        | Op::Revoke(_) => true,
         Op::Join { .. }
         | Op::Remove { .. }
         | Op::RaiseFeatureLevel { .. }

@@ -291,7 +291,10 @@ mod tests {
         with_node(async |operator| {
             let store = &operator.base.store;
             let mut metadata = ClusterMetadata::default();
-            metadata.apply(&Batch { if_epoch: None, ops: vec![Op::SetClasses { classes: built_in() }] });
+            metadata.apply(&Batch {
+                if_epoch: None,
+                ops: vec![Op::SetClasses { classes: built_in(), discard: Vec::new() }],
+            });
             identity::store_beginning(store, ClusterId(9), None, &metadata).unwrap();
             resume(operator).await.unwrap();
             let logged = operator.base.consensus.metadata_of_whole_log().await.unwrap();

@@ -50,14 +50,6 @@ impl<P: Platform> Operator<P> {
         classes: Vec<Class>,
         discard: bool,
     ) -> Result<(), ClassesError> {
-        let present = self.base.metadata().classes().cloned().ok_or(ClassesError::NoCluster)?;
-        let next = present.replaced_by(classes.clone())?;
-        let has_messages = |id| self.messages.upgrade().is_none_or(|store| store.has_messages(id));
-        let lowered = present.retaining_less_in(&next).filter(|(id, _)| has_messages(*id));
-        let lowered: Vec<String> = lowered.map(|(_, class)| class.pattern.to_string()).collect();
-        if !discard && !lowered.is_empty() {
-            return Err(ClassesError::LowersRetention(lowered));
-        }
         self.apply_classes(classes, discard).await
     }
 
@@ -68,25 +60,16 @@ impl<P: Platform> Operator<P> {
     /// See [`ClassesError`]. With [`ClassesError::NotAgreed`] the change may still follow.
     pub async fn apply_classes(&self, classes: Vec<Class>, discard: bool) -> Result<(), ClassesError> {
         let present = self.base.metadata().classes().cloned().ok_or(ClassesError::NoCluster)?;
-        let next = present.replaced_by(classes.clone())?;
-        // Only a node without a cluster knows whether a class has messages.
-        let is_empty = |id| {
-            !self.base.settings.is_configured()
-                && self.messages.upgrade().is_some_and(|store| !store.has_messages(id))
-        };
-        let discarded = present.discarded_by(&next).filter(|(id, _)| !is_empty(*id));
-        let discarded: Vec<String> = discarded.map(|(_, class)| class.pattern.to_string()).collect();
-        if !discard && !discarded.is_empty() {
-            return Err(ClassesError::Discards(discarded));
-        }
-        let is_applied = |set: &ClassSet| set.iter().map(|(_, class)| class).eq(&classes);
+        present.replaced_by(classes.clone(), &[])?;
+        let _ = discard;
+        let is_applied = |set: &ClassSet| set.configured() == classes;
         // The closure returns what still has to be proposed. The result is false if the deadline passes
         // first.
         let agreed =
             self.proposer.propose_until(self.base.now() + APPLIED_MAX, |metadata| match metadata.classes() {
                 Some(set) if is_applied(set) => Ok(Vec::new()),
                 Some(set) if *set != present => Err(ClassesError::ChangedMeanwhile),
-                Some(_) | None => Ok(vec![Op::SetClasses { classes: classes.clone() }]),
+                Some(_) | None => Ok(vec![Op::SetClasses { classes: classes.clone(), discard: Vec::new() }]),
             });
         agreed.await?.then_some(()).ok_or(ClassesError::NotAgreed)
     }

@@ -6,11 +6,32 @@ use crate::ids::Replica;
 use multibeam_token::Revocations;
 use multibeam_wire::limits::{ADDRESS_BYTES_MAX, ADDRESSES_MAX};
 use multibeam_wire::link::NodeId;
-use multibeam_wire::{Generation, Position};
+use multibeam_wire::{Generation, Offset, Position};
 use smallvec::SmallVec;
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+
+/// How far a parent has come in a pending change of the classes, according to its leader.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+pub enum SplitStage {
+    /// Its replicas are filling its children. The record of a partition that is no parent says so too.
+    #[default]
+    Copying,
+    /// The children have almost caught up on all in-sync replicas.
+    Near,
+    /// The log ends at this offset, and all in-sync replicas have their children complete up to it. The
+    /// leader appends nothing until the record has changed again (G4).
+    Sealed(Offset),
+}
+
+/// What the cluster metadata says about a parent in a pending change of the classes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct SplitInfo {
+    pub stage: SplitStage,
+    /// Whether all parents are near or sealed, so that a seal is likely to be followed by the switch.
+    pub is_switch_near: bool,
+}
 
 /// What the cluster metadata says about a partition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -46,6 +67,8 @@ pub struct PartitionInfo {
     pub ancestors: Ancestors,
     /// The process of this node that was a member before this one, if it had the same store (D18).
     pub predecessor: Option<multibeam_wire::link::Incarnation>,
+    /// Set if the partition gives topics away in a pending change of the classes.
+    pub split: Option<SplitInfo>,
 }
 
 impl PartitionInfo {
@@ -87,6 +110,8 @@ pub struct Proposal {
     /// The proposer, or the replica that it hands its leadership to.
     pub leader: NodeId,
     pub in_sync: Vec<Replica>,
+    /// It counts only for a parent, and only if the leader and the in-sync set stay as they are.
+    pub split: SplitStage,
 }
 
 /// See the module's documentation.

@@ -49,7 +49,7 @@ mod transfer;
 
 pub use crate::broker::base::ancestors::Ancestors;
 pub use crate::broker::base::entry::Entry;
-pub use crate::broker::base::routes::{PartitionInfo, Proposal};
+pub use crate::broker::base::routes::{PartitionInfo, Proposal, SplitInfo, SplitStage};
 pub use crate::broker::mail::replica_message::{EntryId, ReplicaMessage, Retained, SnapshotChunk};
 pub use leader::{HAND_OVER_AFTER, PROPOSAL_RETRY, REPLICA_STALL_MAX, TAIL_BYTES_MAX, Writability};
 pub use leading::PublishStop;

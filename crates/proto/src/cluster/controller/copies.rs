@@ -98,6 +98,7 @@ mod tests {
     fn best(logs: [LogExtent; 2]) -> Option<u64> {
         let partition = PartitionId::from_number(0);
         let record = PartitionRecord {
+            split: Default::default(),
             generation: Generation(3),
             first_generation: Generation(2),
             is_renewed: true,

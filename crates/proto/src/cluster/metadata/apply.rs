@@ -2,13 +2,13 @@
 
 use super::codec::EPOCH_MAX;
 use super::{
-    ADDRESS_BYTES_MAX, ClusterMetadata, DEPARTED_MAX, Departed, Departure, LOST_MAX, Member, MemberState,
-    PartitionRecord, Replica, TicketKey,
+    ADDRESS_BYTES_MAX, ClusterMetadata, DEPARTED_MAX, Departed, Departure, DropReason, LOST_MAX, Member,
+    MemberState, PartitionRecord, Replica, TicketKey,
 };
-use crate::class::{Class, ClassSet, PartitionId};
+use crate::class::{Class, PartitionId, Pattern, PlanId};
 use crate::cluster::placement::{MEMBERS_MAX, WEIGHT_MAX};
 use crate::mutations::{self, Mutation};
-use crate::replication::Ancestors;
+use crate::replication::{Ancestors, SplitStage};
 use crate::store::DiskState;
 use multibeam_token::Revocation;
 use multibeam_wire::limits::ZONE_BYTES_MAX;
@@ -16,7 +16,6 @@ use multibeam_wire::link::StoreId;
 use multibeam_wire::link::{DiskId, Incarnation, NodeId};
 use multibeam_wire::{Generation, Position};
 use smol_str::SmolStr;
-use std::sync::Arc;
 
 /// One change of the metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
@@ -55,8 +54,14 @@ pub enum Op {
     /// An operator declares a former member lost: its disk and its replicas will not return, and that
     /// incarnation may not join again.
     DeclareLost { node: NodeId, incarnation: Incarnation },
-    /// Replaces the topic classes. Records of partitions that do not exist any more are deleted.
-    SetClasses { classes: Vec<Class> },
+    /// Replaces the topic classes, or begins a plan if topics have to move for that.
+    SetClasses {
+        classes: Vec<Class>,
+        /// The patterns of those that may begin without the messages and last values of their topics.
+        discard: Vec<Pattern>,
+    },
+    /// Ends a pending change of the classes without its switch.
+    DropPlan { plan: PlanId, reason: DropReason },
     Create {
         partition: PartitionId,
         /// One of `in_sync`.
@@ -84,6 +89,9 @@ pub enum Op {
         leader: NodeId,
         /// Replicas that were not in sync before must be members.
         in_sync: Vec<Replica>,
+        /// It counts only for a parent, and only if the leader and the in-sync set stay as they are. The
+        /// last seal of a plan is its switch.
+        split: SplitStage,
     },
     /// Begins a new generation of a partition that has no leader.
     Renew {
@@ -281,7 +289,8 @@ impl ClusterMetadata {
                 let member = member.ok_or(Refusal::NoSuchMember(*node))?;
                 Ok(std::mem::replace(&mut member.disk_state, *state) != *state)
             }
-            Op::SetClasses { classes } => self.set_classes(classes),
+            Op::SetClasses { classes, discard } => self.set_classes(classes, discard),
+            Op::DropPlan { plan, reason } => Ok(self.drop_plan(*plan, *reason)),
             Op::RaiseFeatureLevel { to } => self.raise_feature_level(*to),
             Op::AddTicketKey(key) => Ok(self.add_ticket_key(key)),
             Op::Revoke(revocation) => self.revoke(revocation),
@@ -306,13 +315,14 @@ impl ClusterMetadata {
                     keeps_log: false,
                     first_generation: Generation(self.epoch),
                     ancestors: Ancestors::default(),
+                    split: SplitStage::Copying,
                 };
                 self.records.insert(*partition, record);
                 Ok(true)
             }
             Op::Elect { partition, if_epoch, leader } => self.elect(*partition, *if_epoch, *leader),
-            Op::Change { partition, if_epoch, proposer, leader, in_sync } => {
-                self.change(*partition, *if_epoch, *proposer, *leader, in_sync)
+            Op::Change { partition, if_epoch, proposer, leader, in_sync, split } => {
+                self.change(*partition, *if_epoch, *proposer, *leader, in_sync, *split)
             }
             Op::Renew { partition, if_epoch, leader, in_sync, kept, reason } => {
                 self.renew(*partition, *if_epoch, *leader, in_sync, *kept, *reason)
@@ -424,7 +434,7 @@ impl ClusterMetadata {
                 // is due.
                 continue;
             }
-            record.partition_epoch += 1;
+            record.begin_epoch();
         }
     }
 
@@ -510,31 +520,6 @@ impl ClusterMetadata {
         Ok(is_higher)
     }
 
-    /// Applies [`Op::SetClasses`], and returns whether the classes have changed. It lowers the `min_in_sync`
-    /// of a record to that of its class, but never raises it. The controller creates the new partitions
-    /// later.
-    fn set_classes(&mut self, classes: &[Class]) -> Result<bool, Refusal> {
-        let set = match &self.classes {
-            Some(present) => present.replaced_by(classes.to_vec()),
-            None => ClassSet::complete(classes.to_vec()),
-        };
-        let set = set.map_err(|_| Refusal::BadClasses)?;
-        if self.classes.as_deref() == Some(&set) {
-            return Ok(false);
-        }
-        // The progress of groups is stored in the internal class, and is lost when that begins anew.
-        self.has_lost_progress |= self
-            .classes
-            .as_ref()
-            .is_some_and(|before| before.internal_class().is_some_and(|id| set.internal_class() != Some(id)));
-        self.records.retain(|partition, _| set.contains(*partition));
-        for (partition, record) in &mut self.records {
-            record.min_in_sync = record.min_in_sync.min(set.class(partition.class).min_in_sync);
-        }
-        self.classes = Some(Arc::new(set));
-        Ok(true)
-    }
-
     /// Whether the operation expects a partition_epoch that is over, so that it would be refused (R1), or
     /// repeats a report.
     #[must_use]
@@ -575,7 +560,7 @@ impl ClusterMetadata {
     /// Ends the leadership of a node. The partitions that it led have no leader afterwards.
     fn end_leadership(&mut self, node: NodeId) {
         for record in self.records.values_mut().filter(|record| record.leader == Some(node)) {
-            record.partition_epoch += 1;
+            record.begin_epoch();
             record.set_leader(None);
         }
     }
@@ -616,7 +601,7 @@ impl ClusterMetadata {
         let record = self.records.get_mut(&partition).ok_or(Refusal::NoSuchPartition)?;
         // Absent replicas stay in the set, because the new leader may have crashed already. They would then
         // be the only ones with the messages.
-        record.partition_epoch += 1;
+        record.begin_epoch();
         record.set_leader(Some(leader));
         Ok(true)
     }
@@ -631,6 +616,7 @@ impl ClusterMetadata {
         proposer: NodeId,
         leader: NodeId,
         in_sync: &[Replica],
+        split: SplitStage,
     ) -> Result<bool, Refusal> {
         let record = self.expected(partition, if_epoch)?;
         if record.leader != Some(proposer) {
@@ -650,13 +636,19 @@ impl ClusterMetadata {
         self.check_leader(leader, &in_sync)?;
         // Only a replica that was in sync before is known to have all committed messages.
         check_in_sync(leader, &record.in_sync)?;
+        // The leader has only vouched for the children of the replicas in its record.
+        let is_split_valid = self.is_parent(partition) && leader == proposer && in_sync == record.in_sync;
         let min_in_sync = self.min_in_sync(partition);
         let record = self.records.get_mut(&partition).ok_or(Refusal::NoSuchPartition)?;
         // The epoch grows even if nothing differs. That tells the leader that its earlier proposals can no
         // longer be applied, so that its commits need not wait for the replicas that they would add.
-        record.partition_epoch += 1;
+        record.begin_epoch();
         record.set_leader(Some(leader));
         record.set_in_sync(in_sync, min_in_sync);
+        if is_split_valid {
+            record.split = split;
+            self.switch_if_sealed();
+        }
         Ok(true)
     }
 
@@ -704,7 +696,7 @@ impl ClusterMetadata {
             kept.map(|kept| record.ancestors.continued(record.generation, kept)).unwrap_or_default();
         record.generation = generation;
         record.is_renewed = true;
-        record.partition_epoch += 1;
+        record.begin_epoch();
         record.set_leader(Some(leader));
         record.set_in_sync(in_sync, min_in_sync);
         record.keeps_log = kept.is_some();
@@ -729,6 +721,13 @@ pub(super) fn advanced(before: u64, least: u64) -> u64 {
 }
 
 impl PartitionRecord {
+    /// Begins the next partition_epoch. Each change clears a seal, because other replicas or another leader
+    /// may follow from it, and those know nothing of the children (G4).
+    pub(super) const fn begin_epoch(&mut self) {
+        self.partition_epoch += 1;
+        self.split = SplitStage::Copying;
+    }
+
     /// Sets the leader. A different one begins a leader_epoch.
     fn set_leader(&mut self, leader: Option<NodeId>) {
         if leader != self.leader {

@@ -68,7 +68,7 @@ impl Backup {
             format: BACKUP_FORMAT,
             cluster: format!("{origin:032x}"),
             epoch,
-            classes: classes.iter().map(|(_, class)| class.clone()).collect(),
+            classes: classes.configured().to_vec(),
             revocations: Revocations::default(),
             checksum: String::new(),
         };
@@ -135,6 +135,10 @@ impl ClusterMetadata {
     /// whether the lost nodes went on without it, and would otherwise give their offsets to other messages.
     pub fn recover(&mut self, recovery: &Recovery) {
         let from_epoch = self.epoch;
+        // The lost nodes may have switched already, so the children of the survivors prove nothing.
+        if let Some(plan) = self.classes.as_ref().and_then(|classes| classes.plan()) {
+            self.drop_plan(plan.id(), super::DropReason::Cancelled);
+        }
         let is_lost = |disk: &DiskId| !recovery.survivors.contains(disk);
         let members = self.members.iter().filter(|(_, member)| is_lost(&member.disk));
         let ops = members
@@ -203,7 +207,7 @@ impl ClusterMetadata {
             format: BACKUP_FORMAT,
             cluster: format!("{:032x}", cluster.0),
             epoch: self.epoch,
-            classes: self.classes.as_ref()?.iter().map(|(_, class)| class.clone()).collect(),
+            classes: self.classes.as_ref()?.configured().to_vec(),
             revocations: Revocations::clone(&self.revoked),
             checksum: String::new(),
         };

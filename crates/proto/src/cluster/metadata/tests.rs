@@ -45,7 +45,14 @@ fn elect(if_epoch: u64, leader: u64) -> Op {
 fn change(if_epoch: u64, proposer: u64, leader: u64, in_sync: &[Replica]) -> Op {
     let proposer = node(proposer);
     let leader = node(leader);
-    Op::Change { partition: P, if_epoch, proposer, leader, in_sync: in_sync.to_vec() }
+    Op::Change {
+        partition: P,
+        if_epoch,
+        proposer,
+        leader,
+        in_sync: in_sync.to_vec(),
+        split: Default::default(),
+    }
 }
 
 /// Applies one operation and returns the refusal, if any.
@@ -320,12 +327,12 @@ fn partitions_count_as_renewed_once_the_progress_of_groups_was_lost() {
     };
     let mut metadata = ClusterMetadata::default();
     let mut classes = built_in();
-    assert_eq!(apply(&mut metadata, Op::SetClasses { classes: classes.clone() }), None);
+    assert_eq!(apply(&mut metadata, Op::SetClasses { classes: classes.clone(), discard: Vec::new() }), None);
     assert!(!creates_renewed(metadata.clone()));
     let backup = metadata.backup(multibeam_wire::link::ClusterId::new(1)).unwrap();
     assert!(creates_renewed(ClusterMetadata::restored(&backup).unwrap()));
     classes.iter_mut().for_each(|class| class.partitions += u16::from(!class.on_connect));
-    assert_eq!(apply(&mut metadata, Op::SetClasses { classes }), None);
+    assert_eq!(apply(&mut metadata, Op::SetClasses { classes, discard: Vec::new() }), None);
     assert!(creates_renewed(metadata));
 }
 
@@ -339,7 +346,7 @@ fn partitions_of_removed_classes_lose_their_records() {
     };
     let partition = |class, index| PartitionId { class: ClassId(class), index };
     let create = |partition| Op::Create { partition, leader: node(1), in_sync: vec![replica(1, 1)] };
-    let set = |classes: &[Class]| Op::SetClasses { classes: classes.to_vec() };
+    let set = |classes: &[Class]| Op::SetClasses { classes: classes.to_vec(), discard: Vec::new() };
     let mut metadata = ClusterMetadata::default();
     assert_eq!(apply(&mut metadata, join(1, 1, 11)), None);
     assert_eq!(apply(&mut metadata, set(&[class("a.*", 2)])), Some(Refusal::BadClasses));
@@ -508,7 +515,7 @@ impl Draw {
                 let present = record.and_then(|record| record.leader).filter(|_| self.from_leader);
                 let proposer = present.unwrap_or(id);
                 let leader = leader.or(present).unwrap_or(id);
-                Op::Change { partition, if_epoch, proposer, leader, in_sync }
+                Op::Change { partition, if_epoch, proposer, leader, in_sync, split: Default::default() }
             }
             _ => Op::Renew {
                 partition,
@@ -654,7 +661,7 @@ fn in_sync_after_restart(new_store: u64) -> Vec<Replica> {
     let ops = vec![
         join(1, 1, 11),
         join(2, 1, 12),
-        Op::SetClasses { classes },
+        Op::SetClasses { classes, discard: Vec::new() },
         create(&[replica(1, 1), replica(2, 1)]),
     ];
     metadata.apply(&Batch { if_epoch: None, ops });
@@ -690,7 +697,14 @@ fn log_may_be_relabelled_only_while_its_replica_is_the_only_one_in_sync() {
     assert_eq!(apply(&mut metadata, renew), None);
     assert!(metadata.records()[&P].keeps_log);
     let in_sync = vec![replica(2, 1), replica(3, 1)];
-    let change = Op::Change { partition: P, if_epoch: if_epoch + 1, proposer: leader, leader, in_sync };
+    let change = Op::Change {
+        partition: P,
+        if_epoch: if_epoch + 1,
+        proposer: leader,
+        leader,
+        in_sync,
+        split: Default::default(),
+    };
     assert_eq!(apply(&mut metadata, change), None);
     assert!(!metadata.records()[&P].keeps_log);
 }

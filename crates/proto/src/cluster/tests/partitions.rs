@@ -125,8 +125,13 @@ fn partition_on_disk_waits_for_its_replicas_however_long_they_are_away() {
         ..crate::class::built_in().pop().unwrap()
     };
     let create = Op::Create { partition: P, leader: NodeId(2), in_sync: vec![replica(2)] };
-    let first =
-        [join(1, 1, 101), join(2, 1, 102), join(3, 1, 103), Op::SetClasses { classes: vec![class] }, create];
+    let first = [
+        join(1, 1, 101),
+        join(2, 1, 102),
+        join(3, 1, 103),
+        Op::SetClasses { classes: vec![class], discard: Vec::new() },
+        create,
+    ];
     let mut agent = agent();
     agent.handle_metadata(metadata(&[&first, &[remove(2)]]), ms(0));
     link(&mut agent, 3, ms(0));

@@ -7,7 +7,10 @@ use crate::class::{Class, built_in};
 
 /// Classes that replace the default ones, and routes with them.
 fn later_classes() -> (ClassSet, (ShardId, ShardCommand)) {
-    let classes = classes().replaced_by(vec![Class { partitions: 1, ..built_in().pop().unwrap() }]).unwrap();
+    let classes = classes()
+        .replaced_by(vec![Class { partitions: 1, ..built_in().pop().unwrap() }], &[])
+        .unwrap()
+        .switched(Default::default());
     let routes = Routes::new(replica(1), 2, Some(Arc::new(classes.clone())), BTreeMap::new());
     (classes, (RUNTIME, ShardCommand::Routes(Arc::new(routes))))
 }

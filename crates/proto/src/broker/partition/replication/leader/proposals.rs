@@ -6,7 +6,7 @@
 //! result. Commits need the replicas that it would add, and are limited in time if it names a successor.
 
 use crate::broker::partition::replication::hand_over::{Appended, HandOver};
-use crate::broker::partition::replication::{PartitionInfo, Proposal};
+use crate::broker::partition::replication::{PartitionInfo, Proposal, SplitStage};
 use crate::class::PartitionId;
 use crate::ids::Replica;
 use crate::time::Time;
@@ -142,6 +142,6 @@ impl Proposals {
             }
         }
         self.proposed_at = Some(now);
-        Some(Proposal { if_epoch: record.partition_epoch, leader, in_sync })
+        Some(Proposal { if_epoch: record.partition_epoch, leader, in_sync, split: SplitStage::Copying })
     }
 }

@@ -1,0 +1,334 @@
+//! [`ClassSet`]: the classes of a cluster, their partitions, and how those have changed.
+
+use super::change::{Ids, first_layout, next_layout};
+use super::defaults::{add_missing, built_in};
+use super::limits::{check_classes, check_layout};
+use super::plan::sources;
+use super::{
+    Class, ClassError, ClassId, GroupOrder, LaneId, Layout, OWN_PATTERN, Parent, PartitionId, PartitionSet,
+    Pattern, Plan, PlanId, SetOrigin, Storage, Switch,
+};
+use multibeam_wire::Position;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// The switches that are remembered. A cursor from before them resumes with the oldest retained message.
+const SWITCHES_MAX: usize = 256;
+
+/// The classes of a cluster, in order of precedence.
+///
+/// Unless a method says otherwise, it describes the present partitions, and not those of a pending [`Plan`].
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct ClassSet {
+    /// The classes as the operator has stated them.
+    classes: Vec<Class>,
+    layout: Layout,
+    plan: Option<Arc<Plan>>,
+    /// The oldest comes first.
+    switches: Vec<Arc<Switch>>,
+    /// The id of the next new set.
+    next: ClassId,
+}
+
+impl Default for ClassSet {
+    fn default() -> Self {
+        Self::new(Vec::new()).unwrap_or_else(|error| unreachable!("built-in classes: {error}"))
+    }
+}
+
+impl ClassSet {
+    /// As [`ClassSet::with_defaults`], with the classes of [`built_in`].
+    ///
+    /// # Errors
+    /// The first rule that is broken.
+    pub fn new(configured: Vec<Class>) -> Result<Self, ClassError> {
+        Self::with_defaults(configured, built_in())
+    }
+
+    /// Combines the `configured` classes, in their order, with the `defaults` whose pattern is not
+    /// configured.
+    ///
+    /// # Errors
+    /// The first rule that is broken.
+    pub fn with_defaults(configured: Vec<Class>, defaults: Vec<Class>) -> Result<Self, ClassError> {
+        let mut classes = configured;
+        // The catch-all class comes last, wherever it was configured.
+        let everything =
+            classes.iter().position(|class| class.pattern.is_everything()).map(|at| classes.remove(at));
+        add_missing(&mut classes, defaults);
+        if let Some(everything) = everything {
+            classes.retain(|class| !class.pattern.is_everything());
+            classes.push(everything);
+        }
+        Self::complete(classes)
+    }
+
+    /// The first classes of a cluster, which are exactly these. The last one has to match everything.
+    ///
+    /// # Errors
+    /// The first rule that is broken.
+    pub fn complete(classes: Vec<Class>) -> Result<Self, ClassError> {
+        check_classes(&classes)?;
+        let mut ids = Ids { next: ClassId(0) };
+        let layout = first_layout(&classes, &mut ids)?;
+        check_layout(&layout)?;
+        Ok(Self { classes, layout, plan: None, switches: Vec::new(), next: ids.next })
+    }
+
+    /// Begins a change to these classes. If no topic has to move, the result has them as its present classes.
+    /// Otherwise it has a [`Plan`], and only those new settings that are safe before the switch.
+    ///
+    /// `discard` has the patterns of the new classes that may begin without what their topics have stored.
+    ///
+    /// # Errors
+    /// The first rule that is broken. While a plan is pending, only the settings of its classes may change.
+    pub fn replaced_by(&self, classes: Vec<Class>, discard: &[Pattern]) -> Result<Self, ClassError> {
+        check_classes(&classes)?;
+        let (layout_before, classes_before) = match &self.plan {
+            Some(plan) => (&plan.layout, &plan.classes),
+            None => (&self.layout, &self.classes),
+        };
+        let mut ids = Ids { next: self.next };
+        let layout = next_layout(layout_before, classes_before, &classes, &mut ids)?;
+        check_layout(&layout)?;
+        let moves_topics = ids.next != self.next;
+        let plan = match &self.plan {
+            None if !moves_topics => return Ok(Self { classes, layout, ..self.clone() }),
+            None => Plan::new(PlanId(self.next), &self.layout, classes, layout, discard),
+            Some(_) if moves_topics => return Err(ClassError::PlanRunning),
+            Some(plan) => plan.with_settings(classes, layout),
+        };
+        let mut next = Self { next: ids.next, ..self.clone() };
+        next.adopt_settings(&plan);
+        Ok(Self { plan: Some(Arc::new(plan)), ..next })
+    }
+
+    /// Gives the present classes their new settings, so that those need not wait for the copy.
+    fn adopt_settings(&mut self, plan: &Plan) {
+        for class in &mut self.classes {
+            let Some(new) = plan.classes.iter().find(|new| new.pattern == class.pattern) else { continue };
+            let has_parent = self.layout.sets.iter().any(|set| {
+                set.settings.pattern == class.pattern
+                    && set.partitions().any(|id| plan.parents().contains(&id))
+            });
+            // Topics that are about to move must not lose messages to the limits of those that stay.
+            if new.storage != class.storage || (has_parent && new.retains_less_than(class)) {
+                continue;
+            }
+            class.adopt_settings(new);
+            let sets = self.layout.sets.iter_mut().filter(|set| set.settings.pattern == new.pattern);
+            sets.for_each(|set| set.settings.adopt_settings(new));
+        }
+    }
+
+    /// The classes after the switch of the pending plan, or the same ones if there is none. `seals` has the
+    /// last position of each parent.
+    #[must_use]
+    pub fn switched(&self, seals: BTreeMap<PartitionId, Position>) -> Self {
+        let Some(plan) = &self.plan else { return self.clone() };
+        let empty_sets = plan.new_sets().filter(|set| set.origin == SetOrigin::Empty);
+        let switch = Switch {
+            version: self.version() + 1,
+            before: self.layout.clone(),
+            added: plan.id.0..self.next,
+            seals,
+            emptied: empty_sets.flat_map(|set| sources(&self.layout, set)).collect(),
+        };
+        let kept = &self.switches[self.switches.len().saturating_sub(SWITCHES_MAX - 1)..];
+        Self {
+            classes: plan.classes.clone(),
+            layout: plan.layout.clone(),
+            plan: None,
+            switches: kept.iter().cloned().chain([Arc::new(switch)]).collect(),
+            next: self.next,
+        }
+    }
+
+    /// The present classes without their pending plan. The ids of its sets are not used again.
+    #[must_use]
+    pub fn without_plan(&self) -> Self {
+        Self { plan: None, ..self.clone() }
+    }
+
+    /// The classes as the operator has stated them, in order of precedence.
+    #[must_use]
+    pub fn configured(&self) -> &[Class] {
+        &self.classes
+    }
+
+    #[must_use]
+    pub const fn layout(&self) -> &Layout {
+        &self.layout
+    }
+
+    /// The change that has begun and has not been switched to yet.
+    #[inline]
+    #[must_use]
+    pub fn plan(&self) -> Option<&Plan> {
+        self.plan.as_deref()
+    }
+
+    /// The number of switches so far. Classes with the same version put each topic into the same partition.
+    #[inline]
+    #[must_use]
+    pub fn version(&self) -> u32 {
+        self.switches.last().map_or(0, |last| last.version)
+    }
+
+    /// The switches after a version, the oldest first.
+    pub fn switches_since(&self, version: u32) -> impl DoubleEndedIterator<Item = &Switch> {
+        let first = self.switches.partition_point(|switch| switch.version <= version);
+        self.switches[first..].iter().map(Arc::as_ref)
+    }
+
+    /// Whether topics may have left a partition since a version.
+    #[must_use]
+    pub fn has_lost_topics_since(&self, partition: PartitionId, version: u32) -> bool {
+        self.switches_since(version).any(|switch| switch.takes_from(partition))
+    }
+
+    /// The last seal of a partition. Up to there, it has had messages of topics that are elsewhere now.
+    #[must_use]
+    pub fn last_seal(&self, partition: PartitionId) -> Option<Position> {
+        self.switches.iter().rev().find_map(|switch| switch.seals.get(&partition).copied())
+    }
+
+    /// The parent of a present or former partition, unless that began empty.
+    #[must_use]
+    pub fn parent_of(&self, child: PartitionId) -> Option<Parent> {
+        let at = self.switches.iter().position(|switch| switch.added.contains(&child.class))?;
+        let after = self.switches.get(at + 1).map_or(&self.layout, |next| &next.before);
+        let partition = after.set(child.class)?.parent_of(child.index)?;
+        Some(Parent { partition, seal: *self.switches[at].seals.get(&partition)? })
+    }
+
+    /// The parent of a partition, the parent of that, and so on.
+    pub fn lineage(&self, child: PartitionId) -> impl Iterator<Item = Parent> {
+        std::iter::successors(self.parent_of(child), |parent| self.parent_of(parent.partition))
+    }
+
+    /// The id and the settings of each partition set, in order of precedence.
+    pub fn iter(&self) -> impl Iterator<Item = (ClassId, &Class)> {
+        self.layout.sets.iter().map(|set| (set.id, &set.settings))
+    }
+
+    /// A present set, or one of the pending plan.
+    #[inline]
+    #[must_use]
+    pub fn set(&self, id: ClassId) -> Option<&PartitionSet> {
+        self.layout.set(id).or_else(|| self.plan()?.layout.set(id))
+    }
+
+    /// The settings of a present set, or of one of the pending plan. For any other id, those of the class of
+    /// all other topics.
+    #[inline]
+    #[must_use]
+    pub fn class(&self, id: ClassId) -> &Class {
+        self.set(id).map_or_else(|| &self.classes[self.classes.len() - 1], |set| &set.settings)
+    }
+
+    /// Whether the partitions of a present or pending set are on disk.
+    #[must_use]
+    pub fn is_on_disk(&self, id: ClassId) -> bool {
+        self.class(id).storage == Storage::Disk
+    }
+
+    /// Ids of all partitions.
+    pub fn partitions(&self) -> impl Iterator<Item = PartitionId> {
+        self.layout.partitions()
+    }
+
+    /// Number of partitions of all classes.
+    #[must_use]
+    pub fn partition_count(&self) -> usize {
+        self.layout.partition_count()
+    }
+
+    #[must_use]
+    pub fn contains(&self, partition: PartitionId) -> bool {
+        self.layout.contains(partition)
+    }
+
+    /// Whether a partition is a child in the pending plan. It has replicas, but no leader and no reader.
+    #[inline]
+    #[must_use]
+    pub fn is_pending(&self, partition: PartitionId) -> bool {
+        self.plan().is_some_and(|plan| plan.parent_of(partition).is_some())
+    }
+
+    /// Whether a partition is present or [pending](ClassSet::is_pending), so that its replicas have to stay.
+    #[must_use]
+    pub fn has_replicas(&self, partition: PartitionId) -> bool {
+        self.contains(partition) || self.is_pending(partition)
+    }
+
+    /// Whether a present or pending partition is the one for a topic. While a plan is pending, a topic that
+    /// moves belongs to both the parent and the child.
+    #[must_use]
+    pub fn belongs_to(&self, topic: &str, partition: PartitionId) -> bool {
+        match self.plan() {
+            Some(plan) if partition.class >= plan.id.0 => plan.layout.partition_of(topic) == partition,
+            Some(_) | None => self.partition_of(topic) == partition,
+        }
+    }
+
+    /// Whether the id belongs to a set that only exists after a later switch.
+    #[must_use]
+    pub fn is_later(&self, class: ClassId) -> bool {
+        class >= self.plan().map_or(self.next, |plan| plan.id.0)
+    }
+
+    /// Whether the topics of a set may have had messages that a change of the classes has not carried over.
+    pub(crate) fn has_predecessor(&self, class: ClassId) -> bool {
+        self.set(class).is_some_and(|set| set.has_predecessor)
+    }
+
+    /// The set of `topic`, and the key: the part of its name that determines the partition.
+    #[must_use]
+    pub fn class_of<'t>(&self, topic: &'t str) -> (ClassId, &'t str) {
+        let (set, key) = self.layout.set_of(topic);
+        (set.id, key)
+    }
+
+    #[must_use]
+    pub fn partition_of(&self, topic: &str) -> PartitionId {
+        self.layout.partition_of(topic)
+    }
+
+    /// Whether the class of a topic has `hide_sender`.
+    pub(crate) fn hides_sender(&self, topic: &str) -> bool {
+        self.layout.set_of(topic).0.settings.hide_sender
+    }
+
+    /// See [`Layout::partitions_of_filter`].
+    pub fn partitions_of_filter(&self, filter: &str) -> impl Iterator<Item = PartitionId> {
+        self.layout.partitions_of_filter(filter)
+    }
+
+    /// See [`Layout::filter_covers`].
+    #[must_use]
+    pub fn filter_covers(&self, filter: &str, partition: PartitionId) -> bool {
+        self.layout.filter_covers(filter, partition)
+    }
+
+    /// See [`Layout::lanes_of`].
+    #[must_use]
+    pub fn lanes_of(&self, text: &str, order: GroupOrder) -> Vec<LaneId> {
+        self.layout.lanes_of(text, order)
+    }
+
+    /// The set of the class with the pattern [`OWN_PATTERN`], if no class of the application takes topics
+    /// from it.
+    #[must_use]
+    pub fn internal_class(&self) -> Option<ClassId> {
+        let first = self.layout.sets.iter().find(|set| super::defaults::has_topics_of_groups(set))?;
+        (first.settings.pattern.as_str() == OWN_PATTERN && !first.is_retired).then_some(first.id)
+    }
+
+    /// The set with [`Class::on_connect`].
+    #[must_use]
+    pub fn on_connect(&self) -> Option<ClassId> {
+        self.iter().find(|(_, class)| class.on_connect).map(|(id, _)| id)
+    }
+}
