@@ -361,14 +361,8 @@ impl World {
         self.reached.handed_over += u64::from(proposer != leader);
         let before = self.newest().records().get(&PARTITION).map_or(0, |record| record.in_sync.len());
         let small = in_sync.len() < before.min(self.min_in_sync);
-        let applied = self.apply(Op::Change {
-            partition: PARTITION,
-            if_epoch,
-            proposer,
-            leader,
-            in_sync,
-            split: Default::default(),
-        });
+        let applied =
+            self.apply(Op::Change { partition: PARTITION, if_epoch, proposer, leader, in_sync, split });
         if applied {
             self.reached.changes += 1;
             assert!(!small, "P1: the in-sync set shrinks below min_in_sync");

@@ -400,7 +400,11 @@ impl Model {
             {
                 self.holders.values_mut().for_each(|holders| holders.retain(|holder| holder.node != *node));
             }
-            Op::Drain { .. } | Op::Remove { .. } | Op::Elect { .. } | Op::SetClasses { .. } => {}
+            Op::Drain { .. }
+            | Op::Remove { .. }
+            | Op::Elect { .. }
+            | Op::SetClasses { .. }
+            | Op::DropPlan { .. } => {}
             Op::SetDiskState { .. }
             | Op::RaiseFeatureLevel { .. }
             | Op::AddTicketKey(_)
