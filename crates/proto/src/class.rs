@@ -11,11 +11,13 @@
 //! | `change` | the sets after a change of the classes |
 //! | `plan` | a change that moves topics, while it is pending and after its switch |
 //! | `set` | all of that together, as the metadata stores it |
+//! | `inheritance` | where a cursor from before a switch continues |
 //! | `lane` | the parts of partitions that a consumer group gives to its members |
 
 mod change;
 mod defaults;
 mod hash;
+mod inheritance;
 mod lane;
 mod layout;
 mod limits;

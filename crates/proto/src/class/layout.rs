@@ -159,7 +159,25 @@ impl Layout {
         // A filter that begins with a wildcard matches no topic that begins with `$`.
         let is_hidden = |set: &PartitionSet| filter.starts_with(['*', '>']) && set.scope.is_reserved();
         let sets = self.sets.iter().take(covering.map_or(self.sets.len(), |at| at + 1));
-        sets.filter(move |set| set.scope.overlaps_filter(filter) && !is_hidden(set))
-            .map(|set| (set, set.indexes_of(set.key_of_filter(filter))))
+        sets.enumerate()
+            .filter(move |(at, set)| {
+                let is_covering = covering == Some(*at);
+                set.scope.overlaps_filter(filter)
+                    && !is_hidden(set)
+                    && (is_covering || !self.is_shadowed(*at, filter))
+            })
+            .map(|(_, set)| (set, set.indexes_of(set.key_of_filter(filter))))
+    }
+
+    /// Whether an earlier set has all topics of a filter that are in the scope of the set at this index. A
+    /// change of the classes could otherwise give the filter a partition whose parent it has never read, so
+    /// that its cursors would have no position to inherit there.
+    fn is_shadowed(&self, at: usize, filter: &str) -> bool {
+        let mut earlier = self.sets[..at].iter().filter(|set| set.scope.overlaps_filter(filter)).peekable();
+        earlier.peek().is_some()
+            && self.sets[at]
+                .scope
+                .intersection(&Scope::of_filter(filter))
+                .is_some_and(|common| earlier.any(|set| set.scope.covers(&common)))
     }
 }
