@@ -1,5 +1,5 @@
 //! [`Services`]: the features that a shard builds on ordinary topics: consumer groups, presence, connection
-//! events, the readiness probe, the census of what is owed, and the move of last values to other classes.
+//! events, the readiness probe, and the census of what is owed.
 //!
 //! They reach other nodes by publishing and subscribing through the internal client. So they get the order,
 //! replication and failover of partitions, and need no messages of their own between nodes. A protocol can
@@ -8,7 +8,6 @@
 pub(crate) mod census;
 mod connection_events;
 pub(crate) mod groups;
-mod moved_values;
 pub(crate) mod orphans;
 mod presence;
 mod probe;
@@ -19,7 +18,6 @@ pub use groups::progress_topics;
 pub(crate) use presence::is_without_presence;
 pub use probe::PROBE_MAX;
 
-use crate::broker::base::entry::Entry;
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::routes::Routes;
 use crate::broker::base::stats::{Stat, Stats};
@@ -41,12 +39,10 @@ use crate::time::Time;
 use census::{Census, SessionCursors, UnprotectedBacklogs};
 use connection_events::ConnectionEvents;
 use groups::{EndedGroups, Groups};
-use moved_values::MovedValues;
 use multibeam_wire::{Position, SubscriptionId};
 use presence::{Presence, Summaries};
 use probe::Probe;
 use records::Payer;
-use std::sync::Arc;
 use topics::{Mailbox, Priority, ServiceTopics, Task};
 
 /// The state that [`Services`] works on.
@@ -59,7 +55,6 @@ pub(crate) struct ServicesState {
     presence: Presence,
     summaries: Summaries,
     connection_events: ConnectionEvents,
-    moved_values: MovedValues,
     probe: Option<Probe>,
     probe_mailbox: Mailbox,
 }
@@ -107,7 +102,6 @@ impl ServicesState {
             presence: Presence::default(),
             summaries: Summaries::new(&mut topics),
             connection_events: ConnectionEvents::default(),
-            moved_values: MovedValues::new(&mut topics),
             probe: None,
             probe_mailbox: topics.open_mailbox(Priority::Probes),
             topics,
@@ -118,18 +112,9 @@ impl ServicesState {
         &mut self.topics
     }
 
-    /// Memory of the connection events and the moved values that wait to be stored.
+    /// Memory of the connection events that wait to be stored.
     pub(crate) fn waiting_bytes(&self) -> usize {
-        self.connection_events.waiting_bytes() + self.moved_values.bytes()
-    }
-
-    /// A change of the classes has removed these last values from their partitions.
-    pub(crate) fn move_values(&mut self, moved: Vec<(PartitionId, Arc<Entry>)>, turn: &Turn) {
-        self.moved_values.add(moved, turn);
-    }
-
-    pub(crate) fn values_moving(&self) -> usize {
-        self.moved_values.len()
+        self.connection_events.waiting_bytes()
     }
 
     pub(crate) fn wake(&self, turn: &Turn) -> Wake {
@@ -141,7 +126,6 @@ impl ServicesState {
             presence,
             summaries,
             connection_events,
-            moved_values,
             probe,
             probe_mailbox: _,
             // It depends on other owners, see `wake_for_census`.
@@ -156,7 +140,6 @@ impl ServicesState {
             ended_groups.wake(),
             summaries.wake(),
             needing_capacity,
-            moved_values.wake(),
             Wake::at(probe.as_ref().map(Probe::deadline)),
         ])
     }
@@ -221,7 +204,6 @@ impl ServicesState {
     pub(crate) fn refresh_stats(&self, logs: &Logs, stats: &mut Stats) {
         stats.refresh([
             (Stat::Groups, self.groups() as u64),
-            (Stat::ValuesMoving, self.values_moving() as u64),
             (Stat::BacklogsUnprotected, logs.evictions().marks + self.backlogs_refused()),
         ]);
     }
@@ -323,12 +305,9 @@ impl Services<'_> {
         self.advance_probe();
         self.advance_groups(now);
         self.advance_census();
-        let ServicesState {
-            topics, presence, summaries, connection_events, moved_values, ended_groups, ..
-        } = self.state;
+        let ServicesState { topics, presence, summaries, connection_events, ended_groups, .. } = self.state;
         ended_groups.advance(&mut self.logs.values, topics, self.turn);
         summaries.advance(&mut self.logs.values, topics, self.turn);
-        moved_values.advance(topics, self.turn, now);
         presence.handle_results(topics, now);
         connection_events.handle_results(topics, self.turn);
         // They take one step each in every round, so that none of them gets all the capacity.

@@ -260,38 +260,3 @@ fn member_is_refused_if_the_progress_cannot_be_stored() {
     assert_eq!(read_group(&mut world).refusal, Some(ErrorCode::ValuesFull as u16));
     assert_eq!(world.node.stat(Stat::Groups), 0);
 }
-
-#[test]
-fn moved_value_is_only_delivered_to_subscriptions_that_want_values() {
-    let mut world = World::new(vec![class("a.>", 1, Overflow::Gap, 10)], 64);
-    world.publish_value("a.1.1", false, None);
-    let before = example_class_set(vec![class("a.>", 1, Overflow::Gap, 10)]);
-    let mut classes: Vec<Class> = before.iter().map(|(_, class)| class.clone()).collect();
-    classes.insert(0, class("a.{key}.*", 2, Overflow::Gap, 10));
-    world.node.set_classes(before.replaced_by(classes, &[]).unwrap().switched(Default::default()), 4);
-    world.node.advance(Duration::from_secs(1));
-    world.publish(["a.1.1"]);
-    for text in TEXTS {
-        assert_eq!(world.read(text, replay(Replay::Values)).numbers(), [1], "{text}");
-        let history = world.read(text, Start::First);
-        assert_eq!((history.numbers(), history.gaps), (vec![2], vec![]), "{text}");
-    }
-}
-
-#[test]
-fn moved_value_does_not_undo_a_deletion() {
-    // With so many, the deletion arrives while the last value still waits.
-    const VALUES: usize = 300;
-    let mut world = World::new(vec![class("a.>", 1, Overflow::Gap, 10)], 64);
-    for number in 1..=VALUES {
-        world.publish_value(&format!("a.{number}.1"), false, None);
-    }
-    let before = example_class_set(vec![class("a.>", 1, Overflow::Gap, 10)]);
-    let mut classes: Vec<Class> = before.iter().map(|(_, class)| class.clone()).collect();
-    classes.insert(0, class("a.{key}.*", 2, Overflow::Gap, 10));
-    world.node.send_classes(before.replaced_by(classes, &[]).unwrap().switched(Default::default()), 4);
-    world.node.turn();
-    world.publish_value(&format!("a.{VALUES}.1"), true, None);
-    world.node.advance(Duration::from_secs(1));
-    assert_eq!(world.read("a.>", replay(Replay::Values)).numbers().len(), VALUES - 1);
-}

@@ -24,17 +24,6 @@ const PURGE_HEADER: &str = "$purged";
 /// The header with the QoS of an MQTT message. A message without it has QoS 1.
 pub(crate) const QOS_HEADER: &str = "$qos";
 
-/// The header of a last value that a change of the classes has moved. It is only stored if its topic has no
-/// value yet.
-pub(crate) const MOVED_HEADER: &str = "$moved";
-
-/// Whether a message only restores a last value that a change of the classes has moved. It was delivered
-/// before, in its old partition.
-#[inline]
-pub(crate) fn is_moved_value(metadata: &Metadata<'_>) -> bool {
-    metadata.is_last_value && metadata.headers.iter().any(|(name, _)| name == MOVED_HEADER)
-}
-
 /// Whether a message with these headers was published with MQTT at QoS 0.
 #[inline]
 pub(crate) fn is_at_most_once(headers: &[u8]) -> bool {
@@ -198,11 +187,6 @@ impl<'a> PropertiesRef<'a> {
         is_at_most_once(self.headers)
     }
 
-    /// Whether the headers mark a last value that a change of the classes has moved to this partition.
-    pub(crate) fn is_moved_value(&self) -> bool {
-        Headers::from_encoded(self.headers).iter().any(|(name, _)| name == MOVED_HEADER)
-    }
-
     pub(crate) const fn user(&self) -> UserId {
         self.user
     }
@@ -293,8 +277,6 @@ impl Entry {
     pub(crate) fn expected_tag(&self) -> Option<u64> {
         Headers::from_encoded(&self.properties.headers).iter().find_map(|header| match header {
             (CONDITION_HEADER, tag) => u64::from_str_radix(tag, 16).ok(),
-            // A moved value must not replace one that was published in the new partition meanwhile.
-            (MOVED_HEADER, _) => Some(0),
             _ => None,
         })
     }

@@ -75,9 +75,6 @@ stats! {
     Values "values" Gauge,
     /// Memory in bytes for last values and their indexes. The setting values_bytes_max limits it.
     ValueBytes "value_bytes" Gauge,
-    /// Last values that wait to be stored again, because a change of the topic classes has moved their
-    /// topics.
-    ValuesMoving "values_moving" Gauge,
     /// Replicas on other nodes that cannot catch up with a partition that this node leads, because they copy
     /// too slowly.
     ReplicasFallingBehind "replicas_falling_behind" Gauge,

@@ -5,7 +5,7 @@
 //! limit the bytes of its publishes that have no result yet.
 
 use super::{Broker, Halted, Ordered};
-use crate::broker::base::entry::{MOVED_HEADER, PropertiesRef, exceeds_frame};
+use crate::broker::base::entry::{PropertiesRef, exceeds_frame};
 use crate::broker::base::identity::UserId;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
@@ -233,12 +233,11 @@ impl Broker<'_> {
         Ok(self.refuse(id, credit, PublishRefusal::of_attempt(code, may_be_stored), now))
     }
 
-    /// The node's own messages have to fit into a frame, except for a last value that it moves.
+    /// The node's own messages have to fit into a frame.
     #[inline]
     fn is_too_large(&self, id: ConnectionId, publish: &Publish<'_>) -> bool {
         if self.services.clients[id.slot].is_trusted() {
             exceeds_frame(publish.headers.as_bytes(), publish.body)
-                && publish.headers.iter().all(|(name, _)| name != MOVED_HEADER)
         } else {
             publish.body.len() > self.services.turn.config.message_bytes_max
         }

@@ -13,7 +13,7 @@ pub(crate) use super::segment::{ENTRY_BYTES, IndexEntry};
 use super::marks::Marks;
 use super::segment::{Segment, frame_bytes_max};
 use crate::broker::base::body::SharedBody;
-use crate::broker::base::entry::{Ingress, is_moved_value};
+use crate::broker::base::entry::Ingress;
 use crate::broker::base::identity::UserId;
 use crate::time::Time;
 use multibeam_wire::{Delivery, Offset};
@@ -29,8 +29,6 @@ pub(crate) struct Frames {
     /// It has at least one message if there are sealed segments.
     open: Segment,
     sealed: Option<Box<Sealed>>,
-    /// The last [moved value](is_moved_value). Only the messages up to here have to be examined for that.
-    moved_to: Offset,
     /// The time by which the log is ordered for eviction, and its marks. They are here so that a log without
     /// messages needs no space for them. The time is never before the log got its first message.
     pub(super) listed_at: Time,
@@ -181,19 +179,11 @@ impl Frames {
     }
 
     /// Lengths of the frames from `at` on, up to the first gap or expired message, or to the end of their
-    /// segment. It has only one frame if a moved value may follow, because most subscriptions skip those.
+    /// segment.
     #[inline]
     pub(crate) fn chain(&self, at: usize, now: Time) -> impl Iterator<Item = usize> {
-        let count_max = if self.may_be_moved_value(at) { 1 } else { usize::MAX };
         let (segment, at) = self.locate(at);
-        segment.chain(at, now).take(count_max)
-    }
-
-    /// Whether the message `at` is not after the last moved value, so that it may be one too.
-    #[inline]
-    pub(crate) fn may_be_moved_value(&self, at: usize) -> bool {
-        // Most logs never had a moved value, and the first condition saves them the read of an entry.
-        self.moved_to > Offset(0) && self.entry(at).is_some_and(|entry| entry.offset <= self.moved_to)
+        segment.chain(at, now)
     }
 
     /// The body of the message `at`, if that is large. Its stored frame has no body then.
@@ -233,7 +223,6 @@ impl Frames {
             // once.
             self.replace_open(Segment::with_capacity(SEGMENT_BYTES, self.open.len() + self.open.len() / 16));
         }
-        self.note_moved_value(delivery);
         self.open.push(delivery, frame_bytes_max, ingress, ttl_ms);
     }
 
@@ -245,15 +234,7 @@ impl Frames {
         ingress: Ingress,
         ttl_ms: u64,
     ) {
-        self.note_moved_value(head);
         self.replace_open(Segment::of_large(head, body, ingress, ttl_ms));
-    }
-
-    #[inline]
-    fn note_moved_value(&mut self, delivery: &Delivery<'_>) {
-        if is_moved_value(&delivery.metadata) {
-            self.moved_to = delivery.position.offset;
-        }
     }
 
     /// Seals the open segment unless it is empty.

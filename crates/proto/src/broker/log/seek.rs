@@ -87,8 +87,7 @@ impl Search<'_> {
                 }
                 // The subscriber would not get such a message, so it does not count.
                 Seek::Recent { .. }
-                    if logs[slot].entry(index).is_some_and(|entry| entry.expired(self.now))
-                        || logs[slot].has_moved_value_at(index) => {}
+                    if logs[slot].entry(index).is_some_and(|entry| entry.expired(self.now)) => {}
                 Seek::Recent { count, start } => {
                     *count = count.saturating_sub(1);
                     *start = self.to;

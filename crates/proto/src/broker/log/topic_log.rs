@@ -31,7 +31,7 @@ use super::losses::Losses;
 use super::marks::Marks;
 use super::memory::{Owner, PoolKind};
 use crate::broker::base::body::SharedBody;
-use crate::broker::base::entry::{Entry, exceeds_frame, is_at_most_once, is_moved_value};
+use crate::broker::base::entry::{Entry, exceeds_frame, is_at_most_once};
 use crate::broker::base::identity::UserId;
 use crate::broker::base::{ClientSlot, SubIndex};
 use crate::broker::log::frames::{Frames, IndexEntry};
@@ -631,13 +631,6 @@ impl TopicLog {
             return None;
         }
         self.large_body(self.index_after(delivery.position) - 1)
-    }
-
-    /// Whether the message at `index` is a [moved value](is_moved_value).
-    #[inline]
-    pub(crate) fn has_moved_value_at(&self, index: u64) -> bool {
-        self.frames().is_some_and(|frames| frames.may_be_moved_value(self.relative_index(index)))
-            && self.message(index).is_some_and(|(_, delivery)| is_moved_value(&delivery.metadata))
     }
 
     /// Index of the next message to be appended.

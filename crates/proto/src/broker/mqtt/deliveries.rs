@@ -10,7 +10,6 @@ use super::output::Limits;
 use super::session::{GAP_FILTER, Packet, Place, Stage, Subscription, can_overlap, is_parent, number_of};
 use super::{Buffers, message};
 use crate::broker::base::body::UnsentBody;
-use crate::broker::base::entry::is_moved_value;
 use crate::broker::base::{SubIndex, Turn, work};
 use crate::broker::log::frames::IndexEntry;
 use crate::broker::subscription::delivery::{Blocked, Offered, Sink};
@@ -71,16 +70,6 @@ impl Sink for Deliveries<'_> {
         let index = self.connection.session.index_of(number_of(source.subscription));
         let index = index.expect("a native subscription has its MQTT subscription");
         self.source = Source { index, place: Place::of(source), partition: source.log.partition };
-    }
-
-    /// Whether the subscription gets a last value that is stored again because a change of the classes has
-    /// moved its topic. It does if it gets retained messages, because those may have been sent before that
-    /// value arrived.
-    fn wants_values(&self) -> Option<bool> {
-        let subscription = &self.connection.session.subscriptions[self.source.index];
-        let is_new = true;
-        let is_shared = || names::split_shared(&subscription.filter).0.is_some();
-        Some(subscription.options.wants_retained(is_new) && !is_shared())
     }
 
     /// Tells the client of a gap if it has subscribed to `$gap`, and moves the cursor of the session past it.
@@ -468,7 +457,6 @@ impl<'a> Deliveries<'a> {
         Some(Publish {
             qos: options.qos().min(message::qos_of(metadata.headers)),
             is_retained: offered.is_replayed_value()
-                || is_moved_value(&metadata)
                 || (metadata.is_last_value && options.keeps_retain_flag()),
             ..Publish::default()
         })

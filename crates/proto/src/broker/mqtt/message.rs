@@ -11,7 +11,7 @@
 //!
 //! A client with a No Local subscription also marks its messages in `$origin`, see [`Origin`].
 
-use crate::broker::base::entry::{MOVED_HEADER, QOS_HEADER};
+use crate::broker::base::entry::QOS_HEADER;
 use crate::broker::base::identity::ClientId;
 use crate::broker::mqtt::will_mark::{BIRTH_HEADER, DELAYED_WILL_HEADER};
 use base64::Engine;
@@ -150,7 +150,7 @@ pub(super) fn encode_properties(headers: Headers<'_>, out: &mut Vec<u8>) {
             }
             PAYLOAD_FORMAT => Property::PayloadFormat.put(Value::Number((value == "1").into()), out),
             // The server has added these for itself.
-            QOS_HEADER | ORIGIN | MOVED_HEADER | BIRTH_HEADER | DELAYED_WILL_HEADER => {}
+            QOS_HEADER | ORIGIN | BIRTH_HEADER | DELAYED_WILL_HEADER => {}
             _ => {
                 let (name, value) = unescape_user_property(name, value).unwrap_or((name, value));
                 Property::User.put(Value::Pair(name, value), out);

@@ -5,7 +5,6 @@
 //! * The write of a record, if the value has another tag than expected. The *tag* of a value is its first
 //!   eight bytes.
 //! * The reservation of a topic, if the topic has a value or a later holder.
-//! * A moved last value, if the topic has a value in its new partition, or that was deleted or purged there.
 //! * A supersedable message, if its topic has a later message with a matching [`VersionMark`].
 //! * A message with an absence condition, if a topic with a given prefix has a value.
 //!
@@ -17,7 +16,7 @@
 
 use super::Partitions;
 use crate::broker::base::console::topic_for_log;
-use crate::broker::base::entry::{ABSENCE_HEADER, Entry, is_moved_value};
+use crate::broker::base::entry::{ABSENCE_HEADER, Entry};
 use crate::broker::base::reservations::{Action, Displaced, Request, Reserved};
 use crate::broker::base::version_mark::{SUPERSEDABLE_HEADER, VersionMark};
 use crate::broker::base::work;
@@ -189,14 +188,9 @@ impl Partitions<'_> {
     /// Refuses a publish whose headers say that another message makes it obsolete, if there is such a
     /// message.
     pub(super) fn check_obsolete(&mut self, id: PartitionId, entry: &Entry) -> Result<(), ErrorCode> {
-        // The three cases are a value that a change of the classes has moved here, a supersedable message,
-        // and an absence condition. See the module's documentation.
+        // The two cases are a supersedable message and an absence condition. See the module's documentation.
         let own = entry.metadata();
-        if is_moved_value(&own) {
-            // A deletion leaves no value behind, so the latest messages of the topic count too.
-            let is_newer_value = |other: Metadata<'_>| other.is_last_value && !is_moved_value(&other);
-            self.check_no_message_matches(id, &entry.topic, is_newer_value)
-        } else if let Some(mark) = VersionMark::find(SUPERSEDABLE_HEADER, own.headers) {
+        if let Some(mark) = VersionMark::find(SUPERSEDABLE_HEADER, own.headers) {
             // The sender has to match, or one user could suppress the messages of another.
             let supersedes = |other: Metadata<'_>| {
                 other.sender == own.sender && mark.is_superseded_by(other.headers, entry.time_ms)

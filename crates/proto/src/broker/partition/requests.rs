@@ -126,8 +126,7 @@ impl Partitions<'_> {
         let entry = &publish.entry;
         // The node's own messages have one producer whatever their users, so they must stay in order. Their
         // services are fair themselves.
-        let is_own = || entry.topic.starts_with('$') || entry.properties.borrowed().is_moved_value();
-        if (!is_expensive && self.state.intake.is_empty()) || is_own() {
+        if (!is_expensive && self.state.intake.is_empty()) || entry.topic.starts_with('$') {
             return self.enter(partition, publish);
         }
         let now = publish.received_at;

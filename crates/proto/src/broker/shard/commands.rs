@@ -254,10 +254,7 @@ impl Shard {
     fn set_classes(&mut self, classes: &Arc<ClassSet>, now: Time) {
         debug!(shard = self.turn.setup.id.0, "applying new topic classes");
         let before = std::mem::replace(&mut self.turn.config.classes, Arc::clone(classes));
-        // These are the last values whose topics now belong to other partitions. The services move them
-        // there.
-        let moved = self.logs.set_classes(Arc::clone(classes));
-        self.services.move_values(moved, &self.turn);
+        self.logs.set_classes(Arc::clone(classes));
         // Removing what has moved may take many turns, see `advance_class_change`.
         self.unfinished.class_change = Some(self.broker().begin_class_change(&before));
         // This has to come before partitions are removed, or their publishes would never get a result.

@@ -144,11 +144,6 @@ impl<'a> Record<'a> {
         self.properties.ttl_ms().is_some_and(|ttl_ms| self.time_ms + ttl_ms <= wall_ms)
     }
 
-    /// Whether it counts among the recent messages, because a subscription would get it.
-    pub(super) fn is_delivered(&self, wall_ms: u64) -> bool {
-        !self.has_expired(wall_ms) && !self.properties.is_moved_value()
-    }
-
     /// Copies the message out of its block. `clock` converts its wall time to the monotonic time of this
     /// process.
     pub(super) fn to_entry(self, clock: Clock) -> Arc<Entry> {

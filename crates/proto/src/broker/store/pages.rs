@@ -469,7 +469,7 @@ impl<S: Source> Reader<'_, S> {
             // All of the last messages may be from this topic, so each one contributes up to `count`.
             let enough = offsets.len() + count as usize;
             let end = self.follow(&head, Offset(0), head.last, ChainPart::Newest, |record| {
-                if record.offset <= to && record.is_delivered(wall_ms) {
+                if record.offset <= to && !record.has_expired(wall_ms) {
                     offsets.push(record.offset);
                 }
                 if offsets.len() < enough { Continue(()) } else { Break(()) }
@@ -502,7 +502,7 @@ impl<S: Source> Reader<'_, S> {
             let rule = self.rule;
             let records = self.select(&block, block.from, to, &mut bytes, |topic| name.selects(topic))?;
             let counts = |(record, head): &&(Record<'_>, Head)| {
-                rule.retains(head, record) && record.is_delivered(self.horizon_ms)
+                rule.retains(head, record) && !record.has_expired(self.horizon_ms)
             };
             for (record, _) in records.iter().rev().filter(counts).take(count as usize) {
                 count -= 1;

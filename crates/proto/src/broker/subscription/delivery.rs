@@ -20,12 +20,6 @@ pub(crate) trait Sink {
     /// The following deliveries are for this cursor.
     fn begin(&mut self, _source: &CursorView<'_>) {}
 
-    /// Whether this cursor gets *moved values*, which are last values that a change of the classes has copied
-    /// to their new partition. With `None`, that depends on how the subscription began.
-    fn wants_values(&self) -> Option<bool> {
-        None
-    }
-
     /// Takes a range of messages that will not be delivered. `from` is the output of the client, through
     /// which a sink reads cursors and counts work.
     fn gap(&mut self, from: &mut Outgoing<'_>, source: &CursorView<'_>, gap: Gap) -> Result<(), Blocked>;
@@ -215,9 +209,8 @@ impl<'a> Outgoing<'a> {
 
     /// Tells the sink which cursor comes next, and looks ahead from that cursor.
     fn begin(&self, source: &CursorView<'_>, sink: &mut impl Sink) -> Lookahead<'a> {
-        let mut ahead = self.lookahead(source.sub).expect("only subscriptions that have started are served");
+        let ahead = self.lookahead(source.sub).expect("only subscriptions that have started are served");
         sink.begin(source);
-        ahead.wants_values = sink.wants_values().unwrap_or(ahead.wants_values);
         ahead
     }
 

@@ -5,8 +5,7 @@
 //! taken can still be evicted or conflated. In a class that conflates, a later message *stands for* the
 //! evicted ones before it, which then do not count as lost.
 //!
-//! A *lane* is the part of a partition that a group assigns to one member. A *moved value* is a last value
-//! that a change of the classes has stored again in the new partition of its topic.
+//! A *lane* is the part of a partition that a group assigns to one member.
 
 use super::catch_up::HeldPage;
 use crate::broker::log::topic_log::{NextStep, TopicLog};
@@ -47,9 +46,6 @@ pub(crate) struct Lookahead<'a> {
     /// Whether the subscription has delivered since it began. A gap before that does not show that the client
     /// is slow.
     pub(super) has_delivered: bool,
-    /// It began with the last values, so it also gets those that a change of the classes had not moved yet.
-    /// Any other subscription skips them, because they would repeat old messages.
-    pub(super) wants_values: bool,
     /// It reads a lane, and is to be told how far the other lanes have come.
     pub(super) follows_lane: bool,
     /// Where the cursor of the subscription is.
@@ -129,13 +125,6 @@ impl Lookahead<'_> {
             }
         }
         let is_conflated = is_overflow && self.is_replaced() && expired.is_none() && message.is_some();
-        // A message that stands for earlier ones has to be delivered.
-        let is_skipped = !is_conflated && message.is_some_and(|index| self.skips(index));
-        if is_skipped && gap.is_none() && expired.is_none() {
-            return Some(self.skip_moved_values());
-        }
-        // If gaps come before a skipped message, they are returned alone, and the next call skips it.
-        let message = message.filter(|_| !is_skipped);
         let missing = gap.filter(|_| !is_conflated).map(|(to, reason)| Gap { from: self.cursor, to, reason });
         // The expired messages follow the missing ones, so their gap begins where the first one ends.
         let expired_after = missing.map_or(self.cursor, |missing| missing.to);
@@ -145,24 +134,6 @@ impl Lookahead<'_> {
         self.next_index = message.unwrap_or_else(|| self.log.index_after(self.cursor));
         let gaps = if mutations::on(Mutation::GapOmitted) { [None, None] } else { [missing, too_old] };
         Some(Next::Deliver { gaps, message, is_conflated })
-    }
-
-    /// Whether the message at `index` is a moved value that this subscription does not want.
-    #[inline]
-    fn skips(&self, index: u64) -> bool {
-        self.log.has_moved_value_at(index) && !self.wants_values
-    }
-
-    /// Moves past the moved values that come next.
-    #[cold]
-    fn skip_moved_values(&mut self) -> Next {
-        while let Some(NextStep { gap: None, expired: None, message: Some(index) }) = self.step()
-            && self.skips(index)
-        {
-            self.next_index = index;
-            self.take_one();
-        }
-        Next::Progress(self.cursor)
     }
 
     /// Goes on to the next message, which has expired, and then reports a gap for it alone. A wider gap could

@@ -265,8 +265,7 @@ impl<'a> Outgoing<'a> {
     #[inline]
     pub(crate) fn lookahead(&self, index: SubIndex) -> Option<Lookahead<'a>> {
         let sub = &self.client.cursors[index];
-        let SubState::Active { mut next_index, mut has_delivered, reads_pages, wants_values, .. } = sub.state
-        else {
+        let SubState::Active { mut next_index, mut has_delivered, reads_pages, .. } = sub.state else {
             return None;
         };
         let log = self.log(index);
@@ -287,7 +286,6 @@ impl<'a> Outgoing<'a> {
             page,
             overflow: class.overflow,
             has_delivered,
-            wants_values,
             follows_lane: !log.lane.is_whole() && self.unacknowledged() < LANE_PROGRESS_IN_FLIGHT_MAX,
             sent: cursor,
             cursor,

@@ -548,8 +548,7 @@ impl Subscriptions<'_> {
         );
 
         self.turn.stats.add(Stat::Resumed, sub.resumes_at().is_some().into());
-        // Such a subscription also gets the last values that a change of the classes moves here later, and
-        // its answer reports the end of the replay as the head.
+        // The answer to such a subscription reports the end of the replay as the head.
         let wants_values = matches!(placement.requested, Some(multibeam_wire::Replay::Values));
         cursors.start(index, channel, cursor, log.index_after(cursor), wants_values);
         cursors.push_pending(index);
