@@ -54,9 +54,17 @@ impl Lane {
     /// The only lane of a partition that is not divided.
     pub const WHOLE: Self = Self { index: 0, count: 1, spread: Spread::Topic };
 
+    /// It sorts before all lanes, and so begins a range of them.
+    pub(crate) const LOWEST: Self = Self { count: 0, ..Self::WHOLE };
+
     #[inline]
     pub(crate) const fn is_whole(self) -> bool {
         self.count <= 1
+    }
+
+    /// This lane and the others that divide a partition with it.
+    pub(crate) fn division(self) -> impl Iterator<Item = Self> {
+        (0..self.count).map(move |index| Self { index, ..self })
     }
 
     /// The lane that has all messages of the topics of this one.

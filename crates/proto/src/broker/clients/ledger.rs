@@ -536,7 +536,8 @@ impl Ledger {
         self.book_group(id, bytes, 0);
     }
 
-    fn book_group(&mut self, id: AccountId, released: usize, charged: usize) {
+    /// Changes the charge for a group, without checking any limit.
+    pub(crate) fn book_group(&mut self, id: AccountId, released: usize, charged: usize) {
         let account = self.account_mut(id);
         let before = account.group_bytes as usize;
         account.group_bytes = (before + charged - released) as u32;

@@ -19,7 +19,7 @@ mod scan;
 pub use backlogs::UnprotectedBacklogs;
 
 use super::Services;
-use super::groups::group_cursor;
+use super::groups::group_cursors;
 use crate::broker::base::console::topic_for_log;
 use crate::broker::base::entry::Entry;
 use crate::broker::base::stats::Stat;
@@ -27,6 +27,7 @@ use crate::broker::base::wake::Wake;
 use crate::broker::base::{LogSlot, Turn, work};
 use crate::broker::log::budgets::StoredBytes;
 use crate::broker::log::{Logs, TopicLogName};
+use crate::class::ClassSet;
 use crate::time::Time;
 use backlogs::Backlogs;
 use multibeam_wire::Position;
@@ -65,8 +66,8 @@ pub(crate) struct StoredPosition {
 }
 
 /// Returns the positions in a last value, if that is the record of a session. Only the protocol knows its
-/// encoding.
-pub(crate) type SessionCursors = fn(&Entry) -> Vec<StoredPosition>;
+/// encoding. The positions are in the partitions of these classes, whenever the record was stored (G6).
+pub(crate) type SessionCursors = fn(&Entry, &ClassSet) -> Vec<StoredPosition>;
 
 #[derive(Debug)]
 pub(super) struct Census {
@@ -75,6 +76,8 @@ pub(super) struct Census {
     /// When the present or the last census began, and [`Logs::added`] at that time.
     began_at: Time,
     added_before: StoredBytes,
+    /// The version of the classes at that time.
+    version: u32,
     /// The last scan has read all partitions of records.
     is_complete: bool,
     /// The last census has left admitted messages unmarked, because their partition was being copied.
@@ -108,8 +111,9 @@ impl Census {
             phase: Phase::Idle,
             began_at: Time(0),
             added_before: StoredBytes::default(),
-            is_complete: true,
-            awaits_copy: false,
+            version: 0,
+is_complete: true,
+awaits_copy: false,
             paused_until: Time(0),
             refused: 0,
             report: None,
@@ -149,10 +153,12 @@ impl Census {
     }
 
     /// A census is due when enough was stored since the last one, and the shard is full enough for evictions
-    /// to be near. It is also due after a copy that has kept the last one from marking.
+    /// to be near. A switch counts as enough, because a child has only the marks that its parent had during
+    /// the copy. It is also due after a copy that has kept the last one from marking.
     fn is_due(&self, logs: &Logs, turn: &Turn) -> bool {
+        let has_switched = self.version != turn.config.classes.version();
         let is_due = |bytes: fn(StoredBytes) -> usize| {
-            bytes(logs.added()) - bytes(self.added_before) > bytes(logs.budgets) / STORED_PART
+            (has_switched || bytes(logs.added()) - bytes(self.added_before) > bytes(logs.budgets) / STORED_PART)
                 && bytes(logs.used()) > bytes(StoredBytes::part_of(&turn.config)) / USED_PART
         };
         is_due(|bytes| bytes.messages)
@@ -202,11 +208,16 @@ impl Services<'_> {
     /// Takes one short step, and returns the phase after it.
     fn step_census(&mut self, phase: Phase) -> Phase {
         let census = &mut self.state.census;
+        let classes = &self.turn.config.classes;
+        // The backlogs that it has found before a switch are in the parents, so it would release the marks of
+        // their children.
+        census.is_complete &= census.version == classes.version();
         match phase {
             Phase::Idle => {
                 census.began_at = self.turn.now;
                 census.added_before = self.logs.added();
-                census.awaits_copy = false;
+                census.version = classes.version();
+census.awaits_copy = false;
                 Phase::Reading(Scan::new(self.turn), Backlogs::new(self.logs, census.began_at))
             }
             Phase::Reading(scan, backlogs) => self.read_records(scan, backlogs),
@@ -221,8 +232,11 @@ impl Services<'_> {
             }
             // An incomplete census may have missed the cursor that a mark is for, so it releases none.
             Phase::Releasing(slot) if census.is_complete && slot < self.logs.end() => {
-                // This takes the mark off the messages that this census has not admitted.
-                self.logs.release_mark(slot, census.began_at);
+                // No cursor is in a pending child yet, so that keeps the marks of its parent.
+                if self.logs.at(slot).is_some_and(|log| !classes.is_pending(log.partition)) {
+                    // This takes the mark off the messages that this census has not admitted.
+                    self.logs.release_mark(slot, census.began_at);
+                }
                 Phase::Releasing(slot + 1)
             }
             Phase::Releasing(_) => Phase::Settling(0),
@@ -260,8 +274,9 @@ impl Services<'_> {
             Scanned::Unavailable => self.state.census.paused_until = self.turn.now + RETRY,
             Scanned::Record(record) => {
                 self.turn.work += work::FRAME + work::of_parsed(record.body.len());
-                let mut cursors = (self.state.census.session_cursors)(&record);
-                cursors.extend(group_cursor(&record));
+                let mut cursors = (self.state.census.session_cursors)(&record, &self.turn.config.classes);
+                cursors.extend(group_cursors(&record, &self.turn.config.classes));
+                self.turn.work += work::of_subscribers(cursors.len());
                 for mut cursor in cursors {
                     let partition = cursor.name.partition;
                     // A position of an earlier generation moves to the present one, as far as both have the

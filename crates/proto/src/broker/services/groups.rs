@@ -20,10 +20,17 @@
 //!
 //! A shard takes the record without a release if its owner has left the cluster, or does not release it in
 //! time. The former owner stops when its next write fails, and what it had not stored is delivered again.
+//!
+//! A change of the classes can give a group other lanes, which inherit the progress of the former ones, see
+//! `class_change`.
 
 mod assignment;
 mod claimed_lane;
+mod class_change;
 mod ended;
+mod former_lanes;
+mod inheritance;
+mod lane_key;
 mod names;
 mod other_shards;
 mod progress;
@@ -33,11 +40,11 @@ mod restart;
 pub(super) use ended::EndedGroups;
 pub use names::progress_topics;
 pub(crate) use names::{hold_topic, is_hold_topic};
-pub(super) use progress::group_cursor;
+pub(super) use progress::group_cursors;
 pub(crate) use restart::Restart;
 
 use super::records::{Payer, Records};
-use super::topics::{Event, Kind, Mailbox, Priority, ServiceTopics, WatchStart, Watched};
+use super::topics::{Event, Kind, Mailbox, Priority, SendId, ServiceTopics, WatchStart, Watched};
 use super::{ServiceContext, Services, ServicesState, Users};
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::routes::Routes;
@@ -52,8 +59,10 @@ use crate::ids::{ConnectionId, Replica, ShardId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use claimed_lane::ClaimedLane;
+use former_lanes::FormerLanes;
+use lane_key::LaneKey;
 use multibeam_wire::{ErrorCode, Position, SubscriptionId};
-use names::{checked_lanes, key_of, name_of, order_of, progress_filter, progress_topic, right_of};
+use names::{checked_lanes, key_of, name_of, progress_filter, progress_topic, right_of};
 use other_shards::OtherShards;
 use progress::{HeldProgress, LaneProgress};
 use serde::{Deserialize, Serialize};
@@ -113,6 +122,8 @@ pub(super) struct Groups {
     mailbox: Mailbox,
     /// The group of each watch.
     watches: BTreeMap<SubscriptionId, GroupKey>,
+    /// The markers without a result, each with the watch that waits for it, see [`FormerLanes`].
+    markers: BTreeMap<SendId, SubscriptionId>,
     /// The group of each member, by the slot of its client.
     memberships: BTreeMap<(ClientSlot, SubscriptionId), GroupKey>,
     /// When each group is checked next.
@@ -139,10 +150,17 @@ struct Group {
     /// The member that should read each lane. `None` if it has to be computed again.
     assigned: Option<BTreeMap<LaneId, u64>>,
     /// The lanes that this shard owns, wants to own, or is giving up.
-    claims: BTreeMap<LaneId, ClaimedLane>,
-    /// The lanes that the group is known to have had, and the watch that still reads them from its progress.
-    lanes: BTreeSet<LaneId>,
+    claims: BTreeMap<LaneKey, ClaimedLane>,
+    /// The lanes that it has with the present classes.
+    lanes: BTreeSet<LaneKey>,
+    /// The watch that reads the stored progress once, until it has done so.
     lanes_watch: Option<SubscriptionId>,
+    /// Whether it is known to have had other lanes.
+    has_former_lanes: bool,
+    /// Set while a lane of this shard needs the progress of those.
+    former: Option<FormerLanes>,
+    /// They are not read again before this time.
+    former_paused_until: Time,
     /// It has had a native member on this shard.
     has_native_member: bool,
     /// Whether a member is known to have read a lane.
@@ -158,6 +176,12 @@ struct Group {
 struct Charge {
     account: AccountId,
     bytes: usize,
+}
+
+impl Charge {
+    const fn bytes_for(lanes: usize) -> usize {
+        GROUP_BYTES + lanes * LANE_BYTES
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -178,6 +202,15 @@ struct Roster {
     members: Vec<u64>,
 }
 
+impl Group {
+    /// The claim whose consumer gets the messages of a lane. One of an earlier version may still wait for its
+    /// acknowledgements.
+    fn claim_being_read(&mut self, id: LaneId) -> Option<&mut ClaimedLane> {
+        let versions = self.claims.range_mut(LaneKey { id, version: 0 }..=LaneKey { id, version: u32::MAX });
+        versions.map(|(_, claim)| claim).find(|claim| claim.is_being_read())
+    }
+}
+
 impl Groups {
     pub(super) fn new(topics: &mut ServiceTopics) -> Self {
         Self {
@@ -185,6 +218,7 @@ impl Groups {
             records: Records::new(topics),
             mailbox: topics.open_mailbox(Priority::Services),
             watches: BTreeMap::new(),
+markers: BTreeMap::new(),
             memberships: BTreeMap::new(),
             due: BTreeSet::new(),
         }
@@ -204,7 +238,7 @@ impl Groups {
     }
 
     /// Adds a group without members, and begins to read its rosters and its lanes.
-    fn open(&mut self, key: &GroupKey, text: &str, charge: Charge, payer: Payer, topics: &mut ServiceTopics) {
+    fn open(&mut self, key: &GroupKey, text: &str, lanes: BTreeSet<LaneKey>, charge: Charge, payer: Payer, topics: &mut ServiceTopics) {
         debug!(group = %key, topic = text, "opening a group on this shard");
         let watch = topics.watch(self.mailbox, format_smolstr!("{key}.shard.*"), WatchStart::Oldest);
         let lanes_watch = topics.watch(self.mailbox, progress_filter(key), WatchStart::Values);
@@ -221,8 +255,11 @@ impl Groups {
             repeat_at: None,
             assigned: None,
             claims: BTreeMap::new(),
-            lanes: BTreeSet::new(),
-            lanes_watch: Some(lanes_watch),
+            lanes,
+lanes_watch: Some(lanes_watch),
+has_former_lanes: false,
+former: None,
+former_paused_until: Time::default(),
             has_native_member: false,
             has_begun: false,
             beginnings: BTreeMap::new(),
@@ -310,12 +347,9 @@ impl Groups {
     fn receive(&mut self, topics: &mut ServiceTopics, turn: &mut Turn) {
         let work_max = turn.end_of_share();
         while let Some(event) = topics.poll(self.mailbox) {
-            let Event::Watched { watch, watched } = event else { unreachable!("this mailbox has no sends") };
-            let key = self.watches[&watch].clone();
-            if watch == self.group_mut(&key).watch {
-                self.handle_roster(&key, &watched, turn);
-            } else {
-                self.handle_stored_progress(&key, &watched, topics, turn.now);
+            match event {
+                Event::Watched { watch, watched } => self.handle_watched(watch, &watched, topics, turn),
+                Event::Sent { send, result } => self.handle_marker_sent(send, result, topics, turn.now),
             }
             if turn.work >= work_max {
                 break;
@@ -331,6 +365,24 @@ impl Groups {
             if needs_check {
                 self.schedule(&key, turn.now);
             }
+        }
+    }
+
+    fn handle_watched(
+        &mut self,
+        watch: SubscriptionId,
+        watched: &Watched,
+        topics: &mut ServiceTopics,
+        turn: &mut Turn,
+    ) {
+        let key = self.watches[&watch].clone();
+        let group = self.group_mut(&key);
+        if watch == group.watch {
+            self.handle_roster(&key, watched, turn);
+        } else if Some(watch) == group.lanes_watch {
+            self.handle_stored_progress(&key, watched, topics, turn.now);
+        } else {
+            self.handle_former_lanes(&key, watched, topics, turn);
         }
     }
 
@@ -395,8 +447,8 @@ impl Groups {
         let group = self.group_mut(key);
         match watched {
             Watched::Message(body) => {
-                if let Some(LaneProgress { lane, position: Some(_), .. }) = LaneProgress::of_record(body) {
-                    group.lanes.insert(lane);
+                if let Some(stored) = LaneProgress::of_record(body).filter(|stored| stored.start().is_some()) {
+                    group.has_former_lanes |= !group.lanes.contains(&stored.lane);
                     if !group.has_begun {
                         group.has_begun = true;
                         // These lanes were claimed on the assumption that the group is new.
@@ -445,15 +497,6 @@ impl ServicesState {
         self.groups.memberships.contains_key(&(client, subscription))
     }
 
-    /// The clients that are members of groups, each with the topic or filter of its group and the order that
-    /// it keeps.
-    pub(crate) fn members(&self) -> impl Iterator<Item = (ClientSlot, &str, GroupOrder)> {
-        self.groups
-            .memberships
-            .iter()
-            .map(|((slot, _), key)| (*slot, self.groups.all[key].text.as_str(), order_of(key)))
-    }
-
     /// The topics and filters that a client needs permission to subscribe to because of its groups.
     pub(crate) fn rights_needed(
         &self,
@@ -464,8 +507,8 @@ impl ServicesState {
         })
     }
 
-    /// Computes all assignments again, because the members of the cluster or the topic classes have changed.
-    pub(crate) fn reassign_groups(&mut self, now: Time) {
+    /// Computes all assignments again, because the members of the cluster have changed.
+    pub(super) fn reassign_groups(&mut self, now: Time) {
         for key in self.groups.all.keys().cloned().collect::<Vec<_>>() {
             self.groups.group_mut(&key).assigned = None;
             self.groups.schedule(&key, now);
@@ -489,7 +532,7 @@ impl Services<'_> {
         (order, kind): (GroupOrder, MemberKind),
     ) -> Result<(), ErrorCode> {
         let key = key_of(name, text, order, kind)?;
-        let lanes = checked_lanes(&self.turn.config.classes, text, order)?.len();
+        let lanes = checked_lanes(&self.turn.config.classes, text, order)?;
         self.clients().check_subscribe(connection, subscription, text)?;
         self.clients().check_subscribe(connection, subscription, &right_of(name))?;
         // Rosters and progress are stored in internal topics.
@@ -503,11 +546,11 @@ impl Services<'_> {
             return Err(ErrorCode::GroupsMax);
         }
         if existing.is_none() {
-            let bytes = GROUP_BYTES + lanes * LANE_BYTES;
-            let account = self.clients.charge_group(connection.slot, bytes, &self.turn.config);
+            let bytes = Charge::bytes_for(lanes.len());
+let account = self.clients.charge_group(connection.slot, bytes, &self.turn.config);
             let charge = Charge { account: account.map_err(Exceeded::error_code)?, bytes };
             let payer = self.payer(connection);
-            self.state.groups.open(&key, text, charge, payer, &mut self.state.topics);
+            self.state.groups.open(&key, text, lanes, charge, payer, &mut self.state.topics);
         }
         debug!(
             group = %key,
@@ -552,9 +595,14 @@ impl Services<'_> {
         let cursors = self.clients[connection.slot].cursors.with_id(subscription);
         let cursors: BTreeMap<_, _> =
             cursors.map(|(_, sub)| (self.logs[sub.log].partition, sub.cursor)).collect();
-        let lanes = self.turn.config.classes.lanes_of(text, GroupOrder::Unordered);
+        let lanes = LaneKey::present(&self.turn.config.classes, text, GroupOrder::Unordered);
         self.turn.work += work::of_subscribers(lanes.len());
-        let starts = lanes.into_iter().filter_map(|lane| Some((lane, *cursors.get(&lane.partition)?)));
+        // After a switch, it takes some turns until all subscriptions have their cursors in the children.
+        let start_in = |partition| {
+            let ancestors = self.turn.config.classes.lineage(partition).map(|parent| parent.partition);
+            std::iter::once(partition).chain(ancestors).find_map(|partition| cursors.get(&partition).copied())
+        };
+        let starts = lanes.into_iter().filter_map(|lane| Some((lane, start_in(lane.id.partition)?)));
         Ok(Restart::new(key, text, starts))
     }
 
@@ -571,7 +619,7 @@ impl Services<'_> {
             let sub = &self.clients[client].cursors[sends[0].sub];
             // The client may also have subscriptions without a group, which have no progress.
             if let Some(key) = groups.memberships.get(&(client, sub.id)).cloned()
-                && let Some(claim) = groups.group_mut(&key).claims.get_mut(&self.logs[sub.log].lane_id())
+                && let Some(claim) = groups.group_mut(&key).claim_being_read(self.logs[sub.log].lane_id())
             {
                 sends.iter().for_each(|send| claim.note_sent(send, now));
                 groups.schedule(&key, now + SAVE_EACH);
@@ -614,11 +662,15 @@ impl Services<'_> {
             group.assigned = None;
         }
         self.assign_lanes(key);
-        let claimed: Vec<LaneId> = self.state.groups.group_mut(key).claims.keys().copied().collect();
+        let claimed: Vec<LaneKey> = self.state.groups.group_mut(key).claims.keys().copied().collect();
         self.turn.work += work::FRAME + work::of_subscribers(claimed.len());
         // Looking at many lanes can take the whole share, so at least one of them has to get its step.
         let work_max = work_max.max(self.turn.work + 1);
         let pause = claimed.into_iter().filter_map(|lane| self.advance_claim(key, lane, work_max, now)).min();
+        let group = self.state.groups.group_mut(key);
+        if group.former.is_some() && group.claims.values().all(ClaimedLane::has_progress) {
+            self.state.groups.end_former_lanes(key, &mut self.state.topics);
+        }
         let own = self.turn.routes().own;
         let topic = format_smolstr!("{key}.shard.{:x}-{}", own.node.0, self.turn.setup.id.0);
         // The other shards can't assign lanes to members that no stored roster lists. One member is refused
@@ -694,16 +746,16 @@ impl Services<'_> {
         if group.assigned.is_some() || !self.state.topics.is_current(group.watch) {
             return;
         }
-        let lanes = self.turn.config.classes.lanes_of(&group.text, order_of(key));
+        let lanes: Vec<LaneId> = group.lanes.iter().map(|lane| lane.id).collect();
         let others = group.others.live(self.turn.routes()).flat_map(|roster| roster.members.iter());
         let members: Vec<u64> = group.members.keys().chain(others).copied().collect();
         self.turn.work += work::of_subscribers(members.len() + lanes.len() * members.len().min(lanes.len()));
         debug!(group = %key, lanes = lanes.len(), members = members.len(), "assigning the lanes of a group");
         let assigned = assignment::assign(&lanes, members);
-        for (lane, _) in assigned.iter().filter(|(_, member)| group.members.contains_key(member)) {
+        let is_own = |lane: &&LaneKey| assigned.get(&lane.id).is_some_and(|member| group.members.contains_key(member));
+        for lane in group.lanes.iter().filter(is_own) {
             group.claims.entry(*lane).or_insert_with(|| ClaimedLane::new(group.has_begun));
         }
-        group.lanes.extend(lanes);
         group.assigned = Some(assigned);
         self.turn.stats.add(Stat::GroupAssignments, 1);
     }

@@ -6,7 +6,8 @@
 //! * It moves the cursors of a lane past the messages that went to the other lanes. A topic only knows the
 //!   offset up to which it has lost messages, and not which lanes they were in. A cursor that rested at the
 //!   last message of its own lane would therefore get a gap when the later messages are evicted, although it
-//!   has missed nothing.
+//!   has missed nothing. The same would happen to a lane that inherits from a quiet lane and a busy one after
+//!   a split (G7), so lanes with different topics pass each other's messages too.
 //! * It tells a client that reads several logs in one order that a quiet log has no earlier message on its
 //!   way.
 
@@ -61,8 +62,8 @@ impl ProgressQueue {
 }
 
 impl Subscriptions<'_> {
-    /// Schedules an announcement of the progress of a lane, because a message of one of its topics has gone
-    /// to another lane.
+    /// Schedules an announcement of the progress of a lane, because a message of its filter has gone to
+    /// another lane.
     #[inline]
     pub(super) fn schedule_lane_progress(&mut self, slot: LogSlot) {
         if !std::mem::replace(&mut self.logs[slot].is_progress_queued, true) {

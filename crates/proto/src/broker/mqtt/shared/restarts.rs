@@ -310,7 +310,8 @@ impl Restarts {
     /// Sends the writes of one round. Each is conditional on the progress that was read.
     fn write(&mut self, id: TaskId, topics: &mut ServiceTopics, turn: &mut Turn) {
         let task = self.tasks.get_mut(&id).expect("the task exists");
-        let is_held = std::mem::take(&mut task.is_held);
+        // In the second pass, the member itself holds the group.
+        let is_held = std::mem::take(&mut task.is_held) || task.pass == Pass::Complete;
         // A held group only gets the lanes that it lacks. Any other one is also moved forwards to the new
         // start.
         let writes = task.restart.take_writes(is_held, task.user, turn);

@@ -4,6 +4,8 @@
 //! no further messages, and has some time to acknowledge those that it has. See [`Records`] for the claim on
 //! the record of the progress.
 
+use super::inheritance::Inheritance;
+use super::lane_key::LaneKey;
 use super::progress::{HeldProgress, LaneProgress};
 use super::{GroupKey, HAND_OVER_EACH, Member, SAVE_EACH, progress_topic};
 use crate::broker::base::numbers::DeliveryNumber;
@@ -12,7 +14,8 @@ use crate::broker::log::TopicLogName;
 use crate::broker::services::Services;
 use crate::broker::services::records::{ClaimId, News, Records, Urgency, is_disk_fault};
 use crate::broker::subscription::outgoing::SentToMember;
-use crate::class::{LaneId, Retention};
+use crate::broker::subscription::Done;
+use crate::class::Retention;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{ErrorCode, Generation, Offset, Position};
@@ -22,7 +25,7 @@ use tracing::debug;
 
 /// Time for a member to acknowledge the messages of a revoked lane. Afterwards the next member gets them
 /// again.
-const REVOKED_MAX: Duration = Duration::from_secs(5);
+pub(super) const REVOKED_MAX: Duration = Duration::from_secs(5);
 
 /// The record of a lane is read this often before it is taken from its owner. That takes about twice
 /// [`REVOKED_MAX`].
@@ -61,6 +64,8 @@ pub(super) struct ClaimedLane {
     /// The highest position that any member is known to have acknowledged. It outlives a claim, because the
     /// record may have been lost.
     progress: Option<Position>,
+    /// What the former lanes of the group have acknowledged after that (G7).
+    done: Vec<Done>,
     /// The position that the claim has read, or was last asked to save.
     saving: Option<Position>,
     /// The progress up to here is saved without a delay, because a member would otherwise get its deliveries
@@ -111,6 +116,23 @@ impl ClaimedLane {
         self.is_late = true;
     }
 
+    pub(super) const fn has_progress(&self) -> bool {
+        self.progress.is_some()
+    }
+
+    /// Whether a member here gets further messages of the lane.
+    pub(super) fn is_being_read(&self) -> bool {
+        self.consumer.as_ref().is_some_and(|consumer| consumer.revoked_until.is_none())
+    }
+
+    /// Begins the time for the last acknowledgements of the consumer. Returns the member whose cursor has to
+    /// end, unless the lane is not being read.
+    pub(super) fn revoke(&mut self, now: Time) -> Option<Member> {
+        let consumer = self.consumer.as_mut().filter(|consumer| consumer.revoked_until.is_none())?;
+        consumer.revoked_until = Some(now + REVOKED_MAX);
+        Some(consumer.member)
+    }
+
     /// The progress of the lane, while a member here reads it.
     pub(super) fn progress_of_consumer(&self) -> Option<Position> {
         self.consumer.as_ref().and(self.progress)
@@ -152,7 +174,7 @@ impl ClaimedLane {
     }
 
     /// Ends a revoked consumer once its member has acknowledged everything, or its time is over.
-    fn end_revoked_consumer(&mut self, key: &GroupKey, lane: LaneId, now: Time) {
+    fn end_revoked_consumer(&mut self, key: &GroupKey, lane: LaneKey, now: Time) {
         let is_over = |consumer: &mut Consumer| {
             consumer.revoked_until.is_some_and(|until| consumer.sends.is_empty() || until <= now)
         };
@@ -177,7 +199,11 @@ impl ClaimedLane {
     ) -> bool {
         match news {
             News::Opened(generation) if self.ownership == Ownership::Claiming(id) => {
-                let found = records.holder(id).expect("a claim with news exists").progress.position;
+                let stored = &records.holder(id).expect("a claim with news exists").progress;
+                let found = stored.position;
+                if found >= self.progress {
+                    self.done.clone_from(&stored.done);
+                }
                 self.ownership = Ownership::Owned(id, generation);
                 // Stored progress beyond its own shows that another shard has read the lane in the meantime.
                 self.is_new &= found <= self.progress;
@@ -207,6 +233,8 @@ impl ClaimedLane {
             News::Refused(code) => {
                 // The last save is not stored, so it has to be repeated after the pause.
                 self.saving = None;
+                // These have made the record grow. Without them, only a later owner repeats messages.
+                records.change_holder(id, |held| held.progress.done.clear());
                 self.paused_until = turn.now + RETRY;
                 self.refusal = Some(code);
             }
@@ -227,15 +255,15 @@ impl ClaimedLane {
 
     /// When the progress has to be saved, because it has moved or has to be renewed. The first call that
     /// finds it only passing over messages starts the delay for that.
-    fn next_save(&mut self, lane: LaneId, turn: &Turn) -> Time {
+    fn next_save(&mut self, lane: LaneKey, turn: &Turn) -> Time {
         // A change of the classes may have removed the partition.
-        let is_passing = self.consumer.is_some() && turn.config.classes.contains(lane.partition);
+        let is_passing = self.consumer.is_some() && turn.config.classes.contains(lane.id.partition);
         let moved_at = if self.progress <= self.saving {
             self.renew_at
         } else if self.urgent_to > self.saving || self.saving.is_none() || !is_passing {
             turn.now
         } else {
-            let Retention { burst, age, .. } = turn.config.classes.class(lane.partition.class).retain;
+            let Retention { burst, age, .. } = turn.config.classes.class(lane.id.partition.class).retain;
             let delay = PASSED_DELAY_MAX.min(age.map_or(burst, |age| age.min(burst)) / PASSED_DELAY_PART);
             *self.passed_at.get_or_insert(turn.now) + delay
         };
@@ -245,7 +273,7 @@ impl ClaimedLane {
     /// Saves the progress if that is due, or if it has to be marked for a native member.
     fn save_if_due(
         &mut self,
-        lane: LaneId,
+        lane: LaneKey,
         has_native_member: bool,
         records: &mut Records<HeldProgress>,
         turn: &mut Turn,
@@ -272,10 +300,10 @@ impl ClaimedLane {
     ///
     /// If the partition that stores the progress has ever lost its messages, a new group can't be told from
     /// one that has lost its progress. The group then resumes at the very beginning, and also gets a gap for
-    /// what it may have missed before. So does a group whose partitions were replaced by a change of the
-    /// classes.
-    fn begin_progress(&mut self, turn: &Turn, lane: LaneId, history: History) {
-        let of_messages = turn.routes().partition(lane.partition);
+    /// what it may have missed before. So does a group whose topics have moved to partitions that began
+    /// empty.
+    fn begin_progress(&mut self, turn: &Turn, lane: LaneKey, history: History) {
+        let of_messages = turn.routes().partition(lane.id.partition);
         self.is_new = !(self.is_late || history.may_be_lost || history.has_moved);
         // A position before all generations gets a gap for the messages of earlier generations too.
         let has_lost_generation = !self.is_new && (of_messages.is_renewed || history.has_moved);
@@ -289,7 +317,7 @@ impl ClaimedLane {
 struct History {
     /// The partition that stores the progress has lost its messages at some time.
     may_be_lost: bool,
-    /// The group has had lanes that its topic or filter does not have any more.
+    /// The group has had other lanes, and its messages there were not carried over to this one.
     has_moved: bool,
 }
 
@@ -303,7 +331,7 @@ impl Services<'_> {
     pub(super) fn advance_claim(
         &mut self,
         key: &GroupKey,
-        lane: LaneId,
+        lane: LaneKey,
         work_max: u64,
         now: Time,
     ) -> Option<Duration> {
@@ -311,7 +339,7 @@ impl Services<'_> {
         let group = groups.all.get_mut(key).expect("the group exists");
         // Nothing moves while the assignment is outdated. The watch on the rosters schedules the group once
         // it is current.
-        let assigned = group.assigned.as_ref()?.get(&lane);
+        let assigned = group.assigned.as_ref()?.get(&lane.id).filter(|_| group.lanes.contains(&lane));
         // This is `None` if the lane belongs to a member on another shard.
         let next = assigned.and_then(|member| group.members.get(member)).copied();
         let claim = group.claims.get_mut(&lane).expect("the lane is claimed");
@@ -324,7 +352,9 @@ impl Services<'_> {
         }
         // The members of a group that has begun wait for the disk, so that workers outlast its fault.
         let is_new = !group.has_begun && group.lanes_watch.is_none();
-        if let Some(code) = claim.refusal.take().filter(|code| is_new || !is_disk_fault(*code))
+        // They also wait for the records of the lanes that a change of the classes has given them (G9).
+        let is_inheriting = lane.version > 0 && claim.stored_version == 0;
+        if let Some(code) = claim.refusal.take().filter(|code| is_new || !(is_inheriting || is_disk_fault(*code)))
             && let Some(member) = claim.consumer.as_ref().map(|consumer| consumer.member).or(next)
         {
             debug!(
@@ -347,11 +377,10 @@ impl Services<'_> {
                 Some(if is_idle { claim.next_save(lane, self.turn).since(now) } else { SAVE_EACH })
             }
             // The lane belongs to another member now, or this shard has lost its record.
-            (Some(consumer), _) => {
-                consumer.revoked_until = Some(now + REVOKED_MAX);
-                let Member { connection, subscription, .. } = consumer.member;
+            (Some(_), _) => {
+                let Member { connection, subscription, .. } = claim.revoke(now)?;
                 debug!(group = %key, ?lane, client = ?connection, is_owned, "revoking a lane");
-                self.subscriptions().end_lane(connection, subscription, lane);
+                self.subscriptions().end_lane(connection, subscription, lane.id);
                 Some(Duration::ZERO)
             }
             (None, Some(member)) => self.acquire_lane(key, lane, member, now),
@@ -365,7 +394,7 @@ impl Services<'_> {
     /// Takes the next step towards giving a lane to a member: it claims the record, gives a new lane its
     /// first progress, and starts the consumer. Returns when it has to be checked again, or `None` if it
     /// waits for news or for a watch.
-    fn acquire_lane(&mut self, key: &GroupKey, lane: LaneId, member: Member, now: Time) -> Option<Duration> {
+    fn acquire_lane(&mut self, key: &GroupKey, lane: LaneKey, member: Member, now: Time) -> Option<Duration> {
         let groups = &mut self.state.groups;
         let group = groups.all.get_mut(key).expect("the group exists");
         let claim = group.claims.get_mut(&lane).expect("the lane is claimed");
@@ -377,9 +406,7 @@ impl Services<'_> {
                 self.turn.work += work::SUBSCRIPTION;
                 let progress = LaneProgress {
                     lane,
-                    position: None,
-                    text: group.text.clone(),
-                    has_native_member: group.has_native_member,
+                    text: group.text.clone(), has_native_member: group.has_native_member, ..LaneProgress::default()
                 };
                 let held = |_| HeldProgress { group: key.clone(), progress };
                 let patience = if mutations::on(Mutation::ClaimsIgnored) { 0 } else { PATIENCE };
@@ -389,31 +416,8 @@ impl Services<'_> {
             }
             // The news of the claim cause the next check.
             Ownership::Claiming(_) | Ownership::Ending => None,
-            Ownership::Owned(_, generation) if claim.progress.is_none() => {
-                let topic = progress_topic(key, lane);
-                let stored_in = self.turn.routes().partition(self.turn.config.classes.partition_of(&topic));
-                // Routes that are older than the claim can't tell whether progress may have been lost.
-                if stored_in.generation < generation {
-                    return Some(HAND_OVER_EACH);
-                }
-                // The earlier lanes of the group are not known until their watch is done, which then
-                // schedules the group.
-                if group.lanes_watch.is_some() {
-                    return None;
-                }
-                let current = group.assigned.as_ref()?;
-                let has_moved = group.lanes.iter().any(|earlier| !current.contains_key(earlier));
-                let history = History { may_be_lost: stored_in.is_renewed, has_moved };
-                claim.begin_progress(self.turn, lane, history);
-                debug!(
-                    group = %key,
-                    ?lane,
-                    ?history,
-                    is_new = claim.is_new,
-                    progress = ?claim.progress,
-                    "lane has no stored progress"
-                );
-                Some(Duration::ZERO)
+            Ownership::Owned(id, generation) if claim.progress.is_none() => {
+                self.find_first_progress(key, lane, id, generation)
             }
             // The first progress has to be stored before anything is delivered. Otherwise a successor would
             // take the lane for new too, and report no gap.
@@ -426,23 +430,86 @@ impl Services<'_> {
         }
     }
 
+    /// Gives a lane its first progress, as soon as that can be decided. The claim `id` has taken its record
+    /// in this `generation` of the partition that stores it. The result is that of `acquire_lane`.
+    fn find_first_progress(
+        &mut self,
+        key: &GroupKey,
+        lane: LaneKey,
+        id: ClaimId,
+        generation: Generation,
+    ) -> Option<Duration> {
+        let topic = progress_topic(key, lane);
+        let stored_in = self.turn.routes().partition(self.turn.config.classes.partition_of(&topic));
+        // Routes that are older than the claim can't tell whether progress may have been lost.
+        if stored_in.generation < generation {
+            return Some(HAND_OVER_EACH);
+        }
+        let groups = &mut self.state.groups;
+        let group = groups.all.get_mut(key).expect("the group exists");
+        // Whether the group has begun is not known until this watch is done, which then schedules the group.
+        if group.lanes_watch.is_some() {
+            return None;
+        }
+        let mut inherited = Inheritance::default();
+        let mut has_former_progress = false;
+        if lane.version > 0 || group.has_former_lanes {
+            let Some(former) = &group.former else {
+                groups.read_former_lanes(key, &mut self.state.topics, self.turn.now);
+                return Some(SAVE_EACH);
+            };
+            // A release schedules the group, but the end of the wait for it does not.
+            let Some(found) = former.inheritance(lane, self.turn) else { return Some(RETRY) };
+            inherited = found;
+            has_former_progress = former.has_progress();
+            group.has_native_member |= former.has_native_member();
+        }
+        let claim = group.claims.get_mut(&lane).expect("the lane is claimed");
+        let fallback = groups.records.holder(id).and_then(|held| held.progress.fallback);
+        claim.progress = if inherited.is_empty() { fallback } else { inherited.start };
+        if claim.progress.is_none() {
+            let began_empty = self.turn.config.classes.has_predecessor(lane.id.partition.class);
+            let has_moved = has_former_progress && inherited.is_empty() && began_empty;
+            claim.is_late |= has_former_progress;
+            claim.begin_progress(self.turn, lane, History { may_be_lost: stored_in.is_renewed, has_moved });
+        }
+        debug!(
+            group = %key,
+            ?lane,
+            is_inherited = !inherited.is_empty(),
+            is_new = claim.is_new,
+            progress = ?claim.progress,
+            "lane has no stored progress"
+        );
+        claim.done = inherited.done;
+        groups.records.change_holder(id, |held| held.progress.done.clone_from(&claim.done));
+        Some(Duration::ZERO)
+    }
+
     /// Lets a member read a lane that this shard owns, from the progress of the lane on.
-    fn begin_consumer(&mut self, key: &GroupKey, lane: LaneId, member: Member) {
+    fn begin_consumer(&mut self, key: &GroupKey, lane: LaneKey, member: Member) {
         let group = self.state.groups.group_mut(key);
         let claim = group.claims.get_mut(&lane).expect("the lane is claimed");
         // Without a cursor, the lane begins with its oldest message and without a gap.
         let cursor = if std::mem::take(&mut claim.is_new) { None } else { claim.progress };
         claim.consumer =
             Some(Consumer { member, began_at: self.turn.now, sends: VecDeque::new(), revoked_until: None });
+        claim.done.retain(|done| Some(done.to) > claim.progress);
+        // A later generation may have kept some of these messages at their offsets (D21).
+        let continued = |done: &Done| Done { to: self.turn.routes().continued(lane.id.partition, done.to), ..*done };
+        let done: Vec<Done> = claim.done.iter().map(continued).collect();
         group.has_begun = true;
-        let name = TopicLogName::of_lane(group.text.clone(), lane);
+        let name = TopicLogName::of_lane(group.text.clone(), lane.id);
         debug!(group = %key, ?lane, client = ?member.connection, ?cursor, "giving a lane to a member");
         let Member { connection, subscription, request } = member;
         self.subscriptions().add_lane(connection, subscription, request, name, cursor);
+        if !done.is_empty() {
+            self.subscriptions().skip_done(connection, subscription, lane.id, done);
+        }
     }
 
     /// Takes the next step towards giving up a lane that no member here reads.
-    fn release_lane(&mut self, key: &GroupKey, lane: LaneId) {
+    fn release_lane(&mut self, key: &GroupKey, lane: LaneKey) {
         let groups = &mut self.state.groups;
         let claims = &mut groups.all.get_mut(key).expect("the group exists").claims;
         let claim = claims.get_mut(&lane).expect("the lane is claimed");

@@ -4,8 +4,12 @@
 //! that a new leader goes on where the former one has stopped. The leader deletes the progress if the group
 //! has no hold, no owner of a lane, and has never had a native member. Each deletion is conditional on its
 //! record being unchanged and on there being no hold, so it can't hit a new member.
+//!
+//! In the same way, it deletes the records of the former lanes of any group once all present lanes have taken
+//! their progress (G7).
 
 use super::GroupKey;
+use super::lane_key::LaneKey;
 use super::names::{hold_topic_of, holds_prefix, is_hold_topic, key_in, order_of, progress_prefix};
 use super::progress::LaneProgress;
 use crate::broker::base::entry::add_absence_condition;
@@ -14,7 +18,7 @@ use crate::broker::base::{Turn, work};
 use crate::broker::log::values::{ValueChange, Values};
 use crate::broker::services::records::{Record, Write};
 use crate::broker::services::topics::{Mailbox, Message, Priority, ServiceTopics};
-use crate::class::GroupOrder;
+use crate::class::{ClassSet, Destination, GroupOrder};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,11 +59,11 @@ struct Candidate {
 }
 
 enum Verdict {
-    /// The group has a hold or has had a native member, or nothing is left of it.
+    /// The group needs all its records, or nothing is left of it.
     Settled,
-    /// A shard has not released its lane yet, or another node leads the partition.
+    /// A lane is not released or has no progress yet, or another node leads the partition.
     Later,
-    /// These messages delete its progress.
+    /// These messages delete its progress, or that of its former lanes.
     Ended(Vec<Message>),
 }
 
@@ -84,7 +88,7 @@ impl EndedGroups {
         self.deletions -= std::iter::from_fn(|| topics.poll(self.mailbox)).count();
         for (topic, change) in values.take_group_changes() {
             turn.work += work::MATCH;
-            self.handle_change(&topic, change, turn.now);
+            self.handle_change(&topic, change, turn);
         }
         let work_max = turn.end_of_share();
         while turn.work < work_max && self.next_check().is_some_and(|at| at <= turn.now) {
@@ -97,7 +101,7 @@ impl EndedGroups {
                     debug!(
                         group = %key,
                         lanes = deletions.len(),
-                        "deleting the progress of a group without holds"
+                        "deleting the progress of a group without holds, or of its former lanes"
                     );
                     self.deletions += deletions.len();
                     deletions.into_iter().for_each(|deletion| _ = topics.send(self.mailbox, deletion));
@@ -117,11 +121,14 @@ impl EndedGroups {
     }
 
     /// Schedules a check if this change of a value may mean that its group has ended.
-    fn handle_change(&mut self, topic: &str, change: ValueChange, now: Time) {
-        // Only unordered groups can belong to shared subscriptions.
-        if order_of(topic) != GroupOrder::Unordered || mutations::on(Mutation::EndedGroupKept) {
+    fn handle_change(&mut self, topic: &str, change: ValueChange, turn: &Turn) {
+        // Only unordered groups can belong to shared subscriptions, and the others keep their lanes until a
+        // switch.
+        let is_lasting = order_of(topic) != GroupOrder::Unordered && turn.config.classes.version() == 0;
+        if is_lasting || mutations::on(Mutation::EndedGroupKept) {
             return;
         }
+        let now = turn.now;
         let key = key_in(topic);
         let candidate = self.candidates.get(key);
         let grace_until = candidate.map_or(now, |candidate| candidate.grace_until);
@@ -146,23 +153,37 @@ impl EndedGroups {
     }
 }
 
-/// Decides from the values on this shard whether a group has ended.
+/// Decides from the values on this shard whether a group or its former lanes have ended.
 fn judge(key: &GroupKey, values: &Values, turn: &mut Turn) -> Verdict {
     turn.work += work::FRAME;
     let holds = holds_prefix(key);
     let lanes = progress_prefix(key);
     // All values of a group are in one partition, so the topic of any hold finds it.
-    let any_hold = 0;
-    let partition = turn.config.classes.partition_of(&hold_topic_of(key, any_hold));
-    if values.in_partition(partition, &holds).next().is_some() {
+    let any_hold = hold_topic_of(key, 0);
+    let classes = &turn.config.classes;
+    let partition = classes.partition_of(&any_hold);
+    let is_held = order_of(key) != GroupOrder::Unordered || values.in_partition(partition, &holds).next().is_some();
+    if is_held && classes.version() == 0 {
         return Verdict::Settled;
     }
     let records = values.in_partition(partition, &lanes);
-    let records: Vec<_> =
+    let mut records: Vec<_> =
         records.filter_map(|value| Some((value, Record::<LaneProgress>::decode(value.body())?))).collect();
     turn.work += records.len() as u64 * work::SUBSCRIPTION;
-    if records.is_empty() || records.iter().any(|(_, record)| record.content.has_native_member) {
-        return Verdict::Settled;
+    if records.is_empty() {
+        // This shard may have them in a child, for which it has to go on after the switch.
+        let is_moving = classes.plan().is_some_and(|plan| plan.destination(&any_hold) != Destination::Stays);
+        return if is_moving { Verdict::Later } else { Verdict::Settled };
+    }
+    let has_ended = !is_held && records.iter().all(|(_, record)| !record.content.has_native_member);
+    if !has_ended {
+        match succession(records.iter().map(|(_, record)| &record.content), order_of(key), classes) {
+            Succession::NotDue => return Verdict::Settled,
+            Succession::InProgress => return Verdict::Later,
+            Succession::Complete(present) => {
+                records.retain(|(_, record)| !present.contains(&record.content.lane))
+            }
+        }
     }
     let routes = turn.routes();
     let mut owners = records.iter().filter_map(|(_, record)| record.owner);
@@ -176,8 +197,38 @@ fn judge(key: &GroupKey, values: &Values, turn: &mut Turn) -> Verdict {
         let write = Write::<LaneProgress> { expected: Some(record.tag), record: None };
         let ttl = None;
         let mut deletion = write.message(value.topic().into(), value.user(), ttl);
-        add_absence_condition(&holds, &mut deletion.properties.headers);
+        if has_ended {
+            add_absence_condition(&holds, &mut deletion.properties.headers);
+        }
         deletion
     });
     Verdict::Ended(deletions.collect())
+}
+
+/// How far the present lanes of a group have taken over from the former ones.
+enum Succession {
+    /// There is no former lane, or a present one has no record yet. Its creation causes another check.
+    NotDue,
+    /// A present lane has a record without a position.
+    InProgress,
+    /// Each of these present lanes has a position.
+    Complete(BTreeSet<LaneKey>),
+}
+
+fn succession<'a>(
+    records: impl Iterator<Item = &'a LaneProgress>,
+    order: GroupOrder,
+    classes: &ClassSet,
+) -> Succession {
+    let records: Vec<_> = records.filter(|record| record.is_valid()).collect();
+    let Some(any) = records.first() else { return Succession::NotDue };
+    let lanes = LaneKey::present(classes, &any.text, order);
+    let present = || records.iter().filter(|record| lanes.contains(&record.lane));
+    if present().count() < lanes.len() || records.len() == lanes.len() {
+        Succession::NotDue
+    } else if present().any(|record| record.position.is_none()) {
+        Succession::InProgress
+    } else {
+        Succession::Complete(lanes)
+    }
 }

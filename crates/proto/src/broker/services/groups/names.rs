@@ -1,12 +1,16 @@
 //! The names of the internal topics of a group, and the operations on stored progress that tools need.
 
+use super::lane_key::LaneKey;
 use super::{GroupKey, MemberKind};
 use crate::broker::subscription::partitions_of;
 use crate::class::{ClassSet, GROUP_KEY_PREFIX, GroupOrder, LaneId, is_internal};
+use crate::ids::ShardId;
+use multibeam_wire::link::NodeId;
 use multibeam_token::{GROUP_PREFIX, digest};
 use multibeam_wire::limits::GROUP_BYTES_MAX;
 use multibeam_wire::{ErrorCode, TopicName};
 use smol_str::{SmolStr, format_smolstr};
+use std::collections::BTreeSet;
 
 /// The end of the key of an unordered group. It is not a digit of the hash before it.
 const UNORDERED_SUFFIX: &str = "u";
@@ -46,8 +50,8 @@ pub(super) fn checked_lanes(
     classes: &ClassSet,
     text: &str,
     order: GroupOrder,
-) -> Result<Vec<LaneId>, ErrorCode> {
-    partitions_of(classes, text).map(|_| classes.lanes_of(text, order))
+) -> Result<BTreeSet<LaneKey>, ErrorCode> {
+    partitions_of(classes, text).map(|_| LaneKey::present(classes, text, order))
 }
 
 /// The name of a group in its key, or in the beginning of one of its topics.
@@ -57,15 +61,23 @@ pub(super) fn name_of(key: &str) -> &str {
     segment.rsplit_once('-').map_or(segment, |(name, _hash)| name)
 }
 
-/// The name tells how the partition is divided, because progress means nothing in a lane that has other
-/// messages.
-pub(super) fn progress_topic(key: &GroupKey, LaneId { partition, lane }: LaneId) -> SmolStr {
+/// The name tells how the partition is divided and since which switch it has had its topics, because progress
+/// means nothing in a lane that has other messages.
+pub(super) fn progress_topic(key: &GroupKey, LaneKey { id, version }: LaneKey) -> SmolStr {
+    let LaneId { partition, lane } = id;
     let partition = partition.number();
+    let version = if version > 0 { format_smolstr!("v{version}") } else { SmolStr::default() };
     if lane.is_whole() {
-        return format_smolstr!("{key}.cursor.{partition}");
+        return format_smolstr!("{key}.cursor.{partition}{version}");
     }
     let [index, count, spread] = lane.to_bytes();
-    format_smolstr!("{key}.cursor.{partition}-{index}-{count}-{spread}")
+    format_smolstr!("{key}.cursor.{partition}{version}-{index}-{count}-{spread}")
+}
+
+/// The topic in which a shard publishes markers among the progress of a group. Each shard has its own,
+/// because an internal topic retains only its last message.
+pub(super) fn marker_topic(key: &GroupKey, node: NodeId, shard: ShardId) -> SmolStr {
+    format_smolstr!("{key}.cursor.marker-{:x}-{}", node.0, shard.0)
 }
 
 /// The topic of one hold on the unordered group `name`, see [`MemberKind::Shared`]. `None` if the group is
@@ -106,7 +118,8 @@ pub(crate) fn is_hold_topic(topic: &str) -> bool {
 
 /// The topics whose last values are the progress of the groups `name` on a topic or filter, in either order.
 /// Deleting these values deletes the groups. For a filter `a.>`, they include the group that the shared
-/// subscription `a/#` has for the topic `a`.
+/// subscription `a/#` has for the topic `a`. The lanes from before each change of the classes come first, so
+/// that no lane inherits their progress after a deletion that has failed halfway.
 ///
 /// # Errors
 /// If the name, topic or filter is invalid for a group.
@@ -117,8 +130,9 @@ pub fn progress_topics(classes: &ClassSet, name: &str, text: &str) -> Result<Vec
     let groups = [GroupOrder::ByKey, GroupOrder::Unordered].map(|order| (text, order, MemberKind::Native));
     for (text, order, kind) in groups.into_iter().chain(parent) {
         let key = key_of(name, text, order, kind)?;
-        topics
-            .extend(checked_lanes(classes, text, order)?.into_iter().map(|lane| progress_topic(&key, lane)));
+        let present = checked_lanes(classes, text, order)?;
+        let earlier = LaneKey::earlier(classes, text, order);
+        topics.extend(earlier.difference(&present).chain(&present).map(|lane| progress_topic(&key, *lane)));
     }
     Ok(topics)
 }

@@ -3,13 +3,15 @@
 #[cfg(test)]
 mod tests;
 
+use super::lane_key::LaneKey;
 use super::{GroupKey, is_hold_topic, progress_topic};
 use crate::broker::base::Turn;
 use crate::broker::base::entry::Entry;
 use crate::broker::log::TopicLogName;
 use crate::broker::services::census::StoredPosition;
 use crate::broker::services::records::{Content, Holder, Record};
-use crate::class::{GROUP_KEY_PREFIX, Lane, LaneId, PartitionId};
+use crate::broker::subscription::{Done, partitions_of};
+use crate::class::{ClassSet, GROUP_KEY_PREFIX, Lane, LaneId, PartitionId};
 use multibeam_wire::Position;
 use smol_str::SmolStr;
 use std::time::Duration;
@@ -17,15 +19,27 @@ use std::time::Duration;
 /// The flags of an encoded progress.
 const HAS_POSITION: u8 = 1;
 const HAS_NATIVE_MEMBER: u8 = 2;
+const HAS_FALLBACK: u8 = 4;
+const HAS_VERSION: u8 = 8;
+const HAS_DONE: u8 = 16;
 
-/// Its encoded length depends only on the text, so that a full budget for values does not refuse later
-/// progress.
+/// The most entries in [`LaneProgress::done`]. It suffices for two splits during which a group is behind.
+pub(super) const DONE_MAX: usize = 48;
+
+/// Its encoded length does not grow as the position moves, so that a full budget for values does not refuse
+/// later progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct LaneProgress {
-    pub(super) lane: LaneId,
+    pub(super) lane: LaneKey,
     /// Members have acknowledged everything up to here. It is `None` until the first owner has decided where
     /// the group begins.
     pub(super) position: Option<Position>,
+    /// Until then, where the lane begins if it inherits nothing. A shared subscription sets it, because it
+    /// can't tell whether a group that it has found held has former lanes.
+    pub(super) fallback: Option<Position>,
+    /// What the former lanes of the group have acknowledged after `position` (G7). Their own records are
+    /// therefore not needed once each new lane has a position.
+    pub(super) done: Vec<Done>,
     /// The topic or filter, which `multibeam groups` shows for a group without members.
     pub(super) text: SmolStr,
     /// The group has had a native member, so a shared subscription must not restart it.
@@ -42,62 +56,115 @@ pub(super) struct HeldProgress {
 impl LaneProgress {
     /// The progress in a stored value.
     pub(super) fn of_record(body: &[u8]) -> Option<Self> {
-        Record::decode(body).map(|record| record.content)
+        Record::decode(body).map(|record| record.content).filter(Self::is_valid)
+    }
+
+    /// A record that can't be decoded has the default content.
+    pub(super) fn is_valid(&self) -> bool {
+        !self.text.is_empty()
+    }
+
+    /// Where the next owner begins, as far as this record alone can tell.
+    pub(super) fn start(&self) -> Option<Position> {
+        self.position.or(self.fallback)
     }
 }
 
-/// The position in a last value, if that is the progress of a lane.
-pub(in crate::broker::services) fn group_cursor(value: &Entry) -> Option<StoredPosition> {
-    if !value.topic.starts_with(GROUP_KEY_PREFIX) || is_hold_topic(&value.topic) {
-        return None;
+/// The position in a last value, if that is the progress of a lane. That of a former lane is returned for
+/// each partition that has its topics now.
+pub(in crate::broker::services) fn group_cursors(value: &Entry, classes: &ClassSet) -> Vec<StoredPosition> {
+    let is_progress = value.topic.starts_with(GROUP_KEY_PREFIX) && !is_hold_topic(&value.topic);
+    let stored = is_progress.then(|| LaneProgress::of_record(&value.body)).flatten();
+    let Some(stored) = stored else { return Vec::new() };
+    let Some(position) = stored.start() else { return Vec::new() };
+    let LaneKey { id, version } = stored.lane;
+    let mut partitions = vec![id.partition];
+    if classes.has_lost_topics_since(id.partition, version) {
+        partitions = partitions_of(classes, &stored.text).unwrap_or_default();
+        partitions.retain(|partition| stored.lane.applies_to(*partition, classes));
     }
-    let LaneProgress { lane, position, text, .. } = LaneProgress::of_record(&value.body)?;
     // A log evicts from its beginning, so it keeps the messages of all lanes or of none.
-    let lane = LaneId { lane: lane.lane.with_all_offsets(), ..lane };
-    Some(StoredPosition { name: TopicLogName::of_lane(text, lane), position: position? })
+    let lane = id.lane.with_all_offsets();
+    let name = |partition| TopicLogName::of_lane(stored.text.clone(), LaneId { partition, lane });
+    partitions.into_iter().map(|partition| StoredPosition { name: name(partition), position }).collect()
+}
+
+fn encode_position(position: Position, out: &mut Vec<u8>) {
+    out.extend(position.generation.0.to_be_bytes());
+    out.extend(position.offset.0.to_be_bytes());
+}
+
+/// Takes a fixed number of bytes from the beginning of `rest`.
+fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
+    let (first, others) = rest.split_first_chunk()?;
+    *rest = others;
+    Some(*first)
+}
+
+fn take_position(rest: &mut &[u8]) -> Option<Position> {
+    Some(Position::new(u64::from_be_bytes(take(rest)?), u64::from_be_bytes(take(rest)?)))
 }
 
 impl Content for LaneProgress {
     fn encode(&self, out: &mut Vec<u8>) {
-        let Position { generation, offset } = self.position.unwrap_or_default();
-        out.extend(self.lane.partition.number().to_be_bytes());
-        out.extend(self.lane.lane.to_bytes());
+        let LaneKey { id, version } = self.lane;
+        let flag = |flag: u8, is_set: bool| flag * u8::from(is_set);
+        out.extend(id.partition.number().to_be_bytes());
+        out.extend(id.lane.to_bytes());
         out.push(
-            (HAS_POSITION * u8::from(self.position.is_some()))
-                | (HAS_NATIVE_MEMBER * u8::from(self.has_native_member)),
+            flag(HAS_POSITION, self.position.is_some())
+                | flag(HAS_NATIVE_MEMBER, self.has_native_member)
+                | flag(HAS_FALLBACK, self.position.is_none() && self.fallback.is_some())
+                | flag(HAS_VERSION, version > 0)
+                | flag(HAS_DONE, !self.done.is_empty()),
         );
-        out.extend(generation.0.to_be_bytes());
-        out.extend(offset.0.to_be_bytes());
+        encode_position(self.start().unwrap_or_default(), out);
+        if version > 0 {
+            out.extend(version.to_be_bytes());
+        }
+        if !self.done.is_empty() {
+            out.push(self.done.len() as u8);
+        }
+        for Done { lane, to } in &self.done {
+            out.extend(lane.to_bytes());
+            encode_position(*to, out);
+        }
         out.extend(self.text.as_bytes());
     }
 
-    fn decode(bytes: &[u8]) -> Option<Self> {
-        let (partition, rest) = bytes.split_first_chunk()?;
-        let (lane, rest) = rest.split_first_chunk()?;
-        let (flags, rest) = rest.split_first()?;
-        let (generation, rest) = rest.split_first_chunk()?;
-        let (offset, text) = rest.split_first_chunk()?;
-        let position = Position::new(u64::from_be_bytes(*generation), u64::from_be_bytes(*offset));
+    fn decode(mut bytes: &[u8]) -> Option<Self> {
+        let rest = &mut bytes;
+        let partition = PartitionId::from_number(u32::from_be_bytes(take(rest)?));
+        let lane = Lane::from_bytes(take(rest)?);
+        let [flags] = take(rest)?;
+        let has = |flag: u8| flags & flag != 0;
+        let position = take_position(rest)?;
+        let version = if has(HAS_VERSION) { u32::from_be_bytes(take(rest)?) } else { 0 };
+        let [count] = if has(HAS_DONE) { take(rest)? } else { [0] };
+        let take_done = |_| Some(Done { lane: Lane::from_bytes(take(rest)?), to: take_position(rest)? });
+        let done = (0..count).map(take_done).collect::<Option<_>>()?;
         Some(Self {
-            lane: LaneId {
-                partition: PartitionId::from_number(u32::from_be_bytes(*partition)),
-                lane: Lane::from_bytes(*lane),
-            },
-            position: (flags & HAS_POSITION != 0).then_some(position),
-            has_native_member: flags & HAS_NATIVE_MEMBER != 0,
-            text: str::from_utf8(text).ok()?.into(),
+            lane: LaneKey { id: LaneId { partition, lane }, version },
+            position: has(HAS_POSITION).then_some(position),
+            fallback: has(HAS_FALLBACK).then_some(position),
+            done,
+            has_native_member: has(HAS_NATIVE_MEMBER),
+            text: str::from_utf8(rest).ok()?.into(),
         })
     }
 
     fn is_kept(&self) -> bool {
-        self.position.is_some()
+        self.start().is_some()
     }
 }
 
 impl HeldProgress {
     /// Moves the progress on. It never goes back.
-    pub(super) fn advance(&mut self, position: Option<Position>) {
-        self.progress.position = self.progress.position.max(position);
+    pub(super) fn advance(&mut self, to: Option<Position>) {
+        let LaneProgress { position, fallback, done, .. } = &mut self.progress;
+        *position = to.max(*position);
+        fallback.take_if(|_| position.is_some());
+        done.retain(|done| Some(done.to) > *position);
     }
 }
 
@@ -129,6 +196,8 @@ impl Holder for HeldProgress {
     /// Takes over the progress that the former owner has stored.
     fn inherit(&mut self, found: LaneProgress, _is_in_use: bool) {
         self.progress.position = found.position;
+self.progress.fallback = found.fallback;
+self.progress.done = found.done;
         self.progress.has_native_member |= found.has_native_member;
     }
 }

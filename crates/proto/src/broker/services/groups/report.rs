@@ -1,6 +1,7 @@
 //! What a shard knows about consumer groups, for `multibeam groups` and the metrics.
 
-use super::names::{is_hold_topic, name_of, order_of};
+use super::inheritance::present_progress;
+use super::names::{is_hold_topic, key_in, name_of, order_of};
 use super::progress::LaneProgress;
 use crate::broker::base::work;
 use crate::broker::log::TopicLogName;
@@ -38,24 +39,32 @@ impl Services<'_> {
                 node: routes.own,
                 lanes: group.assigned.iter().flatten().filter(|(_, to)| *to == number).count(),
             }));
-            for (lane, claim) in &group.claims {
+            for (lane, claim) in group.claims.iter().filter(|(lane, _)| group.lanes.contains(lane)) {
                 if let Some(progress) = claim.progress_of_consumer() {
-                    row.lags.extend(self.lag_after(&group.text, *lane, progress).map(|lag| (*lane, lag)));
+                    row.lags.extend(self.lag_after(&group.text, lane.id, progress).map(|lag| (lane.id, lag)));
                 }
             }
         }
         let mut scanned = 0;
         let leads = |partition| routes.leader(partition) == Some(routes.own.node);
-        for (stored_in, value) in self.logs.values.with_prefix(&prefix, PartitionId::default(), "") {
-            scanned += 1;
-            // Each replica has the progress, and only the leader lists it, so that it is counted once.
-            let is_wanted = leads(stored_in) && is_listed(value.topic()) && !is_hold_topic(value.topic());
-            let progress = is_wanted.then(|| LaneProgress::of_record(value.body())).flatten();
-            let Some(LaneProgress { lane, position: Some(position), text, .. }) = progress else { continue };
-            let name = GroupName::new(name_of(value.topic()), &text, order_of(value.topic()));
-            let Some(row) = list.row(name, 1) else { break };
-            row.progress.insert(lane, routes.continued(lane.partition, position));
+        let values = self.logs.values.with_prefix(&prefix, PartitionId::default(), "").inspect(|_| scanned += 1);
+        // Each replica has the progress, and only the leader lists it, so that it is counted once.
+        let mut stored = values
+            .filter(|(stored_in, value)| leads(*stored_in) && is_listed(value.topic()) && !is_hold_topic(value.topic()))
+            .filter_map(|(_, value)| Some((key_in(value.topic()), LaneProgress::of_record(value.body())?)))
+            .filter(|(_, record)| record.start().is_some())
+            .peekable();
+        // The records of a group follow each other. A lane without one may inherit from the others.
+        while let Some((key, first)) = stored.next() {
+            let name = GroupName::new(name_of(key), &first.text, order_of(key));
+            let others = std::iter::from_fn(|| stored.next_if(|(other, _)| *other == key));
+            let records = others.map(|(_, record)| record).chain([first]).collect();
+            let progress = present_progress(records, &name.topic, name.order, &self.turn.config.classes);
+            let Some(row) = list.row(name, progress.len()) else { break };
+            let continued = |(lane, position): (LaneId, _)| (lane, routes.continued(lane.partition, position));
+            row.progress.extend(progress.into_iter().map(continued));
         }
+        drop(stored);
         let led = self.partitions.ids().into_iter().filter(|partition| leads(*partition));
         list.ends = led
             .filter_map(|partition| Some((partition, self.partitions.newest_message(partition, self.turn)?)))

@@ -6,13 +6,14 @@
 //! the lane in the meantime.
 
 use super::GroupKey;
+use super::lane_key::LaneKey;
 use super::names::{hold_topic_of, holds_filter, progress_filter, progress_topic};
 use super::progress::LaneProgress;
 use crate::broker::base::identity::UserId;
 use crate::broker::base::{Turn, work};
 use crate::broker::services::records::{Record, Tag, Write};
 use crate::broker::services::topics::Message;
-use crate::class::LaneId;
+
 use multibeam_wire::Position;
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
@@ -21,7 +22,7 @@ use std::collections::BTreeMap;
 pub(crate) struct Restart {
     key: GroupKey,
     text: SmolStr,
-    lanes: BTreeMap<LaneId, LaneStart>,
+    lanes: BTreeMap<LaneKey, LaneStart>,
 }
 
 #[derive(Clone, Debug)]
@@ -38,7 +39,7 @@ struct StoredLane {
 }
 
 impl Restart {
-    pub(super) fn new(key: GroupKey, text: &str, starts: impl Iterator<Item = (LaneId, Position)>) -> Self {
+    pub(super) fn new(key: GroupKey, text: &str, starts: impl Iterator<Item = (LaneKey, Position)>) -> Self {
         let lanes = starts.map(|(lane, position)| (lane, LaneStart { position, found: None })).collect();
         Self { key, text: text.into(), lanes }
     }
@@ -49,7 +50,7 @@ impl Restart {
 
     /// Its memory. The nodes of a B-tree are at least half full.
     pub(crate) fn bytes(&self) -> usize {
-        size_of::<Self>() + 2 * self.lanes.len() * size_of::<(LaneId, LaneStart)>()
+        size_of::<Self>() + 2 * self.lanes.len() * size_of::<(LaneKey, LaneStart)>()
     }
 
     /// The filter for the progress of the group. Its values have to be passed to
@@ -77,7 +78,7 @@ impl Restart {
 
     /// The writes for the values that were passed since the last call. If one of them is refused with
     /// [`multibeam_wire::ErrorCode::ValueChanged`], the values have to be read again. A group that `is_held`
-    /// only gets the lanes that it lacks.
+    /// only gets the lanes that it lacks, and these prefer any progress that they can inherit (G7).
     pub(crate) fn take_writes(&mut self, is_held: bool, user: UserId, turn: &mut Turn) -> Vec<Message> {
         let mut writes = Vec::new();
         for (lane, start) in &mut self.lanes {
@@ -90,8 +91,12 @@ impl Restart {
             }
             let expected = found.map(|found| found.tag);
             turn.work += work::FRAME;
-            let content =
-                LaneProgress { lane: *lane, position, text: self.text.clone(), has_native_member: false };
+            let mut content = LaneProgress { lane: *lane, text: self.text.clone(), ..LaneProgress::default() };
+            if is_held {
+                content.fallback = position;
+            } else {
+                content.position = position;
+            }
             let tag = Tag::after(expected, turn.random.next_u64());
             let write =
                 Write { expected, record: Some(Record { tag, owner: None, is_in_use: false, content }) };

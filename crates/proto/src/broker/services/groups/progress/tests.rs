@@ -1,6 +1,6 @@
 //! The progress of a group in the model of a record: two shards want to read the same partition.
 
-use super::{HeldProgress, LaneProgress};
+use super::{Done, HeldProgress, LaneKey, LaneProgress};
 use crate::broker::base::routes::Membership;
 use crate::broker::services::records::tests::{Application, Steps, Stored, USERS, World, explore, sample};
 use crate::broker::services::records::{News, Owner, Record, Tag};
@@ -120,7 +120,8 @@ fn search_progress_has_one_owner_and_never_goes_back_in_every_interleaving_with_
 #[test]
 fn record_has_the_same_length_whatever_its_owner_and_its_position() {
     let lane = LaneId { partition: PartitionId::from_number(7), lane: Lane::from_bytes([3, 24, 1]) };
-    let content = LaneProgress { lane, position: None, text: "job.*".into(), has_native_member: false };
+    let lane = LaneKey { id: lane, version: 2 };
+let content = LaneProgress { lane, text: "job.*".into(), ..LaneProgress::default() };
     let empty = Record { tag: Tag::after(None, 1), owner: None, is_in_use: false, content };
     let mut full = empty.clone();
     full.content.position = Some(Position::new(u64::MAX, u64::MAX));
@@ -131,6 +132,25 @@ fn record_has_the_same_length_whatever_its_owner_and_its_position() {
     for record in [empty, full] {
         assert_eq!(Record::decode(&record.encode()), Some(record));
     }
+}
+
+#[test]
+fn inherited_progress_is_stored_until_the_lane_has_passed_it() {
+    let done = |index, offset| Done { lane: Lane::from_bytes([index, 2, 0]), to: Position::new(1, offset) };
+    let progress = LaneProgress { fallback: position(9), text: "job.*".into(), ..LaneProgress::default() };
+    let mut held = HeldProgress { group: "group".into(), progress };
+    let stored = |held: &HeldProgress| {
+        let content = held.progress.clone();
+        let record = Record { tag: Tag::after(None, 1), owner: None, is_in_use: false, content };
+        LaneProgress::of_record(&record.encode()).unwrap()
+    };
+    assert_eq!(stored(&held), held.progress);
+    held.progress.done = vec![done(0, 8), done(1, 5)];
+    held.advance(position(3));
+    assert_eq!(stored(&held), held.progress);
+    assert_eq!(held.progress.start(), position(3));
+    held.advance(position(5));
+    assert_eq!(stored(&held).done, [done(0, 8)]);
 }
 
 #[test]
