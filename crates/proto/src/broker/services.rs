@@ -8,6 +8,7 @@
 pub(crate) mod census;
 mod connection_events;
 pub(crate) mod groups;
+mod lost_values;
 pub(crate) mod orphans;
 mod presence;
 mod probe;

@@ -208,6 +208,15 @@ impl ClassSet {
         std::iter::successors(self.parent_of(child), |parent| self.parent_of(parent.partition))
     }
 
+    /// A partition and its ancestors, each with the last [version](ClassSet::version) in which it had the
+    /// topics of that partition.
+    pub(crate) fn sources_of(&self, partition: PartitionId) -> impl Iterator<Item = (PartitionId, u32)> {
+        std::iter::successors(Some((partition, u32::MAX)), |(child, _)| {
+            let switch = self.switches.iter().find(|switch| switch.added.contains(&child.class))?;
+            Some((self.parent_of(*child)?.partition, switch.version - 1))
+        })
+    }
+
     /// The id and the settings of each partition set, in order of precedence.
     pub fn iter(&self) -> impl Iterator<Item = (ClassId, &Class)> {
         self.layout.sets.iter().map(|set| (set.id, &set.settings))

@@ -192,14 +192,6 @@ impl Routes {
         self.epoch >= joined && self.joined.get(&node) != Some(&joined)
     }
 
-    /// Whether this node has joined anew, or a partition has lost its values, since the routes `before`.
-    pub(crate) fn invalidates_values(&self, before: &Self) -> bool {
-        let is_renewed = |(id, record): (_, &PartitionInfo)| {
-            before.record(id).is_none_or(|old| old.generation != record.generation)
-        };
-        self.own_membership() != before.own_membership() || self.iter().any(is_renewed)
-    }
-
     /// The node that leads a partition, if any does.
     pub(crate) fn leader(&self, id: PartitionId) -> Option<NodeId> {
         if self.alone.is_some() { Some(self.own.node) } else { self.partitions.get(&id)?.leader }

@@ -3,11 +3,11 @@
 //!
 //! A packet in flight is *unsent* if it has its id before this connection has written it: an earlier
 //! connection has left it in the record, or its id is reserved for QoS 2 and has to be saved first. The
-//! packet is written when its subscription comes to its message.
+//! packet is written when its subscription comes to its message. After a split, that may be in any [`Heir`].
 
 use super::connection::{Connection, Terms};
 use super::output::Limits;
-use super::session::{GAP_FILTER, Packet, Place, Stage, Subscription, can_overlap, is_parent, number_of};
+use super::session::{GAP_FILTER, Heir, Packet, Place, Stage, Subscription, can_overlap, is_parent, number_of};
 use super::{Buffers, message};
 use crate::broker::base::body::UnsentBody;
 use crate::broker::base::{SubIndex, Turn, work};
@@ -34,6 +34,8 @@ pub(super) struct Deliveries<'a> {
     source: Source,
     /// Some packets in flight have an id, but are not sent yet.
     has_unsent: bool,
+    /// Some of those are shared between the heirs of a partition.
+    has_shared: bool,
     /// See [`Deliveries::has_freed`].
     has_freed: bool,
     /// See [`Deliveries::has_refused`].
@@ -99,7 +101,8 @@ impl Sink for Deliveries<'_> {
         source: &CursorView<'_>,
         message: Offered<'_>,
     ) -> Result<(), Blocked> {
-        self.write_message(from, source.sub, message).map_err(|Waits| self.refuse())?;
+        self.adopt_packets(message.position(), from.turn());
+self.write_message(from, source.sub, message).map_err(|Waits| self.refuse())?;
         self.pass(message.position(), from.now());
         Ok(())
     }
@@ -140,6 +143,7 @@ impl OrderedSink for Deliveries<'_> {
     fn preview(&mut self, from: &Outgoing<'_>, source: &CursorView<'_>, message: Offered<'_>) {
         self.begin(source);
         let position = message.position();
+        self.adopt_packets(position, from.turn());
         // A client of MQTT 3 gets a message only once if several of its subscriptions match it.
         let Connection { session, terms, .. } = &*self.connection;
         let is_overlap = terms.version == Version::V3
@@ -163,14 +167,14 @@ impl<'a> Deliveries<'a> {
         limits: Limits,
     ) -> Self {
         let has_unsent = connection.session.in_flight.has_unsent();
+let has_shared = has_unsent && connection.session.in_flight.shared().next().is_some();
         Self {
             connection,
             buffers,
             out,
             limits,
             source: Source::default(),
-            has_unsent,
-            has_freed: false,
+            has_unsent, has_shared, has_freed: false,
             has_refused: false,
             has_reserved: false,
         }
@@ -184,6 +188,61 @@ impl<'a> Deliveries<'a> {
     /// Whether a packet has had to wait for an acknowledgement or a save.
     pub(super) const fn has_refused(&self) -> bool {
         self.has_refused
+    }
+
+    /// Gives up the shared packets that all their heirs have passed. `is_exhausted` means that no cursor has
+    /// anything left to deliver, so that one which rests before a packet will not come to it either.
+    pub(super) fn give_up_shared(&mut self, from: &mut Outgoing<'_>, is_exhausted: bool) {
+        // A dismissed client has lost its cursors, and its next connection needs the packets.
+        if !self.has_shared || from.client().is_dismissed() {
+            return;
+        }
+        let in_flight = &mut self.connection.session.in_flight;
+        let mut passed: Vec<&Packet> = in_flight.shared().collect();
+        let mut examined = 0;
+        for cursor in from.cursors() {
+            examined += 1;
+            let position = cursor.position.filter(|_| !cursor.is_waiting);
+            if passed.is_empty() || (is_exhausted && position.is_some_and(|at| at >= cursor.log.head())) {
+                continue;
+            }
+            examined += passed.len();
+            let partition = cursor.log.partition;
+            let heir = Heir::new(partition, &from.turn().config.classes);
+            passed.retain(|packet| {
+                let is_heir = packet.place.source == cursor.subscription.0 && heir.may_have(packet);
+                !is_heir || position >= Some(from.turn().routes().continued(partition, packet.end()))
+            });
+        }
+        from.turn_mut().work += work::of_subscribers(examined);
+        let ids: Vec<u16> = passed.into_iter().map(|packet| packet.id).collect();
+        self.has_freed |= in_flight.give_up(|packet| ids.contains(&packet.id));
+    }
+
+    /// The present partition has a message at this position, so the shared packets for that are its own.
+    #[inline]
+    fn adopt_packets(&mut self, message: Position, turn: &Turn) {
+        if !self.has_shared {
+            return;
+        }
+        let Source { place, partition, .. } = self.source;
+        let heir = Heir::new(partition, &turn.config.classes);
+        let session = &mut self.connection.session;
+        session.in_flight.adopt(place.partition, message, session.classes_version, |packet| {
+            // The partition may have begun a generation since the split that has kept the message (D21).
+            packet.end().offset == message.offset && heir.may_have(packet) && turn.routes().continued(partition, packet.end()) == message
+        });
+    }
+
+    /// Whether the client may lack a shared packet whose message was in a gap of the present partition.
+    fn may_lack_shared(&self, gap: Gap, turn: &Turn) -> bool {
+        let Source { place, partition, .. } = self.source;
+        let continued = |position| turn.routes().continued(partition, position);
+        let heir = Heir::new(partition, &turn.config.classes);
+        self.connection.session.in_flight.shared().any(|packet| {
+            let overlaps = packet.after < gap.to && gap.from < continued(packet.end());
+            packet.place.source == place.source && heir.may_have(packet) && overlaps
+        })
     }
 
     /// Notes that a packet has had to wait.
@@ -280,7 +339,7 @@ impl<'a> Deliveries<'a> {
         // `push` sets the id of the packet, and the version 0 means that it waits for no save.
         let delivery = from.client().sent().plus(1);
         let packet =
-            Packet { id: 0, qos, stage: Stage::Sent, place, after, replay_to, gap_end, version: 0, delivery };
+            Packet { id: 0, qos, stage: Stage::Sent, place, after, replay_to, gap_end, classes_version: session.classes_version, is_shared: false, version: 0, delivery };
         Ok(session.in_flight.push(packet))
     }
 
@@ -290,7 +349,7 @@ impl<'a> Deliveries<'a> {
     /// one.
     fn report_gap(&mut self, from: &Outgoing<'_>, gap: Gap) -> Result<(), Waits> {
         let Some(qos) = self.connection.session.gap_qos() else { return Ok(()) };
-        if self.was_delivered(gap.to) {
+        if self.was_delivered(gap.to) && !self.may_lack_shared(gap, from.turn()) {
             return Ok(());
         }
         let filter = &self.connection.session.subscriptions[self.source.index].filter;

@@ -50,7 +50,8 @@ impl Mqtt<'_> {
         out: &mut Vec<u8>,
         now: Time,
     ) -> usize {
-        let start = out.len();
+        self.follow_switches(id);
+let start = out.len();
         let limits = Limits { end: start + bytes_max, work_max: self.broker.turn().end_of_share() };
         let was_large = self.state[id.slot].unsent().is_some();
         let mut writer = Writer {
@@ -169,7 +170,8 @@ impl Writer<'_> {
     fn write_deliveries(&mut self) -> Stop {
         let mut deliveries = Deliveries::new(self.connection, self.buffers, self.out, self.limits);
         let stop = self.merge.deliver(&mut self.from, &mut deliveries);
-        self.from.count(Stat::WindowFull, deliveries.has_refused().into());
+        deliveries.give_up_shared(&mut self.from, stop == Stop::Exhausted);
+self.from.count(Stat::WindowFull, deliveries.has_refused().into());
         let has_freed = deliveries.has_freed();
         // The last message may be a large one, of which only the head is written.
         self.write_unsent();

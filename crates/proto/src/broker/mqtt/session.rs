@@ -9,14 +9,17 @@
 mod in_flight;
 mod overlaps;
 mod received;
+mod splits;
 
 pub(super) use in_flight::{Acknowledged, InFlight, Packet, ResumePoint, Stage};
 pub(super) use overlaps::can_overlap;
 pub(super) use received::Received;
+pub(super) use splits::Heir;
 
 use super::news::Resumed;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::subscription::outgoing::CursorView;
+use crate::class::PartitionId;
 use multibeam_wire::mqtt::{Options, Qos, names};
 use multibeam_wire::{Offset, Position, SubscriptionId};
 use overlaps::Overlaps;
@@ -26,8 +29,8 @@ use smol_str::SmolStr;
 /// The subscription that is told of the gaps in the others.
 pub(super) const GAP_FILTER: &str = "$gap";
 
-/// The size of the subscriptions of a persistent session, see [`Subscription::weight`]. The rest of its
-/// record, which has to fit into one message, is for two wills and the packets in flight.
+/// The size up to which a persistent session may add subscriptions, see [`Subscription::weight`]. Its record
+/// then fits into one frame, with two wills and the packets in flight. A split may make it larger (G9).
 pub(super) const WEIGHT_MAX: usize = 32 * 1024;
 
 /// An encoded subscription without its filter, and one of its cursors.
@@ -53,6 +56,9 @@ pub(super) struct Session {
     no_local: u32,
     #[serde(skip)]
     gap_qos: Option<Qos>,
+    /// The version of the classes whose partitions it refers to, see [`Session::follow_switches`].
+    #[serde(skip)]
+    pub(super) classes_version: u16,
     /// It is empty in MQTT 5.0.
     #[serde(skip)]
     pub(super) overlaps: Overlaps,
@@ -94,6 +100,11 @@ pub(super) struct Place {
 impl Place {
     pub(super) const fn of(cursor: &CursorView<'_>) -> Self {
         Self { source: cursor.subscription.0, partition: cursor.log.lane_id().number() }
+    }
+
+    /// The partition, unless this is the place of a lane.
+    pub(super) const fn partition_id(self) -> PartitionId {
+        PartitionId::from_number(self.partition)
     }
 
     /// The number of the MQTT subscription that this place belongs to.

@@ -49,6 +49,19 @@ impl Mqtt<'_> {
         &mut self.connection(id).session.subscriptions[index]
     }
 
+    /// Moves the session to the present partitions, if the classes have switched since it was last used. The
+    /// broker does the same for the native subscriptions before their next delivery.
+    #[inline]
+    pub(super) fn follow_switches(&mut self, id: ConnectionId) {
+        let connection = &mut self.state.connections[id.slot];
+        let turn = self.broker.turn();
+        if connection.session.is_before_switch(&turn.config.classes) {
+            turn.work += work::MATCH * connection.session.follow_switches(&turn.config.classes) as u64;
+            // It may name a cursor that the broker has replaced.
+            connection.blocked_to = None;
+        }
+    }
+
     /// The native subscriptions for a subscription. The parent level of a `#` is left out if the client has
     /// no right to it, because the right `a.>` is meant to allow `a/#`.
     pub(super) fn sources(&mut self, id: ConnectionId, index: usize) -> Vec<(SubscriptionId, String)> {
@@ -109,6 +122,7 @@ impl Mqtt<'_> {
     /// The filter is invalid, or the cursors would not fit into the record. The subscription then keeps its
     /// options.
     fn configure(&mut self, id: ConnectionId, index: usize, mut options: Options) -> Result<Qos, ErrorCode> {
+        self.follow_switches(id);
         let sources = self.sources(id, index);
         let connection = &mut self.state.connections[id.slot];
         let session = &mut connection.session;
@@ -133,7 +147,9 @@ impl Mqtt<'_> {
         }
         let weight = weight_of(&subscription.filter, if is_tracked { cursors } else { 0 });
         let session_weight = session.weight() - subscription.weight as usize + weight;
-        if is_persistent && session_weight > WEIGHT_MAX {
+        // A split may have taken the session beyond the limit, which must end none of its subscriptions (G9).
+        let is_growing = connection.is_acknowledged && weight > subscription.weight as usize;
+        if is_persistent && is_growing && session_weight > WEIGHT_MAX {
             return Err(ErrorCode::SubscriptionsMax);
         }
         session.configure(index, options, weight);
@@ -176,6 +192,8 @@ impl Mqtt<'_> {
                 self.add_filter(id, filter, options, identifier, now)?;
             }
             self.wait(id, Wait::Starts)?;
+            // A switch during the later steps makes the subscriptions wait again, with no position to track.
+            self.track_cursors(id, now);
             self.restart_groups(id)?;
         }
         if self.connection(id).setup().step == SetupStep::RestartingGroups {
@@ -440,8 +458,7 @@ impl Mqtt<'_> {
     /// Subscribes again for each subscription of a resumed session. Their rights are checked anew.
     ///
     /// It is a step of CONNECT, and is called again after each pause. A subscription that is no longer valid
-    /// or no longer fits into the record is removed. At the end, it gives up the packets in flight whose
-    /// messages no cursor will come to.
+    /// is removed. At the end, it gives up the packets in flight whose messages no cursor will come to.
     pub(super) fn restore_subscriptions(&mut self, id: ConnectionId, now: Time) -> Result<(), Halted> {
         // Each attempt restores at least one, however small the share of the connection is.
         let mut has_progress = false;
@@ -466,7 +483,6 @@ impl Mqtt<'_> {
                     self.find_overlaps(id, index, now);
                     self.resume(id, index);
                 }
-                // The classes have changed, so that it has more partitions than fit into the record.
                 Err(code) => {
                     debug!(client = ?id, ?code, "an mqtt subscription can't be restored");
                     self.remove_subscription(id, index);
@@ -479,15 +495,14 @@ impl Mqtt<'_> {
         }
         // The messages of the other packets can't be found again: a group delivers them anew, and the rest
         // was unsubscribed.
-        let session = &mut self.connection(id).session;
+        self.follow_switches(id);
+        let classes = &self.broker.turn().config.classes;
+        let session = &mut self.state.connections[id.slot].session;
         let subscriptions = &session.subscriptions;
         session.in_flight.give_up(|packet| {
             let number = packet.place.subscription_number();
             let index = subscriptions.binary_search_by_key(&number, |subscription| subscription.number);
-            let has_cursor = index.is_ok_and(|index| {
-                subscriptions[index].cursors.iter().any(|cursor| cursor.place == packet.place)
-            });
-            !has_cursor
+            !index.is_ok_and(|index| subscriptions[index].may_find(packet, classes))
         });
         Ok(())
     }
@@ -526,13 +541,13 @@ impl Mqtt<'_> {
             let mut cursors = Vec::new();
             let mut own = Vec::new();
             for partition in partitions_of(&self.broker.turn().config.classes, &text).unwrap_or_default() {
-                // A partition without a cursor comes from a change of the classes, and begins with a gap.
+                // A partition without a cursor began empty in a change of the classes, so a gap comes first.
                 let place = Place { source: source.0, partition: partition.number() };
                 let found = stored.binary_search_by_key(&place, |cursor| cursor.place);
                 let cursor = found.map_or(Cursor { place, ..Cursor::default() }, |at| stored[at]);
                 // The session keeps its cursor, but delivery resumes before the first message that is still
                 // in flight.
-                let ResumePoint { position, replay_to } = session.in_flight.resume_point(&cursor);
+                let ResumePoint { position, replay_to } = session.in_flight.resume_point(&cursor, &self.broker.turn().config.classes);
                 debug!(
                     client = ?id,
                     topic = topic_for_log(&text),
@@ -565,6 +580,7 @@ impl Mqtt<'_> {
     /// Gives the tracked subscriptions, and the one with the index `also`, a cursor in each partition that
     /// has started.
     fn add_missing_cursors(&mut self, id: ConnectionId, also: Option<usize>, now: Time) {
+        self.follow_switches(id);
         let session = &mut self.state.connections[id.slot].session;
         let mut out = self.broker.outgoing(id, now);
         out.turn_mut().work += out.client().cursor_slots() as u64;
@@ -634,6 +650,9 @@ impl Mqtt<'_> {
     fn restart_with_retained(&mut self, id: ConnectionId, index: usize, now: Time) {
         // A subscription that is not tracked gets cursors only for the time of this restart.
         self.add_missing_cursors(id, Some(index), now);
+        // Those may still be in the parents, because the broker takes some turns to migrate all clients.
+        let classes = &self.broker.turn().config.classes;
+        self.state.connections[id.slot].session.subscriptions[index].inherit_cursors(classes);
         let subscription = self.subscription(id, index);
         debug!(
             client = ?id,

@@ -16,6 +16,7 @@ mod summary;
 
 pub(super) use summary::Summaries;
 
+use super::lost_values::LostValues;
 use super::orphans::{Orphans, Rules, Scanned};
 use super::topics::{Kind, ServiceTopics};
 use crate::broker::base::fair_queue::{FairQueue, UserKey};
@@ -234,7 +235,9 @@ impl Presence {
     /// The routes are about to change from `before` to `after`.
     pub(super) fn handle_routes(&mut self, before: &Routes, after: &Routes, now: Time) {
         self.orphans.handle_routes(before, after, now);
-        if !self.entries.is_empty() && after.invalidates_values(before) {
+        let mut lost = LostValues::default();
+        lost.add(before, after, "$presence.>");
+        if !self.entries.is_empty() && !lost.is_empty() {
             debug!("publishing all presence again after a rejoin or a loss of values");
             self.repeated_to = Some(Key::default());
         }

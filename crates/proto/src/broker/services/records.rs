@@ -29,6 +29,7 @@ pub(crate) use holder::Holder;
 pub(crate) use record::{Content, Owner, Record, Tag, Write};
 
 use super::ServiceContext;
+use super::lost_values::LostValues;
 use super::orphans::{Orphans, Scanned};
 use super::topics::{
     self, Mailbox, Message, Priority, SendId, SendResult, ServiceTopics, WatchStart, Watched,
@@ -40,7 +41,7 @@ use crate::broker::base::routes::{Membership, Routes};
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{Turn, work};
 use crate::broker::log::values::Value;
-use crate::class::is_internal;
+use crate::class::{ClassSet, is_internal};
 use crate::time::Time;
 use claim::{Claim, Event, Operation};
 use multibeam_wire::SubscriptionId;
@@ -71,6 +72,9 @@ const PAUSE_MIN: Duration = Duration::from_millis(4);
 /// A read is given up after this time, so that a partition that is out of reach does not occupy all
 /// operations.
 const READ_MAX: Duration = Duration::from_secs(2);
+
+/// It matches the topics of all records.
+const RECORDS: &str = "$.*.>";
 
 /// The id of a claim, which is a random number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -143,10 +147,11 @@ pub(crate) struct Records<H: Holder> {
     timers: BTreeSet<(Time, ClaimId, Timer)>,
     evictions: Evictions,
     news: VecDeque<(ClaimId, News)>,
-    /// While all claims are verified: the last one that was queued for that.
+    /// While a pass verifies claims: the last one that it has looked at, and the records that it is for.
     verified_to: Option<ClaimId>,
-    /// All claims have to be verified once more, when the pass that may be running has ended.
-    needs_verifying: bool,
+    verifying: LostValues,
+    /// The records for the next pass, which begins when the running one has ended.
+    unverified: LostValues,
     orphans: Orphans,
 }
 
@@ -179,7 +184,8 @@ impl<H: Holder> Records<H> {
             evictions: Evictions::new(H::NAME, mailbox),
             news: VecDeque::new(),
             verified_to: None,
-            needs_verifying: false,
+            verifying: LostValues::default(),
+unverified: LostValues::default(),
             orphans: Orphans::default(),
         }
     }
@@ -246,7 +252,7 @@ impl<H: Holder> Records<H> {
 
     pub(crate) fn wake(&self, turn: &Turn) -> Wake {
         let has_operation = self.may_begin(turn) && self.ready_queues().contains(&true);
-        let may_verify = (self.verified_to.is_some() || self.needs_verifying) && self.has_idle_capacity();
+        let may_verify = (self.verified_to.is_some() || !self.unverified.is_empty()) && self.has_idle_capacity();
         // The watch on the evictions has to exist exactly while there are claims.
         let is_inbox_outdated = self.evictions.has_inbox() == self.all.is_empty();
         let is_due = !self.news.is_empty() || has_operation || may_verify || is_inbox_outdated;
@@ -260,11 +266,8 @@ impl<H: Holder> Records<H> {
         if H::ORPHANS.is_some() {
             self.orphans.handle_routes(before, after, now);
         }
-        // The records may be lost, or may name a membership that has ended, so that another node would adopt
-        // them.
-        if !self.all.is_empty() && after.invalidates_values(before) {
-            debug!(kind = H::NAME, "verifying all claims after a rejoin or a loss of values");
-            self.needs_verifying = true;
+        if !self.all.is_empty() {
+            self.unverified.add(before, after, RECORDS);
         }
     }
 
@@ -320,7 +323,7 @@ impl<H: Holder> Records<H> {
             return true;
         }
         let has_run_timer = self.run_timer(context.topics, context.turn.now);
-        let has_verified = self.verify_next();
+        let has_verified = self.verify_next(&context.turn.config.classes);
         let has_scanned = self.adopt_next(context);
         let has_begun = self.begin_next(context.topics, context.turn);
         has_run_timer || has_verified || has_scanned || has_begun
@@ -437,7 +440,7 @@ impl<H: Holder> Records<H> {
             match self.evictions.handle_watched(watched) {
                 Some(Received::Evicted(id)) => self.update(id, Urgency::Urgent, Claim::handle_eviction),
                 // A write of each record shows what the missing evictions would have told.
-                Some(Received::Gap) => self.needs_verifying = true,
+                Some(Received::Gap) => self.unverified.add_all(),
                 None => {}
             }
             return;
@@ -535,10 +538,12 @@ impl<H: Holder> Records<H> {
 
     /// Queues the next claim for a write that shows whether it still owns its record. Returns false if there
     /// is nothing to do now.
-    fn verify_next(&mut self) -> bool {
+    fn verify_next(&mut self, classes: &ClassSet) -> bool {
         // A pass that is running is not restarted, because the claims with high ids might then never get
         // their turn.
-        if self.verified_to.is_none() && std::mem::take(&mut self.needs_verifying) {
+        if self.verified_to.is_none() && !self.unverified.is_empty() {
+            self.verifying = std::mem::take(&mut self.unverified);
+            debug!(kind = H::NAME, records = ?self.verifying, "verifying claims whose records may be lost");
             self.verified_to = Some(ClaimId(0));
         }
         // Only one claim is queued at a time, so that the pass does not delay other background writes.
@@ -546,7 +551,7 @@ impl<H: Holder> Records<H> {
         let Some(after) = self.verified_to.take_if(|_| has_capacity) else { return false };
         self.verified_to =
             self.all.range((Bound::Excluded(after), Bound::Unbounded)).next().map(|(id, _)| *id);
-        if let Some(id) = self.verified_to {
+        if let Some(id) = self.verified_to && self.verifying.includes(&self.all[&id].claim.holder().topic(), classes) {
             self.update(id, Urgency::Background, |claim, _| claim.verify());
         }
         true

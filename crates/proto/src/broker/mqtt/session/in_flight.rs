@@ -9,8 +9,9 @@
 //! PUBREC before the PUBREL. So after a crash the message is never sent under another id, and never again
 //! after it was released.
 
-use super::{Cursor, Place};
+use super::{Cursor, Heir, Place};
 use crate::broker::base::numbers::DeliveryNumber;
+use crate::class::ClassSet;
 use crate::mutations::{self, Mutation};
 use multibeam_wire::mqtt::Violation;
 use multibeam_wire::mqtt::{Ack, AckKind, Qos, reason};
@@ -44,6 +45,11 @@ pub(in super::super) struct Packet {
     pub(in super::super) replay_to: Option<Offset>,
     /// Set if it reports a gap: the end of that.
     pub(in super::super) gap_end: Option<Position>,
+    /// The version of the classes in which it has got its place.
+    pub(in super::super) classes_version: u16,
+    /// Its partition has been split since, so that its message may be in any [`Heir`].
+    #[serde(skip)]
+    pub(in super::super) is_shared: bool,
     /// In the stages that wait for a save, the version of that save.
     #[serde(skip)]
     pub(in super::super) version: u32,
@@ -78,6 +84,11 @@ pub(in super::super) enum Acknowledged {
 impl Packet {
     const fn is_unsent(&self) -> bool {
         matches!(self.stage, Stage::Reserved | Stage::Restored)
+    }
+
+    /// Whether its message is known to be at this place.
+    fn is_at(&self, place: Place) -> bool {
+        self.place == place && !self.is_shared
     }
 
     /// Whether a session that resumes needs its message.
@@ -146,8 +157,12 @@ impl InFlight {
 
     /// Where a subscription resumes: before its first message that is in flight, because the client may not
     /// have got that.
-    pub(in super::super) fn resume_point(&self, cursor: &Cursor) -> ResumePoint {
-        let own = self.packets.iter().filter(|packet| packet.place == cursor.place && packet.needs_message());
+    pub(in super::super) fn resume_point(&self, cursor: &Cursor, classes: &ClassSet) -> ResumePoint {
+        let heir = Heir::new(cursor.place.partition_id(), classes);
+        let is_own = |packet: &Packet| {
+            packet.place == cursor.place || (packet.place.source == cursor.place.source && heir.may_have(packet))
+        };
+        let own = self.packets.iter().filter(|packet| is_own(packet) && packet.needs_message());
         let first = own.min_by_key(|packet| packet.after);
         // A packet id may be reserved for a message that the cursor has not reached yet.
         let first = first.filter(|packet| packet.after < cursor.sent);
@@ -188,7 +203,7 @@ impl InFlight {
     /// The packet that has an id for the message after a position, and is not sent yet.
     pub(in super::super) fn find_unsent(&mut self, place: Place, after: Position) -> Option<&mut Packet> {
         let matches =
-            |packet: &&mut Packet| packet.place == place && packet.after == after && packet.gap_end.is_none();
+            |packet: &&mut Packet| packet.is_at(place) && packet.after == after && packet.gap_end.is_none();
         self.packets.iter_mut().filter(|packet| packet.is_unsent()).find(matches)
     }
 
@@ -200,8 +215,7 @@ impl InFlight {
         message: Position,
     ) -> impl Iterator<Item = u32> {
         let matches = move |packet: &&Packet| {
-            packet.is_unsent()
-                && (packet.place.partition, packet.after) == (partition, message.previous())
+            packet.is_unsent() && !packet.is_shared && (packet.place.partition, packet.after) == (partition, message.previous())
                 && packet.gap_end.is_none()
                 && packet.replay_to.is_none()
         };
@@ -210,7 +224,7 @@ impl InFlight {
 
     /// Whether an unsent packet is for a message up to a position, or for a gap that begins before it.
     pub(in super::super) fn has_unsent_before(&self, place: Place, to: Position) -> bool {
-        self.packets.iter().any(|packet| packet.is_unsent() && packet.place == place && packet.after < to)
+        self.packets.iter().any(|packet| packet.is_unsent() && packet.is_at(place) && packet.after < to)
     }
 
     /// A subscription has moved to a position, so its unsent packets before that are given up. Returns
@@ -220,11 +234,11 @@ impl InFlight {
     /// client may have missed it.
     pub(in super::super) fn pass(&mut self, place: Place, to: Position) -> bool {
         for packet in &mut self.packets {
-            if packet.is_unsent() && packet.place == place && packet.gap_end.is_some_and(|end| to < end) {
+            if packet.is_unsent() && packet.is_at(place) && packet.gap_end.is_some_and(|end| to < end) {
                 packet.after = packet.after.max(to);
             }
         }
-        self.give_up(|packet| packet.place == place && packet.after < to)
+        self.give_up(|packet| packet.is_at(place) && packet.after < to)
     }
 
     /// Gives the packets of a place the positions that their messages have in another generation, if `moved`
@@ -235,7 +249,7 @@ impl InFlight {
         moved: impl Fn(Position) -> Option<Position>,
     ) {
         let messages =
-            self.packets.iter_mut().filter(|packet| packet.place == place && packet.gap_end.is_none());
+            self.packets.iter_mut().filter(|packet| packet.is_at(place) && packet.gap_end.is_none());
         for packet in messages {
             if let Some(message) = moved(packet.after.next())
                 && message.generation != packet.after.generation
@@ -243,6 +257,35 @@ impl InFlight {
                 packet.after = message.previous();
                 packet.replay_to = None;
             }
+        }
+    }
+
+    /// Marks the packets whose partitions have been split.
+    pub(super) fn share(&mut self, is_split: impl Fn(&Packet) -> bool) {
+        self.packets.iter_mut().for_each(|packet| packet.is_shared = is_split(packet));
+    }
+
+    /// The shared packets that wait for an heir to find their messages.
+    pub(in super::super) fn shared(&self) -> impl Iterator<Item = &Packet> {
+        self.packets.iter().filter(|packet| packet.is_shared && packet.is_unsent())
+    }
+
+    /// A partition has the `message` of the shared packets for which `matches` holds, so they belong to it
+    /// from this version of the classes on. Overlapping subscriptions may have one each.
+    pub(in super::super) fn adopt(
+        &mut self,
+        partition: u32,
+        message: Position,
+        classes_version: u16,
+        matches: impl Fn(&Packet) -> bool,
+    ) {
+        for packet in self.packets.iter_mut().filter(|packet| packet.gap_end.is_none() && matches(packet)) {
+            // The end of a replay means nothing in another generation.
+            packet.replay_to.take_if(|_| packet.after.generation != message.generation);
+            packet.place.partition = partition;
+            packet.after = message.previous();
+            packet.classes_version = classes_version;
+            packet.is_shared = false;
         }
     }
 

@@ -12,7 +12,7 @@ use crate::broker::mqtt::session::{Cursor, ResumePoint, Session, Subscription};
 use crate::broker::mqtt::shared::holds_of;
 use crate::broker::services::census::StoredPosition;
 use crate::broker::services::records::{Holder, Record, eviction_of};
-use crate::class::{Lane, LaneId, PartitionId, SESSION_SUFFIX};
+use crate::class::{ClassSet, Lane, LaneId, SESSION_SUFFIX};
 use crate::time::Time;
 use multibeam_wire::Position;
 
@@ -37,7 +37,10 @@ pub(crate) fn list_session(
     // The session counts as connected only if its owner still uses it, and that node has not left the
     // cluster.
     let owner = owner.filter(|owner| is_in_use && !routes.has_ended(owner.membership));
-    let session = Session::decode(&content.state);
+    let mut session = Session::decode(&content.state);
+    if let Some(classes) = routes.classes.as_ref().filter(|classes| session.is_before_switch(classes)) {
+        session.follow_switches(classes);
+    }
     let holds = holds_of(SessionKey::of_topic(value.topic())?, &session.subscriptions);
     Some(StoredSessionRow {
         name: content.name,
@@ -54,19 +57,22 @@ pub(crate) fn list_session(
 }
 
 /// The positions up to which a session has acknowledged everything, if the last value is the record of one.
-pub(crate) fn session_cursors(value: &Entry) -> Vec<StoredPosition> {
+pub(crate) fn session_cursors(value: &Entry, classes: &ClassSet) -> Vec<StoredPosition> {
     let body = value.topic.ends_with(SESSION_SUFFIX).then_some(&value.body);
     let Some(record) = body.and_then(|body| Record::<SessionRecord>::decode(body)) else { return Vec::new() };
-    let session = Session::decode(&record.content.state);
+    let mut session = Session::decode(&record.content.state);
+    if session.is_before_switch(classes) {
+        session.follow_switches(classes);
+    }
     let mut cursors = Vec::new();
     for subscription in &session.subscriptions {
         for (source, text) in subscription.sources() {
             for cursor in subscription.cursors.iter().filter(|cursor| cursor.place.source == source.0) {
                 // The retained messages of an unfinished replay are last values, which are never evicted.
-                let ResumePoint { position, replay_to } = session.in_flight.resume_point(cursor);
+                let ResumePoint { position, replay_to } = session.in_flight.resume_point(cursor, classes);
                 let position = Position { offset: replay_to.unwrap_or(position.offset), ..position };
                 let lane =
-                    LaneId { partition: PartitionId::from_number(cursor.place.partition), lane: Lane::WHOLE };
+                    LaneId { partition: cursor.place.partition_id(), lane: Lane::WHOLE };
                 cursors.push(StoredPosition {
                     name: TopicLogName::of_lane(text.as_str().into(), lane),
                     position,
@@ -83,7 +89,7 @@ fn subscription_row(subscription: &Subscription) -> StoredSubscription {
         let (_, text) = sources.iter().find(|(source, _)| source.0 == place.source)?;
         Some(StoredCursor {
             text: text.into(),
-            partition: PartitionId::from_number(place.partition),
+            partition: place.partition_id(),
             position: *sent,
         })
     };

@@ -22,14 +22,6 @@ fn version_at(classes: &ClassSet, partition: PartitionId, at: u32) -> u32 {
     last.map_or(0, |switch| switch.version)
 }
 
-/// A partition and its ancestors, each with the last version in which it had the topics of that partition.
-fn sources(classes: &ClassSet, partition: PartitionId) -> impl Iterator<Item = (PartitionId, u32)> {
-    std::iter::successors(Some((partition, u32::MAX)), |(child, _)| {
-        let switch = classes.switches_since(0).find(|switch| switch.added.contains(&child.class))?;
-        Some((classes.parent_of(*child)?.partition, switch.version - 1))
-    })
-}
-
 impl LaneKey {
     /// The present lanes of a group on a valid topic or filter.
     pub(super) fn present(classes: &ClassSet, text: &str, order: GroupOrder) -> BTreeSet<Self> {
@@ -49,7 +41,7 @@ impl LaneKey {
 
     /// Whether the progress of this lane applies to the messages that a partition has now.
     pub(super) fn applies_to(self, partition: PartitionId, classes: &ClassSet) -> bool {
-        sources(classes, partition).any(|(source, last)| source == self.id.partition && self.version <= last)
+        classes.sources_of(partition).any(|(source, last)| source == self.id.partition && self.version <= last)
     }
 
     /// Those of the `former` lanes that [apply to](LaneKey::applies_to) the partition of this one.
@@ -58,7 +50,7 @@ impl LaneKey {
         former: &'a BTreeMap<Self, T>,
         classes: &'a ClassSet,
     ) -> impl Iterator<Item = &'a T> {
-        sources(classes, self.id.partition).flat_map(move |(partition, last)| {
+        classes.sources_of(self.id.partition).flat_map(move |(partition, last)| {
             let first = Self { id: LaneId { partition, lane: Lane::LOWEST }, version: 0 };
             let of_source = former.range(first..).take_while(move |(key, _)| key.id.partition == partition);
             of_source.filter(move |(key, _)| key.version <= last).map(|(_, value)| value)
