@@ -80,6 +80,14 @@ pub(crate) struct Broker<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Halted;
 
+/// Whether the limit on the number of a client's subscriptions applies to one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Admission {
+    New,
+    /// It comes from a stored session, so it was admitted before. It may have gained partitions since (G9).
+    Resumed,
+}
+
 impl<'a> Broker<'a> {
     #[inline]
     pub(crate) const fn new(services: Services<'a>) -> Self {
@@ -234,7 +242,7 @@ impl<'a> Broker<'a> {
         subscribe: &Subscribe<'_>,
         cursors: &[Cursor],
     ) -> RequestNumber {
-        self.subscribe_as(id, subscribe, cursors, MemberKind::Native)
+        self.subscribe_as(id, subscribe, cursors, MemberKind::Native, Admission::New)
     }
 
     /// Does the work of [`Broker::subscribe`]: checks the request, and adds the subscription or joins the
@@ -246,6 +254,7 @@ impl<'a> Broker<'a> {
         subscribe: &Subscribe<'_>,
         cursors: &[Cursor],
         kind: MemberKind,
+        admission: Admission,
     ) -> RequestNumber {
         let Subscribe { subscription, topic, start } = *subscribe;
         let request = self.services.clients[id.slot].requests.open_without_deadline();
@@ -286,7 +295,8 @@ impl<'a> Broker<'a> {
             }
             parts.and_then(|parts| {
                 self.services.clients().check_subscribe(id, subscription, topic)?;
-                if !id.is_internal() && !self.may_add_subscription(id, parts.len()) {
+                let is_counted = admission == Admission::New && !id.is_internal();
+                if is_counted && !self.may_add_subscription(id, parts.len()) {
                     return Err(ErrorCode::SubscriptionsMax);
                 }
                 self.services.subscriptions().add(id, subscription, Some(request), parts)
@@ -461,6 +471,11 @@ impl<'a> Broker<'a> {
         if charged > released {
             self.check_buffers(id);
         }
+    }
+
+    /// As [`Broker::charge_buffers`], for a growth that the client has not caused. No limit closes it (G9).
+    pub(crate) fn force_buffers(&mut self, id: ConnectionId, released: usize, charged: usize) {
+        self.services.clients.ledger.adjust(id.slot, released, charged);
     }
 
     /// Releases a part of what [`Broker::charge_buffers`] has charged.

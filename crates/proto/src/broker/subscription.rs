@@ -16,6 +16,7 @@
 //! | `page_readers` | limits the requests of the users whose pages have large messages |
 //! | `progress` | tells up to which position a topic log has no further message |
 //! | `lookahead` | decides what a subscription gets next: messages, gaps or progress |
+//! | `done` | the messages that a member of a group skips after a split |
 //! | `outgoing` | what a client has to get, and moves its cursors once that was sent |
 //! | `delivery` | the loop that passes deliveries to the sink of a protocol |
 //! | `merge` | the same loop for a client that gets each partition in one order across subscriptions |
@@ -26,6 +27,7 @@
 mod broadcasts;
 mod catch_up;
 pub(crate) mod delivery;
+mod done;
 mod early_logs;
 mod fan_out;
 pub(crate) mod lookahead;
@@ -39,6 +41,7 @@ mod progress;
 mod start;
 
 pub(crate) use catch_up::Unavailable;
+pub(crate) use done::Done;
 pub use missed::Loss;
 pub(crate) use start::partitions_of;
 
@@ -109,6 +112,7 @@ pub(crate) struct SubscriptionsState {
     early_logs: early_logs::EarlyLogs,
     /// The deliveries to a member of a group that its socket has just accepted.
     sent_to_member: Vec<SentToMember>,
+    done: done::DoneByCursor,
     missed: missed::Missed,
 }
 
@@ -418,6 +422,7 @@ impl Subscriptions<'_> {
         let subscriber = SubscriberRef { client: id.slot, sub: index };
         let cursors_bytes_before = client.cursors.memory();
         let sub = client.cursors.remove(index);
+        self.state.done.remove(subscriber);
         let cursors_bytes = client.cursors.memory();
         if sub.reads_pages() {
             self.state.catch_ups.remove(subscriber);

@@ -22,22 +22,12 @@ pub(crate) enum ClassChange {
 }
 
 impl Broker<'_> {
-    /// Called when the shard has got new classes. It closes the affected members of groups and clients
+    /// Called when the shard has got new classes. It closes the affected clients
     /// without a socket at once, because they use their subscriptions for decisions. Their number is limited
     /// by budgets of their own. Returns the state for [`Broker::advance_class_change`], which checks all
     /// other clients.
     pub(crate) fn begin_class_change(&mut self, before: &ClassSet) -> ClassChange {
-        let after = &self.services.turn.config.classes;
-        // A member has to join anew if its group has other lanes now, because the assignment refers to the
-        // old ones. A *lane* is the part of a partition that a group assigns to one member.
-        let members = self.services.state.members();
-        let affected =
-            members.filter(|(_, text, order)| before.lanes_of(text, *order) != after.lanes_of(text, *order));
-        let slots: Vec<ClientSlot> = affected.map(|(slot, ..)| slot).collect();
-        debug!(members = slots.len(), "classes have changed, checking all subscriptions");
-        for slot in slots {
-            self.close(self.services.clients.id(slot), CloseCode::TopicsMoved);
-        }
+        debug!(version_before = before.version(), "classes have changed, checking all subscriptions");
         let internal = self.services.clients.at(EXTRA_SLOT).map(|(id, _)| id);
         self.services
             .clients

@@ -15,13 +15,17 @@ use crate::broker::mail::command::{PublishRefusal, PublishRequest, ShardCommand}
 use crate::broker::partition::{LocalPublish, Origin, Partitions, Target};
 use crate::broker::services::Services;
 use crate::broker::subscription::prefetch::GROUP;
-use crate::class::{NOTICE_PATTERN, PartitionId, Storage};
+use crate::class::{NOTICE_PATTERN, PartitionId, Storage, is_session_record};
 use crate::ids::{ConnectionId, ShardId};
 use crate::time::Time;
 use multibeam_wire::{ErrorCode, Outcome, ProducerId, Publish, TopicName, fill_template, limits};
 use smol_str::SmolStr;
 
 const _: () = assert!(multibeam_token::SUBJECT_BYTES_MAX <= limits::SENDER_BYTES_MAX);
+
+/// A split gives the subscriptions of an MQTT session further cursors, and must not make its record too large
+/// (G9). This is enough for more than ten filters over the most partitions that a cluster can have.
+const SESSION_RECORD_BYTES_MAX: usize = 1 << 20;
 
 /// The keys of a publish that have one home shard.
 struct KeysOfShard {
@@ -233,11 +237,12 @@ impl Broker<'_> {
         Ok(self.refuse(id, credit, PublishRefusal::of_attempt(code, may_be_stored), now))
     }
 
-    /// The node's own messages have to fit into a frame.
+    /// The node's own messages have to fit into a frame, except for the record of a session.
     #[inline]
     fn is_too_large(&self, id: ConnectionId, publish: &Publish<'_>) -> bool {
         if self.services.clients[id.slot].is_trusted() {
             exceeds_frame(publish.headers.as_bytes(), publish.body)
+                && !(is_session_record(publish.topic) && publish.body.len() <= SESSION_RECORD_BYTES_MAX)
         } else {
             publish.body.len() > self.services.turn.config.message_bytes_max
         }

@@ -7,7 +7,9 @@
 
 use super::connection::{Connection, Terms};
 use super::output::Limits;
-use super::session::{GAP_FILTER, Heir, Packet, Place, Stage, Subscription, can_overlap, is_parent, number_of};
+use super::session::{
+    GAP_FILTER, Heir, Packet, Place, Stage, Subscription, can_overlap, is_parent, number_of,
+};
 use super::{Buffers, message};
 use crate::broker::base::body::UnsentBody;
 use crate::broker::base::{SubIndex, Turn, work};
@@ -102,7 +104,7 @@ impl Sink for Deliveries<'_> {
         message: Offered<'_>,
     ) -> Result<(), Blocked> {
         self.adopt_packets(message.position(), from.turn());
-self.write_message(from, source.sub, message).map_err(|Waits| self.refuse())?;
+        self.write_message(from, source.sub, message).map_err(|Waits| self.refuse())?;
         self.pass(message.position(), from.now());
         Ok(())
     }
@@ -167,14 +169,16 @@ impl<'a> Deliveries<'a> {
         limits: Limits,
     ) -> Self {
         let has_unsent = connection.session.in_flight.has_unsent();
-let has_shared = has_unsent && connection.session.in_flight.shared().next().is_some();
+        let has_shared = has_unsent && connection.session.in_flight.shared().next().is_some();
         Self {
             connection,
             buffers,
             out,
             limits,
             source: Source::default(),
-            has_unsent, has_shared, has_freed: false,
+            has_unsent,
+            has_shared,
+            has_freed: false,
             has_refused: false,
             has_reserved: false,
         }
@@ -230,7 +234,9 @@ let has_shared = has_unsent && connection.session.in_flight.shared().next().is_s
         let session = &mut self.connection.session;
         session.in_flight.adopt(place.partition, message, session.classes_version, |packet| {
             // The partition may have begun a generation since the split that has kept the message (D21).
-            packet.end().offset == message.offset && heir.may_have(packet) && turn.routes().continued(partition, packet.end()) == message
+            packet.end().offset == message.offset
+                && heir.may_have(packet)
+                && turn.routes().continued(partition, packet.end()) == message
         });
     }
 
@@ -338,8 +344,19 @@ let has_shared = has_unsent && connection.session.in_flight.shared().next().is_s
             subscription.cursor(place).and_then(|cursor| cursor.replay_to).filter(|end| after.offset < *end);
         // `push` sets the id of the packet, and the version 0 means that it waits for no save.
         let delivery = from.client().sent().plus(1);
-        let packet =
-            Packet { id: 0, qos, stage: Stage::Sent, place, after, replay_to, gap_end, classes_version: session.classes_version, is_shared: false, version: 0, delivery };
+        let packet = Packet {
+            id: 0,
+            qos,
+            stage: Stage::Sent,
+            place,
+            after,
+            replay_to,
+            gap_end,
+            classes_version: session.classes_version,
+            is_shared: false,
+            version: 0,
+            delivery,
+        };
         Ok(session.in_flight.push(packet))
     }
 

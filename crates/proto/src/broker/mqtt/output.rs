@@ -51,7 +51,7 @@ impl Mqtt<'_> {
         now: Time,
     ) -> usize {
         self.follow_switches(id);
-let start = out.len();
+        let start = out.len();
         let limits = Limits { end: start + bytes_max, work_max: self.broker.turn().end_of_share() };
         let was_large = self.state[id.slot].unsent().is_some();
         let mut writer = Writer {
@@ -171,7 +171,7 @@ impl Writer<'_> {
         let mut deliveries = Deliveries::new(self.connection, self.buffers, self.out, self.limits);
         let stop = self.merge.deliver(&mut self.from, &mut deliveries);
         deliveries.give_up_shared(&mut self.from, stop == Stop::Exhausted);
-self.from.count(Stat::WindowFull, deliveries.has_refused().into());
+        self.from.count(Stat::WindowFull, deliveries.has_refused().into());
         let has_freed = deliveries.has_freed();
         // The last message may be a large one, of which only the head is written.
         self.write_unsent();

@@ -7,7 +7,7 @@
 //! The native subscriptions are called its *sources*. A subscription is *tracked* if the session keeps its
 //! cursors, see [`Subscription::is_tracked`].
 
-use super::connection::{Connection, FilterResult, Setup, SetupStep, Wait};
+use super::connection::{ChargeChange, Connection, FilterResult, Setup, SetupStep, Wait};
 use super::replies::Content;
 use super::session::{
     Cursor, GAP_FILTER, Place, ResumePoint, Subscription, WEIGHT_MAX, is_parent, number_of, source_ids,
@@ -17,7 +17,7 @@ use super::shared::{AT_ONCE, member_kind};
 use super::{Mqtt, counters, reasons};
 use crate::broker::base::console::topic_for_log;
 use crate::broker::base::work;
-use crate::broker::interface::Halted;
+use crate::broker::interface::{Admission, Halted};
 use crate::broker::services::groups::GROUPS_PER_CLIENT_MAX;
 use crate::broker::subscription::partitions_of;
 use crate::ids::ConnectionId;
@@ -59,6 +59,10 @@ impl Mqtt<'_> {
             turn.work += work::MATCH * connection.session.follow_switches(&turn.config.classes) as u64;
             // It may name a cursor that the broker has replaced.
             connection.blocked_to = None;
+            if connection.is_acknowledged {
+                let ChargeChange { released, charged } = connection.update_charge();
+                self.broker.force_buffers(id, released, charged);
+            }
         }
     }
 
@@ -83,7 +87,10 @@ impl Mqtt<'_> {
         cursors: &[multibeam_wire::Cursor],
     ) {
         self.broker.turn().work += work::FRAME;
-        let request = self.broker.subscribe_as(id, subscribe, cursors, member_kind(subscribe.subscription));
+        let admission =
+            if self.subscription(id, index).is_starting { Admission::New } else { Admission::Resumed };
+        let kind = member_kind(subscribe.subscription);
+        let request = self.broker.subscribe_as(id, subscribe, cursors, kind, admission);
         self.subscription(id, index).requests[usize::from(is_parent(subscribe.subscription))] = Some(request);
     }
 
@@ -547,7 +554,8 @@ impl Mqtt<'_> {
                 let cursor = found.map_or(Cursor { place, ..Cursor::default() }, |at| stored[at]);
                 // The session keeps its cursor, but delivery resumes before the first message that is still
                 // in flight.
-                let ResumePoint { position, replay_to } = session.in_flight.resume_point(&cursor, &self.broker.turn().config.classes);
+                let ResumePoint { position, replay_to } =
+                    session.in_flight.resume_point(&cursor, &self.broker.turn().config.classes);
                 debug!(
                     client = ?id,
                     topic = topic_for_log(&text),

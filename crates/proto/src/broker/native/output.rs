@@ -331,7 +331,9 @@ impl Sender<'_> {
         let now = self.out.now();
         let window = self.out.client().window_bytes();
         // The flag *skipped* makes the first frame differ from the stored one, so that frame is staged alone.
-        let space = if is_conflated { 0 } else { output.bytes_max.saturating_sub(output.bytes()) };
+        // So is each frame while the group of a member may have got the next one already.
+        let is_alone = is_conflated || ahead.may_skip();
+        let space = if is_alone { 0 } else { output.bytes_max.saturating_sub(output.bytes()) };
         let mut count = 0;
         let mut bytes = 0;
         // The credit of each message, as long as all have the same one. That lets the commit charge them in

@@ -112,8 +112,8 @@ impl Census {
             began_at: Time(0),
             added_before: StoredBytes::default(),
             version: 0,
-is_complete: true,
-awaits_copy: false,
+            is_complete: true,
+            awaits_copy: false,
             paused_until: Time(0),
             refused: 0,
             report: None,
@@ -158,7 +158,8 @@ awaits_copy: false,
     fn is_due(&self, logs: &Logs, turn: &Turn) -> bool {
         let has_switched = self.version != turn.config.classes.version();
         let is_due = |bytes: fn(StoredBytes) -> usize| {
-            (has_switched || bytes(logs.added()) - bytes(self.added_before) > bytes(logs.budgets) / STORED_PART)
+            (has_switched
+                || bytes(logs.added()) - bytes(self.added_before) > bytes(logs.budgets) / STORED_PART)
                 && bytes(logs.used()) > bytes(StoredBytes::part_of(&turn.config)) / USED_PART
         };
         is_due(|bytes| bytes.messages)
@@ -217,7 +218,7 @@ impl Services<'_> {
                 census.began_at = self.turn.now;
                 census.added_before = self.logs.added();
                 census.version = classes.version();
-census.awaits_copy = false;
+                census.awaits_copy = false;
                 Phase::Reading(Scan::new(self.turn), Backlogs::new(self.logs, census.began_at))
             }
             Phase::Reading(scan, backlogs) => self.read_records(scan, backlogs),

@@ -218,7 +218,7 @@ impl Groups {
             records: Records::new(topics),
             mailbox: topics.open_mailbox(Priority::Services),
             watches: BTreeMap::new(),
-markers: BTreeMap::new(),
+            markers: BTreeMap::new(),
             memberships: BTreeMap::new(),
             due: BTreeSet::new(),
         }
@@ -238,7 +238,15 @@ markers: BTreeMap::new(),
     }
 
     /// Adds a group without members, and begins to read its rosters and its lanes.
-    fn open(&mut self, key: &GroupKey, text: &str, lanes: BTreeSet<LaneKey>, charge: Charge, payer: Payer, topics: &mut ServiceTopics) {
+    fn open(
+        &mut self,
+        key: &GroupKey,
+        text: &str,
+        lanes: BTreeSet<LaneKey>,
+        charge: Charge,
+        payer: Payer,
+        topics: &mut ServiceTopics,
+    ) {
         debug!(group = %key, topic = text, "opening a group on this shard");
         let watch = topics.watch(self.mailbox, format_smolstr!("{key}.shard.*"), WatchStart::Oldest);
         let lanes_watch = topics.watch(self.mailbox, progress_filter(key), WatchStart::Values);
@@ -256,10 +264,10 @@ markers: BTreeMap::new(),
             assigned: None,
             claims: BTreeMap::new(),
             lanes,
-lanes_watch: Some(lanes_watch),
-has_former_lanes: false,
-former: None,
-former_paused_until: Time::default(),
+            lanes_watch: Some(lanes_watch),
+            has_former_lanes: false,
+            former: None,
+            former_paused_until: Time::default(),
             has_native_member: false,
             has_begun: false,
             beginnings: BTreeMap::new(),
@@ -447,7 +455,8 @@ former_paused_until: Time::default(),
         let group = self.group_mut(key);
         match watched {
             Watched::Message(body) => {
-                if let Some(stored) = LaneProgress::of_record(body).filter(|stored| stored.start().is_some()) {
+                if let Some(stored) = LaneProgress::of_record(body).filter(|stored| stored.start().is_some())
+                {
                     group.has_former_lanes |= !group.lanes.contains(&stored.lane);
                     if !group.has_begun {
                         group.has_begun = true;
@@ -547,7 +556,7 @@ impl Services<'_> {
         }
         if existing.is_none() {
             let bytes = Charge::bytes_for(lanes.len());
-let account = self.clients.charge_group(connection.slot, bytes, &self.turn.config);
+            let account = self.clients.charge_group(connection.slot, bytes, &self.turn.config);
             let charge = Charge { account: account.map_err(Exceeded::error_code)?, bytes };
             let payer = self.payer(connection);
             self.state.groups.open(&key, text, lanes, charge, payer, &mut self.state.topics);
@@ -752,7 +761,8 @@ let account = self.clients.charge_group(connection.slot, bytes, &self.turn.confi
         self.turn.work += work::of_subscribers(members.len() + lanes.len() * members.len().min(lanes.len()));
         debug!(group = %key, lanes = lanes.len(), members = members.len(), "assigning the lanes of a group");
         let assigned = assignment::assign(&lanes, members);
-        let is_own = |lane: &&LaneKey| assigned.get(&lane.id).is_some_and(|member| group.members.contains_key(member));
+        let is_own =
+            |lane: &&LaneKey| assigned.get(&lane.id).is_some_and(|member| group.members.contains_key(member));
         for lane in group.lanes.iter().filter(is_own) {
             group.claims.entry(*lane).or_insert_with(|| ClaimedLane::new(group.has_begun));
         }

@@ -22,7 +22,8 @@ impl LostValues {
         for (id, record) in after.iter() {
             // A child continues the generation of its parent.
             let mut ancestors = classes.into_iter().flat_map(|classes| classes.lineage(id));
-            let earlier = before.record(id).or_else(|| ancestors.find_map(|parent| before.record(parent.partition)));
+            let earlier =
+                before.record(id).or_else(|| ancestors.find_map(|parent| before.record(parent.partition)));
             if earlier.is_none_or(|earlier| earlier.generation != record.generation)
                 && classes.is_none_or(|classes| classes.filter_covers(filter, id))
             {
@@ -91,7 +92,8 @@ mod tests {
     #[test]
     fn new_generation_loses_only_the_values_of_its_partition() {
         let classes = ClassSet::default();
-        let renew = |topic| lost(&routes(&classes, None), &routes(&classes, Some(classes.partition_of(topic))));
+        let renew =
+            |topic| lost(&routes(&classes, None), &routes(&classes, Some(classes.partition_of(topic))));
         assert!(renew("orders.7").is_empty());
         let lost = renew("$.1.session");
         let mut others = (2..).map(|key| format!("$.{key}.session"));

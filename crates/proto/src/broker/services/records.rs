@@ -185,7 +185,7 @@ impl<H: Holder> Records<H> {
             news: VecDeque::new(),
             verified_to: None,
             verifying: LostValues::default(),
-unverified: LostValues::default(),
+            unverified: LostValues::default(),
             orphans: Orphans::default(),
         }
     }
@@ -252,7 +252,8 @@ unverified: LostValues::default(),
 
     pub(crate) fn wake(&self, turn: &Turn) -> Wake {
         let has_operation = self.may_begin(turn) && self.ready_queues().contains(&true);
-        let may_verify = (self.verified_to.is_some() || !self.unverified.is_empty()) && self.has_idle_capacity();
+        let may_verify =
+            (self.verified_to.is_some() || !self.unverified.is_empty()) && self.has_idle_capacity();
         // The watch on the evictions has to exist exactly while there are claims.
         let is_inbox_outdated = self.evictions.has_inbox() == self.all.is_empty();
         let is_due = !self.news.is_empty() || has_operation || may_verify || is_inbox_outdated;
@@ -551,7 +552,9 @@ impl<H: Holder> Records<H> {
         let Some(after) = self.verified_to.take_if(|_| has_capacity) else { return false };
         self.verified_to =
             self.all.range((Bound::Excluded(after), Bound::Unbounded)).next().map(|(id, _)| *id);
-        if let Some(id) = self.verified_to && self.verifying.includes(&self.all[&id].claim.holder().topic(), classes) {
+        if let Some(id) = self.verified_to
+            && self.verifying.includes(&self.all[&id].claim.holder().topic(), classes)
+        {
             self.update(id, Urgency::Background, |claim, _| claim.verify());
         }
         true

@@ -255,6 +255,7 @@ impl Shard {
         debug!(shard = self.turn.setup.id.0, "applying new topic classes");
         let before = std::mem::replace(&mut self.turn.config.classes, Arc::clone(classes));
         self.logs.set_classes(Arc::clone(classes));
+        self.services().change_lanes_of_groups();
         // Removing what has moved may take many turns, see `advance_class_change`.
         self.unfinished.class_change = Some(self.broker().begin_class_change(&before));
         // This has to come before partitions are removed, or their publishes would never get a result.
@@ -265,7 +266,6 @@ impl Shard {
         }
         self.partitions.remove_unknown(&self.turn);
         self.feeds().remove_unknown();
-        self.services.reassign_groups(now);
     }
 
     /// Continues to remove what the last change of the classes has moved.

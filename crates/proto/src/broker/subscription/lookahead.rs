@@ -8,11 +8,15 @@
 //! A *lane* is the part of a partition that a group assigns to one member.
 
 use super::catch_up::HeldPage;
+use super::done::{Done, is_done};
 use crate::broker::log::topic_log::{NextStep, TopicLog};
 use crate::class::{Class, Overflow, PartitionId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{GapReason, Offset, Position};
+
+/// The most messages that one progress skips, which bounds the work of a step.
+const SKIPPED_MAX: usize = 256;
 
 /// Where a subscription gets its messages from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +52,8 @@ pub(crate) struct Lookahead<'a> {
     pub(super) has_delivered: bool,
     /// It reads a lane, and is to be told how far the other lanes have come.
     pub(super) follows_lane: bool,
+    /// The messages of its lane that the group has got already. There are none, except after a split (G7).
+    pub(super) done: &'a [Done],
     /// Where the cursor of the subscription is.
     pub(super) sent: Position,
     /// How far this copy has run ahead of it.
@@ -125,6 +131,13 @@ impl Lookahead<'_> {
             }
         }
         let is_conflated = is_overflow && self.is_replaced() && expired.is_none() && message.is_some();
+        // A message that stands for earlier ones has to be delivered.
+        let is_skipped = self.may_skip() && !is_conflated && message.is_some_and(|index| self.skips(index));
+        if is_skipped && gap.is_none() && expired.is_none() {
+            return Some(self.skip_done());
+        }
+        // If gaps come before a skipped message, they are returned alone, and the next call skips it.
+        let message = message.filter(|_| !is_skipped);
         let missing = gap.filter(|_| !is_conflated).map(|(to, reason)| Gap { from: self.cursor, to, reason });
         // The expired messages follow the missing ones, so their gap begins where the first one ends.
         let expired_after = missing.map_or(self.cursor, |missing| missing.to);
@@ -134,6 +147,31 @@ impl Lookahead<'_> {
         self.next_index = message.unwrap_or_else(|| self.log.index_after(self.cursor));
         let gaps = if mutations::on(Mutation::GapOmitted) { [None, None] } else { [missing, too_old] };
         Some(Next::Deliver { gaps, message, is_conflated })
+    }
+
+    /// Whether some of the next messages may be skipped, so that they have to be taken one at a time.
+    #[inline]
+    pub(crate) const fn may_skip(&self) -> bool {
+        !self.done.is_empty()
+    }
+
+    fn skips(&self, index: u64) -> bool {
+        is_done(self.done, self.log, index)
+    }
+
+    /// Moves past the next messages that the group has got already.
+    #[cold]
+    fn skip_done(&mut self) -> Next {
+        for _ in 0..SKIPPED_MAX {
+            match self.step() {
+                Some(NextStep { gap: None, expired: None, message: Some(index) }) if self.skips(index) => {
+                    self.next_index = index;
+                    self.take_one();
+                }
+                Some(_) | None => break,
+            }
+        }
+        Next::Progress(self.cursor)
     }
 
     /// Goes on to the next message, which has expired, and then reports a gap for it alone. A wider gap could

@@ -10,6 +10,7 @@
 
 use super::Subscriptions;
 use super::catch_up::{CatchUps, HeldPage, is_before_log, reads_of};
+use super::done::DoneByCursor;
 use super::early_logs::is_early;
 use super::lookahead::{Batch, Lookahead, Reads};
 use super::merge::{Awaited, Bound};
@@ -70,6 +71,7 @@ pub(crate) struct Outgoing<'a> {
     sent_to_member: &'a mut Vec<SentToMember>,
     missed: &'a mut Missed,
     catch_ups: &'a CatchUps,
+    done: &'a DoneByCursor,
     exhausted: &'a mut VecDeque<SubscriberRef>,
     awaited_pages: &'a mut Vec<SubscriberRef>,
     order_waits: &'a mut OrderWaits,
@@ -133,6 +135,7 @@ impl<'a> Subscriptions<'a> {
             sent_to_member: &mut state.sent_to_member,
             missed: &mut state.missed,
             catch_ups: &state.catch_ups,
+            done: &state.done,
             exhausted: &mut state.exhausted,
             awaited_pages: &mut state.awaited_pages,
             order_waits: &mut state.order_waits,
@@ -287,6 +290,7 @@ impl<'a> Outgoing<'a> {
             overflow: class.overflow,
             has_delivered,
             follows_lane: !log.lane.is_whole() && self.unacknowledged() < LANE_PROGRESS_IN_FLIGHT_MAX,
+            done: if self.client.is_in_group { self.done.after(self.subscriber(index), cursor) } else { &[] },
             sent: cursor,
             cursor,
             continues_after: if cursor.generation < log.generation() {

@@ -160,7 +160,8 @@ impl InFlight {
     pub(in super::super) fn resume_point(&self, cursor: &Cursor, classes: &ClassSet) -> ResumePoint {
         let heir = Heir::new(cursor.place.partition_id(), classes);
         let is_own = |packet: &Packet| {
-            packet.place == cursor.place || (packet.place.source == cursor.place.source && heir.may_have(packet))
+            packet.place == cursor.place
+                || (packet.place.source == cursor.place.source && heir.may_have(packet))
         };
         let own = self.packets.iter().filter(|packet| is_own(packet) && packet.needs_message());
         let first = own.min_by_key(|packet| packet.after);
@@ -215,7 +216,9 @@ impl InFlight {
         message: Position,
     ) -> impl Iterator<Item = u32> {
         let matches = move |packet: &&Packet| {
-            packet.is_unsent() && !packet.is_shared && (packet.place.partition, packet.after) == (partition, message.previous())
+            packet.is_unsent()
+                && !packet.is_shared
+                && (packet.place.partition, packet.after) == (partition, message.previous())
                 && packet.gap_end.is_none()
                 && packet.replay_to.is_none()
         };

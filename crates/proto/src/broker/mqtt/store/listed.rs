@@ -71,8 +71,7 @@ pub(crate) fn session_cursors(value: &Entry, classes: &ClassSet) -> Vec<StoredPo
                 // The retained messages of an unfinished replay are last values, which are never evicted.
                 let ResumePoint { position, replay_to } = session.in_flight.resume_point(cursor, classes);
                 let position = Position { offset: replay_to.unwrap_or(position.offset), ..position };
-                let lane =
-                    LaneId { partition: cursor.place.partition_id(), lane: Lane::WHOLE };
+                let lane = LaneId { partition: cursor.place.partition_id(), lane: Lane::WHOLE };
                 cursors.push(StoredPosition {
                     name: TopicLogName::of_lane(text.as_str().into(), lane),
                     position,
@@ -87,11 +86,7 @@ fn subscription_row(subscription: &Subscription) -> StoredSubscription {
     let sources = subscription.sources();
     let cursor = |Cursor { place, sent, .. }: &Cursor| {
         let (_, text) = sources.iter().find(|(source, _)| source.0 == place.source)?;
-        Some(StoredCursor {
-            text: text.into(),
-            partition: place.partition_id(),
-            position: *sent,
-        })
+        Some(StoredCursor { text: text.into(), partition: place.partition_id(), position: *sent })
     };
     StoredSubscription {
         filter: subscription.filter.clone(),

@@ -121,7 +121,9 @@ impl Scan {
         match self.partitions.last() {
             // The class of the records was split. The switch makes another census due, which reads the
             // children.
-            Some(partition) if !turn.config.classes.contains(*partition) => Scanned::End { is_complete: false },
+            Some(partition) if !turn.config.classes.contains(*partition) => {
+                Scanned::End { is_complete: false }
+            }
             Some(partition) => Scanned::Request(self.request(*partition, turn)),
             None => Scanned::End { is_complete: self.is_complete },
         }

@@ -13,8 +13,8 @@ use crate::broker::base::{Turn, work};
 use crate::broker::log::TopicLogName;
 use crate::broker::services::Services;
 use crate::broker::services::records::{ClaimId, News, Records, Urgency, is_disk_fault};
-use crate::broker::subscription::outgoing::SentToMember;
 use crate::broker::subscription::Done;
+use crate::broker::subscription::outgoing::SentToMember;
 use crate::class::Retention;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -354,7 +354,8 @@ impl Services<'_> {
         let is_new = !group.has_begun && group.lanes_watch.is_none();
         // They also wait for the records of the lanes that a change of the classes has given them (G9).
         let is_inheriting = lane.version > 0 && claim.stored_version == 0;
-        if let Some(code) = claim.refusal.take().filter(|code| is_new || !(is_inheriting || is_disk_fault(*code)))
+        if let Some(code) =
+            claim.refusal.take().filter(|code| is_new || !(is_inheriting || is_disk_fault(*code)))
             && let Some(member) = claim.consumer.as_ref().map(|consumer| consumer.member).or(next)
         {
             debug!(
@@ -406,7 +407,9 @@ impl Services<'_> {
                 self.turn.work += work::SUBSCRIPTION;
                 let progress = LaneProgress {
                     lane,
-                    text: group.text.clone(), has_native_member: group.has_native_member, ..LaneProgress::default()
+                    text: group.text.clone(),
+                    has_native_member: group.has_native_member,
+                    ..LaneProgress::default()
                 };
                 let held = |_| HeldProgress { group: key.clone(), progress };
                 let patience = if mutations::on(Mutation::ClaimsIgnored) { 0 } else { PATIENCE };
@@ -496,7 +499,8 @@ impl Services<'_> {
             Some(Consumer { member, began_at: self.turn.now, sends: VecDeque::new(), revoked_until: None });
         claim.done.retain(|done| Some(done.to) > claim.progress);
         // A later generation may have kept some of these messages at their offsets (D21).
-        let continued = |done: &Done| Done { to: self.turn.routes().continued(lane.id.partition, done.to), ..*done };
+        let continued =
+            |done: &Done| Done { to: self.turn.routes().continued(lane.id.partition, done.to), ..*done };
         let done: Vec<Done> = claim.done.iter().map(continued).collect();
         group.has_begun = true;
         let name = TopicLogName::of_lane(group.text.clone(), lane.id);

@@ -162,7 +162,8 @@ fn judge(key: &GroupKey, values: &Values, turn: &mut Turn) -> Verdict {
     let any_hold = hold_topic_of(key, 0);
     let classes = &turn.config.classes;
     let partition = classes.partition_of(&any_hold);
-    let is_held = order_of(key) != GroupOrder::Unordered || values.in_partition(partition, &holds).next().is_some();
+    let is_held =
+        order_of(key) != GroupOrder::Unordered || values.in_partition(partition, &holds).next().is_some();
     if is_held && classes.version() == 0 {
         return Verdict::Settled;
     }

@@ -62,7 +62,8 @@ fn done_to(records: &[&LaneProgress], classes: &ClassSet) -> BTreeMap<Lane, Posi
     let mut done_to = BTreeMap::new();
     for record in records {
         // A lane that never began would have preferred the progress of its own predecessors to its fallback.
-        let fallback = record.fallback.filter(|_| first_version.is_none_or(|first| first >= record.lane.version));
+        let fallback =
+            record.fallback.filter(|_| first_version.is_none_or(|first| first >= record.lane.version));
         let seal = record.lane.seal(classes);
         let own = record.position.or(fallback).map(|position| Done {
             lane: record.lane.id.lane,

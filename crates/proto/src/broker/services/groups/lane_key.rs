@@ -18,7 +18,8 @@ pub(super) struct LaneKey {
 /// The [`LaneKey::version`] that the lanes of a partition had when the classes had the version `at`.
 fn version_at(classes: &ClassSet, partition: PartitionId, at: u32) -> u32 {
     let mut switches = classes.switches_since(0).rev().skip_while(|switch| switch.version > at);
-    let last = switches.find(|switch| switch.added.contains(&partition.class) || switch.takes_from(partition));
+    let last =
+        switches.find(|switch| switch.added.contains(&partition.class) || switch.takes_from(partition));
     last.map_or(0, |switch| switch.version)
 }
 
@@ -33,7 +34,8 @@ impl LaneKey {
     pub(super) fn earlier(classes: &ClassSet, text: &str, order: GroupOrder) -> BTreeSet<Self> {
         let mut lanes = BTreeSet::new();
         for switch in classes.switches_since(0) {
-            let key = |id: LaneId| Self { id, version: version_at(classes, id.partition, switch.version - 1) };
+            let key =
+                |id: LaneId| Self { id, version: version_at(classes, id.partition, switch.version - 1) };
             lanes.extend(switch.before.lanes_of(text, order).into_iter().map(key));
         }
         lanes
@@ -41,7 +43,9 @@ impl LaneKey {
 
     /// Whether the progress of this lane applies to the messages that a partition has now.
     pub(super) fn applies_to(self, partition: PartitionId, classes: &ClassSet) -> bool {
-        classes.sources_of(partition).any(|(source, last)| source == self.id.partition && self.version <= last)
+        classes
+            .sources_of(partition)
+            .any(|(source, last)| source == self.id.partition && self.version <= last)
     }
 
     /// Those of the `former` lanes that [apply to](LaneKey::applies_to) the partition of this one.

@@ -196,8 +196,8 @@ impl Holder for HeldProgress {
     /// Takes over the progress that the former owner has stored.
     fn inherit(&mut self, found: LaneProgress, _is_in_use: bool) {
         self.progress.position = found.position;
-self.progress.fallback = found.fallback;
-self.progress.done = found.done;
+        self.progress.fallback = found.fallback;
+        self.progress.done = found.done;
         self.progress.has_native_member |= found.has_native_member;
     }
 }

@@ -47,10 +47,13 @@ impl Services<'_> {
         }
         let mut scanned = 0;
         let leads = |partition| routes.leader(partition) == Some(routes.own.node);
-        let values = self.logs.values.with_prefix(&prefix, PartitionId::default(), "").inspect(|_| scanned += 1);
+        let values =
+            self.logs.values.with_prefix(&prefix, PartitionId::default(), "").inspect(|_| scanned += 1);
         // Each replica has the progress, and only the leader lists it, so that it is counted once.
         let mut stored = values
-            .filter(|(stored_in, value)| leads(*stored_in) && is_listed(value.topic()) && !is_hold_topic(value.topic()))
+            .filter(|(stored_in, value)| {
+                leads(*stored_in) && is_listed(value.topic()) && !is_hold_topic(value.topic())
+            })
             .filter_map(|(_, value)| Some((key_in(value.topic()), LaneProgress::of_record(value.body())?)))
             .filter(|(_, record)| record.start().is_some())
             .peekable();
@@ -61,7 +64,8 @@ impl Services<'_> {
             let records = others.map(|(_, record)| record).chain([first]).collect();
             let progress = present_progress(records, &name.topic, name.order, &self.turn.config.classes);
             let Some(row) = list.row(name, progress.len()) else { break };
-            let continued = |(lane, position): (LaneId, _)| (lane, routes.continued(lane.partition, position));
+            let continued =
+                |(lane, position): (LaneId, _)| (lane, routes.continued(lane.partition, position));
             row.progress.extend(progress.into_iter().map(continued));
         }
         drop(stored);

@@ -91,7 +91,8 @@ impl Restart {
             }
             let expected = found.map(|found| found.tag);
             turn.work += work::FRAME;
-            let mut content = LaneProgress { lane: *lane, text: self.text.clone(), ..LaneProgress::default() };
+            let mut content =
+                LaneProgress { lane: *lane, text: self.text.clone(), ..LaneProgress::default() };
             if is_held {
                 content.fallback = position;
             } else {

@@ -40,16 +40,14 @@ fn has(lane: Lane, topic: &str, offset: u64) -> bool {
 /// One message is published for each offset, so all partitions have the same seals.
 #[test]
 fn group_gets_each_message_once_across_splits() {
-    let layouts: [&[(&str, u16)]; 3] = [
-        &[("a.{id}", 4), (">", 1)],
-        &[("a.{id}", 32), (">", 1)],
-        &[("a.{id}", 32), ("b.{id}", 2), (">", 1)],
-    ];
+    let layouts: [&[(&str, u16)]; 3] =
+        [&[("a.{id}", 4), (">", 1)], &[("a.{id}", 32), (">", 1)], &[("a.{id}", 32), ("b.{id}", 2), (">", 1)]];
     for seed in 0..20 {
         let mut random = Random::new(seed);
         let order = [GroupOrder::ByKey, GroupOrder::Unordered][seed as usize % 2];
-        let topics: Vec<_> =
-            (0..400).map(|_| format!("{}.{}", ["a", "b", "c"][random.below(3) as usize], random.below(40))).collect();
+        let topics: Vec<_> = (0..400)
+            .map(|_| format!("{}.{}", ["a", "b", "c"][random.below(3) as usize], random.below(40)))
+            .collect();
         let mut deliveries = vec![0; topics.len()];
         let mut classes = ClassSet::complete(self::classes(&[(">", 1)])).unwrap();
         let mut records = BTreeMap::new();
@@ -69,10 +67,14 @@ fn group_gets_each_message_once_across_splits() {
                 });
                 let from = stored.position.unwrap().offset.0;
                 let to = if next.is_some() { from + random.below(end - from + 1) } else { end };
-                for (offset, topic) in (1..).zip(&topics).filter(|(offset, _)| from < *offset && *offset <= to) {
-                    let is_own = classes.partition_of(topic) == lane.id.partition && has(lane.id.lane, topic, offset);
+                for (offset, topic) in
+                    (1..).zip(&topics).filter(|(offset, _)| from < *offset && *offset <= to)
+                {
+                    let is_own =
+                        classes.partition_of(topic) == lane.id.partition && has(lane.id.lane, topic, offset);
                     let is_done = |done: &Done| at(offset) <= done.to && has(done.lane, topic, offset);
-                    deliveries[offset as usize - 1] += usize::from(is_own && !stored.done.iter().any(is_done));
+                    deliveries[offset as usize - 1] +=
+                        usize::from(is_own && !stored.done.iter().any(is_done));
                 }
                 stored.position = Some(at(to));
                 stored.done.retain(|done| done.to > at(to));

@@ -121,7 +121,7 @@ fn search_progress_has_one_owner_and_never_goes_back_in_every_interleaving_with_
 fn record_has_the_same_length_whatever_its_owner_and_its_position() {
     let lane = LaneId { partition: PartitionId::from_number(7), lane: Lane::from_bytes([3, 24, 1]) };
     let lane = LaneKey { id: lane, version: 2 };
-let content = LaneProgress { lane, text: "job.*".into(), ..LaneProgress::default() };
+    let content = LaneProgress { lane, text: "job.*".into(), ..LaneProgress::default() };
     let empty = Record { tag: Tag::after(None, 1), owner: None, is_in_use: false, content };
     let mut full = empty.clone();
     full.content.position = Some(Position::new(u64::MAX, u64::MAX));
