@@ -243,7 +243,7 @@ impl Api<'_> {
         let request_deadline = client.request_deadline();
         let caller = session.caller.clone();
         match ended {
-            // Other clients reconnect after a change of the classes. Here the call begins again on a new
+            // A change of the classes has given the page other partitions. The call begins again on a new
             // client, so that its caller need not retry.
             Some(EndedCall {
                 call: open,

@@ -34,6 +34,7 @@ use multibeam_random::{Random, mix};
 use multibeam_wire::{Generation, Position, SubscriptionId};
 use routes::Routes;
 use stats::Stats;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// The fewest turns between two checks of the invariants.
@@ -211,6 +212,27 @@ impl Turn {
     pub(crate) fn is_unknown_yet(&self, partition: u32, position: Position) -> bool {
         position.generation.0 > self.routes().epoch
             && self.config.classes.is_later(PartitionId::from_number(partition).class)
+    }
+
+    /// Whether any of these positions, each with the number of its partition, is in a child of a split that this
+    /// shard has not switched to yet (G5).
+    ///
+    /// A child has the generation of its parent. That tells it from a partition of another cluster, whose
+    /// positions would otherwise be refused for ever.
+    pub(crate) fn has_later_child(&self, positions: impl Iterator<Item = (u32, Position)>) -> bool {
+        let classes = &self.config.classes;
+        let mut generations = BTreeSet::new();
+        for (number, position) in positions {
+            let partition = PartitionId::from_number(number);
+            if classes.is_pending(partition) {
+                return true;
+            }
+            if classes.is_later(partition.class) {
+                generations.insert(position.generation);
+            }
+        }
+        !generations.is_empty()
+            && self.routes().iter().any(|(_, record)| generations.contains(&record.generation))
     }
 
     /// Whether a class of the cluster is on disk. Before the node has the cluster's classes, no partition has

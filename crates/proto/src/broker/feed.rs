@@ -43,6 +43,7 @@ use crate::broker::mail::Outbox;
 use crate::broker::partition::PartitionsState;
 use crate::class::PartitionId;
 use crate::ids::{ShardId, TopicLogId};
+use crate::time::Time;
 use copies::Request;
 use lagging::LaggingQueue;
 use multibeam_wire::link::NodeId;
@@ -100,6 +101,8 @@ pub(crate) struct FeedsState {
     upstreams: BTreeMap<PartitionId, Upstream>,
     scans: Scans,
     watermarks: Watermarks,
+    /// When this shard has last switched to the children of a split.
+    switched_at: Option<Time>,
 }
 
 /// The feeds of a shard, with the owners that they use.
@@ -120,6 +123,10 @@ impl FeedsState {
             lagging: (0..threads).map(|_| LaggingQueue::default()).collect(),
             ..Self::default()
         }
+    }
+
+    pub(crate) const fn note_switch(&mut self, now: Time) {
+        self.switched_at = Some(now);
     }
 
     fn opener(&self, slot: LogSlot) -> Opener {

@@ -237,6 +237,10 @@ impl Observer for ServicesState {
         self.groups.beginning(client, id, partition, head)
     }
 
+    fn is_member(&self, client: ClientSlot, id: SubscriptionId) -> bool {
+        Self::is_member(self, client, id)
+    }
+
     /// Ends the membership `id` of a client in its group, or all of its memberships if that is `None`.
     fn handle_member_left(
         &mut self,

@@ -26,7 +26,7 @@ mod response;
 
 use crate::broker::base::columns::Column;
 use crate::broker::base::stats::Stat;
-use crate::broker::base::{ClientSlot, work};
+use crate::broker::base::{ClientSlot, Turn, work};
 use crate::broker::clients::{ClientView, Credentials, Phase};
 use crate::broker::interface::socket::{Received, SocketProtocol, SocketState};
 use crate::broker::interface::{Broker, Halted};
@@ -35,11 +35,12 @@ use crate::time::Time;
 use encoded::{EncodedMessages, LongBody};
 use multibeam_wire::limits::TOKEN_TOPICS_MAX;
 use multibeam_wire::{
-    CloseCode, Cursor, Cursors, ErrorCode, ProducerId, SavedCursor, Start, Subscribe, SubscriptionId,
-    SystemStart, TopicFilter, TopicName,
+    CloseCode, Cursor, Cursors, ErrorCode, PartitionId, Position, ProducerId, SavedCursor, Start, Subscribe,
+    SubscriptionId, SystemStart, TopicFilter, TopicName,
 };
 use request::{Head, Parameters};
 use response::StreamError;
+use std::collections::BTreeMap;
 use std::ops::Index;
 use std::time::Duration;
 use tracing::debug;
@@ -345,9 +346,7 @@ impl Sse<'_> {
                 // The id names a partition that the cluster has created after the metadata that this shard
                 // has.
                 Some(SavedCursor::Filter(positions))
-                    if positions.iter().any(|(partition, position)| {
-                        self.broker.turn().is_unknown_yet(partition.0, *position)
-                    }) =>
+                    if is_from_later_classes(&positions, self.broker.turn()) =>
                 {
                     // The ids of this stream would lack those partitions, so that the client would later get
                     // their messages again.
@@ -384,6 +383,13 @@ impl Sse<'_> {
             self.broker.close(id, code);
         }
     }
+}
+
+/// Whether the positions of a filter name a partition that does not exist on this shard yet.
+fn is_from_later_classes(positions: &BTreeMap<PartitionId, Position>, turn: &Turn) -> bool {
+    let positions = || positions.iter().map(|(partition, position)| (partition.0, *position));
+    positions().any(|(partition, position)| turn.is_unknown_yet(partition, position))
+        || turn.has_later_child(positions())
 }
 
 impl SocketProtocol for Sse<'_> {

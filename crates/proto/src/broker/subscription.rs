@@ -8,7 +8,9 @@
 //!
 //! | module | what it does |
 //! | --- | --- |
+//! | `parts` | finds the partitions of a subscription, and where it is to start in each |
 //! | `start` | waits until the state of a subscription's topic logs is known, and then places its cursors |
+//! | `migration` | lets subscriptions continue in the children of a split |
 //! | `early_logs` | wakes cursors from an earlier generation when the routes say where they go on |
 //! | `fan_out` | adds messages to topic logs, and wakes their subscribers |
 //! | `broadcasts` | wakes the subscribers of large topic logs over several turns |
@@ -32,18 +34,21 @@ mod early_logs;
 mod fan_out;
 pub(crate) mod lookahead;
 pub(crate) mod merge;
+mod migration;
 mod missed;
 mod order_waits;
 pub(crate) mod outgoing;
 mod page_readers;
+mod parts;
 pub(crate) mod prefetch;
 mod progress;
 mod start;
 
 pub(crate) use catch_up::Unavailable;
 pub(crate) use done::Done;
+pub(crate) use migration::Checked;
 pub use missed::Loss;
-pub(crate) use start::partitions_of;
+pub(crate) use parts::partitions_of;
 
 use crate::broker::base::console::topic_for_log;
 use crate::broker::base::identity::UserId;
@@ -85,8 +90,8 @@ fn shared_bytes(text: &str, is_filter: bool, partition: PartitionId, turn: &Turn
 /// The state that [`Subscriptions`] works on. The cursors themselves are in the rows of their clients.
 #[derive(Debug, Default)]
 pub(crate) struct SubscriptionsState {
-    /// Subscriptions that wait for the state of a topic log, each with the replay that it has asked for.
-    waiting: BTreeMap<(LogSlot, SubscriberRef), Option<start::RequestedReplay>>,
+    /// Subscriptions that wait for the state of a topic log, each with how it is to begin.
+    waiting: BTreeMap<(LogSlot, SubscriberRef), parts::Beginning>,
     /// Topic logs with many waiting subscriptions that may be able to start, each with the next one to try.
     starting: BTreeMap<LogSlot, SubscriberRef>,
     /// Subscriptions that resume past the end of a partition. They are refused after the commits of the turn,
@@ -114,6 +119,8 @@ pub(crate) struct SubscriptionsState {
     sent_to_member: Vec<SentToMember>,
     done: done::DoneByCursor,
     missed: missed::Missed,
+    /// Set while subscriptions or topic logs may still belong to the former classes.
+    migration: Option<migration::Migration>,
 }
 
 /// Learns how subscriptions begin and end. This is how presence and groups hear of it.
@@ -140,6 +147,9 @@ pub(crate) trait Observer {
         partition: PartitionId,
         head: Position,
     ) -> Position;
+
+    /// Whether a subscription of a client is that of a member of a group.
+    fn is_member(&self, client: ClientSlot, id: SubscriptionId) -> bool;
 
     /// A subscription of a member of a group ends. With `None`, all its subscriptions do.
     fn handle_member_left(
@@ -169,6 +179,8 @@ enum LeaveCause {
     SubscriptionEnds,
     /// The group has taken this lane from its member.
     LaneTaken,
+    /// The subscription continues elsewhere, or starts again, after a split.
+    Migrated,
 }
 
 /// The subscriptions of a shard, with the owners that they use.
@@ -188,6 +200,11 @@ impl SubscriptionsState {
     /// Memory of the pages that are not sent yet.
     pub(crate) const fn page_bytes(&self) -> usize {
         self.catch_ups.held_bytes()
+    }
+
+    #[inline]
+    pub(crate) const fn is_migrating(&self) -> bool {
+        self.migration.is_some()
     }
 
     pub(crate) const fn has_own_page(&self) -> bool {
@@ -424,9 +441,8 @@ impl Subscriptions<'_> {
         let sub = client.cursors.remove(index);
         self.state.done.remove(subscriber);
         let cursors_bytes = client.cursors.memory();
-        if sub.reads_pages() {
-            self.state.catch_ups.remove(subscriber);
-        }
+        self.end_deliveries(id, index, &sub, cause);
+        let client = &self.clients[id.slot];
         let log = &mut self.logs[sub.log];
         debug!(
             client = ?id,
@@ -440,27 +456,14 @@ impl Subscriptions<'_> {
             "subscription ended"
         );
         let is_subscribed = false;
-        let (presence_bytes, _) =
-            self.observer.handle_presence(self.turn, log, id, client, sub.id, is_subscribed);
-        // A latency sample that waits for a delivery of this cursor would never be completed.
-        if client.tracing == Tracing::Send && self.trace.latencies().cancel(id, Some(index)) {
-            client.tracing = Tracing::None;
-        }
+        // The user of a migrated subscription stays present, and its next cursor takes over the entry.
+        let (presence_bytes, _) = if cause == LeaveCause::Migrated {
+            (0, 0)
+        } else {
+            self.observer.handle_presence(self.turn, log, id, client, sub.id, is_subscribed)
+        };
         self.turn.work += work::SUBSCRIPTION;
         self.turn.stats.sub(Stat::Subscriptions, u64::from(!id.is_internal()));
-        let was_waiting = self.state.waiting.remove(&(sub.log, subscriber)).is_some();
-        // The delivery history has no start of a waiting cursor, so it gets no end either.
-        if !was_waiting {
-            let left = Event::Left {
-                sub: index,
-                text: log.text.clone(),
-                lane: log.lane_id(),
-                to: sub.cursor,
-                last_sent: client.window.sent(),
-                is_by_close: cause == LeaveCause::ClientEnds,
-            };
-            self.trace.record_event(id, self.turn.now, left);
-        }
 
         let removed = log.subscribers.swap_remove(sub.subscriber as usize);
         assert_eq!(removed, subscriber, "{} has another subscriber there", log.text);
@@ -487,6 +490,33 @@ impl Subscriptions<'_> {
             log.subscribers = smallvec::SmallVec::new();
             self.turn.work += work::LOG;
             self.feeds().release(sub.log);
+        }
+    }
+
+    /// Drops what the shard keeps for the deliveries of a cursor, which was at `index`, or for its start.
+    fn end_deliveries(&mut self, id: ConnectionId, index: SubIndex, sub: &Sub, cause: LeaveCause) {
+        let subscriber = SubscriberRef { client: id.slot, sub: index };
+        if sub.reads_pages() {
+            self.state.catch_ups.remove(subscriber);
+        }
+        let client = &mut self.clients[id.slot];
+        // A latency sample that waits for a delivery of this cursor would never be completed.
+        if client.tracing == Tracing::Send && self.trace.latencies().cancel(id, Some(index)) {
+            client.tracing = Tracing::None;
+        }
+        let was_waiting = self.state.waiting.remove(&(sub.log, subscriber)).is_some();
+        // The delivery history has no start of a waiting cursor, so it gets no end either.
+        if !was_waiting {
+            let log = &self.logs[sub.log];
+            let left = Event::Left {
+                sub: index,
+                text: log.text.clone(),
+                lane: log.lane_id(),
+                to: sub.cursor,
+                last_sent: client.window.sent(),
+                is_by_close: cause == LeaveCause::ClientEnds,
+            };
+            self.trace.record_event(id, self.turn.now, left);
         }
     }
 }

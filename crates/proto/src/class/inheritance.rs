@@ -7,15 +7,6 @@
 use super::{ClassSet, Parent, PartitionId};
 use multibeam_wire::Position;
 
-impl Parent {
-    /// Whether a position in this partition is from before the split, and so is valid in the child too.
-    #[must_use]
-    pub fn precedes_split(self, position: Position) -> bool {
-        // A restore gives the seal a new generation but keeps the offsets, so both are compared on their own.
-        position.generation <= self.seal.generation && position.offset <= self.seal.offset
-    }
-}
-
 impl ClassSet {
     /// The partition whose position a cursor inherits in a `child` for which it has none of its own.
     /// `position_in` looks up the positions of the cursor.
@@ -30,7 +21,7 @@ impl ClassSet {
     ) -> Option<Parent> {
         let (ancestor, position) =
             self.lineage(child).find_map(|ancestor| Some((ancestor, position_in(ancestor.partition)?)))?;
-        ancestor.precedes_split(position).then_some(ancestor)
+        (position <= ancestor.seal).then_some(ancestor)
     }
 }
 

@@ -6,10 +6,11 @@ use crate::broker::mail::json_page::PageJson;
 use crate::broker::subscription::delivery::{Blocked, Offered, Sink};
 use crate::broker::subscription::lookahead::Gap;
 use crate::broker::subscription::outgoing::{CursorView, Outgoing};
-use crate::class::PartitionId;
+use crate::class::{ClassSet, Parent, PartitionId};
 use crate::http::{Event, Message, put, write_history_since};
 use multibeam_wire::page::{self, Direction, Item, Limits, Page, Source};
 use multibeam_wire::{self as wire, ErrorCode, GapReason, Position, SavedCursor, TopicFilter};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Its times are in milliseconds since 1970, and each message is kept as JSON.
@@ -20,6 +21,17 @@ pub(super) struct JsonPage {
 
 const fn partition_of(cursor: &CursorView<'_>) -> wire::PartitionId {
     wire::PartitionId(cursor.log.partition.number())
+}
+
+/// The bound of a partition in the cursor of a filter. A child that the cursor lacks inherits it (G6).
+fn bound_in(
+    partition: PartitionId,
+    bounds: &BTreeMap<wire::PartitionId, Position>,
+    classes: &ClassSet,
+) -> Option<Position> {
+    let own = |partition: PartitionId| bounds.get(&wire::PartitionId(partition.number())).copied();
+    let inherited = |parent: Parent| Some(own(parent.partition)?.min(parent.seal));
+    own(partition).or_else(|| classes.lineage(partition).find_map(inherited))
 }
 
 impl JsonPage {
@@ -36,7 +48,7 @@ impl JsonPage {
             sources.push(match &request.range {
                 HistoryRange::Before(SavedCursor::Topic(bound)) => source.up_to(Some(*bound)),
                 HistoryRange::Before(SavedCursor::Filter(bounds)) => {
-                    source.up_to(bounds.get(&partition).copied())
+                    source.up_to(bound_in(cursor.log.partition, bounds, &out.turn().config.classes))
                 }
                 HistoryRange::Newest
                 | HistoryRange::Oldest

@@ -50,8 +50,8 @@ pub(crate) enum SubState {
         has_delivered: bool,
         /// It catches up by pages instead of reading its topic log.
         reads_pages: bool,
-        /// It has asked for a replay of values.
-        wants_values: bool,
+        /// Its answer has the end of its replay in place of the head of its log.
+        reports_replay_end: bool,
     },
 }
 
@@ -59,15 +59,22 @@ pub(crate) enum SubState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Waiting {
     pub(crate) start: StartKind,
-    /// `None` for the system subscription.
+    /// `None` for the system subscription, and for one that waits again after a split.
     pub(crate) request: Option<RequestNumber>,
     /// The request was answered without this partition, which starts later.
     pub(crate) is_answered: bool,
-    /// A member of a group does not learn of this partition before it has started, unless it turns out to be
-    /// out of reach.
+    /// The client does not learn of this partition before it has started, unless it turns out to be out of
+    /// reach. That is so for the lanes of a member of a group, and after a split.
     pub(crate) is_hidden: bool,
     /// Replies of the home shard that have to arrive before the state is newer than the subscription.
     pub(crate) replies_needed: u8,
+}
+
+impl Waiting {
+    /// Whether the client is owed an answer, which has to list this partition.
+    pub(crate) const fn is_answer_owed(self) -> bool {
+        !self.is_answered && (self.request.is_some() || self.is_hidden)
+    }
 }
 
 /// Where a subscription is to start.
@@ -83,6 +90,8 @@ pub(crate) enum StartKind {
     Oldest,
     /// After the position that the client has named.
     After,
+    /// After the position that the client has in an ancestor of the partition (G6).
+    Inherited,
 }
 
 impl Sub {
@@ -115,7 +124,13 @@ impl Sub {
 
     /// The position at which a waiting subscription is to resume, if it was given one.
     pub(crate) fn resumes_at(&self) -> Option<Position> {
-        (self.waiting()?.start == StartKind::After).then_some(self.cursor)
+        matches!(self.waiting()?.start, StartKind::After | StartKind::Inherited).then_some(self.cursor)
+    }
+
+    /// Whether a waiting subscription resumes at a position that its client has for this very partition.
+    pub(crate) fn has_own_position(&self) -> bool {
+        self.waiting().is_some_and(|waiting| waiting.start == StartKind::After)
+            && self.cursor != Position::default()
     }
 
     pub(crate) const fn reads_pages(&self) -> bool {
@@ -226,19 +241,24 @@ impl Cursors {
 
     /// Starts a waiting subscription after `cursor`. It keeps its channel if it moves to another log.
     ///
-    /// `next_index` is the index in the topic log of the message after `cursor`. `wants_values` says whether
-    /// the subscription has asked for a replay of last values. It does not become pending by this.
+    /// `next_index` is the index in the topic log of the message after `cursor`. The subscription does not
+    /// become pending by this.
     pub(crate) fn start(
         &mut self,
         index: SubIndex,
         channel: ChannelId,
         cursor: Position,
         next_index: u64,
-        wants_values: bool,
+        reports_replay_end: bool,
     ) {
         self[index].cursor = cursor;
-        self[index].state =
-            SubState::Active { channel, next_index, has_delivered: false, reads_pages: false, wants_values };
+        self[index].state = SubState::Active {
+            channel,
+            next_index,
+            has_delivered: false,
+            reads_pages: false,
+            reports_replay_end,
+        };
     }
 
     /// Removes a subscription, also from the queue, and returns it. The caller removes it from its topic log.

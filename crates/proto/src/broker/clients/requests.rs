@@ -400,6 +400,17 @@ impl Requests {
         self.withdraw_where(|answer| answer.started() == Some(ended));
     }
 
+    /// Takes back the unsent [`Answer::Subscribed`] of a subscription that has to start again. Returns its
+    /// request, if it has one, which is in progress again.
+    pub(crate) fn recall_subscribed(&mut self, subscription: SubscriptionId) -> Option<RequestNumber> {
+        let answers = &mut self.tables.as_mut()?.answers;
+        let is_recalled = |answer: &Answer| answer.started() == Some(subscription);
+        let request = answers.iter().copied().filter(is_recalled).find_map(Answer::request);
+        answers.retain(|answer| !is_recalled(answer));
+        self.find(request?)?.state = State::Waiting(None);
+        request
+    }
+
     /// Removes the unsent [`Answer::Subscribed`] of all subscriptions, which have ended. Their requests are
     /// done.
     pub(crate) fn withdraw_all_subscribed(&mut self) {

@@ -10,6 +10,7 @@
 use super::readers::Follow;
 use super::scans::Task;
 use super::shared_entries::copy_entry;
+use super::watermarks::QUEUED_FOR_LINK_MAX;
 use super::{Feeds, FeedsState};
 use crate::broker::base::console::topic_for_log;
 use crate::broker::base::fair_queue::UserKey;
@@ -20,7 +21,7 @@ use crate::broker::mail::peer_message::{FollowChange, PeerMessage};
 use crate::class::PartitionId;
 use crate::ids::TopicLogId;
 use multibeam_wire::link::NodeId;
-use multibeam_wire::{Offset, TopicFilter};
+use multibeam_wire::{Offset, Position, TopicFilter};
 use std::collections::BTreeSet;
 use std::ops::Bound;
 use tracing::debug;
@@ -259,6 +260,16 @@ impl Feeds<'_> {
             let watermark =
                 self.partitions.end_of_replica(partition).filter(|_| !reader.has_waiting(partition));
             return Some((partition, PeerMessage::Delivered { position, to, entry, watermark }));
+        }
+    }
+
+    /// Sends a watermark to the nodes that have got all messages of a partition. The others get one with their
+    /// last message.
+    pub(super) fn send_watermark_to_nodes(&mut self, partition: PartitionId, to: Position) {
+        for reader in self.state.nodes.linked.iter().filter(|reader| !reader.has_waiting(partition)) {
+            if self.outbox.queued_answers(reader.node) < QUEUED_FOR_LINK_MAX {
+                self.outbox.answer(reader.node, partition, PeerMessage::Watermark(to));
+            }
         }
     }
 

@@ -138,6 +138,7 @@ impl Feeds<'_> {
             PeerMessage::Ended { topic_log }
             | PeerMessage::Lost { topic_log, .. }
             | PeerMessage::Progress { topic_log, .. } => require_proxied(topic_log)?,
+            PeerMessage::Watermark(_) => {}
             PeerMessage::ReadPage(_, request) => {
                 let is_possible = request.replay.is_none_or(|replay| replay.to > request.after.offset);
                 require(is_possible, Ignored::ImpossibleOffsets)?;
@@ -259,8 +260,12 @@ impl Feeds<'_> {
         }
         let upstream = self.state.upstreams.entry(partition).or_default();
         let former = upstream.node();
-        // This keeps the present node while it is in sync and linked, and otherwise prefers the leader.
-        upstream.choose(record, |node| self.outbox.is_linked(node));
+        let routes = self.turn.routes();
+        let has_replica = |node: NodeId| record.in_sync.iter().any(|replica| replica.node == node);
+        let earlier = routes.members.iter().filter(|member| member.node < routes.own.node);
+        let rank = earlier.filter(|member| !has_replica(member.node)).count();
+        // This keeps the present node while it is in use, in sync and linked.
+        upstream.choose(record, rank, |node| self.outbox.is_linked(node));
         if upstream.node() == former {
             return;
         }

@@ -17,11 +17,15 @@ use crate::broker::log::topic_log::{NextSent, Reader, ReaderCursor, TopicLog};
 use crate::broker::log::{TopicLogName, TopicLogState};
 use crate::broker::mail::command::ShardCommand;
 use crate::broker::mail::peer_message::PeerMessage;
-use crate::class::Overflow;
+use crate::class::{Overflow, PartitionId};
 use crate::ids::{ShardId, TopicLogId};
 use multibeam_wire::{ErrorCode, Generation, Position};
 use std::sync::Arc;
+use std::time::Duration;
 use tracing::debug;
+
+/// Other nodes have learnt of a switch and migrated their subscriptions within this time, or are isolated.
+const MIGRATION_MAX: Duration = Duration::from_secs(60);
 
 /// A request to follow a topic log.
 #[derive(Debug)]
@@ -103,9 +107,10 @@ impl Feeds<'_> {
             return self.answer(&follow, Err(ErrorCode::Offline));
         }
         // A node that has followed the log elsewhere may continue here, also beyond the limit. Otherwise a
-        // failover could cut off running subscriptions.
+        // failover or a split could cut off running subscriptions.
         let user_bytes = follow.user_bytes as usize;
-        if follow.is_of_node() && !follow.continues() && !self.logs.has_capacity_for_node(name, user_bytes) {
+        let continues = || follow.continues() || self.is_new_child(name.partition);
+        if follow.is_of_node() && !continues() && !self.logs.has_capacity_for_node(name, user_bytes) {
             return self.answer(&follow, Err(ErrorCode::TopicsMax));
         }
         let slot = self.open_on_home_shard(name, Opener { user: UserKey::NONE, bytes: follow.user_bytes });
@@ -132,6 +137,13 @@ impl Feeds<'_> {
         // The answer goes first, because a copy needs its state before its first message.
         self.answer(&follow, Ok(state));
         self.send_to(follow.reader);
+    }
+
+    /// Whether a partition is a child to which other nodes may still be migrating their subscriptions (G9). The
+    /// budgets of their users bound what they follow meanwhile.
+    fn is_new_child(&self, partition: PartitionId) -> bool {
+        self.state.switched_at.is_some_and(|at| self.turn.now < at + MIGRATION_MAX)
+            && self.turn.config.classes.parent_of(partition).is_some()
     }
 
     /// Answers a request to follow. A shard has reserved the slot for this reply with its request.

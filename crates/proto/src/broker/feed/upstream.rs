@@ -2,7 +2,7 @@
 
 use crate::broker::base::routes::PartitionInfo;
 use crate::broker::log::TopicLogName;
-use crate::ids::TopicLogId;
+use crate::ids::{Replica, TopicLogId};
 use multibeam_wire::link::NodeId;
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -41,20 +41,32 @@ impl Upstream {
         self.node
     }
 
-    /// Keeps the current node while it has an in-sync replica and a link. Otherwise chooses another one,
-    /// preferably the leader. There may be none.
-    pub(super) fn choose(&mut self, record: &PartitionInfo, is_linked: impl Fn(NodeId) -> bool) {
+    /// Keeps the current node while it has an in-sync replica and a link, and any log is followed there.
+    /// Otherwise chooses anew. There may be no node.
+    ///
+    /// `rank` is the number of this node among those without a replica. The first of them prefers the leader,
+    /// which has each message first, and each further one the next replica. A replica has a limit for the logs
+    /// that other nodes follow, which would be reached early if all followed the same one.
+    pub(super) fn choose(&mut self, record: &PartitionInfo, rank: usize, is_linked: impl Fn(NodeId) -> bool) {
         // A replica that is not in sync may lack messages, so it is never followed.
-        let leader = record.in_sync.iter().filter(|replica| Some(replica.node) == record.leader);
-        let members = record.in_sync.iter().filter(|replica| !record.absent.contains(replica));
-        let mut candidates =
-            leader.chain(members).map(|replica| replica.node).filter(|node| is_linked(*node));
+        let is_leader = |replica: &&Replica| Some(replica.node) == record.leader;
+        let leader = record.in_sync.iter().filter(is_leader);
+        let others =
+            record.in_sync.iter().filter(|replica| !is_leader(replica) && !record.absent.contains(replica));
+        let replicas = leader.chain(others);
+        let first = rank.checked_rem(replicas.clone().count()).unwrap_or(0);
+        let rotated = replicas.clone().skip(first).chain(replicas.take(first));
+        let mut candidates = rotated.map(|replica| replica.node).filter(|node| is_linked(*node));
         // A change means that all logs are requested anew, so a new leader alone is no reason for one.
-        if candidates.clone().any(|node| Some(node) == self.node) {
+        let is_in_use = !self.followed.is_empty() || self.is_waiting();
+        if is_in_use && candidates.clone().any(|node| Some(node) == self.node) {
             return;
         }
         // What a former node has sent for earlier requests could not be told from its answers to new ones.
         let node = candidates.find(|node| !self.former.contains(node));
+        if node == self.node {
+            return;
+        }
         let before = std::mem::replace(&mut self.node, node);
         // Nothing more arrives from a node without a link.
         self.former.extend(before.filter(|node| is_linked(*node)));
@@ -131,7 +143,6 @@ impl Upstream {
 mod tests {
     use super::*;
     use crate::class::PartitionId;
-    use crate::ids::Replica;
     use multibeam_wire::link::Incarnation;
 
     fn id(slot: u32) -> TopicLogId {
@@ -141,8 +152,22 @@ mod tests {
     fn upstream() -> Upstream {
         let replica = |node| Replica { node: NodeId(node), incarnation: Incarnation(1) };
         let mut upstream = Upstream::default();
-        upstream.choose(&PartitionInfo::of_two([replica(1), replica(2)]), |node| node == NodeId(1));
+        upstream.choose(&PartitionInfo::of_two([replica(1), replica(2)]), 0, |node| node == NodeId(1));
         upstream
+    }
+
+    #[test]
+    fn nodes_without_a_replica_spread_over_those_in_sync() {
+        let replica = |node| Replica { node: NodeId(node), incarnation: Incarnation(1) };
+        let in_sync = [1, 2, 3].map(replica).into();
+        let record = PartitionInfo { in_sync, leader: Some(NodeId(2)), ..PartitionInfo::default() };
+        let chosen = |rank, unlinked| {
+            let mut upstream = Upstream::default();
+            upstream.choose(&record, rank, |node| node != NodeId(unlinked));
+            upstream.node().map(|node| node.0)
+        };
+        assert_eq!([0, 1, 2, 3].map(|rank| chosen(rank, 0)), [2, 1, 3, 2].map(Some));
+        assert_eq!(chosen(2, 3), Some(2));
     }
 
     /// This happens when clients subscribe and unsubscribe while the link is stalled.

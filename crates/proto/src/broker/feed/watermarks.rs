@@ -13,21 +13,27 @@
 //! A watermark stands still for as long as any log lags, and another user can cause that. A client that has
 //! waited for some time therefore requests the progress of its own logs instead, see
 //! `subscription/order_waits.rs`.
+//!
+//! A shard without recent messages has an old watermark. Shortly before a split, that of each parent is therefore
+//! *announced* to all shards. It tells them that their quiet subscriptions lack nothing up to the seal, so that
+//! those continue in the children without a page, see `subscription/migration.rs`.
 
 use super::{Feeds, FeedsState};
 use crate::broker::base::LogSlot;
 use crate::broker::base::console::topic_for_log;
+use crate::broker::base::routes::SplitStage;
 use crate::broker::mail::command::ShardCommand;
 use crate::broker::mail::peer_message::PeerMessage;
 use crate::broker::partition::PartitionsState;
 use crate::class::{ClassSet, PartitionId};
 use crate::ids::ShardId;
-use multibeam_wire::Position;
+use multibeam_wire::{Offset, Position};
 use std::collections::{BTreeMap, BTreeSet};
 use tracing::debug;
 
-/// Requests for progress are dropped while this many messages wait for the link. Their clients repeat them.
-const QUEUED_FOR_LINK_MAX: usize = 4096;
+/// Requests for progress and announced watermarks are dropped while this many messages wait for the link.
+/// Nothing depends on a single one of them.
+pub(super) const QUEUED_FOR_LINK_MAX: usize = 4096;
 
 #[derive(Debug, Default)]
 pub(super) struct Watermarks {
@@ -39,6 +45,18 @@ pub(super) struct Watermarks {
     /// The last message that each shard has got without a watermark, sorted by shard and partition. Unlike a
     /// tree, the list keeps its memory between bursts.
     owed: Vec<((ShardId, PartitionId), Position)>,
+    /// The parents of the pending plan whose home is this shard.
+    parents: BTreeMap<PartitionId, Announcement>,
+}
+
+/// The announcements of the watermark of one parent.
+#[derive(Clone, Copy, Debug)]
+struct Announcement {
+    /// The watermark that was announced last.
+    to: Position,
+    /// Whether the next one is announced. While the copy is far from complete, that is only so after new routes.
+    is_due: bool,
+    is_seal_near: bool,
 }
 
 impl Watermarks {
@@ -49,6 +67,12 @@ impl Watermarks {
         // nothing about them.
         let committed = partitions.end_of_replica(partition).filter(|_| !self.rerouted.contains(&partition));
         committed.or_else(|| self.received.get(&partition).copied()).unwrap_or_default()
+    }
+
+    /// As [`Watermarks::of`], but on the home shard of a replica it is past the last committed message.
+    fn first_missing(&self, partition: PartitionId, partitions: &PartitionsState) -> Position {
+        let committed = partitions.end_of_replica(partition).filter(|_| !self.rerouted.contains(&partition));
+        committed.map_or_else(|| self.of(partition, partitions), Position::next)
     }
 
     /// Notes that a shard has got a message that may have overtaken others, and so needs a watermark of at
@@ -73,6 +97,12 @@ impl FeedsState {
     #[inline]
     pub(crate) fn watermark(&self, partition: PartitionId, partitions: &PartitionsState) -> Position {
         self.watermarks.of(partition, partitions)
+    }
+
+    /// The topic logs of this shard have received all messages of a partition up to and including the result.
+    pub(crate) fn received_to(&self, partition: PartitionId, partitions: &PartitionsState) -> Position {
+        let Position { generation, offset } = self.watermarks.first_missing(partition, partitions);
+        Position { generation, offset: Offset(offset.0.saturating_sub(1)) }
     }
 
     /// Applies a watermark that the home shard or the upstream node has sent.
@@ -103,10 +133,17 @@ impl Feeds<'_> {
     /// turn.
     pub(crate) fn send_watermarks(&mut self) {
         self.end_finished_reroutes();
+        if !self.state.watermarks.parents.is_empty() {
+            self.announce_watermarks();
+        }
         let FeedsState { watermarks, lagging, .. } = &mut *self.state;
         let mut owed = std::mem::take(&mut watermarks.owed);
         owed.retain(|&((shard, partition), needed)| {
-            let to = watermarks.of(partition, self.partitions);
+            let to = if watermarks.parents.contains_key(&partition) {
+                watermarks.first_missing(partition, self.partitions)
+            } else {
+                watermarks.of(partition, self.partitions)
+            };
             // A watermark must not overtake the messages that wait for the same ring. The slot is only taken
             // if all else holds.
             let is_sent = needed <= to
@@ -118,6 +155,38 @@ impl Feeds<'_> {
             !is_sent
         });
         watermarks.owed = owed;
+    }
+
+    /// Notes which partitions of this home shard are parents in the present routes.
+    pub(crate) fn watch_parents(&mut self) {
+        let setup = &self.turn.setup;
+        let at_home = self.turn.routes().iter().filter(|(id, _)| id.home(setup.shards) == setup.id);
+        let parents = at_home.filter_map(|(id, record)| {
+            let is_seal_near = record.split?.stage != SplitStage::Copying;
+            Some((id, Announcement { to: Position::default(), is_due: true, is_seal_near }))
+        });
+        self.state.watermarks.parents = parents.collect();
+    }
+
+    /// Owes the watermarks of the parents to all other shards and to the nodes that follow logs here, as far as
+    /// they have moved.
+    fn announce_watermarks(&mut self) {
+        let mut parents = std::mem::take(&mut self.state.watermarks.parents);
+        for (partition, announcement) in parents.iter_mut().filter(|(_, announcement)| announcement.is_due) {
+            let to = self.state.watermarks.first_missing(*partition, self.partitions);
+            announcement.is_due = announcement.is_seal_near;
+            if to <= announcement.to {
+                continue;
+            }
+            announcement.to = to;
+            for shard in (0..self.turn.setup.shards).map(ShardId).filter(|id| *id != self.turn.setup.id) {
+                self.state.watermarks.owe(shard, *partition, Position::default());
+            }
+            if self.partitions.end_of_replica(*partition).is_some() {
+                self.send_watermark_to_nodes(*partition, to);
+            }
+        }
+        self.state.watermarks.parents = parents;
     }
 
     /// Lets the watermarks of the partitions move again whose logs all follow their new source.

@@ -68,6 +68,8 @@ pub(crate) enum PeerMessage<E = Arc<Entry>> {
     Repair(Damage, Option<Box<SnapshotChunk<E>>>),
     /// To the upstream node: send a [`PeerMessage::Progress`] to the readers of this topic log.
     RequestProgress(TopicLogName),
+    /// As the field of [`PeerMessage::Delivered`], without a message. It is sent shortly before a split.
+    Watermark(Position),
 }
 
 /// A topic log that a node without a replica starts or stops following.
@@ -181,6 +183,7 @@ impl PeerMessage {
             PeerMessage::Lost { topic_log, to } => Self::Lost { topic_log, to },
             PeerMessage::Progress { topic_log, to } => Self::Progress { topic_log, to },
             PeerMessage::RequestProgress(name) => Self::RequestProgress(name),
+            PeerMessage::Watermark(to) => Self::Watermark(to),
             PeerMessage::ReadPage(number, request) => Self::ReadPage(number, request),
             PeerMessage::ReadRepair(damage, committed) => Self::ReadRepair(damage, committed),
             PeerMessage::Repair(damage, chunk) => {

@@ -246,6 +246,9 @@ impl Shard {
         loop {
             let id = self.clients.poll_touched()?;
             if id.has_socket() {
+                if self.subscriptions.is_migrating() {
+                    self.subscriptions().check_if_due(id);
+                }
                 let now = self.turn.now;
                 with_protocol!(self, id, |protocol| protocol.handle_touched(id, now));
                 return Some(id);
@@ -284,7 +287,8 @@ impl Shard {
     /// least one frame if there is any output. With `direct`, a range of stored frames may follow, see
     /// [`Shard::range_bytes`]. With the native protocol, nothing counts as sent yet: `staged` gets the
     /// effects of the frames, and has to be passed to [`Shard::commit`]. The output of server-sent events and
-    /// of MQTT counts as sent at once, and never has a range.
+    /// of MQTT counts as sent at once, and never has a range. After a change of the classes, a connection may
+    /// get no output here and be touched instead.
     pub fn stage(
         &mut self,
         id: ConnectionId,
@@ -294,6 +298,9 @@ impl Shard {
         staged: &mut Vec<Staged>,
         now: Time,
     ) -> Output {
+        if self.subscriptions.is_migrating() && self.subscriptions().must_wait_for_check(id) {
+            return Output::default();
+        }
         match self.protocol(id) {
             Some(Protocol::Native) => self.native().stage(id, bytes_max, direct, out, staged, now),
             Some(Protocol::Sse) => Output { bytes: self.sse().stage(id, bytes_max, out, now), range: None },

@@ -191,6 +191,7 @@ impl Shard {
             }
             PeerMessage::Lost { topic_log, to } => self.subscriptions().handle_lost(topic_log, to),
             PeerMessage::Progress { topic_log, to } => self.subscriptions().handle_progress(topic_log, to),
+            PeerMessage::Watermark(to) => self.feeds.raise_watermark(partition, to),
             PeerMessage::RequestProgress(name) => self.subscriptions().handle_progress_request(&name),
             PeerMessage::ReadPage(number, request) => {
                 self.feeds.queue_page_request(Requester::Node(node), number, request)

@@ -8,11 +8,11 @@
 use super::Stream;
 use super::response::StreamError;
 use crate::broker::base::{SubIndex, work};
-use crate::broker::subscription::outgoing::Outgoing;
+use crate::broker::subscription::outgoing::{CursorView, Outgoing};
 use crate::class::stable_hash;
 use crate::http::put;
 use multibeam_wire::limits::TOKEN_TOPICS_MAX;
-use multibeam_wire::{PartitionId, Position, SavedCursor, ShortCursor};
+use multibeam_wire::{PartitionId, Position, SavedCursor, ShortCursor, SubscriptionId};
 
 /// A quarter of what nginx allows for a line of a request. It holds 400 partitions with millions of messages
 /// each.
@@ -41,14 +41,69 @@ pub(super) struct Moved {
 /// moves no cursor.
 pub(super) fn write(stream: &mut Stream, from: &mut Outgoing<'_>, moved: Option<Moved>, out: &mut Vec<u8>) {
     stream.is_id_owed = false;
+    let start = out.len();
+    if write_cursors(stream, from, moved, Parents::Included, out) == Fit::Partly
+        && from.turn().config.classes.version() > 0
+    {
+        out.truncate(start);
+        write_cursors(stream, from, moved, Parents::Omitted, out);
+    }
+    from.turn_mut().work += work::of_subscribers(from.client().cursor_slots());
+}
+
+/// Whether an id has the positions that children would inherit (G6).
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Parents {
+    Included,
+    /// A child that is left out may be behind its parent, and would skip messages if it resumed from there.
+    Omitted,
+}
+
+/// How many of the cursors of a stream have fitted into its id.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fit {
+    All,
+    Partly,
+}
+
+fn write_cursors(
+    stream: &Stream,
+    from: &Outgoing<'_>,
+    moved: Option<Moved>,
+    parents: Parents,
+    out: &mut Vec<u8>,
+) -> Fit {
+    let with_position = |cursor: CursorView<'_>| {
+        let moved_to = moved.filter(|moved| moved.sub == cursor.sub).map(|moved| moved.to);
+        let position = moved_to.or(cursor.position)?;
+        let is_inheritable = || {
+            let seal = from.turn().config.classes.last_seal(cursor.log.partition);
+            cursor.log.filter && seal.is_some_and(|seal| position <= seal)
+        };
+        // The beginning of time stands for no position, and keeps the topic in the id.
+        Some(if parents == Parents::Omitted && is_inheritable() { Position::default() } else { position })
+    };
+    let entry = |cursor| Some((cursor, with_position(cursor)?));
+    // The cursors of a subscription are consecutive, unless a split has added some.
+    if from.cursors().is_sorted_by_key(|cursor| cursor.subscription) {
+        return write_entries(stream, from.cursors().filter_map(entry), out);
+    }
+    let cursors = (0..stream.topics.into()).flat_map(|number| from.cursors_of(SubscriptionId(number)));
+    write_entries(stream, cursors.filter_map(entry), out)
+}
+
+/// Writes the line for these cursors and their positions, which are ordered by subscription.
+fn write_entries<'a>(
+    stream: &Stream,
+    entries: impl Iterator<Item = (CursorView<'a>, Position)>,
+    out: &mut Vec<u8>,
+) -> Fit {
+    let mut fit = Fit::All;
     let mut start = out.len();
     // The subscription whose cursors are being written.
     let mut current = None;
     let mut short = ShortCursor::default();
-    // The cursors of a subscription are consecutive, because a stream never replaces one.
-    for cursor in from.cursors() {
-        let moved_to = moved.filter(|moved| moved.sub == cursor.sub).map(|moved| moved.to);
-        let Some(position) = moved_to.or(cursor.position) else { continue };
+    for (cursor, position) in entries {
         let later_topics = usize::from(stream.topics) - 1 - cursor.subscription.0 as usize;
         let is_full =
             out.len() - start + ShortCursor::ENTRY_BYTES_MAX + later_topics * TOPIC_BYTES > ID_BYTES_MAX;
@@ -67,6 +122,7 @@ pub(super) fn write(stream: &mut Stream, from: &mut Outgoing<'_>, moved: Option<
             short = ShortCursor::default();
         } else if is_full {
             // The remaining partitions of this filter are left out.
+            fit = Fit::Partly;
             if later_topics == 0 {
                 break;
             }
@@ -81,7 +137,7 @@ pub(super) fn write(stream: &mut Stream, from: &mut Outgoing<'_>, moved: Option<
     if current.is_some() {
         out.push(b'\n');
     }
-    from.turn_mut().work += work::of_subscribers(from.client().cursor_slots());
+    fit
 }
 
 /// The cursor of a topic in an id, if it has one. `is_tagged` says whether the id is a list of `TAG@CURSOR`

@@ -168,7 +168,7 @@ impl Writer<'_> {
             (Answer::Subscribed { request: Some(_), .. }, Step::Starting { unanswered }) => {
                 self.stream.step = Step::Starting { unanswered: unanswered - 1 };
             }
-            // More of its partitions have started.
+            // More of its partitions have started, or it has been migrated after a split.
             (Answer::Subscribed { subscription, .. }, Step::Streaming) => {
                 self.write_started(subscription.0..subscription.0 + 1);
             }
@@ -203,8 +203,9 @@ impl Writer<'_> {
             let cursors = || self.from.cursors_of(SubscriptionId(subscription));
             // A subscription that has ended has its refusal in the queue.
             let Some(topic) = cursors().next().map(|cursor| cursor.log.text.as_str()) else { continue };
-            let partitions: Vec<_> =
-                cursors().filter(|cursor| cursor.is_waiting).map(|cursor| cursor.log.partition).collect();
+            // Hidden cursors are being migrated, and get an answer of their own.
+            let unreachable = cursors().filter(|cursor| cursor.is_waiting && !cursor.is_hidden);
+            let partitions: Vec<_> = unreachable.map(|cursor| cursor.log.partition).collect();
             let started = cursors().filter(|cursor| !cursor.is_waiting);
             let generation = started.map(|cursor| cursor.log.generation()).max();
             let events = [

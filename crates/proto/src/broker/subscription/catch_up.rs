@@ -83,6 +83,8 @@ pub(super) struct CatchUps {
 pub(super) struct CatchUp {
     /// The part of its replay that is still to be read. Each page brings the next value.
     pub(super) replay: Option<Replay>,
+    /// Where the replay ended when it began. A search moves the end of `replay` backwards.
+    pub(super) replay_end: Option<Offset>,
     /// Gaps up to here were there before the subscription began, so they do not mean that the client is too
     /// slow.
     pub(super) began_at: Offset,
@@ -246,6 +248,11 @@ impl CatchUps {
     pub(super) fn remove(&mut self, subscriber: SubscriberRef) {
         self.set_phase(subscriber, Phase::Idle);
         self.all.remove(&subscriber);
+    }
+
+    /// Lets no further subscription join the requests that are unanswered now.
+    pub(super) fn close_requests(&mut self) {
+        self.joinable.clear();
     }
 
     /// Queues a subscription of `user` that wants to request a page.
@@ -446,6 +453,7 @@ impl Subscriptions<'_> {
             subscriber,
             CatchUp {
                 replay,
+                replay_end: replay.map(|replay| replay.to),
                 began_at,
                 reads_to,
                 open_gap: Losses::default(),
@@ -456,14 +464,13 @@ impl Subscriptions<'_> {
         self.state.catch_ups.enqueue(subscriber, self.clients.ledger.user_key(subscriber.client));
     }
 
-    /// Lets a subscription whose cursor is before the generation of its log get the gap for that, and then go
-    /// on with its replay.
-    pub(super) fn hold_start_of_generation(&mut self, subscriber: SubscriberRef) {
+    /// Gives a subscription a page without messages, for the offsets after `from` and up to `to`. A cursor from
+    /// an earlier generation gets the gap for that from it, and any other only a progress.
+    pub(super) fn hold_empty_page(&mut self, subscriber: SubscriberRef, from: Offset, to: Offset) {
         let log = &self.logs[self.clients[subscriber.client].cursors[subscriber.sub].log];
         let catch_ups = &mut self.state.catch_ups;
-        // A page that is empty and ends at the start of the new generation yields only that gap.
-        let page = Page { to: Offset(0), messages: Vec::new(), losses: Losses::default(), replay: None };
-        let held = HeldPage::new(log, log.position(Offset(0)), &page, catch_ups.get(subscriber));
+        let page = Page { to, messages: Vec::new(), losses: Losses::default(), replay: None };
+        let held = HeldPage::new(log, log.position(from), &page, catch_ups.get(subscriber));
         catch_ups.last_request += 1;
         let phase = Phase::Held {
             request: catch_ups.last_request,

@@ -26,8 +26,10 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Wakes the subscribers that have waited for new routes.
+    /// Wakes the subscribers that have waited for new routes. Called when the partitions follow those.
     pub(crate) fn handle_routes(&mut self) {
+        self.feeds().watch_parents();
+        self.check_socketless();
         for id in std::mem::take(&mut self.state.early_logs) {
             // The log may have been removed since. If it is still early, this lists it again.
             if let Some(slot) = self.logs.slot(id) {

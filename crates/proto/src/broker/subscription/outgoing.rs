@@ -20,7 +20,7 @@ use crate::broker::base::console::topic_for_log;
 use crate::broker::base::numbers::DeliveryNumber;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{LogSlot, SubIndex, Turn};
-use crate::broker::clients::cursors::{Sub, SubState};
+use crate::broker::clients::cursors::{StartKind, Sub, SubState};
 use crate::broker::clients::requests::Answer;
 use crate::broker::clients::window::Runs;
 use crate::broker::clients::{Advice, Client, ClientOutput, ClientView, CloseDetail, Redirects};
@@ -32,10 +32,11 @@ use crate::broker::partition::PartitionsState;
 use crate::broker::trace::Trace;
 use crate::broker::trace::history::{Event, Send};
 use crate::broker::trace::latency::Tracing;
+use crate::class::PartitionId;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_wire::{GapReason, GoAwayReason, Offset, Position, SubscriptionId};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 use tracing::debug;
 
@@ -108,7 +109,7 @@ pub(crate) struct Departure {
 /// Where a subscription has started in one partition.
 pub(crate) struct Started {
     pub(crate) from: Position,
-    /// The last message at present, or the end of a replay of values.
+    /// The last message at present, or the end of a replay of values or of one that a child continues.
     pub(crate) head: Position,
     /// Number of retained messages up to there. For a filter or a replay by pages it is not known in advance,
     /// and 0.
@@ -338,15 +339,32 @@ impl<'a> Outgoing<'a> {
             && (ahead.reads == Reads::Topic || from >= log.first_prev());
         let first = from.max(log.position(ahead.continues_after.unwrap_or_default()));
         let count = if is_countable { log.next_index() - log.index_after(first) } else { 0 };
-        // A client tells values from later messages by the head, so that must not include what was stored
+        // A client tells a replay from later messages by the head, so that must not include what was stored
         // since the start.
         let head = match self.client.cursors[index].state {
-            SubState::Active { wants_values: true, .. } => {
-                self.replay(index).map_or(from, |replay| Position { offset: replay.to, ..from })
+            SubState::Active { reports_replay_end: true, reads_pages, .. } => {
+                let catch_up = reads_pages.then(|| self.catch_ups.get(self.subscriber(index)));
+                catch_up.and_then(|catch_up| catch_up.replay_end).map_or(from, |end| log.position(end))
             }
             SubState::Active { .. } | SubState::Waiting(_) => log.head(),
         };
         Some(Started { from, head: head.max(from), count, has_gap })
+    }
+
+    /// The partitions that a subscription no longer has, and whose positions its client still needs, because a
+    /// child that is out of reach inherits them (G6).
+    pub(crate) fn former_ancestors(&self, subscription: SubscriptionId) -> BTreeSet<PartitionId> {
+        let cursors = || self.client.cursors.with_id(subscription).map(|(_, sub)| sub);
+        let partition_of = |sub: &Sub| self.logs[sub.log].partition;
+        let inherits =
+            |sub: &&Sub| sub.waiting().is_some_and(|waiting| waiting.start == StartKind::Inherited);
+        let lineage = |sub: &Sub| self.turn.config.classes.lineage(partition_of(sub));
+        let mut ancestors: BTreeSet<PartitionId> =
+            cursors().filter(inherits).flat_map(lineage).map(|ancestor| ancestor.partition).collect();
+        if !ancestors.is_empty() {
+            cursors().for_each(|sub| _ = ancestors.remove(&partition_of(sub)));
+        }
+        ancestors
     }
 
     /// The last offset of the replay that a subscription has not finished yet.

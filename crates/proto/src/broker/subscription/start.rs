@@ -11,8 +11,9 @@
 //! A *replay* is the part of the stored messages that a subscription has asked to begin with. It is read in
 //! *pages*, which are batches of retained messages that a replica builds on request.
 
-use super::catch_up::reads_of;
+use super::catch_up::{is_before_log, reads_of};
 use super::lookahead::Reads;
+use super::parts::{Beginning, Continuation, Part};
 use super::{SUBSCRIBER_BYTES, Subscriptions, shared_bytes};
 use crate::broker::base::console::topic_for_log;
 use crate::broker::base::numbers::RequestNumber;
@@ -26,69 +27,17 @@ use crate::broker::log::pages::{Replay, ReplayKind};
 use crate::broker::log::topic_log::{Source, SubscriberRef, TopicLog};
 use crate::broker::log::{TopicLogName, TopicLogState};
 use crate::broker::trace::history::Event;
-use crate::class::{ClassSet, Lane, PartitionId};
+use crate::class::{ClassSet, PartitionId};
 use crate::ids::{ConnectionId, TopicLogId};
 use crate::mutations::{self, Mutation};
 use multibeam_wire::{
-    ChannelId, Cursor, Cursors, ErrorCode, Offset, Outcome, Position, Start, Subscribe, SubscriptionId,
-    SystemStart, TopicFilter, TopicName,
+    ChannelId, CloseCode, ErrorCode, Offset, Outcome, Position, SubscriptionId, SystemStart,
 };
-use smol_str::SmolStr;
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use tracing::debug;
 
 /// How far the clock that has stamped a message may be ahead of the one that has numbered a later generation.
 const CLOCK_MARGIN_MS: u64 = 1000;
-
-/// A node learns of a change of the classes within this time, or notices that it is isolated.
-const CLASSES_DELAY_MAX_MS: u64 = 60_000;
-
-/// One topic log of a subscription, and where the subscription starts in it.
-pub(crate) struct Part {
-    name: TopicLogName,
-    start: StartKind,
-    cursor: Position,
-    replay: Option<RequestedReplay>,
-}
-
-/// The replay that a client has asked for.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct RequestedReplay {
-    kind: multibeam_wire::Replay,
-    /// Set if it ends before the head: the offset after which it begins. The subscription then waits with its
-    /// cursor at the end of the replay, so that an end which the partition does not have is refused like any
-    /// other cursor.
-    after: Option<Offset>,
-}
-
-impl Part {
-    /// A part that resumes after `cursor`, or starts as `otherwise` says if there is none.
-    fn resuming(name: TopicLogName, cursor: Option<Position>, otherwise: StartKind) -> Self {
-        Self {
-            name,
-            start: if cursor.is_some() { StartKind::After } else { otherwise },
-            cursor: cursor.unwrap_or_default(),
-            replay: None,
-        }
-    }
-
-    /// A part that asks for a replay. A cursor says that the client has had a part of it, or all of it.
-    fn replaying(name: TopicLogName, kind: multibeam_wire::Replay, cursor: Option<&Cursor>) -> Self {
-        let part = Self::resuming(name, cursor.map(|cursor| cursor.position), StartKind::Oldest);
-        match cursor.map(|cursor| cursor.replay_to) {
-            // A new replay ends at the head, wherever that is when the subscription starts.
-            None => Self { replay: Some(RequestedReplay { kind, after: None }), ..part },
-            // The client was interrupted in a replay, and goes on with it up to the same end.
-            Some(Some(to)) if to > part.cursor.offset => Self {
-                replay: Some(RequestedReplay { kind, after: Some(part.cursor.offset) }),
-                cursor: Position { offset: to, ..part.cursor },
-                ..part
-            },
-            // The client has completed its replay, so this is an ordinary resume.
-            Some(_) => part,
-        }
-    }
-}
 
 /// Decides where one cursor starts, once the state of its topic log is known.
 struct Placement<'a> {
@@ -103,6 +52,8 @@ struct Placement<'a> {
     /// For a lane that its group has not read before: where the partition ended when the first such lane
     /// started.
     group_start: Option<Position>,
+    /// Set if the cursor had started before a split.
+    continuation: Option<Continuation>,
 }
 
 impl Placement<'_> {
@@ -119,7 +70,7 @@ impl Placement<'_> {
             StartKind::Last => {
                 !log.filter && log.before_last() < log.head() && log.first_prev() <= log.before_last()
             }
-            StartKind::Oldest | StartKind::New | StartKind::After => has_everything,
+            StartKind::Oldest | StartKind::New | StartKind::After | StartKind::Inherited => has_everything,
         }
     }
 
@@ -130,6 +81,11 @@ impl Placement<'_> {
             // The end that the client has named applies even beyond the head. A replica that lags must not
             // end the replay early, or it would take the messages up to that end for new ones.
             (Some(replay), _) => Replay::requested(replay, self.requested_end.unwrap_or(head.offset)),
+            // The gap for a lost generation comes before the replay, and may not have been sent yet.
+            (None, _) if self.continuation.is_some() && self.after == Position::default() => {
+                return self.continuation?.replay;
+            }
+            (None, _) if self.continuation.is_some() => self.continuation?.replay?,
             (None, _) if self.is_start_in_log(turn) => return None,
             (None, StartKind::Last) => Replay::new(ReplayKind::Last, head.offset),
             (None, StartKind::First) => Replay::from_beginning(head.offset),
@@ -141,7 +97,7 @@ impl Placement<'_> {
                 }
                 Replay::new(ReplayKind::All(None), to.offset)
             }
-            (None, StartKind::New | StartKind::After) => return None,
+            (None, StartKind::New | StartKind::After | StartKind::Inherited) => return None,
         };
         // There is nothing to replay if the cursor is from another generation, or is at the end already.
         (self.after.generation == head.generation && self.after.offset < replay.to).then_some(replay)
@@ -154,6 +110,7 @@ impl Placement<'_> {
             Some(multibeam_wire::Replay::Since(time_ms)) if self.start == StartKind::Oldest => {
                 may_be_in_lost_generation(time_ms, self.log, turn)
             }
+            None if self.continuation.is_some() => self.after == Position::default(),
             Some(_) | None => self.group_start.is_some_and(|start| start.generation < self.log.generation()),
         }
     }
@@ -169,19 +126,16 @@ impl Placement<'_> {
             StartKind::After if mutations::on(Mutation::DuplicateOnResume) => {
                 Position { offset: Offset(self.after.offset.0.saturating_sub(1)), ..self.after }
             }
-            StartKind::After => self.after,
+            StartKind::After | StartKind::Inherited => self.after,
         }
     }
 }
 
-/// The partitions of a topic or filter.
-pub(crate) fn partitions_of(classes: &ClassSet, text: &str) -> Result<Vec<PartitionId>, ErrorCode> {
-    if !TopicFilter::has_wildcard(text) {
-        TopicName::check(text).map_err(|_| ErrorCode::TopicInvalid)?;
-        return Ok(vec![classes.partition_of(text)]);
-    }
-    TopicFilter::check(text).map_err(|_| ErrorCode::FilterInvalid)?;
-    Ok(classes.partitions_of_filter(text).collect())
+/// The log that the system subscription reads, if a class is delivered on connect.
+pub(super) fn system_log(classes: &ClassSet) -> Option<TopicLogName> {
+    let class = classes.on_connect()?;
+    let text = classes.class(class).pattern.as_filter().into();
+    Some(TopicLogName::of_filter(text, PartitionId { class, index: 0 }))
 }
 
 /// Whether a subscription resumes past the messages that a copy has, so that only a later reply can show
@@ -203,81 +157,7 @@ fn may_be_in_lost_generation(time_ms: u64, log: &TopicLog, turn: &Turn) -> bool 
     has_predecessor && time_ms < log.generation().0 + margin_ms
 }
 
-/// Whether a cursor in a partition that this node does not know comes from a node that has later classes.
-///
-/// A generation is the epoch in which it began. The limit in time keeps the cursor of another cluster from
-/// being refused for ever.
-fn is_from_later_classes(cursor: &Cursor, turn: &Turn) -> bool {
-    let began_ms = cursor.position.generation.0;
-    let routes = turn.routes();
-    let is_only_member = routes.members == [routes.own];
-    !is_only_member
-        && began_ms > routes.epoch
-        && began_ms.abs_diff(turn.wall_ms(turn.now)) < CLASSES_DELAY_MAX_MS
-}
-
 impl Subscriptions<'_> {
-    /// The topic logs of a subscription without a group. `earlier` has the cursors that have come before
-    /// those of the request. It changes nothing. It also fails for an invalid topic or filter, and for a
-    /// start that does not fit it.
-    ///
-    /// # Errors
-    /// [`ErrorCode::Offline`] if the client has seen later classes than this node. It would otherwise lose
-    /// its positions in the new partitions, and get their messages again.
-    pub(crate) fn parts(
-        &self,
-        subscribe: &Subscribe<'_>,
-        earlier: &[Cursor],
-    ) -> Result<Vec<Part>, ErrorCode> {
-        let partitions = partitions_of(&self.turn.config.classes, subscribe.topic)?;
-        let last_cursors = if let Start::AfterEach(cursors) | Start::Replay(_, cursors) = subscribe.start {
-            Some(cursors)
-        } else {
-            None
-        };
-        let cursors = earlier.iter().copied().chain(last_cursors.iter().flat_map(Cursors::iter));
-        let cursors: BTreeMap<u32, Cursor> = cursors.map(|cursor| (cursor.partition, cursor)).collect();
-        let is_filter = TopicFilter::has_wildcard(subscribe.topic);
-        let is_unknown = |cursor: &Cursor| !partitions.contains(&PartitionId::from_number(cursor.partition));
-        if is_filter
-            && cursors.values().any(|cursor| is_from_later_classes(cursor, self.turn) && is_unknown(cursor))
-        {
-            return Err(ErrorCode::Offline);
-        }
-        // A long name is shared with the log of its topic, which saves an allocation.
-        let topic_log = self.logs.find_topic(subscribe.topic);
-        let text =
-            topic_log.map_or_else(|| SmolStr::new(subscribe.topic), |slot| self.logs[slot].text.clone());
-        let part = |partition: PartitionId| {
-            let name = TopicLogName { text: text.clone(), partition, filter: is_filter, lane: Lane::WHOLE };
-            // A topic has only one partition, so the number in its cursor does not matter.
-            let saved = if is_filter { cursors.get(&partition.number()) } else { cursors.values().next() };
-            let (start, cursor) = match subscribe.start {
-                Start::Replay(replay, _) if is_filter || cursors.len() <= 1 => {
-                    return Ok(Part::replaying(name, replay, saved));
-                }
-                Start::New => (StartKind::New, Position::default()),
-                Start::Last => (StartKind::Last, Position::default()),
-                Start::First => (StartKind::First, Position::default()),
-                Start::After(position) if !is_filter => (StartKind::After, position),
-                Start::AfterEach(_) if is_filter => {
-                    // A partition without a cursor begins before its first generation, so that no message is
-                    // skipped.
-                    (StartKind::After, saved.map(|cursor| cursor.position).unwrap_or_default())
-                }
-                Start::After(_)
-                | Start::AfterEach(_)
-                | Start::Group(_)
-                | Start::UnorderedGroup(_)
-                | Start::Replay(..) => {
-                    return Err(ErrorCode::CursorMismatch);
-                }
-            };
-            Ok(Part { name, start, cursor, replay: None })
-        };
-        partitions.into_iter().map(part).collect()
-    }
-
     /// Adds a subscription to all these topic logs, or to none. `request` is `None` for the system
     /// subscription. The subscription is answered now or once the state of its logs is known. After an error,
     /// such as a limit of its user or a cursor past the end, the caller has to send the refusal.
@@ -299,21 +179,19 @@ impl Subscriptions<'_> {
                 is_hidden: false,
                 replies_needed: 0,
             };
-            search_from = self.join(id, search_from, subscription, &part, waiting)?;
+            search_from = self.join(id, search_from, subscription, part, waiting)?;
         }
         self.start(id, subscription)
     }
 
     /// Adds the system subscription, if the client asks for it and a class is configured for it.
     pub(crate) fn add_system(&mut self, id: ConnectionId, start: SystemStart) {
-        let Some(class) = self.turn.config.classes.on_connect() else { return };
+        let Some(name) = system_log(&self.turn.config.classes) else { return };
         let cursor = match start {
             SystemStart::None => return,
             SystemStart::New => None,
             SystemStart::After(position) => Some(position),
         };
-        let text = SmolStr::new(self.turn.config.classes.class(class).pattern.as_filter());
-        let name = TopicLogName::of_filter(text, PartitionId { class, index: 0 });
         // If the cursor is invalid here, it starts with new messages, and its answer has the position.
         for cursor in [cursor, None] {
             let part = Part::resuming(name.clone(), cursor, StartKind::New);
@@ -346,9 +224,9 @@ impl Subscriptions<'_> {
             replies_needed: 0,
         };
         let search_from = 0;
-        let joined = self.join(id, search_from, subscription, &part, waiting);
+        let joined = self.join(id, search_from, subscription, part, waiting);
         if let Err(code) = joined.and_then(|_| self.start(id, subscription)) {
-            self.report_refusal(id, Some(request), code);
+            self.report_refusal(id, subscription, Some(request), code);
         }
     }
 
@@ -359,33 +237,52 @@ impl Subscriptions<'_> {
         id: ConnectionId,
         search_from: SubIndex,
         subscription: SubscriptionId,
-        part: &Part,
+        part: Part,
         waiting: Waiting,
     ) -> Result<SubIndex, ErrorCode> {
-        self.turn.work += work::SUBSCRIPTION;
-        let shared = shared_bytes(&part.name.text, part.name.filter, part.name.partition, self.turn);
+        let bytes = self.charge_for(&part);
         if subscription == SubscriptionId::SYSTEM {
             // It comes with the connection, and there is no request that could be refused.
-            self.clients.ledger.force_charge(id.slot, SUBSCRIBER_BYTES + shared);
-        } else if let Err(limit) = self.clients.charge(id.slot, SUBSCRIBER_BYTES + shared, &self.turn.config)
-        {
+            self.clients.ledger.force_charge(id.slot, bytes);
+        } else if let Err(limit) = self.clients.charge(id.slot, bytes, &self.turn.config) {
             self.end(id, subscription);
             return Err(limit.error_code());
         }
+        Ok(self.attach(id, search_from, subscription, part, waiting))
+    }
+
+    /// What has to be charged before [`Subscriptions::attach`].
+    pub(super) fn charge_for(&self, part: &Part) -> usize {
+        SUBSCRIBER_BYTES + shared_bytes(&part.name.text, part.name.filter, part.name.partition, self.turn)
+    }
+
+    /// As [`Subscriptions::join`], for a caller that has charged the user.
+    pub(super) fn attach(
+        &mut self,
+        id: ConnectionId,
+        search_from: SubIndex,
+        subscription: SubscriptionId,
+        part: Part,
+        waiting: Waiting,
+    ) -> SubIndex {
+        self.turn.work += work::SUBSCRIPTION;
+        let shared = shared_bytes(&part.name.text, part.name.filter, part.name.partition, self.turn);
         let user = self.clients.ledger.user_key(id.slot);
         let bytes = u32::try_from(self.clients.ledger.bytes_of(user).unwrap_or(0)).unwrap_or(u32::MAX);
         let slot = self.feeds().open(&part.name, Opener { user, bytes });
         let client = &mut self.clients[id.slot];
         let log = &mut self.logs[slot];
         self.turn.work += if log.subscribers.is_empty() { work::LOG } else { 0 };
-        // The charge for the log was taken above, before it was known whether the log has a subscriber who
+        // The charge for the log was taken before it was known whether the log has a subscriber who
         // pays for it already.
         let refund = if log.subscribers.is_empty() { 0 } else { shared };
         let cursors_bytes_before = client.cursors.memory();
         let sub = Sub::new(subscription, slot, log.subscribers.len() as u32, part.cursor, waiting);
         let subscriber = SubscriberRef { client: id.slot, sub: client.cursors.add(search_from, sub) };
         log.subscribers.push(subscriber);
-        self.state.waiting.insert((slot, subscriber), part.replay);
+        // A cursor that had started before a split is known to be valid.
+        let unverified = sub.resumes_at().filter(|_| part.beginning.continuation.is_none());
+        self.state.waiting.insert((slot, subscriber), part.beginning);
         self.turn.stats.add(Stat::Subscriptions, u64::from(!id.is_internal()));
         let is_subscribed = true;
         let (released, charged) =
@@ -398,10 +295,10 @@ impl Subscriptions<'_> {
         );
         // For a copy, this requests the state of the log that it follows if that is needed, and says how many
         // replies the cursor has to wait for.
-        let replies_needed = self.feeds().follow(slot, sub.resumes_at());
+        let replies_needed = self.feeds().follow(slot, unverified);
         self.clients[id.slot].cursors[subscriber.sub].state =
             SubState::Waiting(Waiting { replies_needed, ..waiting });
-        Ok(subscriber.sub)
+        subscriber.sub
     }
 
     /// Starts a subscription and answers it, if the state of all its topic logs is known. Otherwise it is
@@ -410,26 +307,27 @@ impl Subscriptions<'_> {
     ///
     /// # Errors
     /// [`ErrorCode::CursorAhead`] if it resumes past the end of a partition. The subscription has ended then.
-    fn start(&mut self, id: ConnectionId, subscription: SubscriptionId) -> Result<(), ErrorCode> {
+    pub(super) fn start(&mut self, id: ConnectionId, subscription: SubscriptionId) -> Result<(), ErrorCode> {
         let waiting =
             || self.clients[id.slot].cursors.with_id(subscription).filter(|(_, sub)| sub.is_waiting());
         let is_out_of_reach = |sub: &Sub| self.feeds.is_out_of_reach(sub.log, self.logs, self.turn);
-        let is_unanswered = |sub: &Sub| {
-            sub.waiting().is_some_and(|waiting| waiting.request.is_some() && !waiting.is_answered)
-        };
-        // The first answer waits for all partitions that can be reached. The search goes backwards, because
-        // this runs for each reply, and the last partition tends to get the last one.
+        let is_unanswered = |sub: &Sub| sub.waiting().is_some_and(Waiting::is_answer_owed);
+        // The first answer, and the one after a split, wait for all partitions that can be reached. The search
+        // goes backwards, because this runs for each reply, and the last partition tends to get the last one.
         let holds_up_answer = |sub: &Sub| is_unanswered(sub) && !self.is_ready(sub) && !is_out_of_reach(sub);
         if waiting().rev().any(|(_, sub)| holds_up_answer(sub)) {
             return Ok(());
         }
-        let (ready, unready): (Vec<_>, Vec<_>) =
+        let (mut ready, mut unready): (Vec<_>, Vec<_>) =
             waiting().map(|(index, sub)| (index, *sub)).partition(|(_, sub)| self.is_ready(sub));
+        let held = self.held_ancestors(id, subscription, &unready);
+        let is_held = |sub: &Sub| held.contains(&self.logs[sub.log].partition);
+        unready.extend(ready.extract_if(.., |(_, sub)| is_held(sub)));
         let request = waiting().find(|(_, sub)| is_unanswered(sub)).and_then(|(_, sub)| sub.request());
         // The client is told only once that a partition is out of reach.
         let is_newly_unreachable = |sub: &Sub| {
-            sub.waiting()
-                .is_some_and(|waiting| (waiting.is_hidden || request.is_some()) && is_out_of_reach(sub))
+            sub.waiting().is_some_and(|waiting| waiting.is_hidden || request.is_some())
+                && (is_out_of_reach(sub) || is_held(sub))
         };
         let unreachable: Vec<SubIndex> =
             unready.iter().filter(|(_, sub)| is_newly_unreachable(sub)).map(|(index, _)| *index).collect();
@@ -475,13 +373,33 @@ impl Subscriptions<'_> {
         Ok(())
     }
 
+    /// The partitions that must not start before these waiting cursors do: the ancestors of those for which
+    /// the client has no position of its own (G6). If its cursor in an ancestor moved on, it would resume too
+    /// late in the child.
+    fn held_ancestors(
+        &self,
+        id: ConnectionId,
+        subscription: SubscriptionId,
+        unready: &[(SubIndex, Sub)],
+    ) -> BTreeSet<PartitionId> {
+        let classes = &self.turn.config.classes;
+        // A group has a position of its own for each lane.
+        if unready.is_empty() || classes.version() == 0 || self.observer.is_member(id.slot, subscription) {
+            return BTreeSet::new();
+        }
+        let children = unready.iter().filter(|(_, sub)| !sub.has_own_position());
+        let ancestors = children.flat_map(|(_, sub)| classes.lineage(self.logs[sub.log].partition));
+        ancestors.map(|ancestor| ancestor.partition).collect()
+    }
+
     /// Whether a waiting cursor can be placed. It must not start from a state that is known to be too old:
     /// that of a log before its reset for a new generation, of a replica that may lack acknowledged messages,
-    /// or of a copy that has not reached the cursor.
+    /// of a copy that has not reached the cursor, or of a log of the former classes.
     fn is_ready(&self, sub: &Sub) -> bool {
         let log = &self.logs[sub.log];
         log.has_state()
             && !self.logs.is_outdated(sub.log)
+            && !self.has_moved(sub.log)
             && !self.partitions.awaits_restored_tail(log)
             && (log.source == Source::Replica || !is_undecided(log, sub))
     }
@@ -503,7 +421,9 @@ impl Subscriptions<'_> {
         let cursors = &mut self.clients[id.slot].cursors;
         let mut sub = cursors[index];
         let log = &self.logs[sub.log];
-        let requested = self.state.waiting.remove(&(sub.log, subscriber)).flatten();
+        let Beginning { requested, reports_replay_end, continuation } =
+            self.state.waiting.remove(&(sub.log, subscriber)).expect("a waiting cursor is listed");
+        let continuation = continuation.as_deref().copied();
         // A replay with an end of its own has waited with its cursor at that end, and now goes back to where
         // it begins.
         let mut requested_end = None;
@@ -528,6 +448,7 @@ impl Subscriptions<'_> {
             requested: requested.map(|replay| replay.kind),
             requested_end,
             group_start,
+            continuation,
         };
         let replay = placement.replay(self.turn);
         let has_lost_generation = placement.has_lost_generation(self.turn);
@@ -547,10 +468,13 @@ impl Subscriptions<'_> {
             "subscription started"
         );
 
-        self.turn.stats.add(Stat::Resumed, sub.resumes_at().is_some().into());
-        // The answer to such a subscription reports the end of the replay as the head.
-        let wants_values = matches!(placement.requested, Some(multibeam_wire::Replay::Values));
-        cursors.start(index, channel, cursor, log.index_after(cursor), wants_values);
+        self.turn.stats.add(Stat::Resumed, u64::from(sub.resumes_at().is_some() && continuation.is_none()));
+        let next_index = log.index_after(cursor);
+        // This log can't vouch for offsets in which the former one is known to have had nothing for the client.
+        let passes_to = continuation
+            .map(|continuation| continuation.complete_to)
+            .filter(|to| cursor < *to && is_before_log(log, cursor, next_index, self.turn.now));
+        cursors.start(index, channel, cursor, next_index, reports_replay_end);
         cursors.push_pending(index);
         // The delivery history must not count the messages that a replay omits as sent.
         let from =
@@ -563,8 +487,11 @@ impl Subscriptions<'_> {
             if has_lost_generation {
                 // This gives it an empty page, which yields the gap for the generation before the replay
                 // begins.
-                self.hold_start_of_generation(subscriber);
+                self.hold_empty_page(subscriber, Offset(0), Offset(0));
             }
+        } else if let Some(to) = passes_to {
+            self.begin_catch_up(subscriber, None);
+            self.hold_empty_page(subscriber, cursor.offset, to.offset);
         }
         self.trace.record_event(id, self.turn.now, Event::Began { sub: index, from });
     }
@@ -578,15 +505,26 @@ impl Subscriptions<'_> {
         code: ErrorCode,
     ) {
         self.end(id, subscription);
-        self.report_refusal(id, Some(request), code);
+        self.report_refusal(id, subscription, Some(request), code);
     }
 
     /// Tells a client that a subscription could not start. The system subscription starts with new messages
     /// instead.
-    fn report_refusal(&mut self, id: ConnectionId, request: Option<RequestNumber>, code: ErrorCode) {
+    pub(super) fn report_refusal(
+        &mut self,
+        id: ConnectionId,
+        subscription: SubscriptionId,
+        request: Option<RequestNumber>,
+        code: ErrorCode,
+    ) {
         match request {
             Some(request) => {
                 self.clients.answer(id.slot, Answer::Refused { request, code, outcome: Outcome::NotStored })
+            }
+            // It has been migrated, and its request is long done. The client learns the reason when it resumes.
+            None if subscription != SubscriptionId::SYSTEM => {
+                debug!(client = ?id, code = code.label(), "closing a client whose migration has failed");
+                self.close(id, CloseCode::TopicsMoved);
             }
             None if code == ErrorCode::CursorAhead => self.add_system(id, SystemStart::New),
             None => debug!(client = ?id, code = code.label(), "giving up the system subscription"),
@@ -647,12 +585,16 @@ impl Subscriptions<'_> {
     fn try_start(&mut self, subscriber: SubscriberRef, result: Result<(), ErrorCode>) {
         // The caller works through a list, and an earlier entry may have started or ended this subscription.
         let Some(sub) = self.clients.sub(subscriber).filter(|sub| sub.is_waiting()).copied() else { return };
+        // Its migration starts it in another log, for which a refusal of this one does not count.
+        if self.has_moved(sub.log) {
+            return;
+        }
         let id = self.clients.id(subscriber.client);
         if result.is_err() {
             self.end(id, sub.id);
         }
         if let Err(code) = result.and_then(|()| self.start(id, sub.id)) {
-            self.report_refusal(id, sub.request(), code);
+            self.report_refusal(id, sub.id, sub.request(), code);
         }
     }
 
@@ -730,7 +672,8 @@ impl Subscriptions<'_> {
         if was_unknown && self.logs[slot].is_proxied() {
             self.move_subscribers(&self.logs[slot].name());
         }
-        if let Some(newest) = state.newest {
+        // The cursor of a topic that has moved may be past the end of its former partition.
+        if let Some(newest) = state.newest.filter(|_| !self.has_moved(slot)) {
             self.refuse_ahead(slot, newest);
         }
     }
@@ -739,16 +682,17 @@ impl Subscriptions<'_> {
     fn refuse_ahead(&mut self, slot: LogSlot, newest: Position) {
         for subscriber in self.collect_waiting(slot) {
             // A reply that was requested before the subscription came may be older than its cursor, and
-            // proves nothing.
+            // proves nothing. Neither does any reply for a cursor that had started before a split.
             let is_ahead = |sub: &&Sub| {
                 sub.resumes_at() > Some(newest)
+                    && self.state.waiting.get(&(slot, subscriber)).is_some_and(|it| it.continuation.is_none())
                     && sub.waiting().is_some_and(|waiting| waiting.replies_needed == 0)
             };
             if let Some(sub) = self.clients.sub(subscriber).filter(is_ahead).copied() {
                 let id = self.clients.id(subscriber.client);
                 self.record_cursor_ahead(id, &sub);
                 self.end(id, sub.id);
-                self.report_refusal(id, sub.request(), ErrorCode::CursorAhead);
+                self.report_refusal(id, sub.id, sub.request(), ErrorCode::CursorAhead);
             }
         }
     }
@@ -797,7 +741,7 @@ impl Subscriptions<'_> {
             // The request is read first, because a refusal removes the cursors that have it.
             let request = client.cursors.with_id(subscription).find_map(|(_, sub)| sub.request());
             if let Err(code) = self.start(id, subscription) {
-                self.report_refusal(id, request, code);
+                self.report_refusal(id, subscription, request, code);
             }
         }
         // These start the subscriptions of crowded logs, wake the subscribers of the last message, announce
@@ -868,8 +812,8 @@ impl Subscriptions<'_> {
                     // A reply that is already on its way may be older than the cursor, so one more is needed
                     // after it.
                     waiting.replies_needed = 1 + u8::from(log.pending_replies > 0);
-                    let replay = self.state.waiting.remove(&(from, subscriber)).flatten();
-                    self.state.waiting.insert((to, subscriber), replay);
+                    let beginning = self.state.waiting.remove(&(from, subscriber)).unwrap_or_default();
+                    self.state.waiting.insert((to, subscriber), beginning);
                 }
             }
         }

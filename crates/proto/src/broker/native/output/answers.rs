@@ -7,14 +7,18 @@ use crate::broker::clients::CloseDetail;
 use crate::broker::clients::requests::{self, Answer};
 use crate::broker::mail::command::{PublishRefusal, PublishResult, Stored};
 use crate::broker::subscription::outgoing::{Outgoing, Started};
-use multibeam_wire::limits::{PARTS_MAX, RECEIPT_RANGES_MAX};
+use multibeam_wire::limits::{PARTITIONS_MAX, PARTS_MAX, RECEIPT_RANGES_MAX};
 use multibeam_wire::{
-    Addresses, Authorized, Bye, CloseCode, Features, Generation, GoAway, KeyResult, Part, Parts, Payload,
-    Position, Receipt, Receipts, Refusal, Reject, Results, Seq, Subscribed, SubscriptionAuthorized,
+    Addresses, Authorized, Bye, ChannelId, CloseCode, Features, Generation, GoAway, KeyResult, Part, Parts,
+    Payload, Position, Receipt, Receipts, Refusal, Reject, Results, Seq, Subscribed, SubscriptionAuthorized,
     SubscriptionId, Topics, Unsubscribed, Welcome,
 };
 use smallvec::SmallVec;
 use smol_str::SmolStr;
+
+/// The first channel for the parts of former partitions, on which nothing is ever sent. The channels of cursors
+/// count up from 0 and down from the maximum, and never get here.
+const FORMER_CHANNELS_FROM: u32 = 1 << 31;
 
 /// Converts to the 32 bits of the wire format, and saturates.
 fn millis(millis: impl TryInto<u32>) -> u32 {
@@ -174,18 +178,19 @@ fn list_parts(out: &Outgoing<'_>, subscription: SubscriptionId, parts: &mut Vec<
                 Part { channel, partition, from, head, count, gap: has_gap, waits: false }
             }
             // The partition is out of reach. A further SUBSCRIBED follows when it has started.
-            None => Part {
-                channel,
-                partition,
-                from: Position::default(),
-                head: Position::default(),
-                count: 0,
-                gap: false,
-                waits: true,
-            },
+            None => waiting_part(channel, partition),
         });
     }
+    // The client keeps its position in a partition for as long as that is listed.
+    let capacity = PARTITIONS_MAX.saturating_sub(parts.len());
+    let former = out.former_ancestors(subscription).into_iter().take(capacity).zip(FORMER_CHANNELS_FROM..);
+    parts.extend(former.map(|(partition, channel)| waiting_part(ChannelId(channel), partition.number())));
     parts.sort_unstable_by_key(|part| part.partition);
+}
+
+fn waiting_part(channel: ChannelId, partition: u32) -> Part {
+    let none = Position::default();
+    Part { channel, partition, from: none, head: none, count: 0, gap: false, waits: true }
 }
 
 fn key_result(result: &PublishResult) -> KeyResult {
