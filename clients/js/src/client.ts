@@ -22,6 +22,9 @@ import { UnreadWatch } from "./unread.js";
 import { utf8 } from "./wire/bytes.js";
 import { isTokenRefusal } from "./wire/codes.js";
 
+/** A page of history is read again if its partitions split meanwhile. That hardly happens twice in a row. */
+const HISTORY_ATTEMPTS_MAX = 3;
+
 /** The options of `connect`. */
 export interface ClientOptions extends Partial<Settings> {
   /** The WebSocket class to use in a runtime without a global one, such as Node.js before version 22. */
@@ -224,19 +227,23 @@ export class Client extends EventTarget {
    */
   async history(topic: string, options: HistoryOptions = {}): Promise<HistoryPage> {
     const { signal } = options;
-    const history = this.#session.history(topic, options, options.token);
-    const subscription = new Subscription(this.#owner, history.stream, { signal });
-    try {
-      for (;;) {
-        signal?.throwIfAborted();
-        const page = history.poll();
-        if (page) return page;
-        if (this.#session.isClosed) throw new SubscribeError("closed", "client is closed");
-        this.#driver.wake();
-        await this.#owner.readable(history.stream);
+    for (let attempt = 1; ; attempt++) {
+      const history = this.#session.history(topic, options, options.token);
+      const subscription = new Subscription(this.#owner, history.stream, { signal });
+      try {
+        for (;;) {
+          signal?.throwIfAborted();
+          const page = history.poll();
+          if (page) return page;
+          if (this.#session.isClosed) throw new SubscribeError("closed", "client is closed");
+          this.#driver.wake();
+          await this.#owner.readable(history.stream);
+        }
+      } catch (error) {
+        if (!history.isOutdated || attempt === HISTORY_ATTEMPTS_MAX) throw error;
+      } finally {
+        subscription.close();
       }
-    } finally {
-      subscription.close();
     }
   }
 

@@ -182,11 +182,29 @@ test("history pages backwards over several partitions", OPTIONS, async (t) => {
   assert.deepEqual(await summary(older), ["gap(1:0,1:3) 10 20", "0/0=1:1,0/1=1:3,0/2=1:1", false]);
 });
 
-test("older page has nothing from a partition that was added later", OPTIONS, async (t) => {
+test("older page has nothing from a partition that has begun empty since", OPTIONS, async (t) => {
   const { client, node } = await connected(t);
   const page = client.history("a.*", { before: "0/0=1:2" });
-  await node.send(subscribed(1, 9, 1), data(11, 1, 0, 90), data(10, 2, 0, 20));
-  assert.deepEqual(await summary(page), ["20", "0/0=1:1,0/1=1:0", false]);
+  await node.send(`${subscribed(1, 9)} channel=11 partition=1 from=2:0 head=2:1`);
+  await node.send("DATA channel=11 position=2:1 topic=a.b", data(10, 2, 0, 20));
+  assert.deepEqual(await summary(page), ["20", "0/0=1:1,0/1=2:0", false]);
+});
+
+test("older page has the messages that a split has moved since", OPTIONS, async (t) => {
+  const { client, node } = await connected(t);
+  const page = client.history("a.*", { before: "0/0=1:2" });
+  await node.send(subscribed(1, 9, 2), data(11, 1, 0, 10), data(11, 7, 1, 70), data(10, 2, 0, 20));
+  assert.deepEqual(await summary(page), ["10 20", "0/0=1:1,0/1=1:0", false]);
+});
+
+test("page is read again if its partitions split meanwhile", OPTIONS, async (t) => {
+  const { client, node } = await connected(t);
+  const page = client.history("a.*");
+  await node.expect("SUBSCRIBE subscription=1");
+  await node.send(subscribed(1, 2), subscribed(1, 2, 2));
+  await node.expect("SUBSCRIBE subscription=2");
+  await node.send(subscribed(2, 2, 1), data(11, 1, 0, 10), data(10, 2, 0, 20));
+  assert.deepEqual(await summary(page), ["10 20", "0/0=1:1,0/1=1:0", false]);
 });
 
 test("history keeps its end over a reconnect", OPTIONS, async (t) => {

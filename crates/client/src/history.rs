@@ -4,15 +4,18 @@ use crate::cursor::{Cursor, Start};
 use crate::error::HistoryError;
 use crate::event::{Event, GapReason, Message, Part, start_of};
 use crate::subscription::{Subscriber, Subscription};
-use multibeam_wire::TopicFilter;
 use multibeam_wire::limits::RECENT_MAX;
 use multibeam_wire::page::{self, Direction, Gap, Item, Limits, Source};
+use multibeam_wire::{Position, TopicFilter};
 use std::task::{Context, Poll};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Size of the bodies at which a page takes no further message. Bounds its memory; 1,000 messages could have
 /// 62 MiB.
 const PAGE_BYTES_MAX: usize = 1 << 20;
+
+/// A page is read again if its partitions split meanwhile. That hardly happens twice in a row.
+const ATTEMPTS_MAX: usize = 3;
 
 /// Which page [`Client::history`](crate::Client::history) reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,7 +57,24 @@ pub(crate) async fn read(
     let count = u32::try_from(limit).ok().filter(|count| (1..=RECENT_MAX).contains(count));
     // One more message than the limit tells whether there is an older page.
     let count = RECENT_MAX.min(count.ok_or(HistoryError::Limit)? + 1);
-    let subscription = subscriber.open(topic, |session| match &range {
+    for _ in 0..ATTEMPTS_MAX {
+        if let Some(page) = try_read(subscriber, topic, &range, limit, count).await? {
+            return Ok(page);
+        }
+    }
+    Err(HistoryError::Unreachable)
+}
+
+/// Reads a page through one subscription, which replays `count` messages if it reads backwards. Returns `None` if
+/// a change of the classes has given the filter other partitions meanwhile.
+async fn try_read(
+    subscriber: &Subscriber,
+    topic: &str,
+    range: &HistoryRange,
+    limit: usize,
+    count: u32,
+) -> Result<Option<HistoryPage>, HistoryError> {
+    let subscription = subscriber.open(topic, |session| match range {
         HistoryRange::Newest => session.subscribe_recent(topic, count, None),
         HistoryRange::Before(bound) => session.subscribe_recent(topic, count, Some(bound)),
         HistoryRange::Oldest => session.subscribe(topic, Start::First),
@@ -66,12 +86,15 @@ pub(crate) async fn read(
         Some(Event::Subscribed { parts }) => parts,
         other => return Err(error_of(other)),
     };
-    let mut page = Page::new(&range, limit, !TopicFilter::has_wildcard(topic), &parts);
+    let mut page = Page::new(range, limit, !TopicFilter::has_wildcard(topic), &parts);
     while page.items.reading().next().is_some() {
         let event = std::future::poll_fn(|context| poll_event(&subscription, &page, context)).await?;
+        if matches!(event, Event::Subscribed { .. }) {
+            return Ok(None);
+        }
         page.handle_event(event)?;
     }
-    Ok(page.finish())
+    Ok(Some(page.finish()))
 }
 
 pub(crate) async fn current_cursor(subscriber: &Subscriber, topic: &str) -> Result<Cursor, HistoryError> {
@@ -103,6 +126,12 @@ fn poll_event(
     }
 }
 
+/// The bound in a partition that a split has added since the cursor was made, which the node reports as the head.
+/// Such a partition has the generation of its parent. One that has begun empty since then has a later one.
+fn inherited_bound(bound: &Cursor, part: &Part) -> Option<Position> {
+    bound.parts().any(|(_, position)| position.generation >= part.head.generation).then_some(part.head)
+}
+
 /// The error for an event that ends the reading.
 fn error_of(event: Option<Event>) -> HistoryError {
     match event {
@@ -132,7 +161,7 @@ impl Page {
         let source = |part: &Part| {
             let source = Source::new(part.partition, part.from, part.head);
             if let HistoryRange::Before(bound) = range {
-                source.up_to(bound.position_in(part.partition))
+                source.up_to(bound.position_in(part.partition).or_else(|| inherited_bound(bound, part)))
             } else {
                 source
             }

@@ -10,7 +10,7 @@ import { partitionName, Position } from "../wire/position.js";
 /** Key of the only position of a topic. It stays valid when the topic moves to another partition. */
 const ANY_PARTITION = -1;
 
-export type Keep = (partition: number) => boolean;
+type Keep = (partition: number) => boolean;
 
 export class Cursor {
   readonly #positions: Map<number, Position>;

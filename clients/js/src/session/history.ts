@@ -31,6 +31,8 @@ interface Item {
 
 export class History {
   readonly stream: Stream;
+  /** A change of the classes has given the filter other partitions, so the page has to be read again. */
+  isOutdated = false;
   readonly #limit: number;
   readonly #isBackwards: boolean;
   readonly #before: Cursor | undefined;
@@ -73,7 +75,10 @@ export class History {
       const { event } = entry;
       if (event.type === "message" || event.type === "gap") this.#add(event);
       else if (event.type === "subscribed" && this.#scans.size === 0) this.#begin(event);
-      else throw this.#unreachableError();
+      else {
+        this.isOutdated = event.type === "subscribed";
+        throw this.#unreachableError();
+      }
     }
     if (stream.error) throw stream.error;
     let isComplete = this.#scans.size > 0;
@@ -89,8 +94,11 @@ export class History {
   #begin({ parts, historySince }: SubscribedEvent): void {
     this.#historySince = historySince;
     for (const { partition, from, head } of parts) {
-      // A partition that the cursor lacks was added later, so it has no older messages.
-      const before = this.#before && (this.#before.positionIn(partitionNumber(partition)) ?? from);
+      // A partition that the cursor lacks was added later. If a split has added it, it has the generation of its
+      // parent, and the node reports its bound as the head. Otherwise it has no older messages.
+      const isChild = this.#before?.parts().some(([, { generation }]) => generation >= head.generation);
+      const before =
+        this.#before && (this.#before.positionIn(partitionNumber(partition)) ?? (isChild ? head : from));
       // The head of a lagging node may be before the bound. The node sends the rest when it has caught up.
       const end =
         before && (before.generation === head.generation || head.isAfter(before))

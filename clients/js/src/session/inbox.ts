@@ -6,7 +6,7 @@
 
 import type { Message, SubscriptionEvent } from "../events.js";
 import type { Position } from "../wire/position.js";
-import { Cursor, type Keep } from "./cursor.js";
+import { Cursor } from "./cursor.js";
 import type { Release } from "./deliveries.js";
 import { Queue } from "./queue.js";
 
@@ -103,9 +103,9 @@ export class Inbox {
   }
 
   /** Removes partitions that a filter no longer covers from the cursors. */
-  retain(keep: Keep): void {
-    retain(this.acked, this.#unacked, keep);
-    retain(this.returned, this.#queued, keep);
+  retain(received: Cursor): void {
+    retain(this.acked, this.#unacked, received);
+    retain(this.returned, this.#queued, received);
   }
 
   #takeQueued(): Entry | undefined {
@@ -139,11 +139,17 @@ function moved(cursor: Cursor | undefined, { update, progress }: Entry): Cursor 
   return cursor;
 }
 
-/** A cursor can't be empty, so former partitions stay in it, and move, until it has another partition. */
-function retain(cursor: Cursor | undefined, following: Queue<Entry>, keep: Keep): void {
-  let hasKept = cursor?.retain(keep);
+/**
+ * A cursor keeps its former partitions, and moves in them, until it has all those of `received`. A node finds the
+ * position in a partition that a split has added from the one in its parent.
+ */
+function retain(cursor: Cursor | undefined, following: Queue<Entry>, received: Cursor): void {
+  const keep = (partition: number) => !!received.positionIn(partition);
+  const drop = (from?: Cursor) =>
+    received.parts().every(([partition]) => from?.positionIn(partition)) && from?.retain(keep);
+  let hasKept = drop(cursor);
   for (const entry of following.toArray()) {
-    if (entry.update instanceof Cursor) hasKept = entry.update.retain(keep);
+    if (entry.update instanceof Cursor) hasKept = drop(entry.update);
     else if (entry.update && hasKept && !keep(entry.update[0])) entry.update = undefined;
     entry.progress?.forEach(
       (_, partition) => hasKept && !keep(partition) && entry.progress?.delete(partition),

@@ -109,6 +109,8 @@ export class Stream {
       this.received = new Cursor([]);
       this.#unreachable = [];
     }
+    // A partition that a split adds during a replay continues that, up to the head that the node reports for it.
+    const isReplaying = (this.start as { replay?: Replay }).replay;
     const [wasUnreachable, notBegun] = [this.#unreachable, this.#notBegun];
     this.#unreachable = parts.filter((part) => part.waits).map((part) => part.partition);
     this.#notBegun = this.#unreachable.filter((partition) => !this.received || notBegun.includes(partition));
@@ -119,7 +121,9 @@ export class Stream {
       ({ partition }) => !this.#hasBegun || wasUnreachable.includes(partition) || !isKnown(partition),
     );
     if (Array.isArray(this.#from)) {
-      this.#addReplayEnds(begun.filter(({ partition }) => !this.#hasBegun || notBegun.includes(partition)));
+      const begins = ({ partition }: Part) =>
+        !this.#hasBegun || notBegun.includes(partition) || (isReplaying && !isKnown(partition));
+      this.#addReplayEnds(begun.filter(begins));
     }
     this.#addPositions(begun);
     // The cursor of a topic has no partition, and so stays valid in another one.
@@ -243,7 +247,7 @@ export class Stream {
       if (!keep(partition) && !this.#former.has(partition)) this.#tooOld.delete(partition);
     }
     this.received.retain(keep);
-    this.inbox?.retain(keep);
+    this.inbox?.retain(this.received);
   }
 
   /** Whether the position was received before. Counts it if the node could have known. */

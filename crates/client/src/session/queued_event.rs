@@ -51,18 +51,25 @@ impl CursorUpdate {
         }
     }
 
-    /// Removes partitions that the subscription no longer covers from a cursor and from its next updates.
-    /// They stay until the cursor has another partition.
+    /// Removes the partitions that `received` does not have from a cursor and from its next updates.
+    ///
+    /// A cursor keeps them until it has all partitions of `received`. A node finds the position in a partition
+    /// that a split has added from the one in its parent, so a cursor without either would lose its place.
     pub(super) fn retain<'a>(
         cursor: Option<&mut Cursor>,
         updates: impl Iterator<Item = &'a mut Self>,
-        keep: impl Fn(PartitionId) -> bool,
+        received: &Cursor,
     ) {
-        let mut has_kept = cursor.is_some_and(|cursor| cursor.retain(&keep));
+        let is_kept = |partition| received.position_in(partition).is_some();
+        let retain = |cursor: &mut Cursor| {
+            received.parts().all(|(partition, _)| cursor.position_in(partition).is_some())
+                && cursor.retain(is_kept)
+        };
+        let mut has_dropped = cursor.is_some_and(retain);
         for update in updates {
             match update {
-                Self::Begin(cursor) => has_kept = cursor.retain(&keep),
-                Self::Advance(partition, _) if has_kept && !keep(*partition) => *update = Self::Keep,
+                Self::Begin(cursor) => has_dropped = retain(cursor),
+                Self::Advance(partition, _) if has_dropped && !is_kept(*partition) => *update = Self::Keep,
                 Self::Advance(..) | Self::Keep => {}
             }
         }

@@ -196,7 +196,10 @@ impl Subscription {
                     self.former.pop_first();
                 }
                 received.retain(keep);
-                self.unacked.retain(self.queue.iter_mut().map(|queued| &mut queued.cursor_update), keep);
+                if has_lost_partition {
+                    let queue = self.queue.iter_mut().map(|queued| &mut queued.cursor_update);
+                    self.unacked.retain(queue, received);
+                }
             }
         }
         let lost: Vec<_> = self.unreachable.difference(&before).copied().collect();

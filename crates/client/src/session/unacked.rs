@@ -12,7 +12,7 @@
 use super::queued_event::{CursorUpdate, QueuedEvent, ReceivedFrame};
 use crate::cursor::Cursor;
 use crate::event::{Event, Message};
-use crate::ids::{AckId, PartitionId};
+use crate::ids::AckId;
 use std::collections::{BTreeSet, VecDeque};
 
 /// Number of entries from which acked ones are compacted. The receive window does not limit them: after a
@@ -176,16 +176,16 @@ impl Unacked {
         self.acked = cursor.cloned();
     }
 
-    /// Removes partitions that the subscription no longer covers from the cursors. `queue`: updates by the
-    /// events that come next.
+    /// Removes partitions from the cursors that the subscription no longer covers, see [`CursorUpdate::retain`].
+    /// `queue` has the updates by the events that come next.
     pub(super) fn retain<'a>(
         &mut self,
         queue: impl Iterator<Item = &'a mut CursorUpdate>,
-        keep: impl Fn(PartitionId) -> bool,
+        received: &Cursor,
     ) {
         let entries = self.entries.iter_mut().map(|entry| &mut entry.cursor_update);
-        CursorUpdate::retain(self.acked.as_mut(), entries, &keep);
-        CursorUpdate::retain(self.returned.as_mut(), queue, &keep);
+        CursorUpdate::retain(self.acked.as_mut(), entries, received);
+        CursorUpdate::retain(self.returned.as_mut(), queue, received);
     }
 
     fn get_mut(&mut self, id: AckId) -> Option<&mut Entry> {
@@ -249,6 +249,7 @@ fn index_of(entries: &VecDeque<Entry>, id: u64) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ids::PartitionId;
     use multibeam_wire::{Offset, Position, TopicName};
 
     /// A message of a filter with three partitions, which are used round-robin.
