@@ -152,8 +152,8 @@ close_codes! {
     TokenLimit = 405 "TOKEN_LIMIT" Overloaded,
     /// The node is shutting down.
     Shutdown = 500 "SHUTDOWN" Node,
-    /// The topic classes changed, and subscribed topics moved to other partitions. Reconnect and subscribe
-    /// again.
+    /// The topic classes changed, and the subscriptions cannot continue on this connection. Reconnect and
+    /// resume them.
     TopicsMoved = 501 "TOPICS_MOVED" Node,
     /// The client lost the right to one of its subscriptions. Reconnect and resume the others.
     RightsReduced = 502 "RIGHTS_REDUCED" Node,
