@@ -110,7 +110,7 @@ impl<R: Read> BackupFile<R> {
                         chunk.is_ordered() || (chunk.from == chunk.to && chunk.retained.is_empty());
                     is_valid && std::mem::replace(&mut reached, chunk.to) == chunk.from
                 });
-                if !is_in_order || (!has_more && reached < commit.offset) {
+                if !is_in_order || page.is_after_switch || (!has_more && reached < commit.offset) {
                     return Err(OfflineRestoreError::BrokenPages { backup: name });
                 }
                 visit(partition, page)?;
@@ -141,8 +141,8 @@ pub fn restore<P: Platform, R: Read>(
         .ok_or(OfflineRestoreError::NoBackup)?
         .clone();
     let is_foreign = |backup: &&BackupFile<R>| {
-        (&backup.manifest.metadata.cluster, &backup.manifest.classes)
-            != (&newest.metadata.cluster, &newest.classes)
+        let Manifest { metadata, classes, .. } = &backup.manifest;
+        metadata.cluster != newest.metadata.cluster || classes.layout() != newest.classes.layout()
     };
     if let Some(BackupFile { name, .. }) = backups.iter().find(is_foreign) {
         return Err(OfflineRestoreError::ForeignBackup { backup: name.clone() });
@@ -194,7 +194,6 @@ fn load<P: Platform, R: Read>(
     }
     let mut metadata = ClusterMetadata::restored_with_messages(
         &newest.metadata,
-        &newest.classes,
         opened.replica(),
         opened.disk(),
         store.id(),

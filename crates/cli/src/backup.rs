@@ -12,7 +12,7 @@ use multibeam_node::http::types::{Binary, Endpoint, ManifestRequest, PrepareBack
 use multibeam_store::backup::{Counts, Cursor, MAGIC, Manifest, Page, Section, read_frame};
 use serde::de::DeserializeOwned;
 use std::fs::{File, OpenOptions};
-use std::io::{self, Write};
+use std::io::{self, Seek, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -29,6 +29,21 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// A page is requested again for this long, which outlasts a failover or the repair of a block.
 const RETRY_FOR: Duration = Duration::from_secs(15);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
+
+/// A backup to a file begins this often before it gives way to a series of changes of the classes.
+const ATTEMPTS_MAX: usize = 3;
+
+/// A change of the classes has moved topics to partitions that the manifest of the backup does not list.
+#[derive(Debug)]
+struct Switched;
+
+impl std::fmt::Display for Switched {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("the topic classes have changed during the backup; repeat the command")
+    }
+}
+
+impl std::error::Error for Switched {}
 
 /// File name that stands for standard output or standard input.
 pub(super) const STANDARD: &str = "-";
@@ -66,7 +81,7 @@ pub(super) fn backup(args: &BackupArgs) -> Result<()> {
     } else if args.file.is_file() {
         bail!("{file} exists; choose another name, or delete it");
     }
-    let counts = save(&args.file, |output| download(&args.admin, output)).with_context(failed)?;
+    let counts = save(&args.file, |output| download_to_file(&args.admin, output)).with_context(failed)?;
     print_result(&counts, args.json, || format!("saved {counts}\n"));
     check_complete(counts)
 }
@@ -83,6 +98,21 @@ pub(super) fn check_complete(counts: Counts) -> Result<()> {
     Ok(())
 }
 
+/// As [`download`], but begins again after a switch of the classes, unless the file is a pipe or a device.
+fn download_to_file(admin: &AdminArgs, file: &mut File) -> Result<Counts> {
+    for _ in 1..ATTEMPTS_MAX {
+        match download(admin, file) {
+            Err(error) if error.is::<Switched>() && file.metadata()?.is_file() => {
+                eprintln!("multibeam: the topic classes have changed, so the backup begins again");
+                file.set_len(0)?;
+                file.rewind()?;
+            }
+            result => return result,
+        }
+    }
+    download(admin, file)
+}
+
 /// Copies the frames of a backup from the node to `output`, and returns what they contain.
 fn download(admin: &AdminArgs, output: &mut impl Write) -> Result<Counts> {
     ask_for_bytes(admin, &PrepareBackupRequest {})?;
@@ -92,7 +122,7 @@ fn download(admin: &AdminArgs, output: &mut impl Write) -> Result<Counts> {
     let mut bytes = 0;
     let mut last_line = Stopwatch::start();
     for (number, (partition, commit)) in (1..).zip(&manifest.partitions) {
-        let mut next = Some(Cursor::first(*partition, *commit));
+        let mut next = Some(Cursor::first(*partition, *commit, manifest.classes.version()));
         while let Some(cursor) = next {
             if last_line.elapsed() >= PROGRESS_INTERVAL {
                 last_line = Stopwatch::start();
@@ -105,6 +135,9 @@ fn download(admin: &AdminArgs, output: &mut impl Write) -> Result<Counts> {
                 );
             }
             let (page, frame) = request_page(admin, &cursor)?;
+            if page.is_after_switch {
+                return Err(Switched.into());
+            }
             output.write_all(&frame)?;
             bytes += frame.len() as u64;
             counts.add(&manifest.classes, *partition, &page);

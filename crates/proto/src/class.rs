@@ -38,7 +38,7 @@ pub use limits::ClassError;
 pub use pattern::{Pattern, PatternError};
 pub use plan::{Destination, Parent, Plan, PlanId, Switch};
 pub use scope::Scope;
-pub use set::ClassSet;
+pub use set::{ClassSet, Residence, SetHistory};
 
 use crate::ids::ShardId;
 use std::time::Duration;

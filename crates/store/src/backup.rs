@@ -25,7 +25,7 @@ const KEY: Key = (0, 0);
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Manifest {
     pub metadata: Backup,
-    /// The classes of the metadata, with the ids by which partitions name them.
+    /// The classes of the metadata without a pending plan, with the ids by which partitions name them.
     pub classes: ClassSet,
     /// The partitions on disk of which an in-sync replica has answered, each with its commit position when
     /// the backup began.
@@ -81,6 +81,8 @@ impl fmt::Display for Counts {
 pub struct Cursor {
     pub partition: PartitionId,
     pub generation: Generation,
+    /// The [version](ClassSet::version) of the classes in the manifest.
+    pub classes_version: u32,
     /// The backup has the messages up to here. It moves while last values are read, because none of those may
     /// be after it, and if a sweep may have run since.
     pub end: Offset,
@@ -105,8 +107,9 @@ pub enum Section {
 impl Cursor {
     /// The first page of a partition of a manifest.
     #[must_use]
-    pub const fn first(partition: PartitionId, commit: Position) -> Self {
-        Self { partition, generation: commit.generation, end: commit.offset, section: Section::Start }
+    pub const fn first(partition: PartitionId, commit: Position, classes_version: u32) -> Self {
+        let Position { generation, offset: end } = commit;
+        Self { partition, generation, classes_version, end, section: Section::Start }
     }
 }
 
@@ -120,6 +123,17 @@ pub struct Page {
     /// In a page of last values: the commit offset at which they were read. Any later ones are among the
     /// messages.
     pub values_at: Offset,
+    /// The classes have switched since the manifest, so that topics may have left the partitions that it
+    /// lists. The page is empty, and the backup has to begin again.
+    pub is_after_switch: bool,
+}
+
+impl Page {
+    /// The answer to a cursor from before the last switch.
+    #[must_use]
+    pub fn after_switch() -> Self {
+        Self { is_after_switch: true, ..Self::default() }
+    }
 }
 
 #[must_use]

@@ -76,6 +76,10 @@ pub(crate) struct Listed {
     later_bytes: usize,
     /// One copy of a summary is damaged, so a new checkpoint is due.
     has_damage: bool,
+    /// The [`Summary::moved_version`] of the last summary, and that of the last checkpoint which has merged
+    /// others. While they differ, the summaries may have last values that only a child should have.
+    moved_version: u32,
+    merged_version: u32,
 }
 
 impl Catalog {
@@ -142,6 +146,7 @@ impl Listed {
     ) -> Result<(), StorageError> {
         let bytes = tables::add_document(transaction, (number, self.summaries.end), summary)?;
         self.generation = summary.generation();
+        self.moved_version = summary.moved_version();
         if self.summaries.is_empty() {
             self.checkpoint_bytes += bytes;
         } else {
@@ -171,7 +176,10 @@ impl Listed {
     /// `bytes_min`.
     pub(crate) fn needs_checkpoint(&self, bytes_min: usize) -> bool {
         let count = self.summaries.end - self.summaries.start;
-        self.has_damage || count > SUMMARIES_MAX || self.later_bytes > self.checkpoint_bytes.max(bytes_min)
+        self.has_damage
+            || self.moved_version != self.merged_version
+            || count > SUMMARIES_MAX
+            || self.later_bytes > self.checkpoint_bytes.max(bytes_min)
     }
 
     /// Replaces its summaries by one.
@@ -183,7 +191,8 @@ impl Listed {
     ) -> Result<(), StorageError> {
         let end = self.summaries.end;
         tables::remove_documents(transaction, (number, 0), (number, end))?;
-        *self = Self { partition: self.partition, summaries: end..end, ..Self::default() };
+        let merged_version = merged.moved_version();
+        *self = Self { partition: self.partition, summaries: end..end, merged_version, ..Self::default() };
         self.add_summary(transaction, number, merged)
     }
 }

@@ -31,7 +31,7 @@ use crate::settings::{BACKLOG_JOURNALS_MAX, StoreSettings};
 use heads::Pressure;
 use multibeam_proto::Time;
 use multibeam_proto::class::ClassId;
-use multibeam_proto::store::{self, LogExtents, Read, ReadResult, Space, StoreStatus, Write};
+use multibeam_proto::store::{self, Change, LogExtents, Read, ReadResult, Space, StoreStatus, Write};
 use multibeam_wire::link::StoreId;
 use redb::Database;
 use source::{ReplicaSource, Unreadable};
@@ -120,7 +120,14 @@ impl MessageStore {
             state.repairs.extend(repairs);
             state.set_context(context);
         }
+        // A salvage without the cluster's metadata takes the classes from the file. If those were from before
+        // the switch, it would leave out the children of a parent that this batch deletes.
+        let deletes = || batch.changes.iter().any(|(_, change)| matches!(change, Change::Delete));
+        let needs_classes = state.has_unstored_switch() && deletes() && state.can_flush();
         drop(state);
+        if needs_classes {
+            self.flush_now(&mut lock(&self.catalog))?;
+        }
         // A write that only brings repairs or a context needs no sync.
         if !batch.changes.is_empty() {
             self.store_batch(&mut journal, &batch)?;

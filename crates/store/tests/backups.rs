@@ -13,7 +13,7 @@ const TOPICS: usize = 12;
 
 impl Node {
     pub(super) fn first_page(&self) -> Cursor {
-        Cursor::first(PARTITION, Position::new(GENERATION.0, self.acknowledged.len() as u64))
+        Cursor::first(PARTITION, Position::new(GENERATION.0, self.acknowledged.len() as u64), 0)
     }
 
     /// Replaces the value and the only message of each topic. They take two pages each.

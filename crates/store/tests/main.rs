@@ -8,6 +8,7 @@ mod backups;
 mod expiry;
 mod journal;
 mod salvaging;
+mod splits;
 
 use multibeam_proto::Time;
 use multibeam_proto::class::{Class, ClassSet, PartitionId, Retention, Storage, built_in};
@@ -47,6 +48,8 @@ struct Node {
     /// The pattern of the partition's class.
     pattern: &'static str,
     retention: Retention,
+    /// Replaces the classes that follow from the pattern and the retention.
+    classes: Option<Arc<ClassSet>>,
     now: Time,
     starts: u64,
     acknowledged: Vec<Arc<Entry>>,
@@ -73,6 +76,7 @@ impl Node {
             settings,
             pattern: ">",
             retention,
+            classes: None,
             now: Time(0),
             starts: 0,
             acknowledged: Vec::new(),
@@ -113,7 +117,8 @@ impl Node {
             |class| Class { storage: Storage::Disk, partitions: 1, retain: self.retention, ..class };
         let classes = built_in().into_iter().filter(is_used).map(on_disk).collect();
         let clock = Clock { now: self.now, wall_ms: START_MS + self.now.0 / 1000 };
-        Context { epoch: 1, origin: 1, classes: Arc::new(ClassSet::complete(classes).unwrap()), clock }
+        let classes = self.classes.clone().unwrap_or_else(|| Arc::new(ClassSet::complete(classes).unwrap()));
+        Context { epoch: 1, origin: 1, classes, clock }
     }
 
     fn write(&self, changes: Vec<Change>) -> Result<(), StorageError> {

@@ -92,7 +92,7 @@ impl<P: Platform> Backups<P> {
         Some(Manifest {
             ancestors: ancestors.filter(|(_, ancestors)| ancestors.parent().is_some()).collect(),
             metadata: metadata.backup(self.base.own().cluster)?,
-            classes: metadata.classes()?.as_ref().clone(),
+            classes: metadata.classes()?.without_plan(),
             partitions: commits.into_iter().collect(),
         })
     }
@@ -117,12 +117,16 @@ impl<P: Platform> Backups<P> {
 
     /// Reads a page from the first in-sync replica that has it, beginning with this node.
     pub(super) async fn page(&self, cursor: &Cursor) -> PageResult {
+        let metadata = self.base.metadata();
+        // The partition may have ended with the switch, and then has no replica that could say so.
+        if metadata.classes().is_some_and(|classes| classes.version() > cursor.classes_version) {
+            return Ok(frame(&Page::after_switch()));
+        }
         // The partition had no committed message when the backup began.
         if cursor.end == Offset(0) {
             return Ok(frame(&Page::default()));
         }
         let own = self.base.own().node;
-        let metadata = self.base.metadata();
         let in_sync =
             metadata.records().get(&cursor.partition).into_iter().flat_map(|record| &record.in_sync);
         let mut nodes: Vec<NodeId> = in_sync.map(|replica| replica.node).collect();

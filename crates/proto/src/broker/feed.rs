@@ -279,7 +279,7 @@ impl Feeds<'_> {
         } else if self.logs[slot].filter {
             self.logs.remove(slot);
         } else {
-            // Subscribers of filters stay in the partition and miss the messages, so the partition has to
+            // Unless a child has the messages, subscribers of filters miss them, so the partition has to
             // remember the loss.
             self.logs.evict_topic(slot);
         }

@@ -13,6 +13,7 @@
 //! * The *head* of a log is the position of its newest message, even if that message has been evicted.
 //! * A *proxied* log follows a log of another node, because this node has no replica of the partition.
 //! * An *outdated* log still has the state of an earlier generation of its partition, see [`outdated`].
+//! * A *departed* log is one of a topic that its partition no longer has, see [`split`].
 
 mod ages;
 pub(crate) mod blocks;
@@ -24,15 +25,20 @@ mod filters;
 pub(crate) mod frames;
 pub(crate) mod idle;
 mod limits;
+pub(crate) mod loan;
 pub(crate) mod losses;
 pub(crate) mod marks;
 pub(crate) mod matching;
 mod memory;
+pub(crate) mod move_scan;
 mod outdated;
 pub(crate) mod pages;
 mod retention;
 pub(crate) mod seek;
 mod segment;
+mod split;
+#[cfg(test)]
+mod split_tests;
 pub(crate) mod topic_log;
 pub(crate) mod values;
 
@@ -43,23 +49,24 @@ use crate::broker::base::LogSlot;
 use crate::broker::base::columns::Table;
 use crate::broker::base::config::ShardConfig;
 use crate::broker::base::console::topic_for_log;
-use crate::broker::base::entry::Entry;
 use crate::broker::base::slot_index::SlotIndex;
 use crate::broker::base::wake::Wake;
-use crate::class::{ClassId, ClassSet, LaneId, PartitionId};
+use crate::class::{ClassSet, LaneId, PartitionId};
 use crate::ids::{ShardId, TopicLogId};
 use crate::time::Time;
 use ages::Ages;
 use budgets::StoredBytes;
 use copy_times::CopyTimes;
 use filters::FilterIndex;
+use loan::Loan;
 use losses::LossTracker;
-use memory::{Item, Pools};
+use memory::{Item, PoolKind, Pools};
 use multibeam_random::mix;
 use multibeam_wire::{ChannelId, Generation, Offset, Position};
 use outdated::OutdatedLogs;
 use pages::TopicIndex;
 use smol_str::SmolStr;
+use split::Split;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Index, IndexMut};
@@ -116,9 +123,8 @@ pub(crate) struct Logs {
     /// The memory of the logs that other nodes follow, without their messages.
     bytes_for_nodes: usize,
     evictions: Evictions,
-    /// Set while logs may exist of topics that a change of the classes has moved to other partitions. They
-    /// are not found by name.
-    has_moved_topics: bool,
+    split: Split,
+    loan: Loan,
 }
 
 /// The logs of one partition on its home shard.
@@ -186,7 +192,7 @@ impl Logs {
             trackers: BTreeMap::new(),
             trackers_opened: 0,
             matching: Vec::new(),
-            values: Values::default(),
+            values: Values::new(Arc::clone(&config.classes)),
             pools: Pools::default(),
             budgets: StoredBytes::part_of(config),
             borrowable: StoredBytes::default(),
@@ -200,7 +206,8 @@ impl Logs {
             ages: Ages::default(),
             bytes_for_nodes: 0,
             evictions: Evictions::default(),
-            has_moved_topics: false,
+            split: Split::new(&config.classes),
+            loan: Loan::new(config.users_bytes_max),
             classes: Arc::clone(&config.classes),
         }
     }
@@ -233,18 +240,11 @@ impl Logs {
         {
             return false;
         }
-        match key.filter_lane {
-            Some(lane) => lane == log.lane_id(),
-            // The key of a topic has no partition. While the classes change, the log in the former partition
-            // must not be taken for the one in the new partition.
-            None => !self.has_moved(log),
+        match (key.filter_lane, key.partition) {
+            (Some(lane), _) => lane == log.lane_id(),
+            (None, Some(partition)) => partition == log.partition,
+            (None, None) => self.is_present(log),
         }
-    }
-
-    /// Whether a change of the classes has moved the topic of this log to another partition.
-    #[inline]
-    fn has_moved(&self, topic: &TopicLog) -> bool {
-        self.has_moved_topics && self.classes.partition_of(&topic.text) != topic.partition
     }
 
     /// Slot of the topic log that was found last.
@@ -257,25 +257,33 @@ impl Logs {
         self.recent.set(slot);
     }
 
-    /// The log of a topic, unless it is outdated.
+    /// The log of a topic in the partition that the present classes give it, unless the log is outdated.
     pub(crate) fn find_topic(&self, topic: &str) -> Option<LogSlot> {
         self.find(NameKey::of_topic(topic)).filter(|slot| !self.is_outdated(*slot))
     }
 
-    /// As [`Logs::find_topic`], but faster if the same log was found last.
+    /// The log of a topic in a present or pending partition, unless the log is outdated or has departed.
+    pub(crate) fn find_topic_in(&self, partition: PartitionId, topic: &str) -> Option<LogSlot> {
+        let slot = self.find(NameKey { partition: Some(partition), ..NameKey::of_topic(topic) })?;
+        (!self.is_outdated(slot) && !self.has_departed(&self[slot])).then_some(slot)
+    }
+
+    /// As [`Logs::find_topic_in`], but faster if the same log was found last.
     #[inline]
-    pub(crate) fn find_topic_fast(&self, topic: &SmolStr) -> Option<LogSlot> {
-        let is_wanted =
-            |log: &TopicLog| log.text == *topic && !log.filter && !log.is_proxied() && !self.has_moved(log);
+    pub(crate) fn find_topic_fast(&self, partition: PartitionId, topic: &SmolStr) -> Option<LogSlot> {
+        let is_wanted = |log: &TopicLog| {
+            let has_name = log.text == *topic && log.partition == partition;
+            has_name && !log.filter && !log.is_proxied() && !self.has_departed(log)
+        };
         let recent = self.recent.get();
         if self.at(recent).is_some_and(is_wanted) && !self.is_outdated(recent) {
             Some(recent)
         } else {
-            self.find_topic(topic)
+            self.find_topic_in(partition, topic)
         }
     }
 
-    /// The log with this name, even if it is outdated.
+    /// The log with this name in the partition that the name states, even if it is outdated or has departed.
     pub(crate) fn find_name(&self, name: &TopicLogName) -> Option<LogSlot> {
         self.find(NameKey::of_name(name))
     }
@@ -364,32 +372,6 @@ impl Logs {
         *evicted_to = head.max(*evicted_to);
     }
 
-    /// Begins a change of the classes. It removes the last values whose topics have moved, and returns each
-    /// with the partition that it was in. The caller has to remove the logs that have moved, and then call
-    /// [`Logs::end_class_change`].
-    pub(crate) fn set_classes(&mut self, classes: Arc<ClassSet>) -> Vec<(PartitionId, Arc<Entry>)> {
-        let losing: Vec<ClassId> = {
-            let loses_topics = |id: &PartitionId| classes.has_lost_topics_since(*id, self.classes.version());
-            let sets: BTreeSet<ClassId> =
-                self.classes.partitions().filter(loses_topics).map(|id| id.class).collect();
-            sets.into_iter().collect()
-        };
-        let moved = self.values.remove_moved(&losing, |topic| classes.partition_of(topic));
-        debug!(
-            losing_classes = ?losing, moved_values = moved.len(), "changing the classes of the topic logs"
-        );
-        self.classes = classes;
-        self.has_moved_topics = true;
-        moved
-    }
-
-    /// Removes the state of the partitions whose class no longer exists.
-    pub(crate) fn end_class_change(&mut self) {
-        self.has_moved_topics = false;
-        self.ages.remove_unknown(&self.classes);
-        self.partitions.retain(|id, _| self.classes.contains(*id));
-    }
-
     /// Opens a topic log on its home shard. `end` is the last message of the partition that was applied to
     /// the logs. The log is not evicted until it is released or gets a message.
     pub(crate) fn open_home(&mut self, name: &TopicLogName, home: ShardId, end: Position) -> LogSlot {
@@ -419,6 +401,9 @@ impl Logs {
             newest: None,
         };
         let slot = self.insert(name, home, Source::Replica, state);
+        if self.split.is_pending(name.partition) && !name.filter {
+            self[slot].pool = PoolKind::Loan;
+        }
         let partition = self.partitions.entry(name.partition).or_default();
         partition.stored.insert(slot);
         if name.filter {
@@ -461,6 +446,7 @@ impl Logs {
         let name_hash = NameKey::of_log(&topic_log).hash(self.secret);
         let (slot, _) = self.table.insert(topic_log);
         self.names.insert(name_hash, slot, rehash(self.secret, &self.table));
+        self.note_if_departed(slot);
         slot
     }
 
@@ -477,6 +463,7 @@ impl Logs {
         self.expiry.remove(&(topic_log.expiry_tick, slot));
         self.messages -= topic_log.len();
         self.outdated.remove(topic_log.partition, slot);
+        self.split.handle_removal(slot);
         // The copy of a log on another shard is in none of these lists, so its partition may have no entry.
         if let Some(partition) = self.partitions.get_mut(&topic_log.partition) {
             partition.stored.remove(&slot);
@@ -502,14 +489,17 @@ impl Logs {
     }
 
     /// Removed logs and values have to be freed, resets announced, and messages evicted when they expire.
+    /// A change of the classes leaves work too.
     pub(crate) fn wake(&self) -> Wake {
         Wake::now_if(
             !self.removed.is_empty()
-                || self.values.has_cleared()
+                || self.split.has_work()
+                || self.values.has_removals()
                 || self.values.has_changes()
                 || self.outdated.has_unpolled_resets(),
         )
         .min(Wake::at(self.next_expiry()))
+        .min(self.loan.wake())
     }
 
     /// Begins a new generation of a topic log, without messages.
@@ -563,8 +553,8 @@ impl Logs {
     }
 
     /// Releases a topic log of this home shard that has no subscribers and no readers. It is removed if it
-    /// belongs to a filter, whose messages its topics have too, or if it never had a message. Otherwise it
-    /// stays for its messages, and is charged to the budget for idle topics.
+    /// belongs to a filter, whose messages its topics have too, if it never had a message, or if it has
+    /// departed. Otherwise it stays for its messages, and is charged to the budget for idle topics.
     pub(crate) fn release(&mut self, slot: LogSlot) {
         let topic_log = &self[slot];
         let evicted_to = self.evicted_to(topic_log.partition, topic_log.generation());
@@ -572,16 +562,18 @@ impl Logs {
         let has_nothing_to_keep = topic_log.len() == 0 && topic_log.head().offset <= evicted_to;
         if topic_log.filter || has_nothing_to_keep {
             self.remove(slot);
+        } else if self.has_departed(topic_log) {
+            self.evict_topic(slot);
         } else {
             self.charge_if_idle(slot);
         }
     }
 
     /// Evicts a topic log with its messages. Its partition remembers the head, so that later subscriptions
-    /// can report a gap.
+    /// can report a gap, unless a child has taken the topic over.
     pub(crate) fn evict_topic(&mut self, slot: LogSlot) {
         // The head of an outdated log is in an earlier generation, and says nothing about the present one.
-        if self.is_outdated(slot) {
+        if self.is_outdated(slot) || self.leaves_no_loss(&self[slot]) {
             return self.remove(slot);
         }
         let head = self[slot].head();
@@ -629,8 +621,10 @@ impl Logs {
 struct NameKey<'a> {
     /// Topic name or filter.
     text: &'a str,
-    /// A filter has one log for each partition and lane. A topic is in only one partition, and has `None`
-    /// here.
+    /// The partition of a topic, or `None` for the one that it has now. It is not part of the hash, because a
+    /// publish looks for its log before it knows the partition.
+    partition: Option<PartitionId>,
+    /// A filter has one log for each partition and lane. A topic has `None` here.
     filter_lane: Option<LaneId>,
     /// A name has two logs while its subscribers move between a replica and a proxied log.
     is_proxied: bool,
@@ -638,16 +632,17 @@ struct NameKey<'a> {
 
 impl<'a> NameKey<'a> {
     const fn of_topic(topic: &'a str) -> Self {
-        Self { text: topic, filter_lane: None, is_proxied: false }
+        Self { text: topic, partition: None, filter_lane: None, is_proxied: false }
     }
 
     fn of_name(name: &'a TopicLogName) -> Self {
-        Self { text: &name.text, filter_lane: name.key(), is_proxied: false }
+        Self { text: &name.text, partition: Some(name.partition), filter_lane: name.key(), is_proxied: false }
     }
 
     fn of_log(log: &'a TopicLog) -> Self {
         Self {
             text: &log.text,
+            partition: Some(log.partition),
             filter_lane: log.filter.then_some(log.lane_id()),
             is_proxied: log.is_proxied(),
         }
@@ -712,7 +707,7 @@ mod tests {
         let mut seen = HashSet::new();
         for topic in topics {
             for &(filter_lane, is_proxied) in &kinds {
-                let key = NameKey { text: &topic, filter_lane, is_proxied };
+                let key = NameKey { text: &topic, partition: None, filter_lane, is_proxied };
                 assert!(seen.insert(key.hash(1)), "{key:?}");
             }
         }

@@ -528,6 +528,7 @@ impl Shard {
         Memory {
             charged: self.clients.ledger.bytes()
                 + self.logs.topic_bytes()
+                + self.logs.loan_bytes()
                 + self.services.census_bytes()
                 + stored,
             in_transit: self.partitions.publish_bytes()
@@ -536,6 +537,7 @@ impl Shard {
                 + self.services.waiting_bytes(),
             unsynced: self.partitions.unsynced_bytes() + self.partitions.sent_chunk_bytes(),
             budget: config.users_bytes_max
+                + self.logs.loan_bytes()
                 + 2 * topics
                 + messages
                 + values
@@ -544,10 +546,21 @@ impl Shard {
         }
     }
 
-    /// What the shard uses of the budgets that it shares with the others.
+    /// What the shard needs of the budgets that it shares with the others.
     #[must_use]
     pub fn stored_bytes(&self) -> StoredBytes {
-        self.logs.used()
+        self.logs.needed()
+    }
+
+    /// What its clients use of `users_bytes_max`, and what the children of a split have on loan from there.
+    #[must_use]
+    pub fn users_and_loan_bytes(&self) -> (usize, usize) {
+        (self.clients.ledger.bytes(), self.logs.loan_bytes())
+    }
+
+    /// Sets how much the children on this shard may have on loan, beyond which their plan is dropped (G10).
+    pub const fn set_loan_bytes_max(&mut self, bytes_max: usize) {
+        self.logs.set_loan_bytes_max(bytes_max);
     }
 
     /// Replaces its equal parts of those budgets. A limit must not be lowered below what is used.

@@ -27,6 +27,7 @@
 //! | `copies` | reads messages for other replicas |
 //! | `repair` | replaces a damaged block by the messages of another replica |
 //! | `sweep` | removes the records that are no longer retained |
+//! | `moved` | hides and drops the topics that a split has moved to children |
 //! | `expiry` | estimates how many records have outlived their time to live |
 //! | `pace` | makes the flushes of a slow disk smaller |
 //! | `headroom` | decides whether the disk is nearly full |
@@ -40,6 +41,7 @@ mod copies;
 mod expiry;
 mod headroom;
 mod matches;
+mod moved;
 mod numbers;
 mod pace;
 mod pages;

@@ -123,6 +123,19 @@ impl Layout {
         self.set(partition.class).is_some_and(|set| partition.index < set.settings.partitions)
     }
 
+    /// Whether each topic has a partition, and each parent is older than its children. All ids have to be
+    /// below `next`. Only a layout from a file can fail this.
+    pub(super) fn is_well_formed(&self, next: ClassId) -> bool {
+        let is_valid = |set: &PartitionSet| {
+            let has_older_parent = match &set.origin {
+                SetOrigin::Empty => true,
+                SetOrigin::Split { parent, .. } => *parent < set.id,
+            };
+            set.id < next && set.settings.partitions > 0 && has_older_parent
+        };
+        self.sets.iter().all(is_valid) && self.sets.iter().any(|set| set.scope.covers_filter(">"))
+    }
+
     /// The set of a valid topic, and the key: the part of its name that determines the partition.
     #[must_use]
     pub fn set_of<'t>(&self, topic: &'t str) -> (&PartitionSet, &'t str) {

@@ -147,6 +147,7 @@ pub struct Switch {
     pub added: std::ops::Range<ClassId>,
     /// The last position of each parent before it. A child has the same messages of its topics up to there,
     /// and uses the later offsets for its own (G2).
+    #[serde(with = "as_pairs")]
     pub seals: BTreeMap<PartitionId, Position>,
     /// The partitions whose topics have moved to sets that began empty, without their messages.
     pub emptied: BTreeSet<PartitionId>,
@@ -166,4 +167,20 @@ pub struct Parent {
     pub partition: PartitionId,
     /// Its last position before the switch.
     pub seal: Position,
+}
+
+/// Encodes seals as a list of pairs, because the keys of a map in JSON, the format of a backup, are strings.
+mod as_pairs {
+    use super::{BTreeMap, PartitionId, Position};
+    use serde::{Deserialize, Deserializer, Serializer};
+
+    type Seals = BTreeMap<PartitionId, Position>;
+
+    pub(super) fn serialize<S: Serializer>(seals: &Seals, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(seals)
+    }
+
+    pub(super) fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Seals, D::Error> {
+        Vec::<(PartitionId, Position)>::deserialize(deserializer).map(Seals::from_iter)
+    }
 }

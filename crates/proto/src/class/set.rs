@@ -31,6 +31,26 @@ pub struct ClassSet {
     next: ClassId,
 }
 
+/// What a [`ClassSet`] has beside the classes that the operator has stated. Cursors refer to it, so a backup
+/// keeps it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SetHistory {
+    layout: Layout,
+    switches: Vec<Arc<Switch>>,
+    next: ClassId,
+}
+
+/// Where the messages are that a partition has stored for a topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Residence {
+    /// The topic belongs to the partition.
+    Here,
+    /// A child of the partition has taken the topic, with its messages. They are no loss for the parent.
+    Moved,
+    /// The topic has begun anew in another partition, so its messages are lost.
+    Discarded,
+}
+
 impl Default for ClassSet {
     fn default() -> Self {
         Self::new(Vec::new()).unwrap_or_else(|error| unreachable!("built-in classes: {error}"))
@@ -74,6 +94,28 @@ impl ClassSet {
         let layout = first_layout(&classes, &mut ids)?;
         check_layout(&layout)?;
         Ok(Self { classes, layout, plan: None, switches: Vec::new(), next: ids.next })
+    }
+
+    /// The classes of a backup, with the [history](ClassSet::history) that they had.
+    ///
+    /// # Errors
+    /// The first rule that is broken.
+    pub fn restored(classes: Vec<Class>, history: SetHistory) -> Result<Self, ClassError> {
+        let SetHistory { layout, switches, next } = history;
+        check_classes(&classes)?;
+        for layout in switches.iter().map(|switch| &switch.before).chain([&layout]) {
+            check_layout(layout)?;
+            if !layout.is_well_formed(next) {
+                return Err(ClassError::NotEverything);
+            }
+        }
+        Ok(Self { classes, layout, plan: None, switches, next })
+    }
+
+    /// The present sets and the switches that have led to them, without a pending plan.
+    #[must_use]
+    pub fn history(&self) -> SetHistory {
+        SetHistory { layout: self.layout.clone(), switches: self.switches.clone(), next: self.next }
     }
 
     /// Begins a change to these classes. If no topic has to move, the result has them as its present classes.
@@ -279,6 +321,18 @@ impl ClassSet {
         match self.plan() {
             Some(plan) if partition.class >= plan.id.0 => plan.layout.partition_of(topic) == partition,
             Some(_) | None => self.partition_of(topic) == partition,
+        }
+    }
+
+    /// Where the messages are that a present, pending or former partition has stored for a topic.
+    #[must_use]
+    pub fn residence(&self, topic: &str, partition: PartitionId) -> Residence {
+        if self.belongs_to(topic, partition) {
+            Residence::Here
+        } else if self.lineage(self.partition_of(topic)).any(|parent| parent.partition == partition) {
+            Residence::Moved
+        } else {
+            Residence::Discarded
         }
     }
 

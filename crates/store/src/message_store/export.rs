@@ -9,7 +9,7 @@ use super::{MessageStore, lock};
 use crate::backup::{Cursor, Page, Section};
 use crate::error::StorageError;
 use multibeam_proto::Time;
-use multibeam_proto::class::PartitionId;
+use multibeam_proto::class::{PartitionId, Residence};
 use multibeam_proto::replication::{Entry, SnapshotChunk};
 use multibeam_proto::store::{
     Change, Clock, Context, Damage, Read, ReadKind, ReadResult, Source, Summary, Write,
@@ -83,6 +83,8 @@ impl MessageStore {
     /// See [`StorageError`].
     pub fn begin_offline_export(&self, clock: Clock) -> Result<Option<Context>, StorageError> {
         let Some((epoch, classes)) = lock(&self.catalog).classes.clone() else { return Ok(None) };
+        // The children of a pending plan only repeat what their parents have.
+        let classes = Arc::new(classes.without_plan());
         let context = Context { epoch, origin: lock(&self.state).origin, classes, clock };
         let extents = self.extents().into_iter().filter(|(id, _)| context.classes.contains(*id));
         let changes = extents.map(|(id, log)| (id, Change::Commit(log.end))).collect();
@@ -125,6 +127,19 @@ impl MessageStore {
     /// # Errors
     /// See [`ExportError`].
     pub fn export(&self, cursor: &Cursor) -> Result<Page, ExportError> {
+        let page = self.read_page(cursor);
+        // This is checked afterwards, because a switch during the read may have dropped the moved topics, or
+        // deleted the whole replica.
+        let mut state = lock(&self.state);
+        if state.context.as_ref().is_some_and(|context| context.classes.version() > cursor.classes_version) {
+            debug!(partition = %cursor.partition, "ending a backup that has begun before a switch");
+            state.exported.remove(&cursor.partition);
+            return Ok(Page::after_switch());
+        }
+        page
+    }
+
+    fn read_page(&self, cursor: &Cursor) -> Result<Page, ExportError> {
         // A replica that is no longer needed here is emptied, and keeps its generation.
         let has_all = || self.commit(cursor.partition, cursor.generation) >= Some(cursor.end);
         let context = lock(&self.state).context.clone().ok_or(ExportError::Gone)?;
@@ -133,8 +148,8 @@ impl MessageStore {
         }
         self.pause_sweeps(cursor)?;
         let page = match &cursor.section {
-            Section::Start => self.export_values(cursor, "", None),
-            Section::Values { after, last } => self.export_values(cursor, after, Some(last)),
+            Section::Start => self.export_values(&context, cursor, "", None),
+            Section::Values { after, last } => self.export_values(&context, cursor, after, Some(last)),
             Section::Messages { after } => self.export_messages(&context, cursor, *after),
         };
         if let Err(ExportError::Failed(error)) = &page {
@@ -190,16 +205,25 @@ impl MessageStore {
         // that it came for.
         let end = end.max(self.pause_sweeps(cursor)?);
         let next = (after < end).then_some(Cursor { end, section: Section::Messages { after }, ..*cursor });
-        Ok(Page { chunks, next, values_at: Offset(0) })
+        Ok(Page { chunks, next, ..Page::default() })
     }
 
     /// Reads the values of the topics after one name, and up to `last` unless this is the first page. The
     /// next cursor continues with the values that did not fit, or else with the messages. The end of the
     /// backup moves to the commit offset at which the values were read.
-    fn export_values(&self, cursor: &Cursor, after: &str, last: Option<&str>) -> Result<Page, ExportError> {
+    fn export_values(
+        &self,
+        context: &Context,
+        cursor: &Cursor,
+        after: &str,
+        last: Option<&str>,
+    ) -> Result<Page, ExportError> {
         let (mut values, values_at) = self.read_values(cursor.partition)?;
         values.retain(|(_, value)| {
-            after < value.topic.as_str() && last.is_none_or(|last| value.topic.as_str() <= last)
+            let topic = value.topic.as_str();
+            // The summaries have the values of moved topics until the next checkpoint.
+            let is_here = || context.classes.residence(topic, cursor.partition) == Residence::Here;
+            after < topic && last.is_none_or(|last| topic <= last) && is_here()
         });
         values.sort_unstable_by(|(_, one), (_, other)| one.topic.cmp(&other.topic));
         let mut bytes = 0;
@@ -220,6 +244,7 @@ impl MessageStore {
             chunks: vec![SnapshotChunk { values, ..SnapshotChunk::default() }],
             next: Some(Cursor { end: values_at, section, ..*cursor }),
             values_at,
+            is_after_switch: false,
         })
     }
 

@@ -277,7 +277,7 @@ impl MessageStore {
             state.paced(self.settings.sweeps.step_bytes).max(SWEPT_PER_FLUSHED * state.unflushed_bytes);
         // A sweep would stop at a damaged block, and would remove messages that a running backup still needs.
         let partitions = state.replicas.keys().filter(|id| {
-            context.classes.contains(**id) && !state.is_damaged(**id) && !state.exported.contains_key(*id)
+            context.classes.has_replicas(**id) && !state.is_damaged(**id) && !state.exported.contains_key(*id)
         });
         let mut partitions: Vec<PartitionId> = partitions.copied().collect();
         // The partitions are served round-robin, so that a busy one does not keep the others from being
@@ -299,6 +299,7 @@ impl MessageStore {
             // A write may delete or replace the replica at any time, and it then needs no sweep.
             let Some(mut source) = ReplicaSource::new(self, partition) else { continue };
             let is_due = source.with_log(|log| {
+                log.handle_classes(partition, &context.classes);
                 let was_sweeping = log.is_sweeping();
                 let is_sweeping = log.begin_sweep_if_due(horizon_ms, &limits);
                 if is_sweeping && !was_sweeping {
@@ -356,6 +357,7 @@ impl MessageStore {
                     self.settings.numbers_max / partitions,
                     self.settings.idempotency_window,
                 );
+                merged.remove_moved_values(listed.partition, &context.classes);
                 debug!(partition = %listed.partition, "writing a checkpoint");
                 listed.set_checkpoint(transaction, *number, &merged)?;
             }

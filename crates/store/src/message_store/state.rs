@@ -171,7 +171,11 @@ impl State {
                     self.proven.insert(*partition);
                     self.apply_to_log(*partition, change);
                 }
-                Change::Append(_) | Change::Commit(_) | Change::Snapshot(_) | Change::Trim(_) => {
+                Change::Append(_)
+                | Change::Commit(_)
+                | Change::Snapshot(_)
+                | Change::Trim(_)
+                | Change::DropMoved { .. } => {
                     self.apply_to_log(*partition, change);
                 }
             }
@@ -262,10 +266,13 @@ impl State {
             );
             let available_bytes =
                 if space == Space::Enough { free_bytes + reusable_bytes - needed_bytes } else { 0 };
+            // The copy of a message must not count against its user a second time (G10).
+            let (copies, originals): (Vec<_>, Vec<_>) = self.logs().partition(|(id, _)| self.is_copy(*id));
+            let copied_bytes: u64 = copies.iter().map(|(_, log)| log.bytes() + log.archive_bytes()).sum();
             refused = RefusedUsers::new(
-                self.logs().map(|(_, log)| log.bytes_by_user()),
-                used_bytes,
-                available_bytes,
+                originals.iter().map(|(_, log)| log.bytes_by_user()),
+                used_bytes - copied_bytes,
+                available_bytes + copied_bytes,
             );
         }
         if is_nearly_full != self.status.is_nearly_full {
@@ -298,6 +305,24 @@ impl State {
             }
             Arc::make_mut(&mut self.status).space = space;
         }
+    }
+
+    /// Whether a partition is the child of a split, and its parent in this store still has the same messages.
+    fn is_copy(&self, partition: PartitionId) -> bool {
+        let Some(Context { classes, .. }) = &self.context else { return false };
+        let has_originals = |id: PartitionId| {
+            self.replicas.get(&id).is_some_and(|parent| parent.log.has_moved_records(id, classes))
+        };
+        match classes.plan().and_then(|plan| plan.parent_of(partition)) {
+            Some(parent) => self.replicas.contains_key(&parent),
+            None => classes.parent_of(partition).is_some_and(|parent| has_originals(parent.partition)),
+        }
+    }
+
+    /// Whether the context has classes after a switch that the file does not know yet.
+    pub(super) fn has_unstored_switch(&self) -> bool {
+        let stored_version = self.stored_classes.as_ref().map_or(0, |classes| classes.version());
+        self.context.as_ref().is_some_and(|context| context.classes.version() > stored_version)
     }
 
     /// Whether the volume has space for a flush. Without it the journal keeps the changes, and reads go on.
@@ -364,6 +389,9 @@ fn log_change(partition: PartitionId, change: &Change) {
             is_incomplete = chunk.is_incomplete,
             "storing a snapshot chunk"
         ),
+        Change::DropMoved { version, .. } => {
+            debug!(%partition, version, "dropping the topics that have moved")
+        }
         Change::Trim(trim) => debug!(%partition, aged_to = trim.aged_to.0, "applying a trim early"),
     }
 }

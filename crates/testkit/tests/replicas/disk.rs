@@ -31,7 +31,7 @@ impl Disk {
             Change::Delete => *self = Self::default(),
             Change::Relabel(generation) => self.generation = generation,
             // This disk keeps all entries, so that they can be compared.
-            Change::Trim(_) => {}
+            Change::Trim(_) | Change::DropMoved { .. } => {}
             Change::Append(entries) => {
                 self.entries.extend(entries);
                 self.is_copying = false;

@@ -128,7 +128,7 @@ impl<F: Fn(u64)> Job<'_, F> {
         };
         output.write_all(&[MAGIC, &frame(&manifest)].concat())?;
         for (partition, end) in &manifest.partitions {
-            let mut next = Some(Cursor::first(*partition, *end));
+            let mut next = Some(Cursor::first(*partition, *end, context.classes.version()));
             while let Some(cursor) = next {
                 let page = store.export_offline(&context, &cursor)?;
                 output.write_all(&frame(&page))?;

@@ -1,11 +1,16 @@
 //! Lets a shard borrow from the node's budgets for messages, topics and last values between its turns.
-//! [`StoredBytes`] has the rules.
+//! [`StoredBytes`] has the rules. It also tells the shard how much of the node's memory for clients the
+//! children of a split may use (G10).
 
 use super::Loop;
 use crate::shard::kernel::Kernel;
-use multibeam_proto::shard::{ShardConfig, StoredBytes};
+use multibeam_proto::shard::{ShardConfig, StoredBytes, loan_room};
 use multibeam_rings::Reserve;
 use std::sync::Arc;
+
+/// A shard reports its use of the memory for clients in steps of this part of its share, so that it rarely
+/// writes to the counter that all shards read.
+const USERS_STEP_PART: usize = 256;
 
 /// The parts of the budgets that belong to no shard.
 #[derive(Clone, Debug)]
@@ -16,6 +21,9 @@ pub struct Reserves {
     topics: Arc<Reserve>,
     values: Arc<Reserve>,
     sessions: Arc<Reserve>,
+    /// The memory that clients and the children of a split may use together. Clients take theirs in any case.
+    users: Arc<Reserve>,
+    users_step: usize,
 }
 
 impl Reserves {
@@ -30,6 +38,8 @@ impl Reserves {
             topics: reserve(part.topics),
             values: reserve(part.values),
             sessions: reserve(part.sessions),
+            users: Arc::new(Reserve::new(loan_room(shards * config.users_bytes_max, 0, 0))),
+            users_step: (config.users_bytes_max / USERS_STEP_PART).max(1),
         }
     }
 }
@@ -38,6 +48,8 @@ impl Reserves {
 pub(super) struct Loans {
     reserves: Reserves,
     borrowed: StoredBytes,
+    /// What the shard has taken from [`Reserves::users`].
+    reported: usize,
 }
 
 /// Borrows or gives back what is due for one budget, and returns the limit of the shard. `part` is the
@@ -77,18 +89,33 @@ fn adjust_values(reserve: &Reserve, part: usize, used: usize, loan: &mut usize) 
     own + *loan
 }
 
+/// Reports that a shard uses `used` of the memory for clients and children, and returns how much it may use.
+/// `reported` is what it has taken from the reserve, which is updated.
+#[inline]
+fn adjust_users(reserve: &Reserve, step: usize, used: usize, reported: &mut usize) -> usize {
+    if used > *reported {
+        let more = (used - *reported).next_multiple_of(step);
+        reserve.overdraw(more);
+        *reported += more;
+    } else if used + 2 * step < *reported {
+        reserve.give_back(*reported - used - step);
+        *reported = used + step;
+    }
+    (*reported + reserve.left()).saturating_sub(reserve.overdraft())
+}
+
 impl<K: Kernel> Loop<K> {
     /// Makes the shard share its budgets with the other shards that have these reserves.
     #[must_use]
     pub fn with_reserves(mut self, reserves: Reserves) -> Self {
-        self.loans = Some(Loans { reserves, borrowed: StoredBytes::default() });
+        self.loans = Some(Loans { reserves, borrowed: StoredBytes::default(), reported: 0 });
         self.adjust_loans();
         self
     }
 
     /// Borrows or gives back according to what the shard stores now, and tells it the resulting limits.
     pub(super) fn adjust_loans(&mut self) {
-        let Some(Loans { reserves, borrowed }) = &mut self.loans else { return };
+        let Some(Loans { reserves, borrowed, reported }) = &mut self.loans else { return };
         let part = reserves.part;
         let used = self.shard.stored_bytes();
         let limits = StoredBytes {
@@ -104,12 +131,28 @@ impl<K: Kernel> Loop<K> {
             sessions: reserves.sessions.left(),
         };
         self.shard.set_stored_bytes_max(limits, borrowable);
+        let (users_bytes, loan_bytes) = self.shard.users_and_loan_bytes();
+        let bytes_max =
+            adjust_users(&reserves.users, reserves.users_step, users_bytes + loan_bytes, reported);
+        self.shard.set_loan_bytes_max(bytes_max.saturating_sub(users_bytes));
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn children_on_one_shard_may_use_what_the_clients_of_all_shards_leave_free() {
+        let reserve = Reserve::new(1000);
+        let [mut of_children, mut of_clients] = [0; 2];
+        adjust_users(&reserve, 10, 200, &mut of_clients);
+        assert_eq!(adjust_users(&reserve, 10, 700, &mut of_children), 800);
+        adjust_users(&reserve, 10, 400, &mut of_clients);
+        assert_eq!(adjust_users(&reserve, 10, 700, &mut of_children), 600, "the clients come first");
+        adjust_users(&reserve, 10, 0, &mut of_clients);
+        assert_eq!(adjust_users(&reserve, 10, 700, &mut of_children), 990);
+    }
 
     #[test]
     fn shard_that_restores_its_values_last_still_gets_its_part() {

@@ -63,10 +63,14 @@ async fn download(operator: &Operator, node: usize) -> Result<(Manifest, Vec<u8>
     let manifest: Manifest = read_frame(&mut &frame[..]).map_err(|error| error.to_string())?;
     let mut file = [MAGIC, &frame].concat();
     for (partition, commit) in &manifest.partitions {
-        let mut next = Some(Cursor::first(*partition, *commit));
+        let mut next = Some(Cursor::first(*partition, *commit, manifest.classes.version()));
         while let Some(cursor) = next {
             let frame = operator.call(node, "POST /backup/page", serde_json::json!(cursor)).await?.body;
-            next = read_frame::<Page>(&mut &frame[..]).map_err(|error| error.to_string())?.next;
+            let page: Page = read_frame(&mut &frame[..]).map_err(|error| error.to_string())?;
+            if page.is_after_switch {
+                return Err("the classes have switched during the backup".to_owned());
+            }
+            next = page.next;
             file.extend(frame);
         }
     }
@@ -98,7 +102,7 @@ fn restore_and_compare(
         if !saved.iter().any(|message| is_due(&message)) {
             continue;
         }
-        let restored = read_bodies(&storage, *partition, generation)?;
+        let restored = read_bodies(&storage, *partition, generation, manifest.classes.version())?;
         for ((_, position), text) in saved.iter().filter(is_due) {
             if restored.get(&position.offset).map(Vec::as_slice) != Some(text.as_bytes()) {
                 bail!("it ends at {commit}, and lacks {text:?} at {position}");
@@ -112,9 +116,11 @@ fn read_bodies(
     storage: &Storage,
     partition: PartitionId,
     generation: Generation,
+    classes_version: u32,
 ) -> anyhow::Result<BTreeMap<Offset, Vec<u8>>> {
     let mut bodies = BTreeMap::new();
-    let mut next = Some(Cursor::first(partition, Position { generation, offset: Offset(0) }));
+    let mut next =
+        Some(Cursor::first(partition, Position { generation, offset: Offset(0) }, classes_version));
     while let Some(cursor) = next {
         let page = storage.store.export(&cursor)?;
         let messages = page.chunks.iter().flat_map(|chunk| &chunk.retained);

@@ -71,6 +71,9 @@ stats! {
     /// The part of `message_bytes` for topics that have only messages which a stored session or a group still
     /// needs. It is only measured while more than a quarter of the memory for messages or topics is in use.
     OwedBytes "owed_bytes" Gauge,
+    /// The memory in bytes of the copies that a change of the classes has made. It is taken from the unused
+    /// part of users_bytes_max.
+    LoanBytes "loan_bytes" Gauge,
     /// Stored last values of topics. The saved progress of consumer groups is included.
     Values "values" Gauge,
     /// Memory in bytes for last values and their indexes. The setting values_bytes_max limits it.

@@ -45,6 +45,10 @@ impl Ages {
         self.now = now;
     }
 
+    pub(super) const fn now(&self) -> Time {
+        self.now
+    }
+
     pub(super) const fn handle_census(&mut self, began_at: Time) {
         self.census_began_at = began_at;
     }

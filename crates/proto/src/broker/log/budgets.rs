@@ -96,6 +96,7 @@ impl Logs {
             (Stat::Messages, self.messages() as u64),
             (Stat::MessageBytes, self.message_bytes() as u64),
             (Stat::OwedBytes, self.owed_bytes() as u64),
+            (Stat::LoanBytes, self.loan_bytes() as u64),
             (Stat::Values, self.values.len() as u64),
             (Stat::ValueBytes, self.values.bytes() as u64),
             (Stat::TopicsEvicted, self.evictions.topics),

@@ -87,7 +87,7 @@ impl Logs {
         let mut offsets = Vec::new();
         let mut unowed = Vec::new();
         for log in self.stored_logs(partition).map(|slot| &self[slot]) {
-            if !log.filter && log.first().is_some_and(|first| first.offset <= to) {
+            if !log.filter && !self.has_moved(log) && log.first().is_some_and(|first| first.offset <= to) {
                 let list = if log.is_owed() { &mut offsets } else { &mut unowed };
                 let last_index = log.index_after(log.position(to)) - 1;
                 list.extend(log.offset(last_index));

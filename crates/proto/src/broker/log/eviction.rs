@@ -176,6 +176,7 @@ impl Logs {
             PoolKind::Owed if self[slot].has_slack() => return self.shrink(slot),
             // Without its mark the log is in another pool, where it competes with all others.
             PoolKind::Owed => return self.revoke_mark(slot),
+            PoolKind::Loan => unreachable!("a log on loan counts against no budget"),
         };
         // The first message goes in any case. Further ones go with it only if they would come first by their
         // own age too, and a message from a snapshot has the age of its copy.
@@ -232,8 +233,8 @@ impl Logs {
         if !log.is_idle() {
             return self.leave_idle(slot);
         }
-        // Its messages have ended with their generation, so nothing is lost.
-        if self.is_outdated(slot) {
+        // Its messages have ended with their generation, or are in a child now, so nothing is lost.
+        if self.is_outdated(slot) || self.leaves_no_loss(log) {
             return self.remove(slot);
         }
         if log.is_owed() {

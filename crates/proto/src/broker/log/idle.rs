@@ -80,10 +80,11 @@ impl TopicLog {
         }
     }
 
-    /// Its pool as an idle topic. That is `by_age` unless it is owed or has no messages of its own.
+    /// Its pool as an idle topic. That is `by_age` unless it is on loan, is owed, or has no own messages.
     #[inline]
     fn idle_pool(&self, by_age: PoolKind) -> PoolKind {
         match self.pool {
+            PoolKind::Loan => PoolKind::Loan,
             _ if self.len() == 0 => PoolKind::Cache,
             PoolKind::Cache => PoolKind::Cache,
             _ if self.is_owed() => PoolKind::Owed,

@@ -102,7 +102,7 @@ impl Logs {
         let mut examined = 0;
         for (topic, slot) in topics.by_ref().take(step) {
             examined += 1;
-            found.extend(name.selects(topic).then_some(*slot));
+            found.extend((name.selects(topic) && !self.has_moved(&self[*slot])).then_some(*slot));
         }
         TopicSearch { examined, rest: topics.next().map(|(topic, _)| topic.clone()) }
     }

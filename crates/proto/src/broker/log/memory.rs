@@ -47,6 +47,8 @@ pub(super) enum PoolKind {
     Young,
     /// A stored session or a group has not acknowledged the message.
     Owed,
+    /// The log belongs to the child of a split, and counts against no budget yet, see [`super::loan`].
+    Loan,
 }
 
 /// Each class has a pool of each kind.
@@ -147,16 +149,28 @@ struct LogSize {
 #[derive(Debug, Default)]
 pub(super) struct Pools {
     pools: BTreeMap<PoolId, Pool>,
+    /// The bytes that count against the budget, and those that are on loan.
     bytes: usize,
+    loan_bytes: usize,
     /// The largest young log that has grown lately. Young logs are ordered by age, so their sets cannot tell
     /// the largest one.
     largest_young: LogSize,
 }
 
 impl Pools {
-    /// Bytes of all logs.
+    /// Bytes of all logs that are not on loan.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    pub(super) const fn loan_bytes(&self) -> usize {
+        self.loan_bytes
+    }
+
+    /// The caches of a partition set that have any bytes.
+    pub(super) fn caches_of(&self, class: ClassId) -> Vec<LogSlot> {
+        let pool = self.pools.get(&PoolId { kind: PoolKind::Cache, class });
+        pool.into_iter().flat_map(|pool| &pool.logs).map(|(.., slot)| *slot).collect()
     }
 
     /// Records that the charge for the log in `slot` has changed. An item without bytes is not listed.
@@ -206,7 +220,8 @@ impl Pools {
         if is_young && (slot == self.largest_young.slot || after.bytes > self.largest_young.bytes) {
             self.largest_young = LogSize { slot, bytes: after.bytes };
         }
-        self.bytes = self.bytes + after.bytes - before.bytes;
+        let total = if after.pool.kind == PoolKind::Loan { &mut self.loan_bytes } else { &mut self.bytes };
+        *total = *total + after.bytes - before.bytes;
     }
 
     /// Whether a log has to give way in a budget of `bytes_max`.
@@ -316,7 +331,7 @@ impl Pools {
             pool.owners.invariants(own.map(|(_, item)| (item.owner, item.bytes)));
         }
         assert_eq!(
-            self.bytes,
+            self.bytes + self.loan_bytes,
             logs.map(|(_, item)| item.bytes).sum::<usize>(),
             "the memory of logs is miscounted"
         );

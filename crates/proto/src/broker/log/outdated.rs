@@ -59,6 +59,10 @@ impl OutdatedLogs {
         self.partitions.get(&partition).is_some_and(|outdated| outdated.slots.contains(&slot))
     }
 
+    pub(super) fn has_logs(&self, partition: PartitionId) -> bool {
+        self.partitions.contains_key(&partition)
+    }
+
     fn first(&self) -> Option<LogSlot> {
         self.partitions.values().next()?.slots.first().copied()
     }

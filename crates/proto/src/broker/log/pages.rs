@@ -289,7 +289,7 @@ impl Logs {
         let has_one_topic = name.has_one_topic();
         let Listing { matches: topics, examined } = self.list_topics(name, step);
         let topics = topics.as_deref();
-        let only_topic = self.find_topic(&name.text).filter(|_| has_one_topic);
+        let only_topic = self.find_topic_in(name.partition, &name.text).filter(|_| has_one_topic);
 
         let mut page =
             Page { to: after.offset, messages: Vec::new(), losses: Losses::default(), replay: *replay };
@@ -403,8 +403,9 @@ impl Logs {
     fn list_topics(&self, name: &TopicLogName, step: usize) -> Listing<LogSlot> {
         let names = &self.partitions[&name.partition].topics.names;
         let Listing { matches, examined } = list_matches(seek_in(names), &name.text, step);
-        let is_in_lane = |slot: &LogSlot| name.lane.has_topic(&self[*slot].text);
-        let matches = matches.map(|slots| slots.into_iter().copied().filter(is_in_lane).collect());
+        let is_selected =
+            |slot: &LogSlot| name.lane.has_topic(&self[*slot].text) && !self.has_moved(&self[*slot]);
+        let matches = matches.map(|slots| slots.into_iter().copied().filter(is_selected).collect());
         Listing { matches, examined }
     }
 
@@ -485,7 +486,8 @@ impl Logs {
         let count = topics.len();
         // The index is not updated when a log is removed, so a slot may be empty or have another log, and may
         // be listed twice.
-        topics.retain(|slot| self.at(*slot).is_some_and(|log| log.is_indexed && log.partition == partition));
+        let is_listed = |log: &TopicLog| log.is_indexed && log.partition == partition && !self.has_moved(log);
+        topics.retain(|slot| self.at(*slot).is_some_and(is_listed));
         topics.sort_unstable();
         topics.dedup();
         count
@@ -524,21 +526,25 @@ impl Logs {
     /// the filter has no log here.
     fn examine_topics(&mut self, name: &TopicLogName, step: usize) -> Option<&LossTracker> {
         let slot = self.open_tracker(name)?;
-        let tracker = self.trackers.get_mut(&slot)?;
-        if let Some(from) = tracker.unexamined.take() {
+        if let Some(from) = self.trackers.get_mut(&slot)?.unexamined.take() {
             let mut candidates =
                 candidates(&self.partitions[&name.partition].topics.names, &name.text, &from);
-            for (_, slot) in candidates.by_ref().take(step).filter(|(topic, _)| name.selects(topic)) {
-                let topic = self.table.at(*slot).expect("an indexed topic has a log");
-                tracker.all = tracker.all.including(Losses::of_topic(topic));
-            }
-            tracker.unexamined = candidates.next().map(|(topic, _)| topic.clone());
+            let selected = candidates.by_ref().take(step).filter(|(topic, _)| name.selects(topic));
+            let topics = selected.map(|(_, slot)| &self[*slot]).filter(|topic| !self.has_moved(topic));
+            let losses = topics.map(Losses::of_topic).fold(Losses::default(), Losses::including);
+            let unexamined = candidates.next().map(|(topic, _)| topic.clone());
+            let tracker = self.trackers.get_mut(&slot)?;
+            tracker.all = tracker.all.including(losses);
+            tracker.unexamined = unexamined;
         }
-        Some(tracker)
+        self.trackers.get(&slot)
     }
 
     /// A topic of this node's replica has lost messages. Tells the trackers of the filters that match it.
     pub(super) fn track_loss(&mut self, slot: LogSlot) {
+        if self.has_moved(&self[slot]) {
+            return;
+        }
         let topic = self.table.at(slot).expect("the slot has a topic log");
         self.filters.find(&topic.text, topic.partition, &mut self.matching);
         for filter in self.matching.drain(..) {

@@ -54,9 +54,9 @@ impl Logs {
         let Arrival { position, prev, entry } = *arrival;
         let log = &self[slot];
         let is_original_topic = log.is_original_topic();
+        let is_filter = log.filter;
         // The log of a filter has the messages of many topics, so it is charged to none of their publishers.
-        let publisher =
-            if log.filter { Owner::NOBODY } else { Owner::of(entry.properties.user, self.secret) };
+        let publisher = if is_filter { Owner::NOBODY } else { Owner::of(entry.properties.user, self.secret) };
         if log.owner == Owner::NOBODY && publisher != Owner::NOBODY {
             self.set_owner(slot, publisher);
         }
@@ -80,6 +80,9 @@ impl Logs {
         }
         if is_taken_over {
             self.set_owner(slot, publisher);
+        }
+        if is_filter {
+            self.evict_if_moved(slot, arrival);
         }
     }
 
@@ -107,6 +110,7 @@ impl Logs {
         }
         // The age is not computed here. Eviction corrects it when the log comes first in its pool.
         topic_log.pool = match topic_log.pool {
+            PoolKind::Loan => PoolKind::Loan,
             _ if limits.is_cache => PoolKind::Cache,
             _ if topic_log.is_first_owed() => PoolKind::Owed,
             PoolKind::Old if !is_new => PoolKind::Old,
@@ -147,9 +151,12 @@ impl Logs {
 
     /// Evicts messages that exceed the age limit of their class or are spent, surplus that is not young any
     /// more, and values whose time to live is over. The work of one call is bounded, and
-    /// [`Logs::next_expiry`] stays in the past while some is left.
+    /// [`Logs::next_expiry`] stays in the past while some is left. This also continues what a change of the
+    /// classes has left to do.
     pub(crate) fn expire(&mut self, now: Time) {
         self.values.expire(now);
+        self.remove_departed();
+        self.repay_loan(now);
         self.advance_ages();
         for _ in 0..EXPIRED_LOGS_MAX {
             let is_due = |(tick, _): &(u32, LogSlot)| u64::from(*tick) * TICK_US <= now.0;

@@ -5,6 +5,7 @@
 //! generation. To keep their memory within a budget, the leader refuses new ones, first those of the users
 //! that have most.
 
+mod split;
 mod value;
 
 pub(crate) use value::Value;
@@ -15,7 +16,7 @@ use super::pages::PAGE_BYTES_PER_STEP;
 use crate::broker::base::budget::{Budget, Shares, Usage};
 use crate::broker::base::entry::Entry;
 use crate::broker::base::identity::UserId;
-use crate::class::{ClassId, GROUP_KEY_PREFIX, PartitionId, is_internal, is_session_record};
+use crate::class::{ClassSet, GROUP_KEY_PREFIX, PartitionId, is_internal, is_session_record};
 use crate::time::Time;
 use multibeam_wire::{Offset, PRESENCE_PREFIX, TopicFilter};
 use smol_str::SmolStr;
@@ -54,6 +55,12 @@ pub(crate) struct Values {
     cleared: Vec<PartitionValues>,
     /// Memory of the values of each [`Kind`].
     bytes: [Shares<UserId>; 3],
+    /// Memory of the values of each kind that are on loan, and so are not in `bytes`.
+    loan_bytes: [usize; 3],
+    classes: Arc<ClassSet>,
+    /// The parents that may still have values of moved topics, each with the offset up to which they have
+    /// none.
+    checked_to: BTreeMap<PartitionId, Offset>,
     /// The topics of groups that have got or lost a value since the last turn.
     group_changes: Vec<(SmolStr, ValueChange)>,
     /// The topics of presence whose values have changed since the last turn.
@@ -88,6 +95,8 @@ struct PartitionValues {
     /// The highest offset of a deletion or of an expired value. A replica that has not reached it may still
     /// have values that are gone here.
     removed_to: Offset,
+    /// The values up to here are on loan, because they were copied while the partition was pending.
+    loaned_to: Offset,
 }
 
 impl PartitionValues {
@@ -148,9 +157,19 @@ fn charge_for(shares: &Shares<UserId>, user: UserId, bytes: usize) -> usize {
     if shares.of(user) == 0 { bytes + USER_BYTES } else { bytes }
 }
 
+#[cfg(test)]
 impl Default for Values {
     fn default() -> Self {
+        Self::new(Arc::default())
+    }
+}
+
+impl Values {
+    pub(super) fn new(classes: Arc<ClassSet>) -> Self {
         Self {
+            loan_bytes: [0; 3],
+            classes,
+            checked_to: BTreeMap::new(),
             partitions: BTreeMap::new(),
             expiry: BTreeSet::new(),
             cleared: Vec::new(),
@@ -159,9 +178,7 @@ impl Default for Values {
             presence_changes: Vec::new(),
         }
     }
-}
 
-impl Values {
     /// Whether a leader may accept this message as a value. It may always delete a value, or replace it by
     /// one that is not larger. Any other value has to fit into its user's share of the budget for its kind in
     /// `limits`, and a new one also into the number of values in a partition.
@@ -248,26 +265,42 @@ impl Values {
                     "deleting a last value instead of storing one with oversized fields"
                 );
             }
-            self.note_change(&entry.topic, ValueChange::Deleted);
+            self.note_change(partition, &entry.topic, ValueChange::Deleted);
             self.note_removal(partition, offset);
             return;
         };
+        let is_pending = self.classes.is_pending(partition);
         if replaced.is_none() {
-            self.note_change(&entry.topic, ValueChange::Created);
-        } else if entry.topic.starts_with(PRESENCE_PREFIX) {
+            self.note_change(partition, &entry.topic, ValueChange::Created);
+        } else if entry.topic.starts_with(PRESENCE_PREFIX) && !is_pending {
             // Groups only need to know whether a value exists, but presence also depends on what it says.
             self.presence_changes.push(entry.topic.clone());
         }
-        let shares = &mut self.bytes[Kind::of(&entry.topic) as usize];
+        let loaned_to = self.change(partition, |values| {
+            if is_pending {
+                values.loaned_to = values.loaned_to.max(offset);
+            }
+            values.insert(value.clone());
+            values.loaned_to
+        });
+        if offset <= loaned_to {
+            self.loan_bytes[Kind::of(value.topic()) as usize] += value.memory_bytes();
+        } else {
+            self.charge(&value);
+        }
+    }
+
+    /// Charges the memory of a value to its user.
+    fn charge(&mut self, value: &Value) {
+        let shares = &mut self.bytes[Kind::of(value.topic()) as usize];
         shares.charge(value.user(), charge_for(shares, value.user(), value.memory_bytes()));
-        self.change(partition, |values| values.insert(value));
     }
 
     /// Changes the values of a partition, and keeps its entry in `expiry` up to date.
-    fn change(&mut self, partition: PartitionId, change: impl FnOnce(&mut PartitionValues)) {
+    fn change<T>(&mut self, partition: PartitionId, change: impl FnOnce(&mut PartitionValues) -> T) -> T {
         let values = self.partitions.entry(partition).or_default();
         let before = values.next_expiry();
-        change(values);
+        let result = change(values);
         let after = values.next_expiry();
         if before != after {
             if let Some(at) = before {
@@ -275,6 +308,7 @@ impl Values {
             }
             self.expiry.extend(after.map(|at| (at, partition)));
         }
+        result
     }
 
     /// Records that a replica which has not reached this offset may have values that are gone here.
@@ -283,7 +317,11 @@ impl Values {
         values.removed_to = offset.max(values.removed_to);
     }
 
-    fn note_change(&mut self, topic: &str, change: ValueChange) {
+    fn note_change(&mut self, partition: PartitionId, topic: &str, change: ValueChange) {
+        // A pending child only repeats what its parent has reported.
+        if self.classes.is_pending(partition) {
+            return;
+        }
         if topic.starts_with(GROUP_KEY_PREFIX) {
             self.group_changes.push((topic.into(), change));
         } else if topic.starts_with(PRESENCE_PREFIX) {
@@ -306,12 +344,22 @@ impl Values {
     }
 
     fn remove(&mut self, partition: PartitionId, value: &Value) {
-        self.change(partition, |values| values.remove(value));
-        self.release(value);
+        let loaned_to = self.change(partition, |values| {
+            values.remove(value);
+            values.loaned_to
+        });
+        self.release(value, loaned_to);
     }
 
-    /// Gives the memory of a value back to its user.
-    fn release(&mut self, value: &Value) {
+    fn release_loan(&mut self, value: &Value) {
+        self.loan_bytes[Kind::of(value.topic()) as usize] -= value.memory_bytes();
+    }
+
+    /// Gives the memory of a value back to its user, or to the loan. `loaned_to` is that of its partition.
+    fn release(&mut self, value: &Value, loaned_to: Offset) {
+        if value.offset() <= loaned_to {
+            return self.release_loan(value);
+        }
         let shares = &mut self.bytes[Kind::of(value.topic()) as usize];
         let held = shares.of(value.user());
         // The last value of a user also gives back what the first one has paid for its entry in the shares.
@@ -327,12 +375,12 @@ impl Values {
         if !gone.is_empty() {
             debug!(
                 %partition, count = gone.len(),
-                "removing last values that have moved, or that the leader lacks"
+                "removing last values that the leader lacks"
             );
         }
         for value in gone {
             self.remove(partition, &value);
-            self.note_change(value.topic(), ValueChange::Expired);
+            self.note_change(partition, value.topic(), ValueChange::Expired);
         }
     }
 
@@ -356,44 +404,27 @@ impl Values {
         for _ in 0..REMOVED_MAX {
             let Some(ByOffset { value }) = values.by_offset.pop_first() else { return };
             values.remove(&value);
-            self.release(&value);
+            self.release(&value, values.loaned_to);
         }
         self.cleared.push(values);
     }
 
-    /// Whether [`Values::expire`] has memory to free.
-    pub(super) fn has_cleared(&self) -> bool {
-        !self.cleared.is_empty()
+    /// Whether [`Values::expire`] has memory to free, or values of moved topics to look for.
+    pub(super) fn has_removals(&self) -> bool {
+        !self.cleared.is_empty() || !self.checked_to.is_empty()
     }
 
-    /// Removes the values whose topics belong to another partition after a change of the classes. Returns
-    /// them with the partitions that they were in. Only the values of the `losing` classes are examined.
-    pub(super) fn remove_moved(
-        &mut self,
-        losing: &[ClassId],
-        partition_of: impl Fn(&str) -> PartitionId,
-    ) -> Vec<(PartitionId, Arc<Entry>)> {
-        let mut moved = Vec::new();
-        let affected = self.partitions.keys().filter(|partition| losing.contains(&partition.class));
-        for partition in affected.copied().collect::<Vec<_>>() {
-            self.remove_if(partition, |value| {
-                let has_moved = partition_of(value.topic()) != partition;
-                moved.extend(has_moved.then(|| (partition, Arc::new(value.to_entry()))));
-                has_moved
-            });
-        }
-        moved
-    }
-
-    /// Removes some of the values whose time to live is over, and frees some of those that were cleared.
+    /// Removes some of the values whose time to live is over or whose topics have moved, and frees some of
+    /// those that were cleared.
     pub(super) fn expire(&mut self, now: Time) {
+        self.remove_departed();
         self.free_cleared();
         for _ in 0..REMOVED_MAX {
             let Some(&(_, partition)) = self.expiry.first().filter(|(at, _)| *at <= now) else { break };
             let first = self.partitions[&partition].by_expiry.first();
             let value = first.expect("a listed partition has a value that expires").value.clone();
             self.remove(partition, &value);
-            self.note_change(value.topic(), ValueChange::Expired);
+            self.note_change(partition, value.topic(), ValueChange::Expired);
             // A replica that misses this value would keep the one that it has replaced.
             self.note_removal(partition, value.offset());
         }
@@ -412,17 +443,21 @@ impl Values {
     }
 
     /// The values whose topics begin with `prefix`, by partition and then by topic. They begin after the
-    /// topic `after` of the partition `first`.
+    /// topic `after` of the partition `first`. A topic that is being moved is listed only once.
     pub(crate) fn with_prefix<'a>(
         &'a self,
         prefix: &str,
         first: PartitionId,
         after: &str,
     ) -> impl Iterator<Item = (PartitionId, &'a Value)> {
-        self.partitions.range(first..).flat_map(move |(partition, values)| {
+        let present = self.partitions.range(first..).filter(|(id, _)| !self.classes.is_pending(**id));
+        present.flat_map(move |(partition, values)| {
             let start = if *partition == first { prefix.max(after) } else { prefix };
             let values = values.topics_from(Excluded(start));
-            values.take_while(move |value| value.topic().starts_with(prefix)).map(|value| (*partition, value))
+            values
+                .take_while(move |value| value.topic().starts_with(prefix))
+                .filter(move |value| self.is_present(*partition, value))
+                .map(|value| (*partition, value))
         })
     }
 
@@ -433,7 +468,10 @@ impl Values {
         prefix: &'a str,
     ) -> impl Iterator<Item = &'a Value> {
         self.partitions.get(&partition).into_iter().flat_map(move |values| {
-            values.topics_from(Included(prefix)).take_while(move |value| value.topic().starts_with(prefix))
+            values
+                .topics_from(Included(prefix))
+                .take_while(move |value| value.topic().starts_with(prefix))
+                .filter(move |value| !self.has_departed(partition, value))
         })
     }
 
@@ -474,7 +512,10 @@ impl Values {
             }
             examined += 1;
             // Expired values are removed in steps, so some may still be here.
-            if TopicFilter::selects(text, value.topic()) && !value.has_expired(now) {
+            if TopicFilter::selects(text, value.topic())
+                && !value.has_expired(now)
+                && !self.has_departed(partition, value)
+            {
                 let entry = value.to_entry();
                 bytes += entry.bytes();
                 messages.push((value.offset(), Arc::new(entry)));
@@ -525,7 +566,7 @@ impl Values {
         self.partitions.values().map(|values| values.by_offset.len()).sum()
     }
 
-    /// Memory of the values and their indexes.
+    /// Memory of the values and their indexes, without those on loan.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes.iter().map(Shares::total).sum()
     }
@@ -541,7 +582,7 @@ impl Values {
         let users: usize = self.bytes.iter().map(Shares::users).sum();
         assert_eq!(
             all.map(|listed| listed.value.memory_bytes()).sum::<usize>() + users * USER_BYTES,
-            self.bytes(),
+            self.bytes() + self.loan_bytes(),
             "the memory of values is miscounted"
         );
         for values in self.partitions.values() {

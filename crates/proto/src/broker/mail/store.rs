@@ -76,6 +76,9 @@ pub enum Change {
     /// The disk is too full to catch up. The replica applies this committed trim of its leader early, which
     /// may free space (D22).
     Trim(Box<Trim>),
+    /// The home shard has switched to the classes of this version, and never again reads the topics that they
+    /// have taken from the partition (G5). `seal` is the last position of such a topic, if that is known.
+    DropMoved { version: u32, seal: Option<Position> },
 }
 
 impl Change {
@@ -87,7 +90,12 @@ impl Change {
                 entries.iter().map(|entry| entry.bytes()).sum()
             }
             Self::Snapshot(chunk) => chunk.bytes(),
-            Self::Reset(_) | Self::Commit(_) | Self::Delete | Self::Relabel(_) | Self::Trim(_) => 0,
+            Self::Reset(_)
+            | Self::Commit(_)
+            | Self::Delete
+            | Self::Relabel(_)
+            | Self::Trim(_)
+            | Self::DropMoved { .. } => 0,
         }
     }
 }
@@ -180,6 +188,15 @@ pub struct StoreStatus {
     pub trusted_ms: Option<u64>,
     /// At most one block of each partition.
     pub damaged: BTreeSet<Damage>,
+}
+
+impl StoreStatus {
+    /// Whether the disk is so full that a plan with children on it has to be dropped, before publishes are
+    /// refused (G10).
+    #[must_use]
+    pub fn endangers_copy(&self) -> bool {
+        self.is_nearly_full || self.space > Space::Enough
+    }
 }
 
 /// What a shard needs of a replica that the store had when the node started.

@@ -21,7 +21,7 @@ use crate::broker::mail::command::{RuntimeCommand, Stored};
 use crate::broker::trace::history::MessageEvent;
 use crate::broker::trace::latency::{Stage, Timed};
 use crate::broker::trace::trace_event::TraceEvent;
-use crate::class::{PartitionId, is_internal};
+use crate::class::{PartitionId, Residence, is_internal};
 use crate::time::Time;
 use multibeam_wire::{Offset, Position};
 use smol_str::SmolStr;
@@ -135,28 +135,36 @@ impl Partitions<'_> {
         }
     }
 
-    /// The log of a committed message's topic, which is opened if needed. `None` if the topic has moved to
-    /// another partition since the message was appended. The message is then recorded as evicted, so that
-    /// readers of the partition get a gap for it.
+    /// The log of a committed message's topic, which is opened if needed. `None` if the topic has left the
+    /// partition since the message was appended, or if the message belongs into no log.
+    #[inline]
     pub(crate) fn log_for(&mut self, id: PartitionId, offset: Offset, topic: &SmolStr) -> Option<LogSlot> {
-        let slot = self.logs.find_topic_fast(topic).or_else(|| {
-            let name = TopicLogName::of_topic(topic.clone(), id);
-            let is_placed_here = name.is_placed(&self.turn.config.classes);
-            is_placed_here.then(|| self.state.open_log(self.logs, self.turn, &name))
-        });
-        // Logs are found by their topic alone, so this one may already belong to the topic's new partition.
-        let slot = slot.filter(|slot| self.logs[*slot].partition == id);
-        if slot.is_none() {
-            let position = Position { generation: self.state.partition(id).generation(), offset };
-            debug!(
+        self.logs.find_topic_fast(id, topic).or_else(|| self.open_log_for(id, offset, topic))
+    }
+
+    /// As [`Partitions::log_for`], for a topic without a log. A message that gets none is recorded as
+    /// evicted, unless a child has it.
+    fn open_log_for(&mut self, id: PartitionId, offset: Offset, topic: &SmolStr) -> Option<LogSlot> {
+        let classes = &self.turn.config.classes;
+        let position = Position { generation: self.state.partition(id).generation(), offset };
+        match classes.residence(topic, id) {
+            // The logs of a partition on disk are caches for its readers, and a pending child has none. Like
+            // a replica after a restart, it begins with all its messages in the store.
+            Residence::Here if classes.is_pending(id) && classes.is_on_disk(id.class) => {}
+            Residence::Here => {
+                let name = TopicLogName::of_topic(topic.clone(), id);
+                return Some(self.state.open_log(self.logs, self.turn, &name));
+            }
+            Residence::Moved => return None,
+            Residence::Discarded => debug!(
                 partition = %id,
                 %position,
                 topic = topic_for_log(topic),
-                "dropping a committed message whose topic has moved"
-            );
-            self.logs.note_evicted(id, position);
+                "dropping a committed message whose topic has begun anew in another partition"
+            ),
         }
-        slot
+        self.logs.note_evicted(id, position);
+        None
     }
 
     /// Appends a committed message to the log of its topic. `prev` is the message before it there, if this

@@ -21,7 +21,7 @@ use crate::class::{PartitionId, is_internal};
 use crate::time::Time;
 use multibeam_wire::link::NodeId;
 use multibeam_wire::{ErrorCode, Offset, Position};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tracing::debug;
@@ -95,6 +95,8 @@ pub(super) struct Storage {
     changed: WriteQueue,
     /// The replicas that the next write deletes.
     deleted: Vec<PartitionId>,
+    /// The replicas for which the next write says which topics have moved away, if any have.
+    unannounced: BTreeSet<PartitionId>,
     /// The damaged blocks that the next write replaces, each with its new content.
     pub(super) repairs: Vec<(Damage, SnapshotChunk)>,
     /// When the next write has to begin.
@@ -244,6 +246,12 @@ fn context(turn: &Turn, now: Time) -> Context {
     Context { epoch: routes.epoch, origin: routes.origin, classes, clock: turn.clock(now) }
 }
 
+/// The change that lets the store drop the topics that have left a partition. `None` if none ever has.
+fn drop_moved(id: PartitionId, turn: &Turn) -> Option<(PartitionId, Change)> {
+    let last = turn.config.classes.switches_since(0).rfind(|switch| switch.takes_from(id))?;
+    Some((id, Change::DropMoved { version: last.version, seal: last.seals.get(&id).copied() }))
+}
+
 impl PartitionsState {
     /// Takes the replicas that the store had when the node started. They are used once the first routes have
     /// arrived.
@@ -268,8 +276,12 @@ impl PartitionsState {
         kept
     }
 
-    /// Lets the store know of new classes, even if there is nothing else to write.
+    /// Lets the store know of new classes, even if there is nothing else to write. That includes the topics
+    /// that have left the partitions of this shard, of which a crash may have kept it from learning earlier.
     pub(crate) fn announce_classes(&mut self, turn: &Turn) {
+        let is_stored_here =
+            |id: &PartitionId| turn.is_on_disk(id.class) && id.home(turn.setup.shards) == turn.setup.id;
+        self.storage.unannounced.extend(turn.config.classes.partitions().filter(is_stored_here));
         if turn.config.classes.iter().any(|(id, _)| turn.is_on_disk(id)) {
             self.storage.write_by(AT_ONCE);
         }
@@ -383,6 +395,13 @@ impl Partitions<'_> {
                 changes.extend(partition.replication.begin_write().into_iter().map(|change| (*id, change)));
             }
         }
+        // A replica that begins anew may get moved topics from a leader that has not switched yet.
+        let begins_anew =
+            |(_, change): &&(PartitionId, Change)| matches!(change, Change::Reset(_) | Change::Relabel(_));
+        storage.unannounced.extend(changes.iter().filter(begins_anew).map(|(id, _)| *id));
+        changes.extend(
+            std::mem::take(&mut storage.unannounced).into_iter().filter_map(|id| drop_moved(id, self.turn)),
+        );
         storage.writing = Some(partitions);
         // What is left counts as received from other nodes, so that their memory is never underestimated.
         storage.writing_bytes = storage.waiting_bytes.saturating_sub(left_bytes);

@@ -29,7 +29,9 @@ impl Queries<'_> {
         {
             query.unchecked = slot;
             self.shard.turn.work += work::MATCH;
-            let Some(log) = self.shard.logs.at(slot).filter(|log| log.text.starts_with(prefix)) else {
+            // During a split, a topic has logs in two partitions.
+            let log = self.shard.logs.at(slot).filter(|log| self.shard.logs.is_present(log));
+            let Some(log) = log.filter(|log| log.text.starts_with(prefix)) else {
                 continue;
             };
             self.shard.turn.work += work::LOG;

@@ -273,7 +273,6 @@ impl Shard {
         let Some(change) = self.unfinished.class_change else { return };
         self.unfinished.class_change = self.broker().advance_class_change(change);
         if self.unfinished.class_change.is_none() {
-            self.logs.end_class_change();
             self.feeds().remove_unknown();
         }
     }

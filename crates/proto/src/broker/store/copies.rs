@@ -90,8 +90,14 @@ impl<S: Source> Reader<'_, S> {
         // A log start offset after the end of the chunk covers messages within it too.
         let end = Offset(u64::MAX);
         let all_topics = None;
-        let SortedTopics { topics: mut swept, complete_to: listed_to } =
-            matches::sorted(self.source, all_topics, SortKey::LogStart, (chunk.from, end), listed_max)?;
+        let SortedTopics { topics: mut swept, complete_to: listed_to } = matches::sorted(
+            self.source,
+            self.residents,
+            all_topics,
+            SortKey::LogStart,
+            (chunk.from, end),
+            listed_max,
+        )?;
         // This comes after the heads were read, so that it covers those that were deleted meanwhile.
         let evicted_to = self.source.with_log(|log| log.header.evicted_to)?;
         if listed_to < end && is_repair {

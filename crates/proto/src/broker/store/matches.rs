@@ -9,6 +9,7 @@
 //! topics there are. This is only a cache.
 
 use super::archive::{HeadBlock, HeadBlockId, Level, Listing, read_head};
+use super::moved::Residents;
 use super::reader::Source;
 use super::stored_log::StoredLog;
 use super::summary::Head;
@@ -81,6 +82,8 @@ enum Content {
 struct View {
     /// `None` for all topics.
     name: Option<TopicLogName>,
+    /// It leaves out the topics that have moved to a child.
+    residents: Residents,
     /// It may lack the topics whose offsets are not after this one.
     after: Offset,
     content: Content,
@@ -136,6 +139,7 @@ impl FetchedBlocks {
 /// The ranking of the topics of a filter. Only its offsets after `after` are reliable.
 pub(super) fn ranking<S: Source>(
     source: &mut S,
+    residents: &Residents,
     name: &TopicLogName,
     after: Offset,
 ) -> Result<Ranking, S::Error> {
@@ -143,6 +147,7 @@ pub(super) fn ranking<S: Source>(
     if name.has_one_topic() {
         let mut ranking = Ranking::default();
         if name.selects(&name.text)
+            && !residents.has_moved(&name.text)
             && let Some(head) = read_head(source, &name.text)?
         {
             ranking.update(&name.text, &head);
@@ -153,7 +158,7 @@ pub(super) fn ranking<S: Source>(
         Content::Ranking(ranking) => Some(ranking.clone()),
         Content::Window(_) => None,
     };
-    read_view(source, Some(name), after, |_| Content::Ranking(Ranking::default()), read)
+    read_view(source, residents, Some(name), after, |_| Content::Ranking(Ranking::default()), read)
 }
 
 /// The first `count` topics whose key is after one offset and up to another, and further ones with the same
@@ -162,6 +167,7 @@ pub(super) fn ranking<S: Source>(
 /// [`SortedTopics::complete_to`].
 pub(super) fn sorted<S: Source>(
     source: &mut S,
+    residents: &Residents,
     name: Option<&TopicLogName>,
     key: SortKey,
     (after, to): (Offset, Offset),
@@ -182,13 +188,14 @@ pub(super) fn sorted<S: Source>(
         }
         Content::Window(_) | Content::Ranking(_) => None,
     };
-    read_view(source, name, after, new, read)
+    read_view(source, residents, name, after, new, read)
 }
 
 /// Returns what `read` finds in a view that was kept, or else in a new one, in which it has to succeed. `new`
 /// makes the content of that view for a replica with so many topics.
 fn read_view<S: Source, T>(
     source: &mut S,
+    residents: &Residents,
     name: Option<&TopicLogName>,
     after: Offset,
     new: impl FnOnce(usize) -> Content,
@@ -196,7 +203,11 @@ fn read_view<S: Source, T>(
 ) -> Result<T, S::Error> {
     let kept = source.with_log(|log| {
         let views = log.matches.views.iter().enumerate();
-        let mut suitable = views.filter(|(_, view)| view.name.as_ref() == name && view.after <= after);
+        let mut suitable = views.filter(|(_, view)| {
+            view.name.as_ref() == name
+                && view.after <= after
+                && view.residents.version() == residents.version()
+        });
         let (at, result) =
             suitable.find_map(|(at, view)| Some((at, read(&view.content, ViewOrigin::Kept)?)))?;
         // Keeping the view anew makes it the last one to be dropped.
@@ -216,7 +227,14 @@ fn read_view<S: Source, T>(
         let after = if is_whole { Offset(0) } else { after };
         let matches = &mut log.matches;
         matches.last_serial += 1;
-        let view = View { name: name.cloned(), after, content, visits: 0, changes_left: 0 };
+        let view = View {
+            name: name.cloned(),
+            residents: residents.clone(),
+            after,
+            content,
+            visits: 0,
+            changes_left: 0,
+        };
         matches.unfinished.insert(matches.last_serial, view);
         matches.last_serial
     })?;
@@ -348,7 +366,7 @@ impl View {
 
     /// Replaces what the view has of a topic. `before` is its former head, if it had one in memory.
     fn update(&mut self, topic: &str, before: Option<&Head>, head: &Head, evicted_to: Offset) {
-        if self.name.as_ref().is_some_and(|name| !name.selects(topic)) {
+        if self.name.as_ref().is_some_and(|name| !name.selects(topic)) || self.residents.has_moved(topic) {
             return;
         }
         match &mut self.content {

@@ -205,19 +205,13 @@ impl<S: Source> Reader<'_, S> {
         Ok(page)
     }
 
-    /// Whether a change of the classes has moved a topic to another partition. Its messages here count as
-    /// lost.
-    fn has_moved(&self, topic: &str) -> bool {
-        self.read.context.classes.partition_of(topic) != self.read.partition
-    }
-
     /// The heads of the matching topics that have had messages after an offset, unless there are many.
     fn few_heads(
         &mut self,
         name: &TopicLogName,
         after: Offset,
     ) -> Result<Followed<Vec<(SmolStr, Head)>>, S::Error> {
-        let mut newest = matches::ranking(self.source, name, after)?.newest;
+        let mut newest = matches::ranking(self.source, self.residents, name, after)?.newest;
         newest.retain(|(last, _)| *last > after);
         // The ranking has one topic more than may be followed. If it is full, it may lack others.
         if newest.len() > FOLLOWED_TOPICS_MAX {
@@ -245,7 +239,7 @@ impl<S: Source> Reader<'_, S> {
         let Followed::Found(heads) = self.few_heads(name, after)? else { return Ok(Followed::NeedsScan) };
         let mut offsets = Vec::new();
         for (topic, head) in heads {
-            if self.has_moved(&topic) {
+            if self.residents.is_discarded(&topic) {
                 counter.add_uncertain(head.last);
                 continue;
             }
@@ -300,8 +294,14 @@ impl<S: Source> Reader<'_, S> {
         let rule = self.rule;
         // No page holds more, even of empty messages.
         let count = self.page_bytes_max() / size_of::<Entry>() + 1;
-        let SortedTopics { topics: listed, complete_to: to } =
-            matches::sorted(self.source, Some(name), SortKey::LastMessage, (after, to), count)?;
+        let SortedTopics { topics: listed, complete_to: to } = matches::sorted(
+            self.source,
+            self.residents,
+            Some(name),
+            SortKey::LastMessage,
+            (after, to),
+            count,
+        )?;
         let heads = self.heads_of(&listed)?.into_iter().map(|(_, head)| head);
         // A topic may have got a later message since it was listed.
         let in_range = heads.filter(|head| head.last <= to && !rule.is_empty(head));
@@ -334,17 +334,17 @@ impl<S: Source> Reader<'_, S> {
                 block = self.source.block(offset)?;
             }
             match block.records().find(|record| record.offset == offset) {
-                Some(record) if !self.has_moved(record.topic) => {
+                Some(record) if !self.residents.is_discarded(record.topic) => {
                     let entry = record.to_entry(self.read.context.clock);
                     bytes += entry.bytes();
                     page.messages.push((offset, entry));
                 }
-                // A sweep has just removed the record, or its topic now belongs to another partition.
+                // A sweep has just removed the record, or its topic has begun anew in another partition.
                 Some(_) | None => {
                     debug!(
                         partition = %self.read.partition,
                         offset = offset.0,
-                        "leaving a message out of a page, because it was swept or its topic has moved"
+                        "leaving a message out of a page, because it was swept or discarded"
                     );
                     counter.add_uncertain(offset);
                 }
@@ -369,6 +369,7 @@ impl<S: Source> Reader<'_, S> {
         let read = self.read;
         let partition = self.read.partition;
         let rule = self.rule;
+        let residents = self.residents;
         let bytes_max = self.page_bytes_max();
         let mut bytes = 0;
         // A topic has nothing before its log start offset.
@@ -388,10 +389,8 @@ impl<S: Source> Reader<'_, S> {
                     Scanned::Record(..) if bytes >= bytes_max => return Break(()),
                     // The message belongs to another lane of the consumer group.
                     Scanned::Record(record, _) if !name.lane.has_offset(record.offset) => {}
-                    Scanned::Record(record, _)
-                        if read.context.classes.partition_of(record.topic) != read.partition =>
-                    {
-                        // A change of the classes has moved the topic, so its messages here count as lost.
+                    Scanned::Record(record, _) if residents.is_discarded(record.topic) => {
+                        // The topic has begun anew in another partition, so its messages here count as lost.
                         counter.add_uncertain(record.offset);
                     }
                     Scanned::Record(record, head) if rule.retains(head, &record) => {
@@ -407,7 +406,8 @@ impl<S: Source> Reader<'_, S> {
         )?;
         // This comes after the scan, so that it covers what a sweep has removed meanwhile.
         if self.source.with_log(|log| log.header.sweeps.removed_to())? > after {
-            let mut shortened = matches::ranking(self.source, name, after)?.shortened.concat();
+            let mut shortened =
+                matches::ranking(self.source, self.residents, name, after)?.shortened.concat();
             shortened.retain(|(start, _)| *start > after);
             let heads = self.heads_of(&shortened)?;
             let removed_ms = self.source.with_log(|log| log.header.sweeps.removed_ms())?;

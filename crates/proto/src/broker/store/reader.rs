@@ -6,6 +6,7 @@
 
 use super::archive::{HeadBlock, HeadBlockId, with_heads};
 use super::block::{Block, Record};
+use super::moved::Residents;
 use super::rule::Rule;
 use super::stored_log::StoredLog;
 use super::summary::Head;
@@ -65,10 +66,12 @@ pub trait Source {
 /// # Errors
 /// Those of the source.
 pub fn read<S: Source>(source: &mut S, read: &Read, horizon_ms: u64) -> Result<ReadResult, S::Error> {
+    let residents = &Residents::new(read.partition, &read.context.classes);
     loop {
         // The rule decides which records are still retained, by the limits that the log has committed.
         let (commit, rule) = source.with_log(|log| (log.header.commit, log.rule()))?;
-        let mut reader = Reader { source, read, end: commit.min(read.end), rule: &rule, horizon_ms };
+        let mut reader =
+            Reader { source, read, end: commit.min(read.end), rule: &rule, residents, horizon_ms };
         let result = match &read.kind {
             ReadKind::Page(request) => ReadResult::Page(Box::new(reader.page(request)?)),
             ReadKind::Snapshot(from) | ReadKind::Repair(from) | ReadKind::Backup(from) => {
@@ -95,6 +98,8 @@ pub(super) struct Reader<'a, S> {
     /// The last offset that it may return.
     pub(super) end: Offset,
     pub(super) rule: &'a Rule,
+    /// The topics of the partition, by the classes of the shard that has asked.
+    pub(super) residents: &'a Residents,
     /// See [`read`].
     pub(super) horizon_ms: u64,
 }
@@ -226,7 +231,8 @@ impl<S: Source> Reader<'_, S> {
     }
 
     /// The records of the selected topics in a block, after one offset and up to another, each with the head
-    /// of its topic. It adds the cost of its lookups to `read_bytes`.
+    /// of its topic. It leaves out the topics that have moved to a child, and adds the cost of its lookups to
+    /// `read_bytes`.
     pub(super) fn select<'b>(
         &mut self,
         block: &'b Block,
@@ -235,8 +241,10 @@ impl<S: Source> Reader<'_, S> {
         read_bytes: &mut usize,
         is_selected: impl Fn(&str) -> bool,
     ) -> Result<Vec<(Record<'b>, Head)>, S::Error> {
-        let is_wanted =
-            |record: &Record<'_>| after < record.offset && record.offset <= to && is_selected(record.topic);
+        let is_wanted = |record: &Record<'_>| {
+            let is_in_range = after < record.offset && record.offset <= to;
+            is_in_range && is_selected(record.topic) && !self.residents.has_moved(record.topic)
+        };
         let records: Vec<_> = block.records().filter(is_wanted).collect();
         if records.is_empty() {
             return Ok(Vec::new());

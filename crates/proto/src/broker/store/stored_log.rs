@@ -11,6 +11,7 @@
 use super::archive::{Archive, HeadBlock, HeadBlockId};
 use super::block::{Block, Blocks, Record, Run};
 use super::matches::Matches;
+use super::moved::Residents;
 use super::summary::{Head, ReplicaState, Summary};
 use super::sweep::Sweep;
 use super::waypoints::Waypoints;
@@ -49,6 +50,8 @@ pub struct StoredLog {
     /// What has changed since the last flush began. Its header is filled in by the next one.
     changes: Option<Summary>,
     pub(super) sweep: Option<Sweep>,
+    /// Tells sweeps which topics to drop, see [`StoredLog::handle_classes`].
+    pub(super) residents: Residents,
     pub(super) waypoints: Waypoints,
     pub(super) matches: Matches,
 }
@@ -83,6 +86,7 @@ impl StoredLog {
             cell_key,
             unflushed: Blocks::new(Offset(0), block_bytes),
             changes: Some(Summary::default()),
+            residents: Residents::default(),
             sweep: None,
             waypoints: Waypoints::default(),
             matches: Matches::default(),
@@ -105,6 +109,7 @@ impl StoredLog {
             heads,
             cell_key,
             changes: None,
+            residents: Residents::default(),
             sweep: None,
             waypoints: Waypoints::default(),
             matches: Matches::default(),
@@ -266,6 +271,7 @@ impl StoredLog {
                     self.matches = Matches::default();
                 }
             }
+            Change::DropMoved { version, seal } => self.handle_moved(*version, *seal),
             Change::Reset(_) | Change::Delete => unreachable!("the store replaces or removes the replica"),
         }
     }

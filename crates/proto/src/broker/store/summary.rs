@@ -6,12 +6,14 @@
 use super::archive::{DirectoryKey, HeadBlock, HeadBlockId, Listing};
 use super::block::{Run, Totals};
 use super::expiry::Expiring;
+use super::moved::{MovedTopics, Residents};
 use super::numbers;
 use crate::broker::base::entry::Entry;
 use crate::broker::base::trim::{FormerLimits, Limits, Trim, Trims};
 use crate::broker::mail::replica_message::EntryId;
 use crate::broker::mail::replica_message::{SnapshotChunk, StoredNumber};
 use crate::broker::mail::store::{RestoredReplica, UserAmounts, UserCells};
+use crate::class::{ClassSet, PartitionId, Residence};
 use multibeam_wire::{Generation, Offset};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -109,6 +111,7 @@ pub(super) struct ReplicaState {
     /// log goes on.
     pub(super) early_trim: Option<Trim>,
     pub(super) sweeps: Sweeps,
+    pub(super) moved: MovedTopics,
     pub(super) expiring: Expiring,
     /// The size of the records and heads of each user.
     pub(super) bytes_by_user: UserAmounts,
@@ -218,6 +221,21 @@ impl Summary {
         });
         let young_after_ms = self.header.time_ms.min(wall_ms).saturating_sub(window.as_millis() as u64);
         self.has_evicted_producers |= numbers::trim(&mut self.numbers, numbers_max, young_after_ms);
+    }
+
+    /// The version of the classes with which the home shard has last said that topics have moved away, or 0.
+    #[must_use]
+    pub const fn moved_version(&self) -> u32 {
+        self.header.moved.version
+    }
+
+    /// Removes the last values of the topics that have left the partition, if its home shard has said so and
+    /// these classes can tell which they are.
+    pub fn remove_moved_values(&mut self, partition: PartitionId, classes: &Arc<ClassSet>) {
+        if self.header.moved.is_described_by(partition, classes) {
+            let residents = Residents::new(partition, classes);
+            self.values.retain(|topic, _| residents.residence(topic) == Residence::Here);
+        }
     }
 
     /// The head blocks of a merged summary. The recent block of each group comes before its base blocks.

@@ -3,7 +3,7 @@
 //! A sweep goes through the blocks from the oldest on, a few at a time. One for age ends at the first message
 //! that is young enough. A complete one runs when about half of the records have been displaced by newer ones
 //! and may no longer be young, when about half have outlived their time to live, and once a week to find
-//! damaged blocks.
+//! damaged blocks. One also runs after a change of the classes has moved topics away.
 //!
 //! What is retained follows from the *trims*, which the leader appends to the log. A record is *displaced*
 //! when later messages of its topic fill the limits, but stays as *surplus* while it is young, that is,
@@ -18,7 +18,7 @@ use super::expiry::Expiring;
 use super::reader::{BLOCK_OVERHEAD, LOOKUP_BYTES, Source};
 use super::stored_log::{Removal, StoredLog};
 use crate::broker::base::entry::WRONG_LEAD_MS;
-use crate::class::{BURST_BYTES_MAX, GROUP_KEY_PREFIX, is_internal, is_session_record};
+use crate::class::{BURST_BYTES_MAX, GROUP_KEY_PREFIX, Residence, is_internal, is_session_record};
 use multibeam_wire::Offset;
 use std::sync::Arc;
 use std::time::Duration;
@@ -58,6 +58,8 @@ pub(super) struct Sweep {
     complete_to: Option<Offset>,
     /// The time of the first record that it has left.
     oldest_ms: Option<u64>,
+    /// Set if it drops all that has moved away up to this version of the classes.
+    moved_version: Option<u32>,
 }
 
 /// Blocks that replace others. It has to be stored together with the next flush of its replica, which has the
@@ -94,6 +96,7 @@ impl StoredLog {
     /// The time only decides when a sweep pays. Which messages it removes follows from the trims.
     pub fn begin_sweep_if_due(&mut self, wall_ms: u64, limits: &SweepLimits) -> bool {
         let flushed_to = self.unflushed.start();
+        let moved_version = self.droppable_version();
         let trim = self.header.trims.present;
         // A replica whose disk is too full to catch up applies its leader's latest trim early, to free space.
         let class_limits = self.header.early_trim.unwrap_or(trim).limits;
@@ -122,6 +125,7 @@ impl StoredLog {
         // of them.
         let is_complete = have_expired
             || sweeps.is_unfinished
+            || moved_version.is_some()
             || (may_remove_displaced && displaced_bytes >= limits.displaced_bytes_min.max(sweeps.bytes / 2))
             || class_limits != applied_limits
             || since_checked >= interval;
@@ -150,6 +154,7 @@ impl StoredLog {
             aged_to,
             complete_to: is_complete.then_some(flushed_to),
             oldest_ms: None,
+            moved_version,
         };
         self.sweep = (is_complete || has_aged).then_some(sweep);
         self.sweep.is_some()
@@ -174,10 +179,17 @@ impl StoredLog {
         for record in block.records() {
             let head = self.head(record.topic, fetched);
             let head = head.as_ref();
+            let residence = self.residents.residence(record.topic);
+            if residence == Residence::Moved {
+                self.drop_moved(&record, head);
+                stays.push(false);
+                continue;
+            }
             // The head counts only committed messages. One in the tail displaces nothing, because a later
             // leader may still discard it (D17). A topic without a head retains nothing.
-            let is_retained =
-                head.is_some_and(|head| rule.retains(head, &record)) && !is_obsolete(&record, horizon_ms);
+            let is_retained = residence == Residence::Here
+                && head.is_some_and(|head| rule.retains(head, &record))
+                && !is_obsolete(&record, horizon_ms);
             // Readers follow a topic from record to record, so only its first one can be removed.
             let is_expired = is_retained
                 && record.has_expired(passed_ms)
@@ -291,6 +303,7 @@ pub fn sweep<S: Source>(
         header.sweeps.bytes = (header.sweeps.bytes + kept_bytes as u64).saturating_sub(freed_bytes as u64);
         if is_done {
             header.sweeps.is_unfinished = false;
+            header.moved.dropped_version = sweep.moved_version.unwrap_or(header.moved.dropped_version);
             header.sweeps.aged_to = sweep.aged_to;
             // If no record has stayed, the oldest one is among the later ones, if there are any.
             header.sweeps.oldest_ms =

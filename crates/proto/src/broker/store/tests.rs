@@ -812,7 +812,7 @@ proptest! {
 
         let end = disk.log.commit();
         let after = Offset(end.0 * after_percent / 100);
-        let Ok(sorted) = matches::sorted(&mut disk, None, matches::SortKey::LastMessage, (after, end), 1000);
+        let Ok(sorted) = matches::sorted(&mut disk, &super::moved::Residents::default(), None, matches::SortKey::LastMessage, (after, end), 1000);
         let mut expected: matches::Listed =
             last.iter().map(|(topic, offset)| (*offset, topic.into())).collect();
         expected.retain(|(offset, _)| *offset > after);

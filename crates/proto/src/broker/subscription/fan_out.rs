@@ -18,7 +18,7 @@ use crate::broker::log::topic_log::Arrival;
 use crate::broker::mail::replica_message::TopicStart;
 use crate::broker::partition::replication::{Retained, SnapshotChunk};
 use crate::broker::trace::latency::{Sample, Stage, Timed, Tracing};
-use crate::class::PartitionId;
+use crate::class::{PartitionId, Residence};
 use crate::ids::TopicLogId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -64,16 +64,13 @@ impl Subscriptions<'_> {
             self.announce_resets();
         }
         let Some(slot) = self.partitions().log_for(partition, offset, &entry.topic) else {
-            debug!(
-                %partition,
-                offset = offset.0,
-                topic = topic_for_log(&entry.topic),
-                "not delivering a message whose topic has moved"
-            );
-            // Its topic has moved to another partition. With no bytes to copy, the subscribers of filters get
-            // a gap instead.
-            let copied_bytes_max = 0;
-            return self.add_to_filters(partition, offset, entry, copied_bytes_max);
+            // The subscribers of filters get the message of a moved topic from its child, but have lost a
+            // discarded one. With no bytes to copy, they get a gap for it.
+            if self.turn.config.classes.residence(&entry.topic, partition) == Residence::Discarded {
+                let copied_bytes_max = 0;
+                self.add_to_filters(partition, offset, entry, copied_bytes_max);
+            }
+            return;
         };
         // The message is not appended if a snapshot has said that later messages of its topic are lost.
         if self.partitions().append_to_log(slot, offset, prev, entry) {

@@ -4,7 +4,7 @@
 use super::apply::advanced;
 use super::codec::EPOCH_MAX;
 use super::{Batch, ClusterMetadata, Departure, FEATURE_LEVEL, NO_LINKS, Op};
-use crate::class::{Class, ClassError, ClassSet, PartitionId, stable_hash};
+use crate::class::{Class, ClassError, ClassSet, PartitionId, SetHistory, stable_hash};
 use crate::ids::Replica;
 use crate::replication::Ancestors;
 use multibeam_token::Revocations;
@@ -44,7 +44,7 @@ pub struct Recovery {
 }
 
 /// A backup of the metadata: classes, revocations and epoch. It contains no keys. It has no members,
-/// partitions or messages either.
+/// partition records or messages either, and no pending plan.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Backup {
@@ -54,6 +54,8 @@ pub struct Backup {
     /// No generation was higher (R13).
     pub epoch: u64,
     pub classes: Vec<Class>,
+    /// The partition sets and seals of these classes, which the cursors of clients refer to.
+    pub sets: SetHistory,
     /// Subjects are named by a hash.
     pub revocations: Revocations,
     /// See [`Backup::expected_checksum`].
@@ -69,20 +71,22 @@ impl Backup {
             cluster: format!("{origin:032x}"),
             epoch,
             classes: classes.configured().to_vec(),
+            sets: classes.history(),
             revocations: Revocations::default(),
             checksum: String::new(),
         };
         Self { checksum: backup.expected_checksum(), ..backup }
     }
 
-    /// A hash of the epoch, the classes and the revocations, as 16 hexadecimal digits. It detects damage, not
-    /// forgery.
+    /// A hash of the epoch, the classes with their sets, and the revocations, as 16 hexadecimal digits. It
+    /// detects damage, not forgery.
     ///
     /// # Panics
     /// Never: all sequences have a known length.
     #[must_use]
     pub fn expected_checksum(&self) -> String {
-        let bytes = postcard::to_extend(&(self.epoch, &self.classes, &self.revocations), Vec::new());
+        let bytes =
+            postcard::to_extend(&(self.epoch, &self.classes, &self.sets, &self.revocations), Vec::new());
         format!("{:016x}", stable_hash(&bytes.expect("all sequences have a known length")))
     }
 
@@ -203,11 +207,13 @@ impl ClusterMetadata {
     /// `None` before the cluster has topic classes.
     #[must_use]
     pub fn backup(&self, cluster: ClusterId) -> Option<Backup> {
+        let classes = self.classes.as_ref()?;
         let backup = Backup {
             format: BACKUP_FORMAT,
             cluster: format!("{:032x}", cluster.0),
             epoch: self.epoch,
-            classes: self.classes.as_ref()?.configured().to_vec(),
+            classes: classes.configured().to_vec(),
+            sets: classes.history(),
             revocations: Revocations::clone(&self.revoked),
             checksum: String::new(),
         };
@@ -224,7 +230,7 @@ impl ClusterMetadata {
         Ok(Self {
             epoch: backup.epoch + 1,
             has_lost_progress: true,
-            classes: Some(Arc::new(ClassSet::complete(backup.classes.clone())?)),
+            classes: Some(Arc::new(ClassSet::restored(backup.classes.clone(), backup.sets.clone())?)),
             revoked: Arc::new(backup.revocations.clone()),
             ..Self::default()
         })
@@ -232,20 +238,19 @@ impl ClusterMetadata {
 
     /// As [`ClusterMetadata::restored`], for a cluster that begins with one node, which has the messages of
     /// these `partitions` in its store. They begin a new generation, because the former cluster may have used
-    /// later offsets. `classes` are those of the backup with their ids, and `time_ms` counts from 1970.
+    /// later offsets. `time_ms` counts from 1970.
     ///
     /// # Errors
     /// See [`BadBackup`].
     pub fn restored_with_messages(
         backup: &Backup,
-        classes: &ClassSet,
         own: Replica,
         disk: DiskId,
         store: StoreId,
         partitions: impl Iterator<Item = PartitionId>,
         time_ms: u64,
     ) -> Result<Self, BadBackup> {
-        let mut metadata = Self { classes: Some(Arc::new(classes.clone())), ..Self::restored(backup)? };
+        let mut metadata = Self::restored(backup)?;
         metadata.epoch = advanced(metadata.epoch, time_ms);
         let Replica { node, incarnation } = own;
         // The node states its addresses when it starts and joins again.
@@ -318,6 +323,18 @@ mod tests {
         assert!(after.records.values().all(|record| record.leader.is_none()));
         assert_eq!(ClusterMetadata::decode(&after.encode()), Ok(after));
         assert_eq!(dead(&before_and_after(true).1), [true, true]);
+    }
+
+    #[test]
+    fn backup_keeps_sets_and_seals_and_drops_a_pending_plan() {
+        let classes = |partitions| vec![Class { partitions, ..crate::class::catch_all() }];
+        let seals = [(PartitionId::default(), multibeam_wire::Position::new(1, 7))];
+        let first = ClassSet::complete(classes(1)).unwrap();
+        let switched = first.replaced_by(classes(2), &[]).unwrap().switched(seals.into());
+        let pending = switched.replaced_by(classes(4), &[]).unwrap();
+        let json = serde_json::to_string(&Backup::of_classes(1, 1, &pending)).unwrap();
+        let restored = ClusterMetadata::restored(&serde_json::from_str(&json).unwrap()).unwrap();
+        assert_eq!(restored.classes.as_deref(), Some(&pending.without_plan()));
     }
 
     #[test]

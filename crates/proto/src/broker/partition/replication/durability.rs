@@ -85,8 +85,8 @@ impl Durability {
     pub(super) fn queue(&mut self, change: Change) {
         self.changes_bytes += change.bytes();
         match &change {
-            // Neither changes the commit offset, or replaces anything that is synced.
-            Change::Append(_) | Change::Trim(_) => {}
+            // None of these changes the commit offset, or replaces anything that is synced.
+            Change::Append(_) | Change::Trim(_) | Change::DropMoved { .. } => {}
             Change::Open { epoch, .. } => {
                 self.tail_epoch = *epoch;
                 // The log is now that of a leader which has all committed messages.

@@ -83,7 +83,11 @@ impl StoredLog {
                 retained.chain(chunk.emptied.iter().map(|(topic, _)| topic.into())).collect()
             }
             // None of these adds a message to a topic.
-            Change::Relabel(_) | Change::Trim(_) | Change::Reset(_) | Change::Delete => return,
+            Change::Relabel(_)
+            | Change::Trim(_)
+            | Change::Reset(_)
+            | Change::Delete
+            | Change::DropMoved { .. } => return,
         };
         for topic in topics {
             match self.find_head(&topic, fetched) {

@@ -1,0 +1,211 @@
+//! Tests of a parent and its child on one shard, from the plan to the repayment of the loan.
+
+use super::budgets::StoredBytes;
+use super::move_scan::{MoveAmounts, MoveScan};
+use super::topic_log::{Arrival, Source};
+use super::{Logs, PageRequest, TopicLogName, TopicLogState};
+use crate::broker::base::LogSlot;
+use crate::broker::base::config::ShardConfig;
+use crate::broker::base::entry::{Entry, Properties};
+use crate::broker::base::wake::Wake;
+use crate::class::{Class, ClassSet, PartitionId, Pattern, catch_all};
+use crate::ids::ShardId;
+use crate::time::Time;
+use multibeam_wire::{Generation, Offset, Position};
+use std::sync::Arc;
+use std::time::Duration;
+
+const PARENT: PartitionId = PartitionId::from_number(0);
+const CHILD: PartitionId = PartitionId::from_number(1 << 16);
+const HOME: ShardId = ShardId(0);
+
+/// The topics of the parent's messages, from offset 1 on. Those that begin with `moves` go to the child.
+const TOPICS: [&str; 4] = ["moves.a", "stays.a", "moves.b", "stays.a"];
+const SEAL: Position = Position::new(1, 4);
+
+fn first() -> ClassSet {
+    ClassSet::complete(vec![Class { partitions: 1, ..catch_all() }]).unwrap()
+}
+
+fn planned() -> ClassSet {
+    let rest = Class { partitions: 1, ..catch_all() };
+    let moves = Class { pattern: Pattern::new("moves.>").unwrap(), ..rest.clone() };
+    first().replaced_by(vec![moves, rest], &[]).unwrap()
+}
+
+fn switched() -> ClassSet {
+    planned().switched([(PARENT, SEAL)].into())
+}
+
+fn value(topic: &str) -> Entry {
+    let properties = Properties { is_last_value: true, ..Properties::default() };
+    Entry { topic: topic.into(), body: vec![1; 100].into(), properties, ..Entry::default() }
+}
+
+fn append(logs: &mut Logs, slot: LogSlot, offset: u64, topic: &str) {
+    let prev = logs[slot].last().offset;
+    logs.append(slot, &Arrival { position: Position::new(1, offset), prev, entry: &value(topic) });
+}
+
+/// Stores a message that is also the last value of its topic.
+fn commit(logs: &mut Logs, partition: PartitionId, offset: u64, topic: &str) {
+    let slot =
+        logs.open_home(&TopicLogName::of_topic(topic.into(), partition), HOME, Position::new(1, offset - 1));
+    append(logs, slot, offset, topic);
+    logs.charge_if_idle(slot);
+    logs.values.apply(partition, Offset(offset), &value(topic));
+    logs.evict_idle();
+    logs.keep_within_budget();
+}
+
+fn before_plan() -> Logs {
+    let mut logs = Logs::new(1, &ShardConfig { classes: Arc::new(first()), ..ShardConfig::default() });
+    (1..).zip(TOPICS).for_each(|(offset, topic)| commit(&mut logs, PARENT, offset, topic));
+    logs
+}
+
+fn copy(logs: &mut Logs) {
+    logs.set_classes(Arc::new(planned()));
+    for (offset, topic) in (1..).zip(TOPICS).filter(|(_, topic)| topic.starts_with("moves")) {
+        commit(logs, CHILD, offset, topic);
+    }
+    settle(logs, Time(0));
+}
+
+fn after_copy() -> Logs {
+    let mut logs = before_plan();
+    copy(&mut logs);
+    logs
+}
+
+fn settle(logs: &mut Logs, now: Time) {
+    logs.set_time(now);
+    for _ in 0..10 {
+        logs.expire(now);
+        logs.invariants();
+    }
+    assert_ne!(logs.wake(), Wake::Now);
+}
+
+/// The offsets in a page of all topics, and the offset up to which it reports losses.
+fn page(logs: &mut Logs, partition: PartitionId) -> (Vec<u64>, u64) {
+    let name = TopicLogName::of_filter(">".into(), partition);
+    let request = PageRequest { name, after: Position::new(1, 0), replay: None };
+    let page = logs.read_page(&request, SEAL.offset, 4096, Time(0)).unwrap().page;
+    (page.messages.iter().map(|(offset, _)| offset.0).collect(), page.losses.to.0)
+}
+
+fn partitions_of_values(logs: &Logs) -> Vec<PartitionId> {
+    logs.values.with_prefix("moves.", PARENT, "").map(|(partition, _)| partition).collect()
+}
+
+#[test]
+fn name_finds_the_parent_before_the_switch_and_the_child_after_it() {
+    let mut logs = after_copy();
+    let partition_of_log = |logs: &Logs| logs.find_topic("moves.a").map(|slot| logs[slot].partition);
+    // This leaves the hint for the next lookup at the wrong log.
+    assert!(logs.find_topic_in(CHILD, "moves.a").is_some());
+    assert_eq!(partition_of_log(&logs), Some(PARENT));
+    assert_eq!(partitions_of_values(&logs), [PARENT; 2]);
+
+    logs.set_classes(Arc::new(switched()));
+    assert_eq!(partition_of_log(&logs), Some(CHILD));
+    assert_eq!(logs.find_topic_in(PARENT, "moves.a"), None);
+    assert_eq!(partitions_of_values(&logs), [CHILD; 2]);
+}
+
+#[test]
+fn parent_drops_moved_topics_without_a_loss() {
+    let mut logs = after_copy();
+    assert_eq!(page(&mut logs, PARENT), (vec![1, 2, 3, 4], 0));
+    logs.set_classes(Arc::new(switched()));
+    assert_eq!(page(&mut logs, PARENT), (vec![2, 4], 0), "before the logs are removed");
+    settle(&mut logs, Time(0));
+    assert_eq!(page(&mut logs, PARENT), (vec![2, 4], 0));
+    assert_eq!(page(&mut logs, CHILD), (vec![1, 3], 0));
+    assert_eq!(logs.evicted_to(PARENT, Generation(1)), Offset(0));
+    assert_eq!((logs.len(), logs.values.len()), (3, 3));
+}
+
+#[test]
+fn moved_log_that_is_in_use_stays_hidden_until_it_is_released() {
+    let mut logs = after_copy();
+    let slot = logs.open_home(&TopicLogName::of_topic("moves.a".into(), PARENT), HOME, SEAL);
+    logs.set_classes(Arc::new(switched()));
+    settle(&mut logs, Time(0));
+    logs.hint_next(slot);
+    assert_eq!(logs.find_topic("moves.a").map(|slot| logs[slot].partition), Some(CHILD));
+    logs.release(slot);
+    assert!(logs.at(slot).is_none());
+    assert_eq!(page(&mut logs, PARENT), (vec![2, 4], 0));
+}
+
+#[test]
+fn copy_of_a_filter_keeps_no_message_of_a_moved_topic() {
+    let mut logs = after_copy();
+    let slot = logs.open_copy(&TopicLogName::of_filter(">".into(), PARENT), ShardId(1), Source::HomeShard);
+    logs[slot].apply_state(TopicLogState { generation: Generation(1), ..TopicLogState::default() });
+    append(&mut logs, slot, 1, TOPICS[0]);
+    append(&mut logs, slot, 2, TOPICS[1]);
+    logs.set_classes(Arc::new(switched()));
+    assert_eq!((logs[slot].len(), logs[slot].last().offset.0), (0, 2));
+    // These were on their way during the switch.
+    append(&mut logs, slot, 3, TOPICS[2]);
+    append(&mut logs, slot, 4, TOPICS[3]);
+    assert_eq!((logs[slot].len(), logs[slot].first_prev().offset.0), (1, 3));
+}
+
+#[test]
+fn copy_displaces_nothing_from_full_budgets_and_is_charged_once_the_parent_has_dropped_its_topics() {
+    let mut logs = before_plan();
+    let used = logs.used();
+    logs.budgets = StoredBytes { messages: used.messages, topics: used.topics, ..logs.budgets };
+    copy(&mut logs);
+    assert_eq!(logs.used(), used);
+    assert!(logs.loan_bytes() > 0);
+
+    logs.set_classes(Arc::new(switched()));
+    settle(&mut logs, Time(0));
+    assert!(logs.used().messages < used.messages);
+    assert_eq!(logs.needed(), used);
+    settle(&mut logs, Time(0) + Duration::from_secs(5));
+    assert_eq!((logs.used(), logs.loan_bytes()), (used, 0));
+    assert_eq!((logs.messages(), logs.evictions().topics), (4, 0));
+}
+
+#[test]
+fn loan_that_runs_short_after_the_switch_is_repaid_at_once() {
+    let mut logs = after_copy();
+    assert!(!logs.is_loan_short());
+    logs.set_loan_bytes_max(logs.loan_bytes() - 1);
+    settle(&mut logs, Time(0));
+    assert!(logs.is_loan_short(), "pending children stay on loan");
+    logs.set_classes(Arc::new(switched()));
+    settle(&mut logs, Time(0));
+    assert_eq!(logs.loan_bytes(), 0);
+}
+
+#[test]
+fn dropped_plan_leaves_nothing_of_its_children() {
+    let mut logs = after_copy();
+    logs.set_classes(Arc::new(planned().without_plan()));
+    assert_eq!(logs.find_topic("moves.a").map(|slot| logs[slot].partition), Some(PARENT));
+    settle(&mut logs, Time(0));
+    assert_eq!((logs.len(), logs.values.len(), logs.loan_bytes()), (3, 3, 0));
+    assert!(!logs.partitions.contains_key(&CHILD));
+    assert_eq!(page(&mut logs, PARENT), (vec![1, 2, 3, 4], 0));
+}
+
+#[test]
+fn scan_predicts_the_size_of_the_loan() {
+    let mut logs = before_plan();
+    let classes = planned();
+    let mut scan = MoveScan::default();
+    while !scan.is_done() {
+        logs.measure_move(classes.plan().unwrap(), &mut scan);
+    }
+    copy(&mut logs);
+    let memory_bytes = logs.loan_bytes() as u64;
+    let expected = MoveAmounts { topics: 2, messages: 2, values: 2, sessions: 0, memory_bytes };
+    assert_eq!(scan.amounts, [(CHILD.class, expected)].into());
+}
