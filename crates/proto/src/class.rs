@@ -36,7 +36,7 @@ pub use lane::{GroupOrder, Lane, LaneId};
 pub use layout::{Layout, PartitionSet, SetOrigin};
 pub use limits::ClassError;
 pub use pattern::{Pattern, PatternError};
-pub use plan::{Destination, Parent, Plan, PlanId, Switch};
+pub use plan::{Destination, DropReason, Parent, Plan, PlanId, Switch};
 pub use scope::Scope;
 pub use set::{ClassSet, Residence, SetHistory};
 
@@ -144,8 +144,8 @@ pub struct Retention {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Class {
     pub pattern: Pattern,
-    /// The least number of partitions, at most [`PARTITIONS_MAX`]. Partitions never merge, so a class that has
-    /// taken its topics from others may have more.
+    /// The least number of partitions, at most [`PARTITIONS_MAX`]. Partitions never merge, so a class that
+    /// has taken its topics from others may have more.
     pub partitions: u16,
     pub overflow: Overflow,
     pub storage: Storage,

@@ -4,6 +4,8 @@
 //! P3, P5), and that the partition recovers after the faults (P10). A failing history prints its events;
 //! `REPLICAS_SEED=n` runs only that one.
 //!
+//! Further histories change the classes meanwhile, and check the seals of the partition (G3, G4).
+//!
 //! [`scripts`] has handwritten histories. [`on_disk`] and [`pace`] use the same [`network`], with records
 //! that they write themselves. [`restarts`] has random histories of a partition on disk.
 
@@ -31,7 +33,10 @@ const SEEDS_FOR_RARE_STATES: u64 = 20_000;
 const MUTATION_SEEDS: u64 = 100_000;
 
 fn run(seed: u64, mutation: Option<Mutation>, story: bool) -> (World, Result<(), String>) {
-    let mut world = World::random(seed, story);
+    run_world(World::random(seed, story), mutation)
+}
+
+fn run_world(mut world: World, mutation: Option<Mutation>) -> (World, Result<(), String>) {
     activate(mutation);
     let result = catch_unwind(AssertUnwindSafe(|| world.run()));
     activate(None);
@@ -63,6 +68,26 @@ fn histories_lose_no_committed_message() {
         println!("{times:>10} {name}");
         assert!(only.is_some() || count < SEEDS_FOR_RARE_STATES || times > 0, "{name} was never reached");
     }
+}
+
+#[test]
+fn histories_with_changes_of_classes_switch_only_with_complete_children() {
+    let only = setting("REPLICAS_SEED");
+    let count = setting("REPLICAS_SEEDS").unwrap_or(SEEDS) / 4;
+    let run = |seed, story| run_world(World::random(seed, story).with_plans(), None);
+    let mut switches = 0;
+    let mut cleared_seals = 0;
+    for seed in only.map_or(0..count, |seed| seed..seed + 1) {
+        let (world, result) = run(seed, false);
+        if result.is_err() {
+            let (world, result) = run(seed, true);
+            panic!("{}\nhistory {seed}: {}", world.story(), result.unwrap_err());
+        }
+        switches += world.switches();
+        cleared_seals += world.cleared_seals();
+    }
+    println!("{switches:>10} switches\n{cleared_seals:>10} cleared seals");
+    assert!(only.is_some() || (switches > 0 && cleared_seals > 0), "a rare state was never reached");
 }
 
 /// Each of these histories loses a message or delivers an uncommitted one if the rule is broken.

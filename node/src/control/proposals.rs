@@ -3,7 +3,7 @@
 
 use crate::control::base::Base;
 use crate::control::requests;
-use crate::control::runtime::Proposals;
+use crate::control::runtime::{Proposals, ShardProposal};
 use crate::platform::Platform;
 use multibeam_consensus::ProposeError;
 use multibeam_proto::Time;
@@ -38,24 +38,33 @@ impl<P: Platform> Proposer<P> {
         Self { base: Rc::clone(base), waiting_changes: RefCell::default() }
     }
 
-    /// Passes proposals of this node's leaders on to the controller, until the shards have ended.
+    /// Passes proposals of this node's shards on to the controller, until the shards have ended.
     pub(super) async fn pass_on_proposals(self: Rc<Self>, mut proposals: Proposals) {
         while let Some(first) = proposals.recv().await {
-            let mut changes = first.into_vec();
+            let mut ops = self.ops_of(first);
             while let Ok(more) = proposals.try_recv() {
-                changes.extend(more);
+                ops.extend(self.ops_of(more));
             }
-            let proposer = self.base.own().node;
-            let op = |(partition, change): &(PartitionId, Proposal)| Op::Change {
-                partition: *partition,
-                if_epoch: change.if_epoch,
-                proposer,
-                leader: change.leader,
-                in_sync: change.in_sync.clone(),
-                split: change.split,
-            };
-            for changes in changes.chunks(OPS_MAX) {
-                self.propose_changes(changes.iter().map(op).collect()).await;
+            for ops in ops.chunks(OPS_MAX) {
+                self.propose_changes(ops.to_vec()).await;
+            }
+        }
+    }
+
+    fn ops_of(&self, proposal: ShardProposal) -> Vec<Op> {
+        let proposer = self.base.own().node;
+        let change = |(partition, change): (PartitionId, Proposal)| {
+            let Proposal { if_epoch, leader, in_sync, split } = change;
+            Op::Change { partition, if_epoch, proposer, leader, in_sync, split }
+        };
+        match proposal {
+            ShardProposal::Records(changes) => changes.into_iter().map(change).collect(),
+            ShardProposal::DropPlan { plan, reason } => {
+                tracing::warn!(
+                    ?reason,
+                    "this node cannot complete the change of the classes, and cancels it"
+                );
+                vec![Op::DropPlan { plan, reason }]
             }
         }
     }

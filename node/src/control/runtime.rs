@@ -12,7 +12,7 @@ mod queries;
 
 use crate::platform::{Platform, RuntimeMailbox};
 use crate::shard::kernel::Mailbox;
-use multibeam_proto::class::{ClassSet, PartitionId};
+use multibeam_proto::class::{ClassSet, DropReason, PartitionId, PlanId};
 use multibeam_proto::cluster::Surplus;
 use multibeam_proto::commands::{
     Login, LoginResult, Redirect, RuntimeCommand, SelfChecks, ShardCommand, SpareCapacity,
@@ -95,8 +95,17 @@ pub struct FromShards {
 /// For each replica, the time until which a shard considers it slow.
 type SlowUntil = BTreeMap<Replica, Time>;
 
-/// Changes of partition records that the leaders on this node propose.
-pub type Proposals = mpsc::Receiver<Box<[(PartitionId, Proposal)]>>;
+/// A change of the metadata that a shard proposes.
+#[derive(Debug, PartialEq, Eq)]
+pub enum ShardProposal {
+    /// Changes of the records of partitions that it leads.
+    Records(Box<[(PartitionId, Proposal)]>),
+    /// The end of a plan whose children this node cannot fill.
+    DropPlan { plan: PlanId, reason: DropReason },
+}
+
+/// What the shards of this node propose.
+pub type Proposals = mpsc::Receiver<ShardProposal>;
 
 /// Batches of proposals that wait for the cluster tasks. More are dropped, and made again by the shards.
 const PROPOSALS_MAX: usize = 64;
@@ -113,7 +122,7 @@ pub struct Requests {
     settings_changed: watch::Receiver<()>,
     served: watch::Sender<u64>,
     slow: watch::Sender<SlowUntil>,
-    proposals: mpsc::Sender<Box<[(PartitionId, Proposal)]>>,
+    proposals: mpsc::Sender<ShardProposal>,
     stop: mpsc::Receiver<()>,
     logins: mpsc::UnboundedSender<ShardLogin>,
     login_results: mpsc::UnboundedReceiver<(usize, ShardCommand)>,
@@ -325,7 +334,7 @@ struct MailboxTask<M> {
     routes: Arc<Routes>,
     served: watch::Sender<u64>,
     slow: watch::Sender<SlowUntil>,
-    proposals: mpsc::Sender<Box<[(PartitionId, Proposal)]>>,
+    proposals: mpsc::Sender<ShardProposal>,
     logins: mpsc::UnboundedSender<ShardLogin>,
     stopping: bool,
     /// Health requests of the current round.
@@ -339,7 +348,7 @@ impl<M: Mailbox> MailboxTask<M> {
         mailbox: M,
         shards: usize,
         served: watch::Sender<u64>,
-        proposals: mpsc::Sender<Box<[(PartitionId, Proposal)]>>,
+        proposals: mpsc::Sender<ShardProposal>,
     ) -> Self {
         let shards = vec![ShardState::default(); shards];
         Self {
@@ -384,11 +393,9 @@ impl<M: Mailbox> MailboxTask<M> {
     /// Handles a command or an answer from the shard with the index `from`.
     fn handle_command(&mut self, from: usize, command: RuntimeCommand) {
         match command {
-            RuntimeCommand::Propose(proposals) => {
-                // If the queue is full, the shards repeat their proposals later.
-                if self.proposals.try_send(proposals).is_err() {
-                    tracing::debug!(shard = from, "dropping proposals because their queue is full or closed");
-                }
+            RuntimeCommand::Propose(changes) => self.pass_on(from, ShardProposal::Records(changes)),
+            RuntimeCommand::DropPlan { plan, reason } => {
+                self.pass_on(from, ShardProposal::DropPlan { plan, reason });
             }
             RuntimeCommand::SlowReplica { replica, until } => self.note_slow_replica(replica, until),
             RuntimeCommand::Login(login) => {
@@ -410,6 +417,14 @@ impl<M: Mailbox> MailboxTask<M> {
                     self.served.send_if_modified(|value| std::mem::replace(value, served) != served);
                 }
             }
+        }
+    }
+
+    /// Passes the proposal of a shard to the cluster tasks. If their queue is full, the shard repeats it
+    /// later.
+    fn pass_on(&self, shard: usize, proposal: ShardProposal) {
+        if self.proposals.try_send(proposal).is_err() {
+            tracing::debug!(shard, "dropping proposals because their queue is full or closed");
         }
     }
 

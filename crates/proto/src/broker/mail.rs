@@ -11,6 +11,7 @@ pub(crate) mod json_page;
 pub(crate) mod login;
 pub(crate) mod peer_message;
 mod peers;
+pub(crate) mod pieces;
 pub(crate) mod query;
 pub(crate) mod replica_message;
 mod ring_quota;

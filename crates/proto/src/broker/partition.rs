@@ -12,6 +12,7 @@
 //! | `forward` | forwards them to the leader on another node, and handles the messages of other nodes |
 //! | `snapshot` | builds the chunks of a snapshot for a replica that catches up |
 //! | `apply_snapshot` | applies those chunks at that replica |
+//! | `split` | copies a parent to its children in a change of the classes |
 //! | `storage` | exchanges writes and reads with the store thread |
 //! | `write_queue` | chooses the partitions for the next write |
 //! | `trims` | appends the entries that apply the retention of a class on disk |
@@ -42,6 +43,7 @@ pub mod replication;
 mod requests;
 mod restored_tail;
 mod snapshot;
+mod split;
 mod state;
 mod storage;
 mod table;
@@ -66,9 +68,10 @@ use crate::broker::base::{LogSlot, Turn};
 use crate::broker::log::topic_log::{Source, TopicLog};
 use crate::broker::log::{Logs, TopicLogName};
 use crate::broker::mail::Outbox;
+use crate::broker::mail::pieces::CopyCommand;
 use crate::broker::trace::Trace;
 use crate::class::PartitionId;
-use crate::ids::Replica;
+use crate::ids::{Replica, ShardId};
 use crate::time::Time;
 use dedup::Dedup;
 use multibeam_wire::link::NodeId;
@@ -122,6 +125,7 @@ pub(crate) struct PartitionsState {
     handing_over: BTreeSet<PartitionId>,
     slow_replicas: SlowReplicas,
     catch_up: CatchUp,
+    splits: split::Splits,
     storage: storage::Storage,
     repairs: repair::Repairs,
     /// The holders of reservations that have still to be told that they have lost them.
@@ -155,6 +159,7 @@ impl PartitionsState {
             handing_over: BTreeSet::new(),
             slow_replicas: SlowReplicas::default(),
             catch_up: CatchUp::default(),
+            splits: split::Splits::default(),
             storage: storage::Storage::default(),
             repairs: repair::Repairs::default(),
             displaced: VecDeque::new(),
@@ -209,7 +214,7 @@ impl PartitionsState {
     pub(crate) fn update(&mut self, id: PartitionId, turn: &Turn, now: Time) -> Role {
         // Each replica begins in memory, and moves to the disk once its class is known to be there.
         let is_in_memory = !self.open(id, turn, now).replication.is_on_disk();
-        if is_in_memory && turn.is_on_disk(id.class) && turn.config.classes.contains(id) {
+        if is_in_memory && turn.is_on_disk(id.class) && turn.config.classes.has_replicas(id) {
             self.put_on_disk(id, turn, now);
         }
         let partition = self.partition_mut(id);
@@ -252,17 +257,23 @@ impl PartitionsState {
         self.handing_over.retain(|id| self.table.get(*id).is_some_and(is_undecided));
     }
 
-    /// Removes the partitions of classes that do not exist any more, also from the disk. They must have no
-    /// publishes.
+    /// Removes the parents that have ended and the children of a dropped plan, also from the disk. They must
+    /// have no publishes.
     pub(crate) fn remove_unknown(&mut self, turn: &Turn) {
         let classes = &turn.config.classes;
-        for (id, partition) in self.table.iter().filter(|(id, _)| !classes.contains(*id)) {
-            debug!(partition = %id, "removing a partition whose class is gone");
+        for (id, partition) in self.table.iter().filter(|(id, _)| !classes.has_replicas(*id)) {
+            debug!(partition = %id, "removing a partition that the classes no longer have");
+            self.dedup.keys.remove_partition(id);
             if partition.replication.is_on_disk() {
                 self.storage.delete(id);
             }
         }
-        self.table.retain(|id| classes.contains(id));
+        self.table.retain(|id| classes.has_replicas(id));
+    }
+
+    /// Takes a command of the home shard of a parent or of its children.
+    pub(crate) fn handle_copy(&mut self, from: ShardId, command: CopyCommand) {
+        self.splits.handle_command(from, command);
     }
 
     /// A link to a process is up, in place of any earlier one to its node, or there is none any more.
@@ -323,10 +334,10 @@ impl PartitionsState {
     }
 
     /// No message of the partition after this position was ever delivered. Only a leader with a lease knows
-    /// that.
+    /// that. One that has paused for a seal does not, because the switch may have happened without it (G5).
     pub(crate) fn newest(&self, id: PartitionId, turn: &Turn) -> Option<Position> {
         let partition = self.table.get(id)?;
-        if !turn.has_lease || !partition.replication.is_ready() {
+        if !turn.has_lease || !partition.replication.is_ready() || partition.replication.is_paused() {
             return None;
         }
         // This includes the tail. An earlier leader may have delivered some of it, and the last turn may have
@@ -467,9 +478,10 @@ impl PartitionsState {
     }
 
     /// The size of the chunks that were sent to other nodes, and are not synced there yet. Only the buffers
-    /// of a link still hold any.
+    /// of a link still hold any. It includes those that the children of a parent have not confirmed.
     pub(crate) fn sent_chunk_bytes(&self) -> usize {
-        self.replicas().map(|(_, replication)| replication.snapshot_bytes()).sum()
+        let to_nodes: usize = self.replicas().map(|(_, replication)| replication.snapshot_bytes()).sum();
+        to_nodes + self.splits.parents.in_flight_bytes()
     }
 
     /// The size of the messages from other nodes that wait for the disk or for their commit. One that waits
@@ -481,13 +493,14 @@ impl PartitionsState {
     }
 
     pub(crate) fn dedup_bytes(&self) -> usize {
-        self.dedup.producer_bytes() + self.dedup.keys.bytes()
+        self.dedup.producer_bytes() + self.dedup.keys.bytes() + self.dedup.keys.copied_bytes()
     }
 
     pub(crate) fn refresh_stats(&mut self, turn: &mut Turn) {
         // Keys are otherwise only evicted by publishes, so their budget would look full long after the last
         // one.
         self.dedup.keys.evict(turn.now);
+        self.splits.parents.refresh_stats(&self.table, &mut turn.stats);
         turn.stats.refresh([
             (Stat::ReplicasFallingBehind, self.losing_replicas(turn.now) as u64),
             (Stat::DedupBytes, self.dedup.producer_bytes() as u64),
@@ -520,6 +533,7 @@ impl PartitionsState {
             Wake::at(self.repairs.next_tick()),
             Wake::at(self.requests.next_check()),
             self.catch_up.wake(),
+            self.splits.wake(),
         ])
     }
 

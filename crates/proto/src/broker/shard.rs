@@ -231,8 +231,7 @@ impl Shard {
         self.feeds().remove_ended_nodes();
         // Other nodes and the store get the appends and the commits of this turn together.
         self.send_to_peers(now);
-        self.partitions().send_to_store(now);
-        self.partitions().send_proposals();
+        self.partitions().end_turn(now);
         self.free_logs();
         if cfg!(debug_assertions)
             && self.turn.is_check_due(self.logs.len() + self.turn.stats.load(Stat::Connections) as usize)

@@ -2,10 +2,12 @@
 //!
 //! A *parent* is a partition that gives topics away, and its *children* are the new partitions that take
 //! them. The replicas of each parent first copy those topics. Its leader then *seals* it, which means that it
-//! appends nothing more. The last seal is the *switch*, at which the new classes become the present ones (G3).
+//! appends nothing more. The last seal is the *switch*, at which the new classes become the present ones
+//! (G3).
 
 use super::{Class, ClassId, Layout, PartitionId, PartitionSet, Pattern, SetOrigin};
 use multibeam_wire::Position;
+use multibeam_wire::link::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,6 +24,19 @@ pub struct Plan {
     /// The new sets that begin empty, and whose topics may lose what they have stored.
     discarding: Vec<ClassId>,
     parents: BTreeSet<PartitionId>,
+}
+
+/// Why a plan has ended without its switch. Nothing has changed then, except for the settings of classes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum DropReason {
+    /// An operator has cancelled it.
+    Cancelled,
+    /// This node has no memory left for its copies.
+    Memory(NodeId),
+    /// This node has no disk space left for its copies.
+    Disk(NodeId),
+    /// This set would begin empty, but its topics have messages or last values.
+    NotEmpty(ClassId),
 }
 
 /// What a plan does with the messages and the last value of a topic.

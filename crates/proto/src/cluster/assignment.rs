@@ -127,6 +127,29 @@ fn awaits_copy(metadata: &ClusterMetadata, partition: PartitionId) -> bool {
         || holders().filter(|member| member.disk_state < DiskState::Full).count() < record.min_in_sync.into()
 }
 
+/// The in-sync replicas of a partition with the leader first, if a change of the classes is pending and at
+/// least `count` of them are all healthy. Nothing is rebalanced meanwhile: a new replica needs the memory and
+/// the disk that are lent to the children, and each change of a parent's record delays the switch.
+fn kept_during_plan(
+    metadata: &ClusterMetadata,
+    partition: PartitionId,
+    count: usize,
+) -> Option<Vec<Replica>> {
+    metadata.classes()?.plan()?;
+    let record = metadata.records().get(&partition)?;
+    let is_healthy = |replica: &Replica| {
+        metadata.is_current(replica)
+            && metadata.members().get(&replica.node).is_some_and(|member| member.state == MemberState::Up)
+            && disk_state_for(metadata, partition, replica.node) == DiskState::Usable
+    };
+    if record.in_sync.len() < count || !record.in_sync.iter().all(is_healthy) {
+        return None;
+    }
+    let mut kept = record.in_sync.clone();
+    kept.sort_by_key(|replica| Some(replica.node) != record.leader);
+    Some(kept)
+}
+
 /// The state of a node's disk, as far as it matters to a partition.
 fn disk_state_for(metadata: &ClusterMetadata, partition: PartitionId, node: NodeId) -> DiskState {
     let member = metadata.members().get(&node).filter(|_| metadata.is_on_disk(partition));
@@ -243,6 +266,9 @@ impl Layout {
         let recorded = metadata.records().get(&partition).map_or(0, |record| record.min_in_sync);
         let replicas = usize::from(replicas);
         let least = usize::from(metadata.min_in_sync(partition).max(recorded));
+        if let Some(kept) = kept_during_plan(metadata, partition, replicas.max(least)) {
+            return kept;
+        }
         let mut placed = Vec::new();
         for (at, node) in self.order(metadata, partition).enumerate() {
             // A node that is away keeps its place, but a copy on another disk is not given up for it.
@@ -348,6 +374,21 @@ pub(super) mod tests {
 
     fn remove(node: u64) -> Op {
         Op::Remove { node: NodeId(node), incarnation: Incarnation(1), reason: Departure::Failed }
+    }
+
+    #[test]
+    fn rebalancing_waits_for_a_change_of_the_classes() {
+        let mut cluster = Cluster::of(&[1, 2, 3], 3);
+        let partition = *cluster.placed().keys().next().unwrap();
+        let in_sync = cluster.assignment.placed(&cluster.metadata, partition);
+        cluster.apply([Op::Create { partition, leader: NodeId(3), in_sync }]);
+        let mut classes = cluster.metadata.classes().unwrap().configured().to_vec();
+        classes.last_mut().unwrap().partitions *= 2;
+        cluster.apply([Op::SetClasses { classes, discard: Vec::new() }]);
+        cluster.apply((4..=9).map(join));
+        assert_eq!(cluster.placed()[&partition], [3, 1, 2]);
+        cluster.apply([remove(3)]);
+        assert!(!cluster.placed()[&partition].contains(&3), "a failure is still repaired");
     }
 
     #[test]

@@ -21,9 +21,9 @@ mod revocations;
 mod tests;
 mod tickets;
 
+pub use crate::class::DropReason;
 pub use apply::{Batch, Op, Outcome, Refusal, RenewReason};
 pub use changes::RecentChanges;
-pub use classes::DropReason;
 pub use codec::{BATCH_BYTES_MAX, Undecodable};
 pub use recovery::{Backup, BadBackup, Recovery};
 pub use revocations::REVOKED_BYTES_MAX;
@@ -358,7 +358,8 @@ impl ClusterMetadata {
             keeps_log: record.keeps_log,
             ancestors: record.ancestors.clone(),
             predecessor: member.and_then(|member| member.predecessor),
-            split: self.is_parent(id).then(|| SplitInfo {
+            split: self.plan_of_parent(id).map(|plan| SplitInfo {
+                plan,
                 stage: record.split,
                 // Only a parent that is near itself needs this, which saves most visits of all parents.
                 is_switch_near: record.split != SplitStage::Copying && self.is_switch_near(),

@@ -260,6 +260,7 @@ fn text(message: &ReplicaMessage) -> String {
         | ReplicaMessage::Have { .. }
         | ReplicaMessage::Leave { .. }
         | ReplicaMessage::Drop { .. }
+        | ReplicaMessage::Divided { .. }
         | ReplicaMessage::Copied { .. }
         | ReplicaMessage::Ack { .. }
         | ReplicaMessage::Refused { .. } => format!("{message:?}"),

@@ -2,7 +2,7 @@
 
 use multibeam_proto::replication::{Ancestors, Entry};
 use multibeam_proto::store::Trim;
-use multibeam_wire::{Generation, Offset};
+use multibeam_wire::{Generation, Offset, Position};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -56,6 +56,12 @@ impl Oracle {
 
     pub(crate) fn last(&self, generation: Generation) -> Offset {
         Offset(self.committed.get(&generation).map_or(0, Vec::len) as u64)
+    }
+
+    /// The numbers of the messages that were committed after a position, in its generation.
+    pub(crate) fn numbers_after(&self, after: Position) -> impl Iterator<Item = u64> {
+        let history = self.committed.get(&after.generation).into_iter().flatten();
+        history.skip(after.offset.0 as usize).map(|entry| entry.number)
     }
 
     /// D22: checks that a replica of a generation removes messages only by a trim that is committed in that

@@ -3,6 +3,8 @@
 //! The controller is any valid operation at any time. It removes a member only after its lease has ended
 //! (R7).
 
+mod seals;
+
 use super::network::{Counts, Network, Process, index, node, tell};
 use multibeam_proto::class::{ClassId, PartitionId};
 use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Departure, Op, RenewReason};
@@ -11,6 +13,7 @@ use multibeam_proto::{NodeId, Replica};
 use multibeam_random::Random;
 use multibeam_wire::link::DiskId;
 use multibeam_wire::{Generation, Offset, ProducerId};
+use seals::Seals;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -93,6 +96,8 @@ pub(crate) struct World {
     min_in_sync: usize,
     published: u64,
     reached: Reached,
+    /// Set if the classes change in this history.
+    seals: Option<Seals>,
 }
 
 impl World {
@@ -123,6 +128,7 @@ impl World {
             min_in_sync,
             published: 0,
             reached: Reached::default(),
+            seals: None,
         };
         for at in 0..nodes {
             world.start(at);
@@ -172,6 +178,10 @@ impl World {
 
     fn step(&mut self) -> Result<(), String> {
         self.reached.events += 1;
+        if self.seals.is_some() && self.random.below(2) == 0 {
+            self.step_of_plan()?;
+            return self.check();
+        }
         let mut choice = self.random.below(self.weights.iter().sum());
         let mut event = 0;
         while choice >= self.weights[event] {
@@ -306,6 +316,7 @@ impl World {
             placed: metadata.members().iter().map(current).collect(),
             min_in_sync,
             is_outdated: false,
+            split: metadata.partition_info(process.own, PARTITION, record, Vec::new()).split,
             ..PartitionInfo::default()
         };
         tell!(self.network, "{at} sees epoch {}: {}", metadata.epoch(), record_text(&facts));
@@ -322,6 +333,7 @@ impl World {
             self.published = number;
             self.views[at].waiting.push((offset, number));
             tell!(self.network, "{at} appends {number} at {}", offset.0);
+            self.note_append(at, number);
         }
     }
 
@@ -381,6 +393,7 @@ impl World {
         }
         if outcome.changed {
             self.metadata.push(Arc::new(next));
+            self.note_new_metadata();
         }
         outcome.changed
     }
@@ -474,6 +487,7 @@ impl World {
 
     /// P1: each living replica of the recorded set has everything that was committed.
     pub(crate) fn check(&self) -> Result<(), String> {
+        self.check_seals()?;
         let Some(record) = self.newest().records().get(&PARTITION) else { return Ok(()) };
         for (at, process) in self.network.processes.iter().enumerate() {
             let Some(process) = process.as_ref().filter(|process| record.in_sync.contains(&process.own))
@@ -499,7 +513,9 @@ impl World {
         }
         let nodes = self.network.processes.len();
         let mut published: Option<(Generation, Offset)> = None;
-        for round in 0..60 {
+        // A leader that has given up a seal may wait for 16 s before it tries again.
+        let calm_rounds = if self.seals.is_some() { 120 } else { 30 };
+        for round in 0..calm_rounds + 30 {
             self.network.wait(Duration::from_millis(300));
             for at in 0..nodes {
                 let own = self.network.processes[at].as_ref().unwrap().own;
@@ -518,6 +534,7 @@ impl World {
                 }
             }
             self.install_leader();
+            self.help_plan();
             for a in 0..nodes {
                 for b in a + 1..nodes {
                     if !self.network.is_open(a, b) || !self.network.is_open(b, a) {
@@ -542,7 +559,7 @@ impl World {
                 }
             }
             self.check()?;
-            if round >= 30 && published.is_none() {
+            if round >= calm_rounds && published.is_none() {
                 for at in 0..nodes {
                     // A node would publish the message again at the next leader, which this model does not.
                     if self.network.processes[at].as_ref().unwrap().replication.is_handing_over() {
@@ -556,6 +573,9 @@ impl World {
                     }
                 }
             }
+        }
+        if self.newest().classes().is_some_and(|classes| classes.plan().is_some()) {
+            return Err("P16: the plan is still pending".to_owned());
         }
         let (generation, offset) = published.ok_or("P10: no node accepts a publish")?;
         for (at, process) in self.network.processes.iter().enumerate() {

@@ -1,7 +1,7 @@
 //! Routes: what the cluster metadata says about each partition, as one immutable snapshot for all shards.
 
 use super::ancestors::Ancestors;
-use crate::class::{ClassSet, PartitionId};
+use crate::class::{ClassSet, PartitionId, PlanId};
 use crate::ids::Replica;
 use multibeam_token::Revocations;
 use multibeam_wire::limits::{ADDRESS_BYTES_MAX, ADDRESSES_MAX};
@@ -28,6 +28,7 @@ pub enum SplitStage {
 /// What the cluster metadata says about a parent in a pending change of the classes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct SplitInfo {
+    pub plan: PlanId,
     pub stage: SplitStage,
     /// Whether all parents are near or sealed, so that a seal is likely to be followed by the switch.
     pub is_switch_near: bool,
@@ -72,6 +73,11 @@ pub struct PartitionInfo {
 }
 
 impl PartitionInfo {
+    /// The stage in its record, which is `Copying` unless it is a parent.
+    pub(crate) fn stage(&self) -> SplitStage {
+        self.split.map_or(SplitStage::Copying, |split| split.stage)
+    }
+
     /// Whether enough of the in-sync replicas are members of the cluster to acknowledge a publish.
     pub(crate) const fn has_enough_replicas(&self) -> bool {
         self.in_sync.len() - self.absent.len() >= self.min_in_sync

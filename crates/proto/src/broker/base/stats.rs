@@ -81,6 +81,13 @@ stats! {
     /// Replicas on other nodes that cannot catch up with a partition that this node leads, because they copy
     /// too slowly.
     ReplicasFallingBehind "replicas_falling_behind" Gauge,
+    /// Offsets that this node's replicas have copied to the new partitions of a pending change of the topic
+    /// classes.
+    SplitOffsetsCopied "split_offsets_copied" Gauge,
+    /// Offsets that this node's replicas have still to copy for a pending change of the topic classes.
+    SplitOffsetsLeft "split_offsets_left" Gauge,
+    /// Bytes of messages and last values that this node has copied for a pending change of the topic classes.
+    SplitBytesCopied "split_bytes_copied" Gauge,
     /// Subscriptions to partitions on disk that were refused because their cursor is past the end of the
     /// partition.
     CursorsAhead "cursors_ahead" Count,

@@ -30,6 +30,7 @@
 
 use super::call::{Call, CallResult};
 use super::login::{Login, LoginResult};
+use super::pieces::CopyCommand;
 use super::query::{Query, QueryResult};
 use super::self_checks::SelfChecks;
 use super::store::{StoreReply, StoreRequest, StoreStatus};
@@ -42,7 +43,7 @@ use crate::broker::base::prefetch::CACHE_LINE_BYTES;
 use crate::broker::base::routes::{Proposal, Routes};
 use crate::broker::base::stats::NodeCounters;
 use crate::broker::log::{Page, PageRequest, TopicLogName, TopicLogState};
-use crate::class::{PartitionId, Storage};
+use crate::class::{DropReason, PartitionId, PlanId, Storage};
 use crate::ids::{ConnectionId, Replica, TopicLogId};
 use crate::time::Time;
 use multibeam_wire::{ErrorCode, Generation, Offset, Outcome, Position, ProducerId};
@@ -156,6 +157,9 @@ pub enum ShardCommand {
     /// [`ShardCommand::Followed`] with `OFFLINE`, which is sent when no replica can be reached, so that
     /// waiting requests do not hold reply slots.
     Reachable { partition: PartitionId },
+    /// Home shard ↔ home shard: fills the children of a pending change of the classes. The sender limits the
+    /// bytes that are not confirmed, and keeps each command until the ring has capacity.
+    Copy(CopyCommand),
     /// Shard → shard: the sender has a backlog of returning clients and asks to borrow an admission token.
     /// Answered by [`ShardCommand::LentAdmission`].
     BorrowAdmission,
@@ -217,6 +221,8 @@ pub enum RuntimeCommand {
     RoutesApplied { epoch: u64 },
     /// Shard → runtime: changes of partition records that leaders propose.
     Propose(Box<[(PartitionId, Proposal)]>),
+    /// Shard → runtime: this node cannot fill the children of a plan. It is repeated until the plan is gone.
+    DropPlan { plan: PlanId, reason: DropReason },
     /// Shard → runtime: a replica on another node keeps delaying commits, and counts as slow until that time.
     SlowReplica { replica: Replica, until: Time },
     /// Shard → runtime: answer to [`ShardCommand::Probe`].
@@ -353,6 +359,7 @@ impl ShardCommand {
             | Self::UseShareOf { .. }
             | Self::Unfollow { .. }
             | Self::Reachable { .. }
+            | Self::Copy(_)
             | Self::BorrowAdmission
             | Self::FromPeer(_)
             | Self::PeerLink { .. }
@@ -392,7 +399,11 @@ impl RuntimeCommand {
     const fn is_reply(&self) -> bool {
         match self {
             Self::RoutesApplied { .. } | Self::Probed { .. } => true,
-            Self::Propose(_) | Self::SlowReplica { .. } | Self::QueryResult(..) | Self::Login(_) => false,
+            Self::Propose(_)
+            | Self::DropPlan { .. }
+            | Self::SlowReplica { .. }
+            | Self::QueryResult(..)
+            | Self::Login(_) => false,
         }
     }
 }

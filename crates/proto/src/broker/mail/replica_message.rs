@@ -189,6 +189,9 @@ pub enum ReplicaMessage<E = Arc<Entry>> {
     Leave { partition_epoch: u64 },
     /// Leader → replica: it may delete its messages.
     Drop { leader_epoch: u64 },
+    /// Replica of a parent → leader: in the plan of the record with this `partition_epoch`, the children on
+    /// its node are complete up to `to`, and synced if they are on disk.
+    Divided { partition_epoch: u64, to: Offset },
 }
 
 impl<E> ReplicaMessage<E> {
@@ -204,6 +207,7 @@ impl<E> ReplicaMessage<E> {
             }
             Self::Leave { partition_epoch } => ReplicaMessage::Leave { partition_epoch },
             Self::Drop { leader_epoch } => ReplicaMessage::Drop { leader_epoch },
+            Self::Divided { partition_epoch, to } => ReplicaMessage::Divided { partition_epoch, to },
             Self::Snapshot { generation, leader_epoch, chunk } => {
                 let chunk = chunk.with_entries(entry);
                 ReplicaMessage::Snapshot { generation, leader_epoch, chunk }
@@ -229,6 +233,12 @@ impl SnapshotChunk {
     pub(crate) fn entry_bytes(&self) -> usize {
         let retained = self.retained.iter().map(|retained| &retained.entry);
         retained.chain(self.values.iter().map(|(_, value)| value)).map(|entry| entry.bytes()).sum()
+    }
+
+    /// The hash of the message at an offset, if the chunk retains that.
+    pub(crate) fn content_at(&self, offset: Offset) -> Option<u32> {
+        let at = self.retained.binary_search_by_key(&offset, |retained| retained.offset).ok()?;
+        Some(self.retained[at].entry.content())
     }
 
     /// The memory of the whole chunk. The lists of topics can be much larger than the messages.

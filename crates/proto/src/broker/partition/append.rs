@@ -73,13 +73,16 @@ impl Partitions<'_> {
         let Some(publish) = partition.next_waiting() else { return Advance::Idle };
         let attempt = publish.attempt;
         let leads = partition.leads();
+        // A leader that has paused for a seal gives no answer at all, not even a refusal or "unchanged". The
+        // switch may have happened, and a child may have stored later messages of the topic (G4).
+        let may_append = leads && !partition.replication.is_paused();
         // This saves the search for the topic log when the message is committed.
         self.logs.hint_next(publish.topic_log);
         let may_wait =
             !partition.is_offline && !publish.is_overdue(now) && !self.is_shed_for_memory(id, publish, now);
 
         let work_before = self.turn.work;
-        let appended = if leads { self.append(id, attempt, now) } else { Ok(Appended::Deferred) };
+        let appended = if may_append { self.append(id, attempt, now) } else { Ok(Appended::Deferred) };
         match appended {
             // All three are acknowledged in the same way: in order, once their offset is committed.
             Ok(Appended::New(offset) | Appended::Duplicate(offset) | Appended::Unchanged(offset)) => {

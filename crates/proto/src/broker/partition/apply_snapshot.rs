@@ -128,7 +128,10 @@ impl Partitions<'_> {
             );
         }
         self.turn.work += chunk.numbers.len() as u64;
-        self.state.dedup.handle_chunk(history, chunk, self.turn.now);
+        match self.state.partition(id).inherited.clone() {
+            Some(common) => self.state.dedup.handle_piece(history, chunk, &common, self.turn.now),
+            None => self.state.dedup.handle_chunk(history, chunk, self.turn.now),
+        }
         incomplete_logs
     }
 
@@ -138,9 +141,7 @@ impl Partitions<'_> {
         if losses.has_evicted_topics() {
             return self.logs.stored_logs(id).collect();
         }
-        let topics = losses.emptied.keys().filter_map(|topic| self.logs.find_topic(topic));
-        // A change of the classes may have moved a topic to another partition.
-        let topics = topics.filter(|slot| self.logs[*slot].partition == id);
+        let topics = losses.emptied.keys().filter_map(|topic| self.logs.find_topic_in(id, topic));
         topics.chain(self.logs.filters_of_partition(id)).collect()
     }
 
@@ -160,8 +161,7 @@ impl Partitions<'_> {
         // this node has found out for itself which those are.
         for Retained { offset, entry, .. } in &chunk.retained {
             if chunk.owed.binary_search(offset).is_ok()
-                && let Some(slot) = self.logs.find_topic(&entry.topic)
-                && self.logs[slot].partition == id
+                && let Some(slot) = self.logs.find_topic_in(id, &entry.topic)
             {
                 self.logs.mark_copied(slot, *offset);
             }
@@ -171,9 +171,11 @@ impl Partitions<'_> {
         // An emptied topic with a log has got its loss in `begin_chunk`. For the others, the partition has to
         // remember it, so that a log which is opened later reports the gap. A log that is only a cache of
         // the disk is not what remembers the losses of its topic, and so counts as none.
-        let lacks_log = |topic: &str| match self.logs.find_topic(topic) {
-            Some(slot) => self.logs[slot].is_cache(self.turn.config.classes.class(id.class)),
-            None => true,
+        let classes = &self.turn.config.classes;
+        let lacks_log = |topic: &str| match self.logs.find_topic_in(id, topic) {
+            Some(slot) => self.logs[slot].is_cache(classes.class(id.class)),
+            // The sender may not know yet that the topic has moved, and that its losses have gone with it.
+            None => classes.belongs_to(topic, id),
         };
         let heads = chunk.emptied.iter().filter(|(topic, _)| lacks_log(topic)).map(|(_, head)| *head);
         let evicted_to = heads.fold(chunk.evicted_to, Offset::max);
@@ -181,6 +183,9 @@ impl Partitions<'_> {
         // for topics without a log.
         self.logs.note_outdated_topics_lost(id, evicted_to);
         self.logs.note_evicted(id, Position { generation, offset: evicted_to });
+        if let Some(common) = self.state.partition_mut(id).inherited.take() {
+            self.inherit(id, &common);
+        }
     }
 
     /// Deletes the last values that the leader has deleted, and sets those of the chunk.
@@ -196,7 +201,7 @@ impl Partitions<'_> {
         for (offset, value) in &chunk.values {
             self.turn.work += work::FRAME + work::of_bytes(value.body.len());
             // The leader may not know yet that a change of the classes has moved the topic.
-            if self.turn.config.classes.partition_of(&value.topic) == id {
+            if self.turn.config.classes.belongs_to(&value.topic, id) {
                 self.logs.values.apply(id, *offset, value);
             }
         }
@@ -204,6 +209,9 @@ impl Partitions<'_> {
 }
 
 /// The last offset in a chunk whose message was evicted; 0 if the chunk has all its messages.
+///
+/// After a split, it may also be that of a message in another partition. That causes no gap: the log of a
+/// filter only begins anew there, and its subscribers learn of their losses from pages.
 fn last_missing(chunk: &SnapshotChunk) -> Offset {
     // This walks back from the end of the chunk for as long as the messages have consecutive offsets.
     let mut last = chunk.to;

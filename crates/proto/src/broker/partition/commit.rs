@@ -284,9 +284,12 @@ impl Partitions<'_> {
             partition.is_copying = false;
             self.logs.finish_copy(id);
         }
+        if partition.replication.is_parent() {
+            state.splits.parents.note_change(id);
+        }
         state.collect_proposal(id, now);
-        // Commits may have waited for a joining replica. If that wait has just ended, no input will come that
-        // triggers them.
+        // Commits may have waited for a joining replica, or publishes for a seal. If that wait has just
+        // ended, no input will come that triggers them.
         let are_commits_due = state.partition_mut(id).replication.take_due_commits();
         state.set_timer(id, next_trim_check, now);
 
@@ -301,9 +304,17 @@ impl Partitions<'_> {
         if are_commits_due { FurtherCommits::Due } else { FurtherCommits::NotDue }
     }
 
+    /// Passes what the commits of this turn have left to do on to other shards, the store and the runtime.
+    pub(crate) fn end_turn(&mut self, now: Time) {
+        // This comes first, because it may need reads of the store.
+        self.advance_splits(now);
+        self.send_to_store(now);
+        self.send_proposals();
+    }
+
     /// Sends proposed changes of partition records to the runtime thread. They are made again if they get
     /// lost. Also tells it of slow replicas. What does not fit into the ring waits for a later turn.
-    pub(crate) fn send_proposals(&mut self) {
+    fn send_proposals(&mut self) {
         let runtime = self.turn.setup.runtime_thread();
         if !self.state.proposals.is_empty() && self.outbox.quotas_mut().take(runtime) {
             let proposals = std::mem::take(&mut self.state.proposals);

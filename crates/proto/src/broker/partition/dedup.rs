@@ -16,9 +16,11 @@
 mod evictions;
 mod keys;
 mod producers;
+mod split;
 
 pub(crate) use keys::KEY_BYTES;
 pub(crate) use producers::{NUMBER_BYTES, PRODUCER_BYTES};
+pub(super) use split::number_ages;
 
 use crate::broker::base::config::ShardConfig;
 use crate::broker::base::entry::{Clock, Entry};
@@ -150,8 +152,7 @@ impl Dedup {
         self.unordered.set_time(now);
         for stored in &chunk.numbers {
             // The chunk has no hashes, so the content is unknown for a message that it does not retain.
-            let retained = chunk.retained.binary_search_by_key(&stored.offset, |retained| retained.offset);
-            let content = retained.ok().map(|at| chunk.retained[at].entry.content());
+            let content = chunk.content_at(stored.offset);
             if is_idempotency_key(stored.producer) {
                 // The age counts only up to the last message, so neither downtime nor the clock of this node
                 // shortens a key's time.

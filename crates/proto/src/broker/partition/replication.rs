@@ -24,6 +24,7 @@
 //! | `leader` | the state that only a leader has |
 //! | `on_disk`, `durability` | writes, restarts and deletes a replica on disk |
 //! | `relabel` | continues a log in a new generation |
+//! | `split` | reports how far a parent is copied, and fills a child, in a change of the classes |
 //!
 //! # Contract
 //!
@@ -45,6 +46,7 @@ mod on_disk;
 mod pace;
 mod proof;
 mod relabel;
+mod split;
 mod transfer;
 
 pub use crate::broker::base::ancestors::Ancestors;
@@ -54,6 +56,7 @@ pub use crate::broker::mail::replica_message::{EntryId, ReplicaMessage, Retained
 pub use leader::{HAND_OVER_AFTER, PROPOSAL_RETRY, REPLICA_STALL_MAX, TAIL_BYTES_MAX, Writability};
 pub use leading::PublishStop;
 pub use pace::{PROBATION_MAX, STEP as PROBE_STEP, SlowReplicas};
+pub(crate) use split::CopyPace;
 
 use crate::broker::mail::store::Change;
 use crate::class::PartitionId;
@@ -114,6 +117,10 @@ pub struct Replication {
     leader: Option<Leader>,
     /// Set for a replica on disk.
     disk: Option<Box<Durability>>,
+    /// Set while the partition gives topics away in a pending change of the classes.
+    parent: Option<Box<split::Parent>>,
+    /// How far other replicas have copied this parent. There is at most one for each node.
+    reports: Vec<split::Report>,
 }
 
 impl Replication {
@@ -135,6 +142,8 @@ impl Replication {
             connected: Vec::new(),
             leader: None,
             disk: None,
+            parent: None,
+            reports: Vec::new(),
         }
     }
 
@@ -199,6 +208,7 @@ impl Replication {
 
     /// Applies the present record of the partition. This replica may begin or cease to lead.
     pub fn update(&mut self, info: PartitionInfo, now: Time) {
+        self.update_parent(&info);
         // These two only concern a replica on disk. The first notes whether it should ask the leader to
         // delete its log. The second makes it proven if the previous process of this node has closed it in
         // order.
@@ -306,6 +316,7 @@ impl Replication {
             "beginning with an empty log"
         );
         self.queue_for_store(Change::Reset(generation));
+        self.forget_copy();
         self.applied = Offset(0);
         self.commit = Offset(0);
         self.tail.clear();
@@ -318,6 +329,7 @@ impl Replication {
     pub fn connected(&mut self, peer: Replica) {
         self.disconnected(peer.node);
         self.connected.push(peer);
+        self.repeat_report(peer.node);
         if let Some(leader) = &mut self.leader {
             leader.handle_connected(peer);
         }
@@ -374,6 +386,7 @@ impl Replication {
             }
             ReplicaMessage::Refused { accepted_epoch } => self.handle_refused(from.node, accepted_epoch),
             ReplicaMessage::Leave { partition_epoch } => self.handle_leave(from.node, partition_epoch),
+            ReplicaMessage::Divided { partition_epoch, to } => self.handle_divided(from, partition_epoch, to),
         }
         self.invariants();
     }
@@ -430,7 +443,9 @@ impl Replication {
     /// Whether this replica may have messages for `node`.
     #[must_use]
     pub fn concerns(&self, node: NodeId) -> bool {
-        self.leader.as_ref().is_some_and(|leader| leader.has_follower_on(node)) || self.answers.has_any(node)
+        self.leader.as_ref().is_some_and(|leader| leader.has_follower_on(node))
+            || self.answers.has_any(node)
+            || self.due_report(node).is_some()
     }
 
     /// If the next message to a node is a snapshot chunk, returns the offset after which the chunk has to
@@ -455,6 +470,9 @@ impl Replication {
     ) -> Option<ReplicaMessage> {
         if let Some(answer) = self.answers.take_sendable(to, self.may_send_have()) {
             return Some(answer);
+        }
+        if let Some(report) = self.take_report(to) {
+            return Some(report);
         }
         // Once another replica has joined, the record no longer allows the relabel. After a crash, this
         // replica could then not repeat it, and would discard its log (D19).

@@ -151,15 +151,14 @@ impl Partitions<'_> {
 
         self.state.catch_up.is_chunk_made = true;
         let work_before = self.turn.work;
-        let chunk = self.build_chunk(id, from, from_disk);
-        let build_time = work::UNIT * u32::try_from(self.turn.work - work_before).unwrap_or(u32::MAX);
+        let chunk = self.build_chunk(id, from, from_disk, CONTINUED_MAX);
+        let build_work = self.turn.work - work_before;
         // The disk reads the next chunk while this one is on its way.
         if is_on_disk && chunk.to < end && self.state.storage.may_read_ahead() {
             self.state.storage.read_chunk(id, Position { offset: chunk.to, ..after }, end);
         }
         let bytes = chunk.entry_bytes() + chunk.kept_values.as_ref().map_or(0, Vec::len);
-        // The pause limits both the bytes per second and the share of the shard's time that snapshots take.
-        self.state.catch_up.next_at = now + (BYTE_INTERVAL * bytes as u32).max(build_time * TIME_SHARE);
+        self.state.catch_up.next_at = now + pause_after(bytes, build_work);
         log_chunk(id, &chunk, "built a snapshot chunk");
         Some(chunk)
     }
@@ -175,12 +174,13 @@ impl Partitions<'_> {
     }
 
     /// Builds the chunk that begins after `from`. `from_disk` has the messages of a partition on disk. Those
-    /// of other partitions are in their topic logs.
-    fn build_chunk(
+    /// of other partitions are in their topic logs. At most `continued_max` topics are listed as continued.
+    pub(super) fn build_chunk(
         &mut self,
         id: PartitionId,
         from: Offset,
         from_disk: Option<SnapshotChunk>,
+        continued_max: usize,
     ) -> SnapshotChunk {
         let partition = self.state.partition(id);
         let history = partition.history(id);
@@ -195,7 +195,7 @@ impl Partitions<'_> {
         let mut continued = Vec::new();
         // Whole topics were evicted since `from`, so the replica has to learn which of its topics are intact.
         if from_disk.is_none() && evicted_to > from {
-            continued = self.logs.last_offsets_up_to(id, from, CONTINUED_MAX);
+            continued = self.logs.last_offsets_up_to(id, from, continued_max);
             self.turn.work += work::MATCH * self.logs.count_of_partition(id) as u64;
             // The replica has to look at all its topics for such a chunk.
             fixed_cost += self.logs.count_of_partition(id);
@@ -330,11 +330,19 @@ impl Partitions<'_> {
     ) -> Vec<(Offset, Arc<Entry>)> {
         let mut values = Vec::new();
         let mut bytes = 0;
+        let classes = &self.turn.config.classes;
+        let has_split = classes.last_seal(partition).is_some();
         for value in self.logs.values.after(partition, from) {
             let offset = value.offset();
             if offset > *to || bytes >= bytes_max {
                 *to = (*to).min(Offset(offset.0 - 1));
                 break;
+            }
+            // A parent drops the values that have moved over several turns. A replica on disk would store
+            // them.
+            if has_split && !classes.belongs_to(value.topic(), partition) {
+                self.turn.work += work::MATCH;
+                continue;
             }
             let entry = value.to_entry();
             bytes += entry.bytes();
@@ -343,6 +351,13 @@ impl Partitions<'_> {
         }
         values
     }
+}
+
+/// The time from a chunk of this size and work to the next one. It limits both the bytes per second and the
+/// share of the shard's time that chunks take.
+pub(super) fn pause_after(bytes: usize, build_work: u64) -> Duration {
+    let build_time = work::UNIT * u32::try_from(build_work).unwrap_or(u32::MAX);
+    (BYTE_INTERVAL * bytes as u32).max(build_time * TIME_SHARE)
 }
 
 /// Sorts items by offset, and keeps the first `max`. If there are more, it lowers `to` to just before the

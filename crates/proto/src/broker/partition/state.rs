@@ -24,6 +24,7 @@ use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::reservations::Reservations;
 use crate::broker::base::trim::TrimRun;
 use crate::broker::mail::command::Attempt;
+use crate::broker::mail::pieces::Common;
 use crate::class::PartitionId;
 use crate::ids::{ConnectionId, Replica};
 use crate::mutations::{self, Mutation};
@@ -151,6 +152,8 @@ pub(super) struct Partition {
     /// Whether no in-sync replica is a member of the cluster.
     pub(super) is_offline: bool,
     pub(super) applied_snapshot: AppliedSnapshot,
+    /// Set while the next chunk to apply is the piece of a parent's chunk.
+    pub(super) inherited: Option<Arc<Common>>,
     /// Whether this replica in memory has applied a chunk, and has not caught up since.
     pub(super) is_copying: bool,
     /// While this is set, no subscription starts in the logs of the replica.
@@ -195,6 +198,7 @@ impl Partition {
             leader: None,
             is_offline: false,
             applied_snapshot: AppliedSnapshot::default(),
+            inherited: None,
             is_copying: false,
             restored_tail: None,
             times: TimeIndex::default(),
@@ -342,6 +346,7 @@ impl Partition {
     /// sequence numbers afterwards, because [`Partition::history`] changes.
     pub(super) fn reset(&mut self) {
         self.applied_snapshot = AppliedSnapshot::default();
+        self.inherited = None;
         self.times = TimeIndex::default();
         self.last_trim_run = TrimRun::default();
         self.resets = self.resets.wrapping_add(1);

@@ -42,7 +42,7 @@ const READS_MAX: usize = 8;
 pub(super) enum Reader {
     /// A request for a page, by the number that the feeds have given it.
     Page(u64),
-    /// A replica that needs the snapshot after this position.
+    /// A replica, or the copy to the children of a parent, that needs the snapshot after this position.
     Snapshot(PartitionId, Position),
     /// A node that has a damaged block.
     Repair(NodeId, Damage),
@@ -264,6 +264,7 @@ impl PartitionsState {
     pub(crate) fn sort_restored(&mut self, turn: &Turn) -> Vec<PartitionId> {
         let classes = &turn.config.classes;
         // Old metadata may not have the class of a replica yet. That must not be taken for a deleted class.
+        // The children of a pending plan stay undecided too, until the plan ends or their copy begins again.
         let is_decided = |id: &PartitionId| turn.routes().classes.is_some() && !classes.is_later(id.class);
         let decided = self.storage.restored.keys().copied().filter(is_decided);
         let (kept, gone): (Vec<_>, Vec<_>) =
@@ -415,13 +416,14 @@ impl Partitions<'_> {
     /// Sends the queued reads that need not wait. The others stay queued, in their order.
     fn send_reads(&mut self, now: Time) {
         let store = self.turn.setup.store_thread();
-        let PartitionsState { storage, table, .. } = &mut *self.state;
+        let PartitionsState { storage, table, splits, .. } = &mut *self.state;
         // One reply slot is left for writes.
         let reads_max = (self.turn.config.ring_replies - 1).clamp(1, READS_MAX);
         for queued in std::mem::take(&mut storage.queued) {
             let replication = table.get(queued.partition).map(|partition| &partition.replication);
             // A chunk for a replica that has left would only keep others from being read.
             if let Reader::Snapshot(partition, from) = queued.reader
+                && !splits.parents.needs_chunk_after(partition, from.offset)
                 && replication.is_none_or(|replication| !replication.needs_chunk_after(from.offset))
             {
                 debug!(%partition, %from, "dropping the read of a snapshot chunk that no replica needs");

@@ -42,6 +42,17 @@ impl TimeIndex {
         self.seconds.push((time_ms, offset));
     }
 
+    /// The time and the offset of the last message of each second that it remembers.
+    pub(super) fn entries(&self) -> &[(u64, Offset)] {
+        &self.seconds
+    }
+
+    /// Takes over the [entries](TimeIndex::entries) of a partition with the same offsets.
+    pub(super) fn replace(&mut self, entries: &[(u64, Offset)]) {
+        self.seconds.clear();
+        self.seconds.extend_from_slice(entries);
+    }
+
     /// The time of the last message; 0 if there is none.
     pub(super) fn last_ms(&self) -> u64 {
         self.seconds.last().map_or(0, |(time_ms, _)| *time_ms)

@@ -83,6 +83,7 @@ impl Shard {
             }
             ShardCommand::Page(number, page) => self.subscriptions().handle_page(number, page),
             ShardCommand::Reachable { partition } => self.feeds().handle_reachable(partition),
+            ShardCommand::Copy(command) => self.partitions.handle_copy(from, command),
             // Shards lend each other tokens of the rate at which they admit returning clients.
             ShardCommand::BorrowAdmission => self.clients().lend_admission(from, now),
             ShardCommand::LentAdmission(at) => self.clients.handle_lent_admission(at),

@@ -11,6 +11,7 @@ mod proxy;
 mod readers;
 mod restarts;
 mod snapshots;
+mod splits;
 mod watermarks;
 
 use super::*;

@@ -2,25 +2,11 @@
 //! switches to its classes (G3, G4).
 
 use super::{ClusterMetadata, PartitionRecord, Refusal};
-use crate::class::{Class, ClassId, ClassSet, PartitionId, Pattern, PlanId};
+use crate::class::{Class, ClassSet, DropReason, PartitionId, Pattern, PlanId};
 use crate::replication::SplitStage;
 use multibeam_wire::Position;
-use multibeam_wire::link::NodeId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-
-/// Why a plan has ended without its switch. Nothing has changed then, except for the settings of classes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
-pub enum DropReason {
-    /// An operator has cancelled it.
-    Cancelled,
-    /// This node has no memory left for its copies.
-    Memory(NodeId),
-    /// This node has no disk space left for its copies.
-    Disk(NodeId),
-    /// This set would begin empty, but its topics have messages or last values.
-    NotEmpty(ClassId),
-}
 
 impl ClusterMetadata {
     /// The last plan that was dropped, so that the command which waits for it can say why.
@@ -42,8 +28,13 @@ impl ClusterMetadata {
     /// Whether a partition gives topics away in the pending plan.
     #[must_use]
     pub fn is_parent(&self, partition: PartitionId) -> bool {
-        let plan = self.classes.as_ref().and_then(|classes| classes.plan());
-        plan.is_some_and(|plan| plan.parents().contains(&partition))
+        self.plan_of_parent(partition).is_some()
+    }
+
+    /// The pending plan, if a partition gives topics away in it.
+    pub(super) fn plan_of_parent(&self, partition: PartitionId) -> Option<PlanId> {
+        let plan = self.classes.as_ref()?.plan()?;
+        plan.parents().contains(&partition).then(|| plan.id())
     }
 
     /// Applies [`Op::SetClasses`](super::Op::SetClasses), and returns whether anything has changed.

@@ -4,6 +4,7 @@
 use super::{History, seconds};
 use crate::broker::base::entry::Entry;
 use crate::broker::mail::command::Attempt;
+use crate::broker::mail::pieces::Forgotten;
 use multibeam_wire::Offset;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,6 +27,12 @@ impl Evictions {
         let highest = self.offsets.entry(history).or_default();
         *highest = to.max(*highest);
         self.newest_s = self.newest_s.max(stored_s);
+    }
+
+    /// A bound for the forgotten messages of a partition, if any of them may be after an offset.
+    pub(super) fn after(&self, history: History, after: Offset) -> Option<Forgotten> {
+        let to = *self.offsets.get(&history).filter(|to| **to > after)?;
+        Some(Forgotten { to, stored_s: self.newest_s })
     }
 
     /// Whether any message of this partition may be forgotten.

@@ -3,6 +3,9 @@
 //! A key is *young* for the time of the window. Older keys stay while the budget is at most three quarters
 //! full. If young keys fill it, leaders refuse new ones, first those of the largest user. A follower that is
 //! short of memory tells its leader so.
+//!
+//! The keys that a child has copied from its parent are not charged to the budget, so that they get no
+//! publish refused (G10). They make old keys go earlier, and have a limit of their own.
 
 use super::evictions::Evictions;
 use super::{History, Verdict, seconds};
@@ -46,6 +49,8 @@ pub(crate) struct Keys {
     by_age: BTreeSet<(u32, History)>,
     /// The bytes of each user.
     owners: Shares<u64>,
+    /// The bytes of the messages that children have copied, which no user is charged for.
+    copied_bytes: usize,
     pub(super) evictions: Evictions,
     /// For the partitions that this shard leads, the report of the follower with the least free memory.
     reports: BTreeMap<PartitionId, Report>,
@@ -82,6 +87,8 @@ struct Keyed {
     content: u32,
     /// It is false if this replica never had the message.
     has_content: bool,
+    /// Whether a child has copied it from its parent.
+    is_copy: bool,
     /// A request has at most [`multibeam_wire::limits::DEDUP_WINDOW`] messages.
     number: u16,
 }
@@ -96,6 +103,7 @@ impl Keys {
             queues: BTreeMap::new(),
             by_age: BTreeSet::new(),
             owners: Shares::default(),
+            copied_bytes: 0,
             evictions: Evictions::default(),
             reports: BTreeMap::new(),
         }
@@ -103,6 +111,16 @@ impl Keys {
 
     pub(crate) const fn bytes(&self) -> usize {
         self.owners.total()
+    }
+
+    /// The memory of the keys that children have copied. It is not part of [`Keys::bytes`].
+    pub(crate) const fn copied_bytes(&self) -> usize {
+        self.copied_bytes
+    }
+
+    /// Whether children have copied more young keys than a whole budget holds.
+    pub(crate) const fn has_too_many_copies(&self) -> bool {
+        self.copied_bytes > self.bytes_max + OVERRUN_BYTES
     }
 
     /// Evicts old keys, and returns whether the leader of a partition may then store another message with a
@@ -213,23 +231,68 @@ impl Keys {
         age_ms: u64,
         now: Time,
     ) {
+        self.push(history, self.keyed(stored, content, age_ms, now), now);
+    }
+
+    /// As [`Keys::add`], for a message that a child copies from its parent.
+    pub(super) fn add_copy(
+        &mut self,
+        history: History,
+        stored: &StoredNumber,
+        content: Option<u32>,
+        age_ms: u64,
+        now: Time,
+    ) {
+        self.push(history, Keyed { is_copy: true, ..self.keyed(stored, content, age_ms, now) }, now);
+    }
+
+    fn keyed(&self, stored: &StoredNumber, content: Option<u32>, age_ms: u64, now: Time) -> Keyed {
         let young_for_s = u64::from(self.window_s).saturating_sub(age_ms / 1000) as u32;
-        let message = Keyed {
+        Keyed {
             producer: stored.producer.0.to_le_bytes(),
             offset: stored.offset,
             young_until_s: seconds(now) + young_for_s,
             distance: 0,
             content: content.unwrap_or(0),
             has_content: content.is_some(),
+            is_copy: false,
             number: stored.number as u16,
-        };
+        }
+    }
+
+    /// Charges a message and appends it to the queue of its partition. This may evict old keys.
+    fn push(&mut self, history: History, message: Keyed, now: Time) {
+        if message.is_copy {
+            self.copied_bytes += KEY_BYTES;
+        } else {
+            self.owners.adjust(owner_of(message.producer()), 0, KEY_BYTES);
+        }
         let queue = self.queues.entry(history).or_default();
         if queue.messages.is_empty() {
             self.by_age.insert((message.young_until_s, history));
         }
         queue.push(message, self.secret);
-        self.owners.adjust(owner_of(stored.producer), 0, KEY_BYTES);
         self.evict(now);
+    }
+
+    fn release(&mut self, message: &Keyed) {
+        if message.is_copy {
+            self.copied_bytes -= KEY_BYTES;
+        } else {
+            self.owners.adjust(owner_of(message.producer()), KEY_BYTES, 0);
+        }
+    }
+
+    /// Forgets the keys of a partition whose messages are discarded. Young ones would otherwise take memory
+    /// for the rest of their window.
+    pub(crate) fn remove_partition(&mut self, partition: PartitionId) {
+        let all = History { partition, resets: 0 }..=History { partition, resets: u16::MAX };
+        let removed: Vec<(History, Queue)> = self.queues.extract_if(all, |_, _| true).collect();
+        for (history, queue) in removed {
+            self.by_age.remove(&(queue.messages[0].young_until_s, history));
+            queue.messages.iter().for_each(|message| self.release(message));
+        }
+        self.reports.remove(&partition);
     }
 
     /// The messages after an offset, in order. `wall_ms` is the wall clock at the time `now`. They are for a
@@ -276,7 +339,7 @@ impl Keys {
 
     /// Whether old keys have to go.
     const fn is_short(&self) -> bool {
-        self.bytes() > self.bytes_max / 4 * 3
+        self.bytes() + self.copied_bytes > self.bytes_max / 4 * 3
     }
 
     /// Evicts the oldest keys while memory is short and they are not young.
@@ -308,7 +371,7 @@ impl Keys {
                 Some(next) => _ = self.by_age.insert((next.young_until_s, history)),
                 None => _ = self.queues.remove(&history),
             }
-            self.owners.adjust(owner_of(message.producer()), KEY_BYTES, 0);
+            self.release(&message);
             self.evictions.add(history, message.offset, young_until_s.saturating_sub(self.window_s));
             evicted += 1;
         }

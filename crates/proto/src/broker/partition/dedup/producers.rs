@@ -10,6 +10,7 @@ use super::{History, Verdict, seconds};
 use crate::broker::base::budget::{Budget, Shares};
 use crate::broker::base::identity::{is_unordered, owner_of};
 use crate::broker::base::slot_index::SlotIndex;
+use crate::broker::mail::pieces::Forgotten;
 use crate::broker::mail::replica_message::{
     NUMBERS_KEPT_MIN, StoredNumber, numbers_kept_max, numbers_kept_min,
 };
@@ -263,7 +264,7 @@ impl Producers {
             None => self.add(history, producer),
         };
         self.move_to_newest(at);
-        let is_half_full = self.budget.is_short(2 * self.bytes() + self.reserved_bytes);
+        let is_half_full = self.is_half_full();
         let record = &mut self.records[at];
         if !record.stored.is_empty() && number <= record.last && !is_unordered(producer) {
             // The leader had evicted the producer, and so accepted an earlier sequence number as new.
@@ -387,8 +388,28 @@ impl Producers {
 
     /// Records that another replica has evicted producers of this partition, whose messages go up to `to`.
     pub(crate) fn mark_evicted(&mut self, history: History, to: Offset) {
+        self.mark_forgotten(history, Forgotten { to, stored_s: self.now_s });
+    }
+
+    /// Records that producers of any user may have stored messages in this partition that the table never
+    /// got.
+    pub(super) fn mark_forgotten(&mut self, history: History, forgotten: Forgotten) {
         self.evicted_from.insert(history);
-        self.evictions.add(history, to, self.now_s);
+        self.evictions.add(history, forgotten.to, forgotten.stored_s);
+    }
+
+    pub(super) fn contains(&self, history: History, producer: ProducerId) -> bool {
+        self.find(history, producer).is_some()
+    }
+
+    /// Whether a further producer would cost another one its numbers.
+    pub(super) fn is_full(&self) -> bool {
+        let added = PRODUCER_BYTES + NUMBERS_KEPT_MIN * NUMBER_BYTES;
+        self.budget.is_short(self.bytes() + self.reserved_bytes + added)
+    }
+
+    pub(super) fn is_half_full(&self) -> bool {
+        self.budget.is_short(2 * self.bytes() + self.reserved_bytes)
     }
 
     /// Adds an empty record as the newest, and returns its index.

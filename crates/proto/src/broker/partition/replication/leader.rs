@@ -15,6 +15,7 @@
 //! | [`Followers`] | what each other replica has been sent, has acknowledged, and how quickly |
 //! | [`Proposals`] | the changes of the record that may still be applied, including a hand-over |
 //! | [`JoinWait`] | the pause of commits that lets a replica catch up |
+//! | [`Seal`] | the pause of appends for the switch to new classes |
 //! | [`Proof`] | the answers that show a restarted leader that its log is complete |
 //! | [`Policy`] | none: it reads the record and the followers, and says what the record should be |
 //!
@@ -27,16 +28,18 @@ mod followers;
 mod join_wait;
 mod policy;
 mod proposals;
+mod seal;
 
 pub(super) use follower::LeaderLog;
 pub use follower::REPLICA_STALL_MAX;
+pub(super) use join_wait::has_almost_caught_up;
 pub use policy::Writability;
 pub use proposals::PROPOSAL_RETRY;
 
 use super::pace::SlowReplicas;
 use super::proof::Proof;
 use super::transfer::Transfer;
-use super::{Entry, PartitionInfo, Proposal, ReplicaMessage, SnapshotChunk};
+use super::{Entry, PartitionInfo, Proposal, ReplicaMessage, SnapshotChunk, SplitStage};
 use crate::broker::mail::store::WriteFault;
 use crate::class::PartitionId;
 use crate::ids::Replica;
@@ -44,11 +47,12 @@ use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use follower::{Follower, Sender};
 use followers::Followers;
-use join_wait::{JoinWait, has_almost_caught_up};
+use join_wait::JoinWait;
 use multibeam_wire::Offset;
 use multibeam_wire::link::NodeId;
 use policy::Policy;
 use proposals::Proposals;
+use seal::{Progress, Seal};
 use std::time::Duration;
 use tracing::debug;
 
@@ -110,6 +114,8 @@ pub(super) struct Leader {
     followers: Followers,
     proposals: Proposals,
     join_wait: JoinWait,
+    /// Set while the partition is a parent in a change of the classes.
+    seal: Option<Box<Seal>>,
     /// Publishes up to here may be acknowledged to their clients.
     acked_to_publishers: Offset,
     /// Set until a leader on disk that has just started knows that its log is complete. It sends nothing but
@@ -137,6 +143,7 @@ impl Leader {
             followers: Followers::new(is_on_disk),
             proposals: Proposals::new(now),
             join_wait: JoinWait::new(now),
+            seal: None,
             acked_to_publishers: Offset(0),
             proof: (!is_proven).then(Proof::default),
             has_begun: false,
@@ -147,6 +154,12 @@ impl Leader {
     /// `connected` has the processes that this node has a link to. Followers are added and removed to match
     /// the record.
     pub(super) fn update(&mut self, record: PartitionInfo, connected: &[Replica], end: Offset, now: Time) {
+        // The beginning and the end of a plan change the record, so no seal of an earlier plan can be
+        // applied.
+        let plan = record.split.map(|split| split.plan);
+        if plan != self.seal.as_ref().map(|seal| seal.plan()) {
+            self.seal = plan.map(|plan| Box::new(Seal::new(self.partition, plan)));
+        }
         // Each proposal names the partition epoch that it replaces, so none of them can be applied any more.
         if record.partition_epoch > self.record.partition_epoch {
             debug!(
@@ -158,6 +171,9 @@ impl Leader {
             );
             self.proposals.handle_new_record(now);
             self.join_wait.handle_new_record(self.partition);
+            if let Some(seal) = &mut self.seal {
+                seal.handle_new_record(record.stage(), now);
+            }
         }
         self.record = record;
         let listed = self.record.in_sync.iter().chain(self.proposals.added()).chain(&self.record.placed);
@@ -334,10 +350,17 @@ impl Leader {
         self.join_wait.is_waiting()
     }
 
-    /// Returns true once after each wait for a joining replica. The caller then has to poll for commits
-    /// again, because no further message may come that would cause that.
+    /// Whether appends wait for a seal.
+    #[inline]
+    pub(super) fn is_paused(&self) -> bool {
+        self.seal.as_ref().is_some_and(|seal| seal.is_paused())
+    }
+
+    /// Returns true once after each wait for a joining replica or a seal. The caller then has to append and
+    /// to poll for commits again, because no further message may come that would cause that.
     pub(super) fn take_due_commits(&mut self) -> bool {
-        self.join_wait.take_due_commits()
+        let has_resumed = self.seal.as_mut().is_some_and(|seal| seal.take_resumed());
+        self.join_wait.take_due_commits() || has_resumed
     }
 
     /// The other replicas that a commit needs (R2).
@@ -408,14 +431,15 @@ impl Leader {
         self.policy(now).writability()
     }
 
-    /// The offset up to which the replicas that catch up let the leader append now; `None` if there is no
-    /// limit.
+    /// The offset up to which the replicas that catch up, and the copies of a parent, let the leader append
+    /// now; `None` if there is no limit.
     pub(super) fn append_limit(&self, now: Time) -> Option<Offset> {
+        let for_copies = self.seal.as_ref().and_then(|seal| seal.brake().append_limit(now));
         // Only a replica on disk reports its progress with a snapshot.
         if !self.is_on_disk {
-            return None;
+            return for_copies;
         }
-        self.transfers().filter_map(|(_, transfer)| transfer.append_limit(now)).min()
+        self.transfers().filter_map(|(_, transfer)| transfer.append_limit(now)).chain(for_copies).min()
     }
 
     /// The snapshot transfer to each follower, which is idle for most of them.
@@ -483,16 +507,18 @@ impl Leader {
         self.proposals.is_handing_over()
     }
 
-    /// Returns a change of the record to propose, if one is due: another in-sync set, another leader, or the
-    /// repetition of a proposal that was not applied in time. From then on, commits need the replicas that it
-    /// adds. `may_hand_over` says whether leadership may go to the preferred replica now. `slow` is shared by
-    /// the leaders of a shard: it gets the answer times that this one has measured, and says which replicas
-    /// are slow.
+    /// Returns a change of the record to propose, if one is due: another in-sync set, another leader, the
+    /// next stage of a parent, or the repetition of a proposal that was not applied in time. From then on,
+    /// commits need the replicas that it adds. `may_hand_over` says whether leadership may go to the
+    /// preferred replica now. `slow` is shared by the leaders of a shard: it gets the answer times that this
+    /// one has measured, and says which replicas are slow. `copied` says how far all in-sync replicas have
+    /// copied a parent.
     pub(super) fn poll_proposal(
         &mut self,
         may_hand_over: bool,
         slow: &mut SlowReplicas,
         tail: TailRange,
+        copied: Option<Offset>,
         now: Time,
     ) -> Option<Proposal> {
         self.followers.exchange_samples(self.partition, slow, now);
@@ -504,7 +530,9 @@ impl Leader {
         if let Some(proof) = &self.proof {
             self.proposals.set_successor(self.partition, proof.successor(&self.record));
         }
-        if !self.needs_proposal(tail.applied, now) || self.proposals.retry_at().is_some_and(|at| now < at) {
+        let stage = self.wanted_stage(tail, copied, now);
+        let is_needed = self.needs_proposal(tail.applied, now) || stage != self.record.stage();
+        if !is_needed || self.proposals.retry_at().is_some_and(|at| now < at) {
             return None;
         }
         // An unproven leader only hands over. It could otherwise drop the replica that has what it lacks.
@@ -512,11 +540,23 @@ impl Leader {
             Some(_) => self.record.in_sync.clone(),
             None => self.policy(now).wanted_in_sync(tail.applied),
         };
-        let proposal = self.proposals.propose(self.own, &self.record, in_sync, now)?;
+        let proposal = self.proposals.propose(self.own, &self.record, in_sync, stage, now)?;
+        if let Some(seal) = &mut self.seal {
+            seal.handle_proposed(proposal.split);
+        }
         self.log_proposal(&proposal, tail.applied, now);
         // A replica that has caught up is required from now on, so commits can no longer overtake it.
         self.join_wait.end(self.partition, "the leader has made a proposal");
         Some(proposal)
+    }
+
+    /// The stage that the record should have. This may begin or end the pause for a seal.
+    #[inline]
+    fn wanted_stage(&mut self, tail: TailRange, copied: Option<Offset>, now: Time) -> SplitStage {
+        let Some(split) = self.record.split else { return SplitStage::Copying };
+        let end = self.is_ready(tail.end).then_some(tail.end);
+        let seal = self.seal.as_mut().expect("the leader of a parent has a seal");
+        seal.wanted_stage(split, Progress { copied, applied: tail.applied, end }, now)
     }
 
     /// The node that should take the partition over now, if any. That is a healthy follower if this node's
@@ -589,11 +629,13 @@ impl Leader {
     }
 
     /// When [`Leader::poll_proposal`] has to be called again if nothing else happens: for a retry, a stalled
-    /// replica, a hand-over, the timing of answers, or the end of a wait for a joining replica. The time may
-    /// be in the past.
+    /// replica, a hand-over, the timing of answers, or the end of a wait for a joining replica or a seal.
+    /// The time may be in the past.
     pub(super) fn next_proposal(&self) -> Option<Time> {
         // The leader keeps looking for a successor, or for the time at which it may append again.
-        if self.cannot_write() || self.transfers().any(|(_, transfer)| transfer.is_braking()) {
+        let is_braking = self.transfers().any(|(_, transfer)| transfer.is_braking())
+            || self.seal.as_ref().is_some_and(|seal| seal.brake().is_braking());
+        if self.cannot_write() || is_braking {
             return Some(OVERDUE);
         }
         // Nothing is proposed before the retry of an unsettled proposal, so other reasons need no timer then.
@@ -603,7 +645,11 @@ impl Leader {
             let hand_over_at = preferred.map(|_| self.hand_over_at());
             Time::earliest(self.followers.next_stall(&self.record), hand_over_at)
         });
-        [proposal_at, self.followers.next_pace_check(), self.join_wait.deadline()].into_iter().flatten().min()
+        let seal_at = self.seal.as_ref().and_then(|seal| seal.deadline());
+        [proposal_at, self.followers.next_pace_check(), self.join_wait.deadline(), seal_at]
+            .into_iter()
+            .flatten()
+            .min()
     }
 }
 

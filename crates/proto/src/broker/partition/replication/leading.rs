@@ -26,8 +26,10 @@ pub enum PublishStop {
     TooFewReplicas,
     /// The other replicas are behind.
     TailFull,
-    /// A replica that catches up needs the publishers to slow down.
+    /// A replica that catches up, or the copy of a parent, needs the publishers to slow down.
     Braking,
+    /// The partition is being sealed for a change of the classes.
+    Paused,
 }
 
 impl Replication {
@@ -38,6 +40,9 @@ impl Replication {
     pub fn append(&mut self, entry: Arc<Entry>, now: Time) -> Result<Offset, PublishStop> {
         let offset = Offset(self.end().0 + 1);
         let leader = self.leader.as_mut().ok_or(PublishStop::NotLeader)?;
+        if leader.is_paused() {
+            return Err(PublishStop::Paused);
+        }
         if !leader.has_enough_replicas() {
             return Err(PublishStop::TooFewReplicas);
         }
@@ -178,7 +183,15 @@ impl Replication {
         self.leader.as_ref().is_some_and(Leader::awaits_join)
     }
 
-    /// Whether commits that waited for a joining replica can be made now. Returns true only once per wait.
+    /// Whether this leader appends nothing because of a seal. The switch may then have happened already.
+    #[inline]
+    #[must_use]
+    pub fn is_paused(&self) -> bool {
+        self.leader.as_ref().is_some_and(Leader::is_paused)
+    }
+
+    /// Whether commits that waited for a joining replica, or publishes that waited for a seal, can go on now.
+    /// Returns true only once per wait.
     pub fn take_due_commits(&mut self) -> bool {
         self.leader.as_mut().is_some_and(Leader::take_due_commits)
     }
@@ -212,7 +225,8 @@ impl Replication {
     ) -> Option<Proposal> {
         self.ask_to_leave(now);
         let tail = TailRange { applied: self.applied, end: self.end() };
-        self.leader.as_mut()?.poll_proposal(may_hand_over, slow, tail, now)
+        let copied = self.copied_by_all();
+        self.leader.as_mut()?.poll_proposal(may_hand_over, slow, tail, copied, now)
     }
 
     /// When [`Replication::poll_proposal`] has to be called again, if nothing else happens. The time may be

@@ -2,7 +2,7 @@
 //!
 //! The leader keeps several chunks in flight, so that each sync of the replica stores more than one sync of
 //! the leader can add. If the replica still does not catch up, the leader first lifts the rate limit of
-//! snapshots, and then slows its publishers down.
+//! snapshots, and then slows its publishers down. The copy of a parent to its children takes the same steps.
 
 use super::TAIL_BYTES_MAX;
 use super::durability::UNSYNCED_BYTES_MAX;

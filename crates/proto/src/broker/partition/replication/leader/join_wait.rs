@@ -26,7 +26,7 @@ const JOIN_WAIT_INTERVAL: Duration = Duration::from_secs(1);
 const JOIN_DISTANCE_MAX: u64 = 1024;
 
 /// Whether a replica that has everything up to `last` is near the leader's commit offset `applied`.
-pub(super) const fn has_almost_caught_up(last: Offset, applied: Offset) -> bool {
+pub(crate) const fn has_almost_caught_up(last: Offset, applied: Offset) -> bool {
     applied.0.saturating_sub(last.0) <= JOIN_DISTANCE_MAX
 }
 

@@ -115,17 +115,22 @@ impl Proposals {
     /// Makes a proposal with this in-sync set, which is unsettled from now on. Returns `None` if none is
     /// needed. It names the successor as leader if that is in sync, and otherwise `own`. If the record is
     /// *outdated*, it is proposed even without a change, because writing it again raises its `min_in_sync`.
+    /// `stage` is the one that a parent should have.
     pub(super) fn propose(
         &mut self,
         own: Replica,
         record: &PartitionInfo,
         in_sync: Vec<Replica>,
+        stage: SplitStage,
         now: Time,
     ) -> Option<Proposal> {
         // The successor has to be in sync both before and after the proposal.
         let may_lead = |replica: &&Replica| Some(replica.node) == self.successor && in_sync.contains(replica);
         let leader = record.in_sync.iter().find(may_lead).map_or(own.node, |replica| replica.node);
-        let changes_record = in_sync != record.in_sync || leader != own.node || record.is_outdated;
+        let changes_replicas = in_sync != record.in_sync || leader != own.node;
+        // The leader has only the reports of the replicas in its record, and a successor has none.
+        let split = if changes_replicas { SplitStage::Copying } else { stage };
+        let changes_record = changes_replicas || record.is_outdated || split != record.stage();
         // An earlier proposal that is no longer wanted is settled by proposing the record as it is. Otherwise
         // commits would wait for the replicas that it adds for ever.
         if !changes_record && !self.is_unsettled() {
@@ -142,6 +147,6 @@ impl Proposals {
             }
         }
         self.proposed_at = Some(now);
-        Some(Proposal { if_epoch: record.partition_epoch, leader, in_sync, split: SplitStage::Copying })
+        Some(Proposal { if_epoch: record.partition_epoch, leader, in_sync, split })
     }
 }
