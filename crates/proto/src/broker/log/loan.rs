@@ -12,6 +12,7 @@
 use super::Logs;
 use super::budgets::StoredBytes;
 use super::memory::PoolKind;
+use super::topic_log::TopicLog;
 use crate::broker::base::LogSlot;
 use crate::broker::base::wake::Wake;
 use crate::time::Time;
@@ -25,8 +26,9 @@ const REPAID_AFTER: Duration = Duration::from_secs(5);
 /// free, so a plan is dropped before any client is.
 const UNLENT_PART: usize = 8;
 
-/// The slots that a repayment visits in one turn.
+/// The slots that a repayment visits in one turn, and the bytes of logs that it may have to compact.
 const REPAID_MAX: LogSlot = 512;
+const REPAID_BYTES_MAX: usize = 1 << 20;
 
 /// How much more the children of a split may take on a node, in bytes. The arguments are the sums over its
 /// shards.
@@ -114,23 +116,29 @@ impl Logs {
             }
             Repayment::Running(end) => end,
         };
-        let start = end.saturating_sub(REPAID_MAX);
-        for slot in start..end {
+        let mut unvisited = end;
+        let mut bytes = 0;
+        while unvisited > end.saturating_sub(REPAID_MAX) && bytes < REPAID_BYTES_MAX {
+            unvisited -= 1;
             // The children of a later plan stay on loan.
-            if self
-                .at(slot)
-                .is_some_and(|log| log.pool == PoolKind::Loan && self.classes.contains(log.partition))
-            {
-                self.repay_log(slot);
+            let is_due = |log: &&TopicLog| log.pool == PoolKind::Loan && self.classes.contains(log.partition);
+            if let Some(log) = self.at(unvisited).filter(is_due) {
+                bytes += log.memory();
+                self.repay_log(unvisited);
             }
         }
-        let is_done = start == 0 && self.values.repay_some() == 0;
-        self.loan.repayment = if is_done { Repayment::NotDue } else { Repayment::Running(start) };
+        let is_done = unvisited == 0 && self.values.repay_some() == 0;
+        self.loan.repayment = if is_done { Repayment::NotDue } else { Repayment::Running(unvisited) };
         self.evict_idle();
         self.keep_within_budget();
     }
 
     fn repay_log(&mut self, slot: LogSlot) {
+        // A full budget has taken the unused memory from the parent's logs. If the copies kept theirs, the
+        // same messages would no longer fit.
+        if self[slot].has_slack() {
+            self.shrink(slot);
+        }
         let before = Self::messages_of(&self[slot]);
         self[slot].pool = PoolKind::Young;
         let after = Self::messages_of(&self[slot]);

@@ -169,7 +169,8 @@ fn copy_displaces_nothing_from_full_budgets_and_is_charged_once_the_parent_has_d
     assert!(logs.used().messages < used.messages);
     assert_eq!(logs.needed(), used);
     settle(&mut logs, Time(0) + Duration::from_secs(5));
-    assert_eq!((logs.used(), logs.loan_bytes()), (used, 0));
+    assert!(logs.used().is_within(used));
+    assert_eq!((logs.used().values, logs.loan_bytes()), (used.values, 0));
     assert_eq!((logs.messages(), logs.evictions().topics), (4, 0));
 }
 
