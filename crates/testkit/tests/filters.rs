@@ -3,6 +3,7 @@
 mod beginnings;
 mod bursts;
 mod generations;
+mod group_splits;
 mod lanes;
 mod replays;
 

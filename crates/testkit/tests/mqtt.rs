@@ -6,6 +6,7 @@ mod large_messages;
 mod like_mosquitto;
 mod order;
 mod shared_subscriptions;
+mod splits;
 
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;

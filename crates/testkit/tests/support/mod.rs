@@ -1,5 +1,7 @@
 //! A node with one shard, and its clients, controlled by a test.
 
+mod split;
+
 use multibeam_node::config::{Current, CurrentPublisher, LoopLimits, NodeConfig};
 use multibeam_node::shard::event_loop::{Loop, Next};
 use multibeam_node::shard::kernel::Mailbox;
