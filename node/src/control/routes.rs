@@ -8,10 +8,8 @@ use crate::control::base::Base;
 use crate::platform::Platform;
 use crate::storage::{JOURNAL_FILE, MESSAGES_FILE};
 use multibeam_proto::Replica;
-use multibeam_proto::class::PartitionId;
 use multibeam_proto::cluster::Readiness;
 use multibeam_proto::cluster::metadata::{Member, MemberState};
-use multibeam_proto::replication::PartitionInfo;
 use multibeam_proto::shard::Routes;
 use multibeam_store::MessageStore;
 use multibeam_wire::link::NodeId;
@@ -68,12 +66,7 @@ impl<P: Platform> RouteSender<P> {
         if self.routed.replace(version) == version && !has_time_moved {
             return;
         }
-        let records = metadata.records().iter();
-        let partitions: BTreeMap<PartitionId, PartitionInfo> = records
-            .map(|(id, record)| {
-                (*id, metadata.partition_info(own, *id, record, assignment.placed(metadata, *id)))
-            })
-            .collect();
+        let partitions = metadata.partition_infos(own, |id| assignment.placed(metadata, id));
         self.readiness.borrow_mut().update_replicas(&agent, partitions.values());
         let classes = metadata.classes().cloned();
         let mut routes = Routes::new(own, metadata.epoch(), classes, partitions);

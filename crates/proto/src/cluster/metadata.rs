@@ -330,6 +330,32 @@ impl ClusterMetadata {
         record: &PartitionRecord,
         placed: Vec<Replica>,
     ) -> PartitionInfo {
+        self.info_of(own, id, record, placed, self.is_switch_near())
+    }
+
+    /// As [`ClusterMetadata::partition_info`], for all partitions. It visits the parents of a plan once, and
+    /// not once for each of them.
+    #[must_use]
+    pub fn partition_infos(
+        &self,
+        own: Replica,
+        placed: impl Fn(PartitionId) -> Vec<Replica>,
+    ) -> BTreeMap<PartitionId, PartitionInfo> {
+        let is_switch_near = self.is_switch_near();
+        let info = |(id, record): (&PartitionId, _)| {
+            (*id, self.info_of(own, *id, record, placed(*id), is_switch_near))
+        };
+        self.records.iter().map(info).collect()
+    }
+
+    fn info_of(
+        &self,
+        own: Replica,
+        id: PartitionId,
+        record: &PartitionRecord,
+        placed: Vec<Replica>,
+        is_switch_near: bool,
+    ) -> PartitionInfo {
         let member = self.members.get(&own.node).filter(|_| self.is_current(&own));
         let replicas =
             self.classes.as_ref().map_or(usize::MAX, |classes| classes.class(id.class).replicas.into());
@@ -361,8 +387,7 @@ impl ClusterMetadata {
             split: self.plan_of_parent(id).map(|plan| SplitInfo {
                 plan,
                 stage: record.split,
-                // Only a parent that is near itself needs this, which saves most visits of all parents.
-                is_switch_near: record.split != SplitStage::Copying && self.is_switch_near(),
+                is_switch_near,
             }),
         }
     }

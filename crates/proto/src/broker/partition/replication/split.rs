@@ -196,3 +196,75 @@ impl Replication {
         self.store_chunk(chunk);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::base::entry::Clock;
+    use crate::broker::partition::replication::{SlowReplicas, SplitStage};
+    use crate::class::{ClassId, PlanId};
+    use multibeam_wire::link::Incarnation;
+
+    const NOW: Time = Time(1_000_000);
+    const LEADER: Replica = Replica { node: NodeId(1), incarnation: Incarnation(1) };
+    const FOLLOWER: Replica = Replica { node: NodeId(2), incarnation: Incarnation(1) };
+
+    fn record(partition_epoch: u64, plan: u16) -> PartitionInfo {
+        let split =
+            SplitInfo { plan: PlanId(ClassId(plan)), stage: SplitStage::Copying, is_switch_near: false };
+        PartitionInfo { partition_epoch, split: Some(split), ..PartitionInfo::of_two([LEADER, FOLLOWER]) }
+    }
+
+    fn next_message(replica: &mut Replication, to: Replica) -> Option<ReplicaMessage> {
+        replica.poll_message(to.node, |_| unreachable!("both replicas are in sync"))
+    }
+
+    #[test]
+    fn report_is_repeated_for_each_record_and_link_of_its_plan() {
+        let mut follower = Replication::new(FOLLOWER);
+        let report = |partition_epoch| Some(ReplicaMessage::Divided { partition_epoch, to: Offset(0) });
+        follower.update(record(1, 7), NOW);
+        follower.set_copied(Some(Offset(0)), NOW);
+        assert_eq!([(); 2].map(|()| next_message(&mut follower, LEADER)), [report(1), None]);
+        follower.update(record(2, 7), NOW);
+        assert_eq!(next_message(&mut follower, LEADER), report(2));
+        follower.connected(LEADER);
+        assert_eq!(next_message(&mut follower, LEADER), report(2));
+        follower.update(record(4, 8), NOW);
+        assert_eq!(next_message(&mut follower, LEADER), None, "the next plan has other children");
+    }
+
+    #[test]
+    fn report_counts_only_for_its_record_and_process_even_if_it_comes_first() {
+        let is_near = |from, partition_epoch| {
+            let mut leader = Replication::new(LEADER);
+            leader.handle(from, ReplicaMessage::Divided { partition_epoch, to: Offset(0) }, NOW);
+            leader.update(record(2, 7), NOW);
+            leader.set_copied(Some(Offset(0)), NOW);
+            let proposal = leader.poll_proposal(true, &mut SlowReplicas::default(), NOW);
+            proposal.is_some_and(|proposal| proposal.split == SplitStage::Near)
+        };
+        assert!(is_near(FOLLOWER, 2));
+        assert!(!is_near(FOLLOWER, 1));
+        assert!(!is_near(FOLLOWER, 3));
+        assert!(!is_near(Replica { incarnation: Incarnation(2), ..FOLLOWER }, 2));
+    }
+
+    #[test]
+    fn child_on_disk_leads_at_the_switch_without_comparing_logs() {
+        let mut child = Replication::new(LEADER);
+        child.put_on_disk(None, Clock { now: NOW, wall_ms: 0 });
+        child.connected(FOLLOWER);
+        child.begin_as_child(Generation(1));
+        child.add_piece(SnapshotChunk { to: Offset(9), ..SnapshotChunk::default() });
+        while child.poll_commit(false, NOW).is_some() {}
+        child.update(PartitionInfo::of_two([LEADER, FOLLOWER]), NOW);
+        let open = ReplicaMessage::Open {
+            generation: Generation(1),
+            leader_epoch: 1,
+            commit: Offset(9),
+            entries: vec![],
+        };
+        assert_eq!(next_message(&mut child, FOLLOWER), Some(open));
+    }
+}
