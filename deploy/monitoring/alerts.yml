@@ -150,7 +150,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A topic class with one partition keeps shard {{ $labels.shard }} of {{ $labels.instance }} busy"
-          description: "Give its busiest topics a class whose pattern has a key, such as `device.{id}.>`, and run `multibeam classes apply`."
+          description: "Give its busiest topics a class whose pattern has a key, and run `multibeam classes apply`, which keeps all messages and connections. The console suggests a pattern if a key would help."
           runbook: docs/operations/runbook.md#multibeamclassneedskey
       - alert: MultibeamThreadSaturated
         expr: rate(multibeam_thread_cpu_seconds_total[1m]) > 0.8

@@ -21,6 +21,7 @@ mod clock;
 mod commands;
 mod disk;
 mod drain;
+mod estimates;
 mod fences;
 mod identity;
 mod lease;
@@ -46,9 +47,9 @@ pub(crate) use identity::stored_feature_level;
 pub use identity::{IdentityError, StoredIdentity};
 pub use monitoring::{Overview, Overviews, Recordings};
 pub use operator::{
-    AbandonError, BootstrapError, Bootstrapped, ClassesError, DrainError, DrainProgress, DrainState, MayStop,
-    Operator, RecoverError, RecoverOptions, RecoveryReport, RemoveError, RestoreError, RestoreReport,
-    RevokeError, UnknownNode,
+    AbandonError, BootstrapError, Bootstrapped, ClassChange, ClassChangeState, ClassesError, DrainError,
+    DrainProgress, DrainState, MayStop, Operator, RecoverError, RecoverOptions, RecoveryReport, RemoveError,
+    RestoreError, RestoreReport, RevokeError, UnknownNode,
 };
 pub use queries::ClusterAnswer;
 pub use report::{
@@ -74,6 +75,7 @@ use clock::WallClock;
 use commands::RequestServer;
 use disk::DiskReporter;
 use drain::Drain;
+use estimates::Estimates;
 use fences::Fences;
 use lease::Lease;
 use logins::Logins;
@@ -189,6 +191,7 @@ impl<P: Platform> Cluster<P> {
         let fences = identity.fences.as_deref();
         // The classes of a node without a section [cluster] are applied at each start.
         let classes = if settings.is_configured() { config.classes.clone() } else { Vec::new() };
+        let awaited_classes = (!settings.is_configured()).then(|| config.classes.clone());
         let mut agent = Agent::new(own, config, fences, platform.now()).map_err(|error| {
             ClusterError::Consensus(format!("{error}: start with an empty data directory"))
         })?;
@@ -222,7 +225,7 @@ impl<P: Platform> Cluster<P> {
         let clock = Rc::new(WallClock::new(&base));
         let proposer = Rc::new(Proposer::new(&base));
         let tickets = Rc::new(TicketKeys::new(&base, &reloader, &proposer));
-        let routes = Rc::new(RouteSender::new(&base, Weak::clone(&threads.store)));
+        let routes = Rc::new(RouteSender::new(&base, Weak::clone(&threads.store), awaited_classes));
         let lease = Rc::new(Lease::new(&base, threads.lease));
         let drain = Rc::new(Drain::new(&base, &proposer));
         let balancer = Rc::new(Balancer::new(&base, &drain));
@@ -230,6 +233,7 @@ impl<P: Platform> Cluster<P> {
         let fences = Rc::new(Fences::open(&base, fences)?);
         let queries = Rc::new(Queries::new(&base));
         let logs = Rc::new(StoredLogs::new(&queries, Weak::clone(&threads.store)));
+        let estimates = Rc::new(Estimates::new(&base, &queries, Weak::clone(&threads.store)));
         let backups = Rc::new(Backups::new(&base, &logs, Weak::clone(&threads.store)));
         let monitoring = Rc::new(Monitoring::new(&base, &queries, threads.monitor.clone()));
         let parts = Parts {
@@ -244,6 +248,7 @@ impl<P: Platform> Cluster<P> {
             queries: Rc::clone(&queries),
             backups: Rc::clone(&backups),
             logs: Rc::clone(&logs),
+            estimates: Rc::clone(&estimates),
             monitoring: Rc::clone(&monitoring),
         };
         let membership = Rc::new(Membership::new(&base, parts, classes));
@@ -268,8 +273,9 @@ impl<P: Platform> Cluster<P> {
             standing: Rc::clone(&standing),
             queries: Rc::clone(&queries),
             membership: Rc::clone(&membership),
+            monitoring: Rc::clone(&monitoring),
             logs,
-            messages: threads.store,
+            estimates,
         });
         let cluster = Self {
             base,
@@ -364,6 +370,12 @@ impl<P: Platform> Cluster<P> {
     #[must_use]
     pub fn operator(&self) -> &Operator<P> {
         &self.operator
+    }
+
+    /// Lets a standalone node admit clients after the change of the classes at its start, also if an operator
+    /// has changed their settings again meanwhile.
+    pub fn end_wait_for_classes(&self) {
+        self.routes.end_wait_for_classes();
     }
 
     #[must_use]

@@ -11,6 +11,7 @@ mod audit;
 mod backup;
 mod caller;
 mod change;
+mod classes;
 mod connections;
 mod console;
 mod exposition;
@@ -61,7 +62,6 @@ use axum::routing::{delete, get, post};
 use caller::Restricted;
 use hyper::body::Incoming;
 use multibeam_proto::NodeId;
-use multibeam_proto::class::Class;
 use multibeam_proto::query::{PROBE_MAX, Probed, Query, QueryResult};
 use multibeam_token::Manage;
 use problem::Problem;
@@ -116,7 +116,12 @@ const INDEX: &str = "Multibeam node
 /backup/prepare     POST: waits until groups and sessions have saved their progress
 /backup/page        POST a cursor: one page of such a backup
 /classes            GET: topic classes of the cluster, as JSON; POST such a list to replace them on all
-                    nodes, like 'multibeam classes apply'; ?discard=true allows discarding messages on disk
+                    nodes, like 'multibeam classes apply'; returns the number of the plan if topics move
+/classes/plan       POST the same: what would move or be lost, like 'multibeam classes apply --dry-run'
+/classes/change     ?plan=…: the state and the progress of a change that moves topics
+/classes/cancel     POST: end that change, like 'multibeam classes cancel'
+/classes/sets       the partition sets of all classes, like 'multibeam classes --admin'
+/classes/topic      ?topic=…: the class and the partition of a topic
 /groups             GET: the consumer groups with their members and lag, like 'multibeam groups';
                     DELETE ?group=…&topic=…: delete the progress of one, like 'multibeam groups delete'
 /sessions           GET ?prefix=…&after=…: the persistent MQTT sessions, like 'multibeam sessions';
@@ -334,7 +339,10 @@ fn router(admin: Admin) -> Router {
         .route("/cluster", get(status))
         .route("/cluster/drain-progress", get(change::drain_progress))
         .route("/cluster/may-stop", get(change::may_stop))
-        .route("/classes", get(classes))
+        .route("/classes", get(classes::list))
+        .route("/classes/sets", get(classes::sets))
+        .route("/classes/topic", get(classes::topic))
+        .route("/classes/change", get(classes::change))
         .route("/why", get(why::why))
         .route("/why/message", get(trace::message))
         .route("/why/slowest", get(trace::slowest))
@@ -362,7 +370,8 @@ fn router(admin: Admin) -> Router {
         .route("/cluster/backup", post(recovery::backup))
         .route("/cluster/restore", post(recovery::restore))
         .route("/backup", post(backup::manifest))
-        .route("/classes", post(change::apply_classes))
+        .route("/classes", post(classes::apply))
+        .route("/classes/cancel", post(classes::cancel))
         .route("/groups", delete(groups::delete))
         .route("/sessions", delete(sessions::delete))
         .route("/publish", post(notice::publish))
@@ -370,8 +379,9 @@ fn router(admin: Admin) -> Router {
         .route("/log-level", post(log_level::change))
         .route_layer(middleware::from_fn(origin::check_command))
         .route_layer(middleware::from_fn_with_state(Restricted::new(&admin, Manage::Admin), audit::record));
-    // Only the beginning of a backup is audited.
-    let backup_pages = Router::new()
+    // These change nothing, and only the beginning of a backup is audited.
+    let unaudited = Router::new()
+        .route("/classes/plan", post(classes::assess))
         .route("/backup/prepare", post(backup::prepare))
         .route("/backup/page", post(backup::page))
         .route_layer(middleware::from_fn(origin::check_command))
@@ -384,7 +394,7 @@ fn router(admin: Admin) -> Router {
         .route("/readyz", get(readyz))
         .merge(monitoring)
         .merge(commands)
-        .merge(backup_pages)
+        .merge(unaudited)
         .merge(api::routes(&admin))
         .fallback(not_found)
         .with_state(admin)
@@ -568,17 +578,6 @@ async fn metrics(State(admin): State<Admin>, headers: HeaderMap) -> Response {
     let text =
         admin.exposition.text(cluster, latencies.zip(admin.control.classes()), groups, is_open_metrics);
     ([(header::CONTENT_TYPE, if is_open_metrics { OPENMETRICS } else { PROMETHEUS })], text).into_response()
-}
-
-/// `GET /classes`: answers with the topic classes of the cluster, or with 503 until the node has joined one.
-async fn classes(State(admin): State<Admin>) -> Response {
-    let Some(classes) = admin.control.classes() else {
-        return failed(
-            StatusCode::SERVICE_UNAVAILABLE,
-            "this node has not joined a cluster yet; try again later",
-        );
-    };
-    json(StatusCode::OK, &classes.iter().map(|(_, class)| class).collect::<Vec<&Class>>())
 }
 
 /// `GET /cluster`: answers with the status of the cluster as this node sees it.

@@ -21,8 +21,8 @@ use crate::shard::lease::LeaseCell;
 use crate::shard::metrics::ShardMetrics;
 use crate::storage::{self, FilesError, JOURNAL_FILE, MESSAGES_FILE, Storage};
 use axum::serve::Listener;
+use multibeam_proto::class::PlanId;
 use multibeam_proto::shard::{Access, Routes, Shard, ShardSetup};
-use multibeam_proto::stats::Stat;
 use multibeam_proto::store::Restored;
 use multibeam_proto::{Replica, ShardId};
 use multibeam_store::StorageError;
@@ -42,11 +42,6 @@ pub use multibeam_proto::cluster::metadata::NO_LINKS;
 
 /// Time for which a drained node still answers, so that a command that asks this node sees the result.
 const DRAINED_LINGER: Duration = Duration::from_secs(2);
-
-/// Time without progress after which a stopping node gives up the last values that it moves. It covers a
-/// failover.
-const MOVE_STALL_MAX: Duration = Duration::from_secs(5);
-const MOVE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Time for a single-node cluster to elect itself, which takes a few disk writes.
 const SINGLE_NODE_START_MAX: Duration = Duration::from_secs(10);
@@ -175,9 +170,8 @@ pub async fn run<P: Platform>(
     let addresses = advertised_addresses(&config, links.as_ref(), listening)?;
     let (cluster, rpcs) = Cluster::start(platform.clone(), opened, certificates, threads, addresses).await?;
     cluster.spawn(rpcs, from_shards, links).await?;
-    if !config.cluster.is_configured() {
-        start_single_node(&config, &cluster).await?;
-    }
+    let plan =
+        if config.cluster.is_configured() { None } else { start_single_node(&config, &cluster).await? };
     let (calls, call_task) = Calls::new(config.shards);
     let admin_state = Arc::new(AdminState {
         control: control.clone(),
@@ -223,13 +217,26 @@ pub async fn run<P: Platform>(
     platform.spawn_http("admin", admin_mailbox, serve_admin).map_err(RunError::Admin)?;
     let own = cluster.own();
     let node = crate::peer::hex(own.node.0);
-    tracing::info!(%node, address = %listening, %admin, "node started");
-    ready(&Ready { listening, admin, links: own.address.to_string() }, &cluster);
+    // While a standalone node copies topics to their new classes, it answers health checks and can be stopped.
+    let become_ready = async {
+        if let Some(plan) = plan {
+            cluster
+                .operator()
+                .await_switch(plan)
+                .await
+                .map_err(|error| RunError::Cluster(error.to_string()))?;
+        }
+        cluster.end_wait_for_classes();
+        tracing::info!(%node, address = %listening, %admin, "node started");
+        ready(&Ready { listening, admin, links: own.address.to_string() }, &cluster);
+        Ok(())
+    };
 
     let mut ended = pin!(ended);
     let mut is_drained = false;
     let result = tokio::select! {
         biased;
+        Err(error) = become_ready => Err(error),
         end = &mut ended => Err(unexpected_end(end)),
         Ok(Err(error)) = &mut store_ended => {
             // After damage, this also leaves a note in the data directory that refuses later starts.
@@ -237,7 +244,7 @@ pub async fn run<P: Platform>(
         }
         Ok(Err(error)) = &mut admin_ended => Err(RunError::Admin(error)),
         failure = cluster.failure() => Err(failure_error(&cluster, failure)),
-        for_good = drained(&platform, &cluster, &metrics, &mut shutdown, &node) => {
+        for_good = drained(&cluster, &mut shutdown, &node) => {
             // The shards are about to stop, so the HTTP API refuses further calls to them.
             calls.close();
             let stopped = stop(&platform, &config, &control, ended).await;
@@ -274,19 +281,13 @@ pub async fn run<P: Platform>(
 
 /// Waits for a request to stop, from this process or the cluster, and gives partitions and clients to other
 /// nodes. Returns whether the node was drained for good, without a signal.
-async fn drained<P: Platform>(
-    platform: &P,
-    cluster: &Cluster<P>,
-    metrics: &[Arc<ShardMetrics>],
-    shutdown: impl Future<Output = ()>,
-    node: &str,
-) -> bool {
+async fn drained<P: Platform>(cluster: &Cluster<P>, shutdown: impl Future<Output = ()>, node: &str) -> bool {
     let for_good = async {
         cluster.drain_requested().await;
         tracing::info!(%node, "node stopping");
         cluster.drain_for_good().await;
     };
-    let is_for_good = tokio::select! {
+    tokio::select! {
         biased;
         () = shutdown => {
             tracing::info!(%node, "node stopping");
@@ -294,30 +295,6 @@ async fn drained<P: Platform>(
             false
         }
         () = for_good => true,
-    };
-    await_moved_values(platform, metrics, node).await;
-    is_for_good
-}
-
-/// Waits until the shards have stored the last values that a change of the classes has moved, because only
-/// this process has them. Gives up when their number has not fallen for [`MOVE_STALL_MAX`].
-async fn await_moved_values<P: Platform>(platform: &P, metrics: &[Arc<ShardMetrics>], node: &str) {
-    let moving = || metrics.iter().map(|shard| shard.load(Stat::ValuesMoving)).sum::<u64>();
-    let mut values = moving();
-    if values > 0 {
-        tracing::info!(%node, values, "waiting until the moved last values are stored");
-    }
-    let mut deadline = platform.now() + MOVE_STALL_MAX;
-    while values > 0 {
-        platform.sleep(MOVE_CHECK_INTERVAL).await;
-        let left = moving();
-        if left < values {
-            values = left;
-            deadline = platform.now() + MOVE_STALL_MAX;
-        } else if platform.now() >= deadline {
-            tracing::warn!(%node, values, "moved last values could not be stored, and are lost");
-            return;
-        }
     }
 }
 
@@ -451,13 +428,14 @@ fn open_files<P: Platform>(
     storage::check_files(platform, config).map_err(RunError::Files)?;
     let opened = control::open(platform, &config.cluster).map_err(|error| open_error(config, error))?;
     // The store is created before the cluster, and no other node has the messages of this one.
-    let needs_store = opened.has_cluster() && !config.cluster.is_configured() && !config.cluster.discards;
+    let needs_store =
+        opened.has_cluster() && !config.cluster.is_configured() && !config.cluster.discards_store;
     if needs_store
         && !platform.has_disk(MESSAGES_FILE).map_err(|error| RunError::Storage(error.to_string()))?
     {
         return Err(RunError::Storage(format!(
             "the files {JOURNAL_FILE} and {MESSAGES_FILE} in {} are missing; put them back, or start once \
-             with --discard, which loses all messages",
+             with --discard-store, which loses all messages",
             config.data_dir.display()
         )));
     }
@@ -486,7 +464,11 @@ fn advertised_addresses(
 }
 
 /// Waits for the first lease of a single-node cluster, and applies the topic classes of its configuration.
-async fn start_single_node<P: Platform>(config: &NodeConfig, cluster: &Cluster<P>) -> Result<(), RunError> {
+/// Returns the plan that has begun if topics have to move for that.
+async fn start_single_node<P: Platform>(
+    config: &NodeConfig,
+    cluster: &Cluster<P>,
+) -> Result<Option<PlanId>, RunError> {
     let has_started = tokio::select! {
         biased;
         has_lease = cluster.wait_for_lease(SINGLE_NODE_START_MAX) => has_lease,
@@ -500,7 +482,7 @@ async fn start_single_node<P: Platform>(config: &NodeConfig, cluster: &Cluster<P
         )));
     }
     let classes = config.cluster.cluster_config(&config.shard).classes;
-    let applied = cluster.operator().apply_configured_classes(classes, config.cluster.discards).await;
+    let applied = cluster.operator().apply_configured_classes(classes, &config.cluster.discard).await;
     applied.map_err(|error| RunError::Cluster(error.to_string()))
 }
 

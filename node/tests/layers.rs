@@ -462,7 +462,7 @@ fn checks_of_the_simulator_do_not_read_the_faults_of_a_plan() {
 }
 
 /// The modules of `node/src/control`. Each one imports only itself and those that are listed before it.
-const CONTROL_MODULES: [&str; 26] = [
+const CONTROL_MODULES: [&str; 27] = [
     "identity",
     "certificates",
     "requests",
@@ -482,6 +482,7 @@ const CONTROL_MODULES: [&str; 26] = [
     "fences",
     "queries",
     "logs",
+    "estimates",
     "backups",
     "monitoring",
     "membership",

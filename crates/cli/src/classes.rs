@@ -2,15 +2,20 @@
 //! cluster.
 
 pub(crate) mod apply;
+mod change;
 
+use super::admin_client::{AdminArgs, ask};
+use super::output::{cell, print};
 use super::table::table;
 use super::values::topic;
 use anyhow::Result;
 use clap::{Args, Subcommand};
 use multibeam_node::config::{NodeConfig, Overrides, overflow_word};
+use multibeam_node::http::types::{
+    ClassesRequest, PartitionSetInfo, PartitionSetState, PartitionSetsRequest, TopicPlace, TopicPlaceRequest,
+};
 use multibeam_proto::class::{Class, ClassSet, built_in_with_disk};
 use serde::Serialize;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,11 +23,12 @@ use std::time::Duration;
 const EXAMPLES: &str =
     "A topic class holds the settings of all topics that match its pattern, such as how many \
      messages they retain.
-Only 'apply' contacts a node. Otherwise the command reads the configuration file.
+With --admin, the command shows the classes of a running cluster. Otherwise it reads the configuration file.
 
 Examples:
   multibeam classes                          # Show the built-in classes
   multibeam classes --config multibeam.toml  # Show the classes of a configuration file
+  multibeam classes --admin 127.0.0.1:7480   # Show those of a cluster, with their partition sets
   multibeam classes user.42.msg alarm.fire   # Show the class and partition of two topics
   multibeam classes apply multibeam.toml     # Replace the classes of the running cluster \
     with those of a file";
@@ -36,8 +42,10 @@ pub(super) struct ClassesArgs {
     #[arg(value_parser = topic)]
     topics: Vec<String>,
     /// Configuration file to read the classes from. Without one, the built-in classes are used.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", conflicts_with = "admin")]
     config: Option<PathBuf>,
+    #[command(flatten)]
+    admin: AdminArgs,
     /// Print JSON, one object per line.
     #[arg(long)]
     json: bool,
@@ -47,6 +55,8 @@ pub(super) struct ClassesArgs {
 enum ClassesCommand {
     /// Replace the topic classes of a running cluster with those in a configuration file.
     Apply(apply::ApplyArgs),
+    /// End a change of the classes that is still copying messages.
+    Cancel(change::CancelArgs),
 }
 
 fn load(file: Option<&Path>) -> Result<Arc<ClassSet>> {
@@ -55,22 +65,68 @@ fn load(file: Option<&Path>) -> Result<Arc<ClassSet>> {
 }
 
 pub(super) fn classes(args: &ClassesArgs) -> Result<()> {
-    if let Some(ClassesCommand::Apply(args)) = &args.command {
-        return apply::apply(args);
+    match &args.command {
+        Some(ClassesCommand::Apply(args)) => return apply::apply(args),
+        Some(ClassesCommand::Cancel(args)) => return change::cancel(args),
+        None => {}
     }
-    let classes = &load(args.config.as_deref())?;
-    let text = match (args.topics.is_empty(), args.json) {
-        (true, false) => class_table(classes),
-        (true, true) => lines(classes.iter().map(|(_, class)| ClassLine::from(class))),
-        (false, false) => topic_table(classes, &args.topics),
-        (false, true) => lines(args.topics.iter().map(|topic| TopicLine::of(classes, topic))),
-    };
-    // Ignore the error if standard output is closed.
-    let _ = std::io::stdout().write_all(text.as_bytes());
+    print(&if args.admin.names_node() { of_cluster(args)? } else { of_file(args)? });
     Ok(())
 }
 
-fn class_table(classes: &ClassSet) -> String {
+fn of_file(args: &ClassesArgs) -> Result<String> {
+    let classes = load(args.config.as_deref())?;
+    let places: Vec<TopicPlace> = args.topics.iter().map(|topic| TopicPlace::of(&classes, topic)).collect();
+    Ok(match (places.is_empty(), args.json) {
+        (true, false) => class_table(classes.configured(), "the file"),
+        (true, true) => lines(classes.configured().iter().map(ClassLine::from)),
+        (false, false) => topic_table(places),
+        (false, true) => lines(places.iter()),
+    })
+}
+
+/// The partitions of a cluster depend on the classes that it has had before, so no file tells them.
+fn of_cluster(args: &ClassesArgs) -> Result<String> {
+    if !args.topics.is_empty() {
+        let place = |topic: &String| ask(&args.admin, &TopicPlaceRequest { topic: topic.clone() })?.decode();
+        let places = args.topics.iter().map(place).collect::<Result<Vec<TopicPlace>>>()?;
+        return Ok(if args.json { lines(places.iter()) } else { topic_table(places) });
+    }
+    let classes = ask(&args.admin, &ClassesRequest {})?.decode()?;
+    let sets = ask(&args.admin, &PartitionSetsRequest {})?.decode()?;
+    if !args.json {
+        return Ok(format!("{}\n{}", class_table(&classes, "the cluster"), set_table(&sets)));
+    }
+    Ok(lines(classes.iter().map(|class| ClassWithSets {
+        class: class.into(),
+        sets: sets.iter().filter(|set| set.class == class.pattern.as_str()).collect(),
+    })))
+}
+
+fn set_table(sets: &[PartitionSetInfo]) -> String {
+    let head = ["set", "class", "topics", "key segment", "partitions", "storage", "state"];
+    let mut rows = vec![head.map(str::to_owned)];
+    rows.extend(sets.iter().map(|set| {
+        let state = match set.state {
+            PartitionSetState::Active => "active",
+            PartitionSetState::Retired => "retired",
+            PartitionSetState::Pending => "pending",
+        };
+        [
+            set.id.to_string(),
+            set.class.clone(),
+            set.filters.join(" and "),
+            cell(set.key_segment),
+            set.partitions.to_string(),
+            set.storage.label().to_owned(),
+            state.to_owned(),
+        ]
+    }));
+    table(&rows)
+}
+
+/// `source` names where the classes are from that are not built in.
+fn class_table(classes: &[Class], source: &str) -> String {
     let head = [
         "class",
         "partitions",
@@ -88,7 +144,7 @@ fn class_table(classes: &ClassSet) -> String {
         "from",
     ];
     let mut rows = vec![head.map(str::to_owned)];
-    for (_, class) in classes.iter() {
+    for class in classes {
         rows.push([
             class.pattern.to_string(),
             class.partitions.to_string(),
@@ -103,7 +159,7 @@ fn class_table(classes: &ClassSet) -> String {
             if class.hide_sender { "hidden" } else { "shown" }.to_owned(),
             class.replicas.to_string(),
             class.min_in_sync.to_string(),
-            if built_in_with_disk().contains(class) { "built-in" } else { "the file" }.to_owned(),
+            if built_in_with_disk().contains(class) { "built-in" } else { source }.to_owned(),
         ]);
     }
     table(&rows)
@@ -147,39 +203,19 @@ impl<'a> From<&'a Class> for ClassLine<'a> {
     }
 }
 
-/// Class and partition of a topic.
+/// A class of a cluster as a line of JSON.
 #[derive(Serialize)]
-struct TopicLine<'a> {
-    topic: &'a str,
-    class: &'a str,
-    key: &'a str,
-    /// Class and number, as in receipts and cursors.
-    partition: String,
-    /// Number of partitions of the class.
-    of: u16,
+struct ClassWithSets<'a> {
+    #[serde(flatten)]
+    class: ClassLine<'a>,
+    sets: Vec<&'a PartitionSetInfo>,
 }
 
-impl<'a> TopicLine<'a> {
-    fn of(classes: &'a ClassSet, topic: &'a str) -> Self {
-        let (class, key) = classes.class_of(topic);
-        let class = classes.class(class);
-        let partition = classes.partition_of(topic);
-        Self {
-            topic,
-            class: class.pattern.as_str(),
-            key,
-            partition: multibeam_client::PartitionId(partition.number()).to_string(),
-            of: class.partitions,
-        }
-    }
-}
-
-fn topic_table(classes: &ClassSet, topics: &[String]) -> String {
+fn topic_table(places: Vec<TopicPlace>) -> String {
     let mut rows = vec![["topic", "class", "key", "partition", "of"].map(str::to_owned)];
-    rows.extend(topics.iter().map(|topic| {
-        let TopicLine { topic, class, key, partition, of } = TopicLine::of(classes, topic);
-        [topic.into(), class.into(), key.into(), partition, of.to_string()]
-    }));
+    let row =
+        |TopicPlace { topic, class, key, partition, of }| [topic, class, key, partition, of.to_string()];
+    rows.extend(places.into_iter().map(row));
     table(&rows)
 }
 

@@ -2,7 +2,7 @@
 
 use super::admin_client::{AdminArgs, ask};
 use super::backup::{STANDARD, check_complete};
-use super::classes::apply::confirm_discarding;
+use super::classes::apply::{await_pending_change, confirm_change};
 use super::progress::ProgressBar;
 use crate::output::print_result;
 use anyhow::{Context as _, Result, anyhow, bail};
@@ -46,7 +46,7 @@ pub(super) struct RestoreArgs {
     /// Empty data directory to restore into. The default is the same as for 'multibeam serve'.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<String>,
-    /// Do not ask for confirmation if the restored classes make a running cluster discard messages.
+    /// Do not ask for confirmation if the restored classes make a running cluster move topics or retain less.
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -162,9 +162,13 @@ fn restore_metadata(args: &RestoreArgs, file: &str, input: Input) -> Result<()> 
     }
     let status = ask(&args.admin, &StatusRequest {})?;
     if !args.yes && !status.decode()?.cluster.is_empty() {
-        confirm_discarding(&args.admin, &backup.classes)?;
+        confirm_change(&args.admin, &backup.classes)?;
     }
-    ask(&args.admin, &backup)?.print(args.json, |RestoreReport { cluster, created, classes, revocations }| {
+    let restored = ask(&args.admin, &backup)?;
+    if !restored.decode()?.created {
+        await_pending_change(&args.admin, args.json)?;
+    }
+    restored.print(args.json, |RestoreReport { cluster, created, classes, revocations }| {
         let verb = if created { "created with" } else { "updated with" };
         format!(
             "cluster {cluster} {verb} the {classes} topic classes and {revocations} \

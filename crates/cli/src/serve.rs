@@ -11,6 +11,7 @@ use multibeam_node::config::{
 };
 use multibeam_node::linux::os::is_shard;
 use multibeam_node::run::reachable;
+use multibeam_proto::class::Pattern;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use std::io::Write;
 use std::net::SocketAddr;
@@ -60,12 +61,16 @@ pub(super) struct ServeArgs {
     /// Otherwise they may do nothing.
     #[arg(long, value_name = "RIGHTS")]
     anonymous: Option<String>,
-    /// Start even if that deletes messages on disk, because the topic classes have changed or retain less, or
-    /// the store is missing.
+    /// Start even if the classes of the configuration delete stored messages of this class. It can be repeated.
     ///
     /// This applies only to a node without a cluster. Otherwise use 'multibeam classes apply --discard'.
+    #[arg(long, value_name = "PATTERN", value_parser = Pattern::new)]
+    discard: Vec<Pattern>,
+    /// Start without any messages if their files are missing from the data directory.
+    ///
+    /// This applies only to a node without a cluster. Any other node copies them from the other replicas.
     #[arg(long)]
-    discard: bool,
+    discard_store: bool,
     /// Stops when the parent process ends.
     #[arg(long, hide = true)]
     with_parent: bool,
@@ -116,7 +121,8 @@ impl ServeArgs {
     /// unsafe settings, at the start and at each reload.
     fn node_config(&self) -> Result<NodeConfig> {
         let mut config = self.settings()?;
-        config.cluster.discards = self.discard;
+        config.cluster.discard.clone_from(&self.discard);
+        config.cluster.discards_store = self.discard_store;
         if self.tls_self_signed {
             let source = self_signed(&config.data_dir, config.listen.ip())?;
             config.tls = Some(TlsSettings { is_required: false, ..TlsSettings::new(source) });

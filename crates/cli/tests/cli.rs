@@ -219,7 +219,7 @@ fn pub_reads_messages_from_standard_input() {
     assert_eq!(sub.end().good().stdout, format!("a.b {second} one\n"));
 }
 
-/// Also if all files but `consensus` are lost, which takes `--discard`, or all files.
+/// Also if all files but `consensus` are lost, which takes `--discard-store`, or all files.
 #[test]
 fn cursor_from_before_a_restart_gets_a_gap() {
     let mut node = node();
@@ -235,7 +235,7 @@ fn cursor_from_before_a_restart_gets_a_gap() {
             }
         }
         let mut command = Command::new(PROGRAM);
-        command.args(["serve", "--discard"]);
+        command.args(["serve", "--discard-store"]);
         node = NodeProcess::start_in(command, "", data_dir);
         let now = node.generation();
         assert!(now > before, "{now} after {before}");

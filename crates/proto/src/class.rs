@@ -12,10 +12,14 @@
 //! | `plan` | a change that moves topics, while it is pending and after its switch |
 //! | `set` | all of that together, as the metadata stores it |
 //! | `inheritance` | where a cursor from before a switch continues |
+//! | `preview`, `estimate`, `assessment` | what a change would move and lose, and whether it may begin |
+//! | `suggestion` | a class that would spread the load of a busy partition |
 //! | `lane` | the parts of partitions that a consumer group gives to its members |
 
+mod assessment;
 mod change;
 mod defaults;
+mod estimate;
 mod hash;
 mod inheritance;
 mod lane;
@@ -23,22 +27,29 @@ mod layout;
 mod limits;
 mod pattern;
 mod plan;
+mod preview;
 mod scope;
 mod set;
+mod suggestion;
 #[cfg(test)]
 mod tests;
 
+pub use assessment::{Assessment, Loss, LossCause, Move, SetSummary};
 pub use defaults::{
     built_in, built_in_with, built_in_with_disk, catch_all, default_burst, default_partitions,
 };
+pub(crate) use estimate::TopicSize;
+pub use estimate::{Amounts, Estimate, NodeEstimate, Survey};
 pub use hash::stable_hash;
 pub use lane::{GroupOrder, Lane, LaneId};
 pub use layout::{Layout, PartitionSet, SetOrigin};
 pub use limits::ClassError;
 pub use pattern::{Pattern, PatternError};
 pub use plan::{Destination, DropReason, Parent, Plan, PlanId, Switch};
+pub use preview::{ChangeOrigin, Findings, Preview};
 pub use scope::Scope;
 pub use set::{ClassSet, Residence, SetHistory};
+pub use suggestion::Suggestion;
 
 use crate::ids::ShardId;
 use std::time::Duration;

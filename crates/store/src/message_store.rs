@@ -16,6 +16,7 @@ mod open;
 mod salvage;
 mod source;
 mod state;
+mod survey;
 
 pub use export::ExportError;
 pub(crate) use horizon::StoredHorizon;

@@ -265,9 +265,9 @@ pub fn class_settings() -> Vec<KeyHelp> {
             "partitions",
             "16 if the pattern has a key, otherwise 1",
             range(PARTITIONS_MAX.into()),
-            "Number of partitions, the ordered logs across which the topics of the class are spread by \
-             key. It is not inherited. Changing it moves topics to other partitions, which discards their \
-             messages but keeps their last values.",
+            "The least number of partitions, the ordered logs across which the topics of the class are spread \
+             by key. It is not inherited. Raising it splits each partition into the same number, and keeps all \
+             messages. Lowering it has no effect on a running cluster, because partitions never merge.",
         ),
         setting(
             "storage",
@@ -275,8 +275,8 @@ pub fn class_settings() -> Vec<KeyHelp> {
             "`memory`, `disk`".to_owned(),
             "Where the messages are kept. The built-in classes `user.{id}.msg` and `$.{key}.>` are on disk. \
              With `disk`, a publish is acknowledged only after every in-sync replica has synced it, and \
-             messages survive a restart or a power loss of all nodes. Changing it discards the stored \
-             messages of the class.",
+             messages survive a restart or a power loss of all nodes. A change to `disk` keeps the stored \
+             messages, and a change to `memory` discards them.",
         ),
         setting(
             "overflow",

@@ -5,6 +5,7 @@ use super::layers::Source;
 use super::limits::Setting;
 use super::{ConfigError, KeyHelp};
 use multibeam_consensus::Settings;
+use multibeam_proto::class::Pattern;
 use multibeam_proto::cluster::ClusterConfig;
 use multibeam_proto::cluster::WEIGHT_MAX;
 use multibeam_proto::shard::ShardConfig;
@@ -61,8 +62,10 @@ pub struct ClusterSettings {
     pub advertise_clients: Option<String>,
     /// Whether clients are told the addresses of other nodes.
     pub announce_nodes: bool,
-    /// Whether a node without a cluster may apply classes that discard messages on disk when it starts.
-    pub discards: bool,
+    /// The classes that may lose stored data when a standalone node applies its configuration at its start.
+    pub discard: Vec<Pattern>,
+    /// Whether a standalone node may start although the files of its messages are missing.
+    pub discards_store: bool,
     /// Name of the node, which determines its id.
     pub name: Option<String>,
     /// Name of the cluster; empty if it is not set.
@@ -96,7 +99,8 @@ impl Default for ClusterSettings {
             advertise: None,
             advertise_clients: None,
             announce_nodes: false,
-            discards: false,
+            discard: Vec::new(),
+            discards_store: false,
             name: None,
             cluster_name: String::new(),
             exits_when_drained: true,

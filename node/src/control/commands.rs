@@ -11,18 +11,20 @@
 
 use crate::config::{Change, ReloadError};
 use crate::control::backups::{Backups, PageResult};
+use crate::control::estimates::ESTIMATE_MAX;
 use crate::control::monitoring::{Monitoring, Overviews, Recordings};
 use crate::control::operator::{
-    AbandonError, BootstrapError, Bootstrapped, ClassesError, DrainError, DrainProgress, MayStop, Operator,
-    RecoverError, RecoverOptions, RecoveryReport, RemoveError, RestoreError, RestoreReport, RevokeError,
-    UnknownNode,
+    AbandonError, BootstrapError, Bootstrapped, ClassChange, ClassesError, DrainError, DrainProgress,
+    MayStop, Operator, RecoverError, RecoverOptions, RecoveryReport, RemoveError, RestoreError,
+    RestoreReport, RevokeError, UnknownNode,
 };
+use crate::control::proposals::APPLIED_MAX;
 use crate::control::queries::{ClusterAnswer, Queries};
 use crate::control::reload::Reloader;
 use crate::control::report::{ClusterMetrics, ClusterStatus, LeaseStatus, Reporter};
 use crate::platform::Platform;
 use multibeam_proto::NodeId;
-use multibeam_proto::class::Class;
+use multibeam_proto::class::{Assessment, Class, Pattern, PlanId};
 use multibeam_proto::cluster::metadata::Backup;
 use multibeam_proto::query::Query;
 use multibeam_store::backup::{Cursor, Manifest};
@@ -42,6 +44,8 @@ const REQUESTS_MAX: usize = 512;
 /// Time after which a change is reported as not done yet. It takes some disk writes and two
 /// round trips between voters, far less than a second.
 pub(crate) const CHANGE_MAX: Duration = Duration::from_secs(10);
+
+const _: () = assert!(ESTIMATE_MAX.as_secs() + APPLIED_MAX.as_secs() < CHANGE_MAX.as_secs());
 
 /// Why a request was not answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -88,8 +92,11 @@ pub enum Request {
     Remove(String, Reply<ChangeResult<(), RemoveError>>),
     DrainMember(String, Reply<ChangeResult<NodeId, DrainError>>),
     AbandonOffline(Reply<ChangeResult<usize, AbandonError>>),
-    /// The flag allows the change to discard messages on disk.
-    ApplyClasses(Vec<Class>, bool, Reply<ChangeResult<(), ClassesError>>),
+    /// The patterns are those of the classes that may lose stored data.
+    ApplyClasses(Vec<Class>, Vec<Pattern>, Reply<ChangeResult<Option<PlanId>, ClassesError>>),
+    AssessClasses(Vec<Class>, Vec<Pattern>, Reply<Result<Assessment, ClassesError>>),
+    ClassChange(Option<PlanId>, Reply<ClassChange>),
+    CancelClassChange(Reply<ChangeResult<ClassChange, ClassesError>>),
     Recover(RecoverOptions, Reply<ChangeResult<RecoveryReport, RecoverError>>),
     Restore(Backup, Reply<ChangeResult<RestoreReport, RestoreError>>),
 }
@@ -196,7 +203,18 @@ async fn serve<P: Platform>(server: Rc<RequestServer<P>>, mut requests: mpsc::Re
                 changes.start(async move { own.operator.abandon_offline().await }, reply)
             }
             Request::ApplyClasses(classes, discard, reply) => {
-                changes.start(async move { own.operator.apply_classes(classes, discard).await }, reply)
+                changes.start(async move { own.operator.apply_classes(classes, &discard).await }, reply)
+            }
+            Request::AssessClasses(classes, discard, reply) => answer_later(
+                &server.platform,
+                async move { own.operator.assess_classes(classes, &discard).await },
+                reply,
+            ),
+            Request::ClassChange(plan, reply) => {
+                answer_later(&server.platform, async move { own.operator.class_change(plan).await }, reply)
+            }
+            Request::CancelClassChange(reply) => {
+                changes.start(async move { own.operator.cancel_class_change().await }, reply)
             }
             Request::Recover(options, reply) => {
                 changes.start(async move { own.operator.recover(options).await }, reply)

@@ -11,6 +11,7 @@ use crate::control::backups::Backups;
 use crate::control::balance::Balancer;
 use crate::control::base::Base;
 use crate::control::drain::Drain;
+use crate::control::estimates::Estimates;
 use crate::control::fences::Fences;
 use crate::control::lease::Lease;
 use crate::control::logs::StoredLogs;
@@ -67,6 +68,7 @@ pub(super) struct Parts<P: Platform> {
     pub(super) queries: Rc<Queries<P>>,
     pub(super) backups: Rc<Backups<P>>,
     pub(super) logs: Rc<StoredLogs<P>>,
+    pub(super) estimates: Rc<Estimates<P>>,
     pub(super) monitoring: Rc<Monitoring<P>>,
 }
 

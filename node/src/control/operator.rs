@@ -11,7 +11,7 @@ mod revocations;
 pub use backup::{RestoreError, RestoreReport};
 pub(super) use bootstrap::resume as resume_bootstrap;
 pub use bootstrap::{BootstrapError, Bootstrapped};
-pub use classes::ClassesError;
+pub use classes::{ClassChange, ClassChangeState, ClassesError};
 pub use progress::{DrainProgress, DrainState, MayStop, UnknownNode};
 pub use recovery::{RecoverError, RecoverOptions, RecoveryReport};
 pub use removal::{AbandonError, DrainError, RemoveError};
@@ -19,17 +19,17 @@ pub use revocations::RevokeError;
 
 use crate::control::base::Base;
 use crate::control::drain::Drain;
+use crate::control::estimates::Estimates;
 use crate::control::lease::Lease;
 use crate::control::logs::StoredLogs;
 use crate::control::membership::Membership;
+use crate::control::monitoring::Monitoring;
 use crate::control::proposals::Proposer;
 use crate::control::queries::Queries;
 use crate::control::reload::Reloader;
 use crate::control::standing::OwnStanding;
 use crate::platform::Platform;
-use multibeam_store::MessageStore;
 use std::rc::Rc;
-use std::sync::Weak;
 
 /// Carries out the commands of operators. It has no state of its own, because their results are in the
 /// metadata and the store.
@@ -43,5 +43,6 @@ pub struct Operator<P: Platform> {
     pub(super) queries: Rc<Queries<P>>,
     pub(super) membership: Rc<Membership<P>>,
     pub(super) logs: Rc<StoredLogs<P>>,
-    pub(super) messages: Weak<MessageStore>,
+    pub(super) estimates: Rc<Estimates<P>>,
+    pub(super) monitoring: Rc<Monitoring<P>>,
 }

@@ -76,6 +76,17 @@ impl<P: Platform> Queries<P> {
         request: Vec<u8>,
         own_answer: impl Future<Output = Option<T>>,
     ) -> Vec<(NodeId, Option<T>)> {
+        self.ask_members_within(ANSWER_MAX, kind, request, own_answer).await
+    }
+
+    /// As [`Queries::ask_members`], for a request that takes the members longer than most.
+    pub(super) async fn ask_members_within<T: DeserializeOwned>(
+        &self,
+        within: Duration,
+        kind: u16,
+        request: Vec<u8>,
+        own_answer: impl Future<Output = Option<T>>,
+    ) -> Vec<(NodeId, Option<T>)> {
         let _permit = self.permits.of(kind).acquire().await;
         let metadata = self.base.metadata();
         let own = self.base.own().node;
@@ -86,7 +97,7 @@ impl<P: Platform> Queries<P> {
             let disk = member.disk;
             let bytes = request.clone();
             self.base.platform.spawn(async move {
-                let bytes = base.request(disk, kind, bytes, ANSWER_MAX).await;
+                let bytes = base.request(disk, kind, bytes, within).await;
                 let _ = answer.try_send((node, bytes));
             });
         }

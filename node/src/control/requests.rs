@@ -50,6 +50,10 @@ pub(super) const LOGS: u16 = OWN_KINDS + 12;
 /// the frame of the page and the byte 1, the text of an error and the byte 0, or empty.
 pub(super) const BACKUP_PAGE: u16 = OWN_KINDS + 13;
 
+/// A node asks another one what a change to a list of classes would move there. The answer is a
+/// [`multibeam_proto::class::NodeEstimate`], or empty.
+pub(super) const ESTIMATE: u16 = OWN_KINDS + 14;
+
 /// How many clients should leave, the client addresses of the nodes that they should use, and the addresses
 /// and free capacity of the other nodes.
 pub(super) type LoadAnswer = (u32, Arc<[SmolStr]>, SpareCapacity);
@@ -112,6 +116,8 @@ mod tests {
         check::<Option<usize>>("response", ABANDON);
         check::<LogExtents>("response", LOGS);
         check::<multibeam_store::backup::Cursor>("request", BACKUP_PAGE);
+        check::<Vec<multibeam_proto::class::Class>>("request", ESTIMATE);
+        check::<multibeam_proto::class::NodeEstimate>("response", ESTIMATE);
         check_samples::<Witness>("stored-witness");
     }
 }

@@ -8,6 +8,7 @@ use crate::control::base::Base;
 use crate::platform::Platform;
 use crate::storage::{JOURNAL_FILE, MESSAGES_FILE};
 use multibeam_proto::Replica;
+use multibeam_proto::class::{Class, ClassSet};
 use multibeam_proto::cluster::Readiness;
 use multibeam_proto::cluster::metadata::{Member, MemberState};
 use multibeam_proto::shard::Routes;
@@ -29,11 +30,23 @@ pub(super) struct RouteSender<P: Platform> {
     /// Epoch and version of the assignment from which the routes were last computed.
     routed: Cell<(u64, u64)>,
     readiness: RefCell<Readiness>,
+    /// The classes in the configuration of a standalone node, until they apply for the first time.
+    awaited_classes: RefCell<Option<Vec<Class>>>,
 }
 
 impl<P: Platform> RouteSender<P> {
-    pub(super) fn new(base: &Rc<Base<P>>, messages: Weak<MessageStore>) -> Self {
-        Self { base: Rc::clone(base), messages, routed: Cell::default(), readiness: RefCell::default() }
+    pub(super) fn new(
+        base: &Rc<Base<P>>,
+        messages: Weak<MessageStore>,
+        awaited_classes: Option<Vec<Class>>,
+    ) -> Self {
+        Self {
+            base: Rc::clone(base),
+            messages,
+            routed: Cell::default(),
+            readiness: RefCell::default(),
+            awaited_classes: RefCell::new(awaited_classes),
+        }
     }
 
     /// Gives the shards the present metadata, unless they have it. It also sends new routes when the
@@ -71,6 +84,7 @@ impl<P: Platform> RouteSender<P> {
         let classes = metadata.classes().cloned();
         let mut routes = Routes::new(own, metadata.epoch(), classes, partitions);
         routes.origin = metadata.origin();
+        routes.awaits_classes = metadata.classes().is_some_and(|present| self.awaits_other_classes(present));
         routes.revoked = Arc::clone(metadata.revoked());
         let replica =
             |(node, member): (&NodeId, &Member)| Replica { node: *node, incarnation: member.incarnation };
@@ -81,6 +95,21 @@ impl<P: Platform> RouteSender<P> {
         let others =
             client_addresses(metadata.members(), own.node).filter(|_| self.base.settings.announce_nodes);
         self.base.control.set_routes(Arc::new(routes.with_others(others)));
+    }
+
+    /// Whether this is a standalone node that has not had the classes of its configuration since its start.
+    fn awaits_other_classes(&self, present: &ClassSet) -> bool {
+        let mut awaited = self.awaited_classes.borrow_mut();
+        awaited.take_if(|awaited| present.configured() == awaited.as_slice());
+        awaited.is_some()
+    }
+
+    /// Lets the shards admit clients, whatever the classes are.
+    pub(super) fn end_wait_for_classes(&self) {
+        if self.awaited_classes.take().is_some() {
+            self.routed.take();
+            self.update();
+        }
     }
 
     /// Whether the store has messages that are not from the cluster with this origin. Using it would discard

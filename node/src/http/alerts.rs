@@ -7,8 +7,13 @@ use super::{Admin, ok};
 use crate::control::{Recordings, Request};
 use axum::extract::State;
 use axum::response::Response;
+use multibeam_proto::class::{PartitionId, Suggestion};
 use multibeam_proto::monitoring::Alert;
+use multibeam_proto::query::{Query, QueryResult};
 use std::time::Duration;
+
+/// The busy partitions for which one answer suggests classes. Each takes a query of all nodes.
+const SAMPLED_PARTITIONS_MAX: usize = 4;
 
 /// Asks all nodes for their alerts, and answers with an [`AlertList`].
 pub(super) async fn list(State(admin): State<Admin>) -> Result<Response, Problem> {
@@ -18,13 +23,38 @@ pub(super) async fn list(State(admin): State<Admin>) -> Result<Response, Problem
         .iter()
         .flat_map(|(node, recording)| recording.alerts.iter().map(|alert| (*node, alert)))
         .collect();
-    Ok(ok(&AlertList {
-        alerts: Alert::merge(&reported).iter().map(describe).collect(),
-        silent_nodes: silent.into_iter().map(hex).collect(),
-    }))
+    let mut alerts = Vec::new();
+    for alert in Alert::merge(&reported) {
+        alerts.push(describe(&alert, &suggest_classes(&admin, &alert).await));
+    }
+    Ok(ok(&AlertList { alerts, silent_nodes: silent.into_iter().map(hex).collect() }))
 }
 
-fn describe(alert: &Alert) -> ActiveAlert {
+/// The classes that would spread the load of the partitions that an alert is about, if there are any.
+async fn suggest_classes(admin: &Admin, alert: &Alert) -> Vec<Suggestion> {
+    let Some(classes) = admin.control.classes() else { return Vec::new() };
+    let busy = classes.iter().filter(|(_, class)| {
+        class.partitions == 1 && alert.busy_classes().any(|pattern| pattern == class.pattern.as_str())
+    });
+    let busy: Vec<_> = busy.map(|(id, _)| id).take(SAMPLED_PARTITIONS_MAX).collect();
+    let mut suggestions = Vec::new();
+    for set in busy {
+        let query = Query::TopicSample { partition: PartitionId { class: set, index: 0 } };
+        // Without a sample, the alert still has the general remedy of its rule.
+        if let Ok((QueryResult::TopicSample(sample), _)) = admin.ask_cluster(query).await {
+            suggestions.extend(Suggestion::for_set(&classes, set, &sample));
+        }
+    }
+    suggestions
+}
+
+fn describe(alert: &Alert, suggestions: &[Suggestion]) -> ActiveAlert {
+    let remedy = if suggestions.is_empty() {
+        alert.rule.remedy.to_owned()
+    } else {
+        let sentences: String = suggestions.iter().map(|suggestion| format!("{suggestion} ")).collect();
+        format!("{sentences}Then run `multibeam classes apply`, which keeps all messages and connections.")
+    };
     ActiveAlert {
         name: alert.rule.name.to_owned(),
         severity: alert.rule.severity.label().to_owned(),
@@ -32,6 +62,6 @@ fn describe(alert: &Alert) -> ActiveAlert {
         active_ms: alert.active_for.as_millis() as u64,
         nodes: alert.nodes.iter().copied().map(hex).collect(),
         summary: alert.summary(),
-        remedy: alert.rule.remedy.to_owned(),
+        remedy,
     }
 }

@@ -5,7 +5,7 @@
 //! fill the disk nor hide the attempts of another.
 
 use super::caller::{Caller, Restricted};
-use super::change::CLASSES_BYTES_MAX;
+use super::classes::CLASSES_BYTES_MAX;
 use super::problem::Problem;
 use super::server::Peer;
 use super::{Admin, lock, receive_in_time};

@@ -1,35 +1,28 @@
-//! Cluster commands of the admin server: bootstrap, drain and removal of a node, new generations of
-//! partitions that are offline, and change of the topic classes. It also answers how far a drain has got, and
-//! whether a node may be stopped.
+//! Cluster commands of the admin server: bootstrap, drain and removal of a node, and new generations of
+//! partitions that are offline. It also answers how far a drain has got, and whether a node may be stopped.
 
 use super::api::query;
 use super::problem::Problem;
 use super::server::LIMITS;
 use super::types::{
-    AbandonedPartitions, AppliedClasses, ApplyClassesRequest, BootstrappedCluster, DrainProgressRequest,
-    DrainRequest, DrainingNode, MayStopRequest, RemoveRequest, RemovedNode,
+    AbandonedPartitions, BootstrappedCluster, DrainProgressRequest, DrainRequest, DrainingNode,
+    MayStopRequest, RemoveRequest, RemovedNode,
 };
 use super::why::hex;
 use super::{Admin, BODY_TIMEOUT, failed, json, read_json, unanswered};
 use crate::control::{
-    AbandonError, BootstrapError, Bootstrapped, CHANGE_MAX, ChangeResult, ClassesError, ControlError,
-    DrainError, RemoveError, Request, UnknownNode,
+    AbandonError, BootstrapError, Bootstrapped, CHANGE_MAX, ChangeResult, ControlError, DrainError,
+    RemoveError, Request, UnknownNode,
 };
 use axum::body::Body;
 use axum::extract::rejection::QueryRejection;
-use axum::extract::{Query, RawQuery, State};
+use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use multibeam_proto::class::CLASSES_MAX;
-use multibeam_proto::stats::Stat;
 use serde::Serialize;
-use std::time::Duration;
 
 /// A body holds one id or address.
 const BODY_BYTES_MAX: usize = 1024;
-
-/// A list of all classes with the longest patterns.
-pub(super) const CLASSES_BYTES_MAX: usize = CLASSES_MAX * 1024;
 
 const _: () = assert!(BODY_TIMEOUT.as_secs() + CHANGE_MAX.as_secs() < LIMITS.answer.as_secs());
 
@@ -67,52 +60,6 @@ pub(super) async fn bootstrap(State(admin): State<Admin>) -> Response {
             StatusCode::CONFLICT
         }
     })
-}
-
-/// `POST /classes`: replaces the topic classes of the cluster, and answers with the number of last values
-/// that are still moving.
-pub(super) async fn apply_classes(
-    State(admin): State<Admin>,
-    RawQuery(query): RawQuery,
-    body: Body,
-) -> Response {
-    let discard = query.as_deref() == Some("discard=true");
-    let Some(ApplyClassesRequest { classes, .. }) = read_json(body, CLASSES_BYTES_MAX).await else {
-        return failed(
-            StatusCode::BAD_REQUEST,
-            "expected a JSON list of topic classes, in the form that GET /classes returns",
-        );
-    };
-    let status = |error: &ClassesError| match error {
-        ClassesError::Invalid(_) => StatusCode::BAD_REQUEST,
-        ClassesError::NoCluster
-        | ClassesError::Discards(_)
-        | ClassesError::LowersRetention(_)
-        | ClassesError::ChangedMeanwhile => StatusCode::CONFLICT,
-        ClassesError::NotAgreed => StatusCode::SERVICE_UNAVAILABLE,
-    };
-    let answer = admin.cluster.ask(|reply| Request::ApplyClasses(classes, discard, reply)).await;
-    let moving = if matches!(answer, Ok(Ok(Ok(())))) { await_moved_values(&admin).await } else { Some(0) };
-    respond(answer, |()| AppliedClasses { applied: true, values_moving: moving }, status)
-}
-
-/// Waits for a short time until all nodes have stored the last values that have moved. Returns the number of
-/// those that are left, or `None` if only a node that has not answered can have any.
-async fn await_moved_values(admin: &Admin) -> Option<u64> {
-    const INTERVAL: Duration = Duration::from_millis(200);
-    const CHECKS_MAX: usize = 15;
-    let mut moving = 0;
-    for _ in 0..CHECKS_MAX {
-        // The other nodes may not have applied the change before the first pause is over.
-        tokio::time::sleep(INTERVAL).await;
-        let overviews = admin.cluster.ask(Request::Overviews).await.ok()?;
-        let answered = overviews.values().flatten();
-        moving = answered.filter_map(|overview| overview.stats.get(Stat::ValuesMoving.metric())).sum();
-        if moving == 0 {
-            return overviews.values().all(Option::is_some).then_some(0);
-        }
-    }
-    Some(moving)
 }
 
 /// `POST /cluster/remove`: removes a node that is gone. It answers 404 for an unknown node, and 409 for one

@@ -282,8 +282,11 @@ fn write_latencies(out: &mut Writer, report: &LatencyReport, classes: &ClassSet)
         "Time in seconds that messages spend in each stage of delivery, by topic class. The stage \
          sent_to_acknowledged includes the up to 500 ms by which SDKs delay acknowledgements.",
     );
-    for (id, class) in classes.iter() {
-        for (stage, histogram) in Stage::ALL.into_iter().zip(report.classes.get(&id).into_iter().flatten()) {
+    for class in classes.configured() {
+        // A class may have several partition sets, and two series must not have the same labels.
+        let sets = classes.iter().filter(|(_, settings)| settings.pattern == class.pattern);
+        let Some(stages) = report.of_sets(sets.map(|(id, _)| id)) else { continue };
+        for (stage, histogram) in Stage::ALL.into_iter().zip(&stages) {
             let labels = [("class", class.pattern.as_str()), ("stage", stage.label())];
             let buckets: Vec<_> =
                 histogram.buckets().map(|(bound, count)| (bound.map(seconds), count)).collect();

@@ -7,6 +7,7 @@
 //! A node is named by its id of 16 hexadecimal digits. The field `silent_nodes` lists the members that did
 //! not answer a query in time, so whatever they hold is missing from the response.
 
+mod classes;
 mod clients;
 mod commands;
 mod console;
@@ -15,6 +16,7 @@ mod health;
 mod load;
 mod messages;
 
+pub use classes::*;
 pub use clients::*;
 pub use commands::*;
 pub use console::*;
@@ -23,8 +25,10 @@ pub use health::*;
 pub use load::*;
 pub use messages::*;
 
-use crate::control::{ClusterStatus, DrainProgress, MayStop, RecoverOptions, RecoveryReport, RestoreReport};
-use multibeam_proto::class::Class;
+use crate::control::{
+    ClassChange, ClusterStatus, DrainProgress, MayStop, RecoverOptions, RecoveryReport, RestoreReport,
+};
+use multibeam_proto::class::{Assessment, Class};
 use multibeam_proto::cluster::metadata::Backup;
 use multibeam_proto::http::Receipt;
 use multibeam_store::backup::Cursor;
@@ -82,6 +86,9 @@ endpoints! {
     Get "/cluster/drain-progress": DrainProgressRequest => DrainProgress;
     Get "/cluster/may-stop": MayStopRequest => MayStop;
     Get "/classes": ClassesRequest => Vec<Class>;
+    Get "/classes/sets": PartitionSetsRequest => Vec<PartitionSetInfo>;
+    Get "/classes/topic": TopicPlaceRequest => TopicPlace;
+    Get "/classes/change": ClassChangeRequest => ClassChange;
     Get "/why": WhyRequest => DeliveryReport;
     Get "/why/message": TraceRequest => MessageTrace;
     Get "/why/slowest": SlowestRequest => SlowestMessages;
@@ -98,6 +105,9 @@ endpoints! {
     Get "/log-level": LogLevelsRequest => LogLevels;
     Delete "/groups": DeleteGroupRequest => DeletedGroup;
     Delete "/sessions": DeleteSessionRequest => DeletedSession;
+    Post "/classes": ApplyClassesRequest => AppliedClasses;
+    Post "/classes/plan": AssessClassesRequest => Assessment;
+    Post "/classes/cancel": CancelClassChangeRequest => ClassChange;
     Post "/cluster/bootstrap": BootstrapRequest => BootstrappedCluster;
     Post "/cluster/remove": RemoveRequest => RemovedNode;
     Post "/cluster/drain": DrainRequest => DrainingNode;
@@ -112,15 +122,6 @@ endpoints! {
     Post "/v1/purge": PurgeRequest => Receipt;
     Post "/reload": ReloadRequest => Reloaded;
     Post "/log-level": LogLevels => LogLevels;
-}
-
-impl Endpoint for ApplyClassesRequest {
-    const METHOD: Method = Method::Post;
-    type Response = AppliedClasses;
-
-    fn path(&self) -> &'static str {
-        if self.discard { "/classes?discard=true" } else { "/classes" }
-    }
 }
 
 /// Converts a body to JSON in which the keys of each object are in alphabetical order. The output then does

@@ -101,6 +101,8 @@ fn discard_advice(config: &NodeConfig) -> String {
             "delete the file {JOURNAL_FILE} too, so that the node copies the messages from the other replicas"
         )
     } else {
-        format!("delete the file {JOURNAL_FILE} too and start once with --discard, which loses all messages")
+        format!(
+            "delete the file {JOURNAL_FILE} too and start once with --discard-store, which loses all messages"
+        )
     }
 }

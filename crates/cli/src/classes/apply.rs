@@ -1,46 +1,53 @@
-//! `multibeam classes apply`: shows how the classes of a file differ from those of the cluster, and applies
-//! them.
+//! `multibeam classes apply`: shows what the classes of a file would change in the cluster, applies them, and
+//! waits until they are in force.
 
-use super::super::admin_client::{AdminArgs, ask};
+use super::change::await_switch;
 use super::{ClassLine, load};
-use crate::load::Stopwatch;
+use crate::admin_client::{AdminArgs, ask};
 use crate::output::print;
 use crate::values;
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
-use multibeam_node::http::types::{ApplyClassesRequest, ClassesRequest, Group, GroupsRequest, sorted_json};
-use multibeam_proto::class::{Class, ClassSet};
+use multibeam_node::control::ClassesError;
+use multibeam_node::http::types::{
+    ApplyClassesRequest, AssessClassesRequest, ClassChangeRequest, ClassesRequest, sorted_json,
+};
+use multibeam_proto::class::{Assessment, Class, Pattern};
 use serde::Serialize;
 use std::io::{BufRead, IsTerminal, Write};
 use std::path::PathBuf;
 use std::time::Duration;
 
-const EXAMPLES: &str = "Examples:
+const EXAMPLES: &str =
+    "Topics that get other partitions keep their messages, last values and cursors, and no \
+client is disconnected.
+The command shows its plan, asks for confirmation, and succeeds once the new classes apply.
+
+Examples:
+  multibeam classes apply multibeam.toml --dry-run
   multibeam classes apply multibeam.toml
-  multibeam classes apply multibeam.toml --discard
+  multibeam classes apply multibeam.toml --discard 'user.{id}.>'
   multibeam classes apply multibeam.toml --yes --json --admin 127.0.0.1:7490";
-
-/// Pause between two looks at the lag of the groups.
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// Pause between two lines that name the groups with lag.
-const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct ApplyArgs {
     /// Configuration file (TOML) with [[class]] tables. The built-in classes are added to them.
     file: PathBuf,
+    /// Only show the plan. The command fails if the change would be refused.
+    #[arg(long)]
+    dry_run: bool,
     /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
-    /// Allow a change that discards messages on disk, or messages that the members of a consumer group have
-    /// not read in time.
-    #[arg(long)]
-    discard: bool,
-    /// How long to wait until the consumer groups on the moved topics have no lag, such as 30s or 5m.
-    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = values::span)]
-    wait: Duration,
+    /// Allow the change to delete stored messages and last values of this class. It can be repeated. The
+    /// command says when it is needed.
+    #[arg(long, value_name = "PATTERN", value_parser = Pattern::new)]
+    discard: Vec<Pattern>,
+    /// Fail if the new classes do not apply after this time, such as 30s or 5m. The change continues. By
+    /// default there is no limit.
+    #[arg(long, value_name = "TIME", value_parser = values::span)]
+    within: Option<Duration>,
     #[command(flatten)]
     admin: AdminArgs,
     /// Print JSON.
@@ -48,96 +55,95 @@ pub(super) struct ApplyArgs {
     json: bool,
 }
 
-/// The output of `--json`.
+/// What a list of classes would change in the cluster. It is the output of `--json`.
 #[derive(Serialize)]
-struct Applied {
+struct Report {
+    /// One line for each class that differs.
     changes: Vec<String>,
-    restarted: Vec<String>,
-    groups_without_members: Vec<String>,
-    values_moving: Option<u64>,
-    /// False if the cluster had these classes already.
+    #[serde(flatten)]
+    assessment: Assessment,
+    /// False after a dry run, and if the cluster had these classes already.
     applied: bool,
 }
 
 pub(super) fn apply(args: &ApplyArgs) -> Result<()> {
-    let wanted: Vec<Class> = load(Some(&args.file))?.iter().map(|(_, class)| class.clone()).collect();
-    let difference = Difference::between(classes_of_cluster(&args.admin)?, &wanted)?;
-    let is_needed = !difference.changes.is_empty();
-    let absent = difference.lagging_groups(&args.admin)?.into_iter().filter(|group| !group.has_members);
-    let absent: Vec<String> = absent.map(|group| group.name).collect();
+    let classes = load(Some(&args.file))?.configured().to_vec();
+    let request = ApplyClassesRequest { classes, discard: args.discard.clone() };
+    let mut report = Report::of(&args.admin, &request)?;
     if !args.json {
-        print(&difference.text());
-        if !absent.is_empty() {
-            print(&format!(
-                "These groups have no members, and lose what they have not read: {}.\n",
-                absent.join(", ")
-            ));
-        }
+        print(&report.text());
+    } else if args.dry_run {
+        print(&format!("{}\n", sorted_json(&report)));
     }
-    let mut values_moving = Some(0);
-    if is_needed {
-        if !args.yes && !is_confirmed()? {
-            bail!("nothing was changed");
+    report.check()?;
+    if args.dry_run {
+        return Ok(());
+    }
+    if !report.changes.is_empty() {
+        if !args.yes {
+            // A question makes no sense without the plan, and standard output is for the JSON.
+            if args.json {
+                eprint!("{}", report.text());
+            }
+            confirm()?;
         }
-        wait_for_groups(&difference, args)?;
-        let request = ApplyClassesRequest { classes: wanted, discard: args.discard };
-        values_moving = ask(&args.admin, &request)?.decode()?.values_moving;
+        if let Some(plan) = ask(&args.admin, &request)?.decode()?.plan {
+            await_switch(&args.admin, plan, args.within, args.json)?;
+        }
+        report.applied = true;
     }
     if args.json {
-        let Difference { changes, restarted, .. } = difference;
-        let result =
-            Applied { changes, restarted, groups_without_members: absent, values_moving, applied: is_needed };
-        print(&format!("{}\n", sorted_json(&result)));
-    } else if let Some(count @ 1..) = values_moving {
-        print(&format!("applied on all nodes; {count} last values are still being moved\n"));
-    } else if values_moving.is_none() {
-        print(
-            "applied, but a node did not answer, so last values may still be moving; check \
-             'multibeam cluster status'\n",
-        );
-    } else if is_needed {
+        print(&format!("{}\n", sorted_json(&report)));
+    } else if report.applied {
         print("applied on all nodes\n");
     }
     Ok(())
 }
 
-/// Waits until the members of the affected groups have acknowledged all messages.
-fn wait_for_groups(difference: &Difference, args: &ApplyArgs) -> Result<()> {
-    let began = Stopwatch::start();
-    let mut next_report = Duration::ZERO;
-    loop {
-        let lagging = difference.lagging_groups(&args.admin)?.into_iter().filter(|group| group.has_members);
-        let lagging: Vec<String> = lagging.map(|group| group.name).collect();
-        if lagging.is_empty() {
-            return Ok(());
-        }
-        let groups = lagging.join(", ");
-        if began.elapsed() >= args.wait && args.discard {
-            eprintln!("discarding what these groups have not read: {groups}");
-            return Ok(());
-        }
-        if began.elapsed() >= args.wait {
-            bail!(
-                "nothing was changed, because these groups would lose messages: {groups}; pause the \
-                 publishers, raise --wait, or add --discard"
-            );
-        }
-        if began.elapsed() >= next_report {
-            eprintln!("waiting for {groups}");
-            next_report += REPORT_INTERVAL;
-        }
-        std::thread::sleep(POLL_INTERVAL);
-    }
-}
-
-/// Asks for confirmation if the cluster would discard messages when it gets the classes `wanted`.
-pub(crate) fn confirm_discarding(admin: &AdminArgs, wanted: &[Class]) -> Result<()> {
-    let difference = Difference::between(classes_of_cluster(admin)?, wanted)?;
-    if difference.restarted.is_empty() {
+/// Asks for confirmation if the classes `wanted` would do more to the cluster than change its settings.
+pub(crate) fn confirm_change(admin: &AdminArgs, wanted: &[Class]) -> Result<()> {
+    let report = Report::of(admin, &ApplyClassesRequest { classes: wanted.to_vec(), discard: Vec::new() })?;
+    report.check()?;
+    if report.assessment == Assessment::default() {
         return Ok(());
     }
-    eprint!("{}", difference.text());
-    if is_confirmed()? { Ok(()) } else { Err(anyhow!("nothing was changed")) }
+    eprint!("{}", report.text());
+    confirm()
+}
+
+/// Waits for the switch if a change of the classes is running.
+pub(crate) fn await_pending_change(admin: &AdminArgs, is_quiet: bool) -> Result<()> {
+    let pending = ask(admin, &ClassChangeRequest { plan: None })?.decode()?.plan;
+    pending.map_or(Ok(()), |plan| await_switch(admin, plan, None, is_quiet))
+}
+
+impl Report {
+    fn of(admin: &AdminArgs, request: &ApplyClassesRequest) -> Result<Self> {
+        let changes = changes(&classes_of_cluster(admin)?, &request.classes);
+        // The node is asked also if nothing differs, because a running change may lead to other classes.
+        let assessment = ask(admin, &AssessClassesRequest(request.clone()))?.decode()?;
+        Ok(Self { changes, assessment, applied: false })
+    }
+
+    fn check(&self) -> Result<()> {
+        if !self.assessment.refusals.is_empty() {
+            bail!(ClassesError::Refused(self.assessment.refusals.clone()));
+        }
+        Ok(())
+    }
+
+    fn text(&self) -> String {
+        if self.changes.is_empty() {
+            return "the cluster has these classes already\n".to_owned();
+        }
+        let mut text = format!("{}\n{}", self.changes.join("\n"), self.assessment);
+        if !self.assessment.moves.is_empty() {
+            text += "\nTopics that move keep their messages, last values and cursors, and no client is \
+                     disconnected.\nPartitions never merge, so an order between topics that ends now cannot be \
+                     restored.\n";
+        }
+        text
+    }
 }
 
 fn classes_of_cluster(admin: &AdminArgs) -> Result<Vec<Class>> {
@@ -149,109 +155,40 @@ fn classes_of_cluster(admin: &AdminArgs) -> Result<Vec<Class>> {
     })
 }
 
-fn is_confirmed() -> Result<bool> {
+/// Fails unless the operator agrees.
+fn confirm() -> Result<()> {
     if !std::io::stdin().is_terminal() {
         bail!("can't ask for confirmation, because standard input is not a terminal; use --yes");
     }
-    print("Apply? [y/N] ");
     let _ = std::io::stdout().flush();
+    eprint!("Apply? [y/N] ");
     let mut answer = String::new();
     let _ = std::io::stdin().lock().read_line(&mut answer);
-    Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
+    if matches!(answer.trim(), "y" | "Y" | "yes") { Ok(()) } else { Err(anyhow!("nothing was changed")) }
 }
 
-#[derive(Debug, PartialEq, Eq)]
-struct Difference {
-    /// One line for each class that differs.
-    changes: Vec<String>,
-    /// Patterns of the classes whose topics lose their messages.
-    restarted: Vec<String>,
-    /// Patterns of the present classes on disk that lose messages.
-    discarded: Vec<String>,
-    /// The classes before and after the change.
-    present: ClassSet,
-    after: ClassSet,
-}
-
-/// A consumer group that has not read all messages of topics that move.
-struct LaggingGroup {
-    /// Its name, its topic or filter, and its lag.
-    name: String,
-    has_members: bool,
-}
-
-impl Difference {
-    fn between(present: Vec<Class>, wanted: &[Class]) -> Result<Self> {
-        let present = ClassSet::complete(present)?;
-        let after = present.replaced_by(wanted.to_vec(), &[])?.switched(Default::default());
-        let mut changes = Vec::new();
-        for class in wanted {
-            match present.iter().find(|(_, existing)| existing.pattern == class.pattern) {
-                None => changes.push(format!("+ {}", class.pattern)),
-                Some((_, existing)) if existing != class => {
-                    changes.push(format!("~ {}: {}", class.pattern, settings(existing, class)));
-                }
-                Some(_) => {}
+/// One line for each class that is added, changed or removed, and one if the others change their order.
+fn changes(present: &[Class], wanted: &[Class]) -> Vec<String> {
+    let mut changes = Vec::new();
+    for class in wanted {
+        match present.iter().find(|existing| existing.pattern == class.pattern) {
+            None => changes.push(format!("+ {}", class.pattern)),
+            Some(existing) if existing != class => {
+                changes.push(format!("~ {}: {}", class.pattern, settings(existing, class)));
             }
+            Some(_) => {}
         }
-        let is_gone = |existing: &Class| wanted.iter().all(|class| class.pattern != existing.pattern);
-        let gone = present.iter().filter(|(_, existing)| is_gone(existing));
-        changes.extend(gone.map(|(_, existing)| format!("- {}", existing.pattern)));
-        let patterns = |set: &ClassSet| -> Vec<String> {
-            set.iter().map(|(_, class)| class.pattern.to_string()).collect()
-        };
-        if changes.is_empty() && patterns(&present) != patterns(&after) {
-            changes.push(format!("order: {}", patterns(&after).join(", ")));
-        }
-        let restarted = after.iter().filter(|(id, _)| present.is_later(*id));
-        let restarted = restarted.map(|(_, class)| class.pattern.to_string()).collect();
-        let discarded = Vec::new();
-        Ok(Self { changes, restarted, discarded, present, after })
     }
-
-    fn lagging_groups(&self, admin: &AdminArgs) -> Result<Vec<LaggingGroup>> {
-        if self.restarted.is_empty() {
-            return Ok(Vec::new());
-        }
-        let answer = ask(admin, &GroupsRequest::default())?.decode()?;
-        let lagging = |Group { group, topic, lag, members, .. }: &Group| {
-            let moves = self
-                .after
-                .partitions_of_filter(topic)
-                .any(|partition| self.present.is_later(partition.class));
-            (moves && *lag > 0).then(|| LaggingGroup {
-                name: format!("{group} on {topic} (lag {lag})"),
-                has_members: !members.is_empty(),
-            })
-        };
-        let mut groups: Vec<_> = answer.groups.iter().filter_map(lagging).collect();
-        if answer.truncated || !answer.silent_nodes.is_empty() {
-            let name = "groups that the cluster could not list".to_owned();
-            groups.push(LaggingGroup { name, has_members: true });
-        }
-        Ok(groups)
+    let is_in = |class: &Class, list: &[Class]| list.iter().any(|other| other.pattern == class.pattern);
+    let removed = present.iter().filter(|class| !is_in(class, wanted));
+    changes.extend(removed.map(|class| format!("- {}", class.pattern)));
+    let kept = |list: &[Class], other: &[Class]| -> Vec<String> {
+        list.iter().filter(|class| is_in(class, other)).map(|class| class.pattern.to_string()).collect()
+    };
+    if kept(present, wanted) != kept(wanted, present) {
+        changes.push(format!("order: {}", kept(wanted, wanted).join(", ")));
     }
-
-    fn text(&self) -> String {
-        if self.changes.is_empty() {
-            return "the cluster has these classes already\n".to_owned();
-        }
-        let mut text = self.changes.join("\n") + "\n";
-        if !self.restarted.is_empty() {
-            text += &format!(
-                "This discards the history of all topics in {}. Their last values, which MQTT calls retained \
-                 messages, are kept. Their subscribers reconnect and are told about the gap.\n",
-                self.restarted.join(", ")
-            );
-        }
-        if !self.discarded.is_empty() {
-            text += &format!(
-                "Messages on disk of {} would be lost, which needs --discard.\n",
-                self.discarded.join(", ")
-            );
-        }
-        text
-    }
+    changes
 }
 
 /// The settings that differ, as `name before -> after`.
@@ -267,41 +204,26 @@ fn settings(before: &Class, after: &Class) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use multibeam_proto::class::{Pattern, Storage, built_in};
+    use multibeam_proto::class::built_in;
 
     #[test]
-    fn difference_names_changes_and_topics_that_lose_their_messages() {
+    fn changes_name_added_changed_removed_and_reordered_classes() {
         let present = built_in();
-        let none = Difference::between(present.clone(), &present).unwrap();
-        assert!(none.changes.is_empty());
-        assert!(none.restarted.is_empty());
-        assert!(none.discarded.is_empty());
+        assert_eq!(changes(&present, &present), [""; 0]);
         let mut wanted = present.clone();
         let chat = Class { pattern: Pattern::new("chat.>").unwrap(), ..wanted[0].clone() };
         wanted[0].partitions = 7;
         wanted[1].retain.messages = 5;
         wanted.remove(2);
         wanted.insert(0, chat);
-        let difference = Difference::between(present, &wanted).unwrap();
-        let changes = [
+        let expected = [
             "+ chat.>",
             "~ user.{id}.msg: partitions 128 -> 7",
             "~ $notice.>: retain_messages 1000 -> 5",
             "- $presence.>",
         ];
-        assert_eq!(difference.changes, changes);
-        // The topics of the removed class move to the last class.
-        assert_eq!(difference.restarted, ["chat.>", "user.{id}.msg", ">"]);
-    }
-
-    #[test]
-    fn difference_names_classes_on_disk_that_lose_their_messages() {
-        let mut present = built_in();
-        let mut wanted = built_in();
-        present[0].storage = Storage::Disk;
-        wanted[0].storage = Storage::Memory;
-        let difference = Difference::between(present, &wanted).unwrap();
-        assert_eq!(difference.changes, [r#"~ user.{id}.msg: storage "disk" -> "memory""#]);
-        assert_eq!(difference.discarded, ["user.{id}.msg"]);
+        assert_eq!(changes(&present, &wanted), expected);
+        wanted.swap(1, 2);
+        assert!(changes(&present, &wanted)[4].starts_with("order: chat.>, $notice.>, user.{id}.msg"));
     }
 }

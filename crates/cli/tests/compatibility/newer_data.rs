@@ -26,7 +26,7 @@ pub(super) fn assert_refused(data_dir: &Path, reason: &str) {
     let salvaged = data_dir.join("salvaged.backup");
     let backup = own_version().join("node.backup");
     for command in [
-        &["serve", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--discard"][..],
+        &["serve", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--discard-store"][..],
         &["salvage"],
         &["salvage", "--backup", salvaged.to_str().unwrap()],
         &["mark-restored"],

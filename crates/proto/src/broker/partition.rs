@@ -49,6 +49,7 @@ mod storage;
 mod table;
 mod tail_numbers;
 mod times;
+mod topic_sample;
 mod trims;
 mod write_queue;
 
@@ -132,6 +133,7 @@ pub(crate) struct PartitionsState {
     displaced: VecDeque<Displaced>,
     /// See [`PartitionsState::losing_replicas`].
     next_losing_count: Time,
+    pub(crate) topic_sample: topic_sample::TopicSample,
 }
 
 /// The partitions of a shard, with the owners that they use.
@@ -164,6 +166,7 @@ impl PartitionsState {
             repairs: repair::Repairs::default(),
             displaced: VecDeque::new(),
             next_losing_count: Time::default(),
+            topic_sample: topic_sample::TopicSample::new(),
         }
     }
 

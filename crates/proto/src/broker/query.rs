@@ -7,6 +7,7 @@
 //! while.
 
 mod connections;
+mod estimate;
 mod message;
 mod sessions;
 mod stored_sessions;
@@ -70,6 +71,7 @@ struct OpenQuery {
     subscriptions: Vec<SubscriptionsRow>,
     sessions: SessionSearch,
     unread: BTreeMap<u32, Lag>,
+    estimate: estimate::EstimateScan,
 }
 
 /// The outcome of one share of work on a query.
@@ -92,6 +94,7 @@ pub(crate) struct Queries<'a> {
     pub(crate) state: &'a mut QueriesState,
     pub(crate) shard: Services<'a>,
     pub(crate) list_session: stored_sessions::ListSession,
+    pub(crate) survey_session: estimate::SurveySession,
 }
 
 impl QueriesState {
@@ -128,7 +131,7 @@ impl Queries<'_> {
         // Searches go from the highest slot down, so they end even if slots are added meanwhile.
         let unchecked = if matches!(*query, Query::Users { .. }) {
             self.shard.clients.ledger.slots()
-        } else if matches!(*query, Query::LargestTopics { .. }) {
+        } else if matches!(*query, Query::LargestTopics { .. } | Query::Estimate(_)) {
             self.shard.logs.end()
         } else if let Query::Unread { cursors } = &*query {
             cursors.len() as u32
@@ -146,6 +149,7 @@ impl Queries<'_> {
             subscriptions: Vec::new(),
             sessions: SessionSearch::default(),
             unread: BTreeMap::new(),
+            estimate: estimate::EstimateScan::default(),
         });
     }
 
@@ -227,6 +231,13 @@ impl Queries<'_> {
             Query::Unread { cursors } => {
                 let is_complete = self.count_unread(cursors, open);
                 Worked::complete_if(is_complete, || QueryResult::Unread(take(&mut open.unread)))
+            }
+            Query::Estimate(survey) => {
+                let is_complete = self.estimate(survey, open);
+                Worked::complete_if(is_complete, || QueryResult::Estimate(take(&mut open.estimate.estimate)))
+            }
+            Query::TopicSample { partition } => {
+                Worked::Complete(QueryResult::TopicSample(self.shard.partitions.topic_sample.of(*partition)))
             }
             Query::Commits => {
                 Worked::Complete(QueryResult::Commits(self.shard.partitions.commits_in_memory()))

@@ -32,6 +32,7 @@
 //! | `pace` | makes the flushes of a slow disk smaller |
 //! | `headroom` | decides whether the disk is nearly full |
 //! | `archive` | moves idle heads to the file, and finds them there |
+//! | `survey` | estimates what a change of the classes would move |
 //! | `salvage` | copies what is left of a replica in a damaged file |
 
 mod aging;
@@ -51,6 +52,7 @@ mod rule;
 mod salvage;
 mod stored_log;
 mod summary;
+mod survey;
 mod sweep;
 #[cfg(test)]
 mod tests;
@@ -72,4 +74,5 @@ pub use repair::repair;
 pub use salvage::SalvagedLog;
 pub use stored_log::{Flush, StoredLog};
 pub use summary::Summary;
+pub use survey::HeadScan;
 pub use sweep::{Rewrite, SweepLimits, sweep};

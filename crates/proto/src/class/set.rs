@@ -135,10 +135,13 @@ impl ClassSet {
         let layout = next_layout(layout_before, classes_before, &classes, &mut ids)?;
         check_layout(&layout)?;
         let moves_topics = ids.next != self.next;
+        // Removing the class that a plan adds would not stop the plan, but only retire its new set.
+        let has_same_patterns =
+            classes.iter().map(|class| &class.pattern).eq(classes_before.iter().map(|class| &class.pattern));
         let plan = match &self.plan {
             None if !moves_topics => return Ok(Self { classes, layout, ..self.clone() }),
             None => Plan::new(PlanId(self.next), &self.layout, classes, layout, discard),
-            Some(_) if moves_topics => return Err(ClassError::PlanRunning),
+            Some(_) if moves_topics || !has_same_patterns => return Err(ClassError::PlanRunning),
             Some(plan) => plan.with_settings(classes, layout),
         };
         let mut next = Self { next: ids.next, ..self.clone() };
@@ -197,6 +200,12 @@ impl ClassSet {
     #[must_use]
     pub fn configured(&self) -> &[Class] {
         &self.classes
+    }
+
+    /// The classes of the pending plan, or else the present ones.
+    #[must_use]
+    pub fn intended(&self) -> &[Class] {
+        self.plan().map_or(&self.classes, Plan::classes)
     }
 
     #[must_use]

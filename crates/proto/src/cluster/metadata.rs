@@ -24,6 +24,7 @@ mod tickets;
 pub use crate::class::DropReason;
 pub use apply::{Batch, Op, Outcome, Refusal, RenewReason};
 pub use changes::RecentChanges;
+pub use classes::PlanState;
 pub use codec::{BATCH_BYTES_MAX, Undecodable};
 pub use recovery::{Backup, BadBackup, Recovery};
 pub use revocations::REVOKED_BYTES_MAX;

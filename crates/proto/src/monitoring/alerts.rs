@@ -182,6 +182,11 @@ impl Alert {
         format!("{} {introduction} {}.", self.rule.summary, names.join(", "))
     }
 
+    /// The patterns of the classes whose single partition is the limit. Other alerts have none.
+    pub fn busy_classes(&self) -> impl Iterator<Item = &SmolStr> {
+        self.subjects.iter().filter(|_| self.rule.name == CLASS_NEEDS_KEY)
+    }
+
     #[must_use]
     pub fn is_firing(&self) -> bool {
         self.active_for >= self.rule.pending_for

@@ -20,7 +20,7 @@ use std::sync::Arc;
 use tracing::debug;
 
 /// The reserve is at most this part of the volume.
-const RESERVE_PART: u64 = 10;
+pub(super) const RESERVE_PART: u64 = 10;
 
 /// The journal is flushed when its batches reach this part of the reserve, so that a small volume always has
 /// space for the flush.

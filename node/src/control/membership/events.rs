@@ -5,9 +5,9 @@
 
 use crate::peer::hex;
 use multibeam_proto::Replica;
-use multibeam_proto::class::Class;
+use multibeam_proto::class::{Class, ClassSet, Plan};
 use multibeam_proto::cluster::RaftState;
-use multibeam_proto::cluster::metadata::{ClusterMetadata, Departure, Refusal};
+use multibeam_proto::cluster::metadata::{ClusterMetadata, Departure, PlanState, Refusal};
 use multibeam_wire::link::{DiskId, VoterSet};
 use std::sync::Arc;
 
@@ -112,11 +112,9 @@ impl EventLog {
         }
         match (before.classes(), metadata.classes()) {
             (Some(before), Some(now)) if before != now => {
-                tracing::info!(%node, epoch, classes = now.iter().count(), "topic classes changed");
+                log_class_change(node, before, now, metadata);
             }
-            (None, Some(now))
-                if !self.classes.is_empty() && !now.iter().map(|(_, class)| class).eq(&self.classes) =>
-            {
+            (None, Some(now)) if !self.classes.is_empty() && now.intended() != self.classes => {
                 tracing::warn!(
                     %node,
                     "the topic classes in the configuration file are ignored, because they differ from the \
@@ -198,5 +196,22 @@ impl EventLog {
 
     pub(super) const fn slow_replicas_found(&self) -> u64 {
         self.slow_replicas_found
+    }
+}
+
+/// Logs the beginning and the end of plans, and classes that have begun to apply.
+fn log_class_change(node: &str, before: &ClassSet, now: &ClassSet, metadata: &ClusterMetadata) {
+    let epoch = metadata.epoch();
+    if let Some(plan) = before.plan().map(Plan::id)
+        && let PlanState::Dropped(reason) = metadata.plan_state(plan)
+    {
+        tracing::warn!(%node, epoch, ?reason, "change of the topic classes dropped; no topic has moved");
+    }
+    if before.configured() != now.configured() {
+        tracing::info!(%node, epoch, classes = now.configured().len(), "topic classes changed");
+    }
+    if let Some(plan) = now.plan().filter(|plan| before.plan().map(Plan::id) != Some(plan.id())) {
+        let partitions = plan.parents().len();
+        tracing::info!(%node, epoch, partitions, "change of the topic classes begun; copying messages");
     }
 }

@@ -128,6 +128,13 @@ impl<P: Platform> ControlPlane for Rc<Membership<P>> {
                 Some(cursor) => Reply::Bytes(self.parts.backups.answer(cursor).await),
                 None => Reply::Close,
             },
+            requests::ESTIMATE => match requests::decode(bytes) {
+                Some(classes) => {
+                    let answer = self.parts.estimates.answer(classes).await;
+                    Reply::Bytes(answer.map(|answer| requests::encode(&answer)).unwrap_or_default())
+                }
+                None => Reply::Close,
+            },
             requests::OVERVIEW => Reply::Bytes(
                 self.parts
                     .monitoring

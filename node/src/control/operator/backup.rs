@@ -70,8 +70,7 @@ impl<P: Platform> Operator<P> {
                 // This waits until the cluster has agreed on them.
                 self.add_revocations(some, self.base.now() + APPLIED_MAX).await?;
             }
-            let may_discard_messages = false;
-            self.apply_classes(backup.classes, may_discard_messages).await?;
+            self.apply_classes(backup.classes, &[]).await?;
         }
         tracing::info!(node = %self.base.id(), of = ?backup.cluster, classes, revocations, "backup restored");
         Ok(RestoreReport {

@@ -153,7 +153,7 @@ impl<P: Platform> Operator<P> {
             partitions_kept,
             partitions_renewed: after.records().len() - partitions_kept,
             partitions_from_copies: after.records().keys().filter(|id| after.is_on_disk(**id)).count(),
-            classes: after.classes().map_or(0, |classes| classes.iter().count()),
+            classes: after.classes().map_or(0, |classes| classes.configured().len()),
             revocations: after.revoked().len(),
         }
     }

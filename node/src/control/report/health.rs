@@ -8,7 +8,7 @@ use crate::platform::Platform;
 use multibeam_proto::Time;
 use multibeam_proto::class::PartitionId;
 use multibeam_proto::cluster::metadata::{
-    ClusterMetadata, Departed, Departure, MemberState, PartitionRecord,
+    ClusterMetadata, Departed, Departure, MemberState, PartitionRecord, PlanState,
 };
 use multibeam_proto::cluster::{Agent, ClusterConfig, Health};
 use multibeam_proto::store::DiskState;
@@ -109,6 +109,16 @@ pub(super) fn shortages(agent: &Agent, config: &ClusterConfig, under_replicated:
         ));
     }
     sentences
+}
+
+/// Says that a change of the classes is running. One that never ends would keep replicas from moving.
+pub(super) fn class_change(metadata: &ClusterMetadata) -> Option<String> {
+    let plan = metadata.classes()?.plan()?.id();
+    let PlanState::Pending { parents, near } = metadata.plan_state(plan) else { return None };
+    Some(format!(
+        "A change of the topic classes is copying messages, and {near} of its {parents} partitions have caught \
+         up. Rebalancing waits for it. To end it, run 'multibeam classes cancel'."
+    ))
 }
 
 /// What an operator can do about partitions that have too few copies.

@@ -35,6 +35,8 @@ pub struct LeaseStatus {
     pub cannot_write: bool,
     /// The node has started, and is still due a vote.
     pub awaits_vote: bool,
+    /// A standalone node has started with other classes, and is still copying topics to them.
+    pub awaits_classes: bool,
     /// The node gives its partitions and clients to others, and stops.
     pub draining: bool,
     /// The node has left the cluster for good.
@@ -51,6 +53,8 @@ impl LeaseStatus {
         let drains = || if self.drained { "drained" } else { "draining" }.to_owned();
         let reason = self.draining.then(drains).or_else(|| self.no_lease_reason());
         let reason = reason.or_else(|| (self.catching_up > 0).then(copies));
+        let reason =
+            reason.or_else(|| self.awaits_classes.then(|| "copying topics to their new classes".to_owned()));
         reason.or_else(|| self.awaits_vote.then(|| "waiting to become a voter".to_owned()))
     }
 
@@ -407,6 +411,7 @@ impl<P: Platform> Reporter<P> {
             catching_up: self.routes.readiness().copying(),
             cannot_write: self.storage.is_stalled() || self.storage.metrics().space > Space::Enough,
             awaits_vote: self.routes.readiness().awaits_vote(),
+            awaits_classes: self.base.control.routes().awaits_classes,
             drained: self.drain.is_drained(),
             draining: self.drain.is_draining(),
         }
@@ -484,6 +489,7 @@ impl ClusterMetrics {
             catching_up: 0,
             cannot_write: false,
             awaits_vote: false,
+            awaits_classes: false,
             draining: false,
             drained: false,
         };
@@ -568,6 +574,7 @@ mod tests {
                 catching_up: 7,
                 cannot_write: false,
                 awaits_vote: false,
+                awaits_classes: false,
                 draining: false,
                 drained: false,
             }

@@ -91,7 +91,11 @@ impl<P: Platform> Reporter<P> {
         for (id, class) in metadata.classes().into_iter().flat_map(|classes| classes.iter()) {
             if class.partitions == 1 && !class.on_connect && !loads.is_empty() {
                 let home = PartitionId { class: id, index: 0 }.home(loads.len() as u16);
-                loads[usize::from(home.0)].classes.push(class.pattern.as_str().into());
+                let patterns = &mut loads[usize::from(home.0)].classes;
+                // A class may have several sets on one shard.
+                if !patterns.iter().any(|pattern| pattern == class.pattern.as_str()) {
+                    patterns.push(class.pattern.as_str().into());
+                }
             }
         }
         loads

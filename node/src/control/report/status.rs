@@ -261,6 +261,7 @@ impl<P: Platform> Reporter<P> {
         );
         warnings.extend(self.disk_warnings());
         warnings.extend(self.recovery_warning());
+        warnings.extend(health::class_change(&self.base.metadata()));
         warnings.extend(self.clock.warnings());
         warnings
     }

@@ -2,7 +2,6 @@
 //!
 //! The field `node` of a request is the id of a node, or the address of its links.
 
-use multibeam_proto::class::Class;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -84,29 +83,6 @@ pub struct PrepareBackupRequest {}
 /// `POST /backup`.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub struct ManifestRequest {}
-
-/// `GET /classes`.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct ClassesRequest {}
-
-/// `POST /classes`. The body is the bare list of classes.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct ApplyClassesRequest {
-    pub classes: Vec<Class>,
-    /// Allows a change that discards messages on disk. It is a parameter of the URL.
-    #[serde(skip)]
-    pub discard: bool,
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct AppliedClasses {
-    /// Always true.
-    pub applied: bool,
-    /// The number of last values that are not yet stored in their new partitions. `None` if only a node that
-    /// has not answered can have any.
-    pub values_moving: Option<u64>,
-}
 
 /// `GET /log-level`.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]

@@ -143,6 +143,9 @@ pub struct Routes {
     /// The time that the voters agree on minus the monotonic clock of this node, in milliseconds. It is
     /// accurate to about a second.
     pub agreed_offset_ms: Option<i64>,
+    /// A standalone node admits no clients until it has switched to the classes of its configuration. They
+    /// could otherwise get acknowledgements from memory for topics that the operator has put on disk.
+    pub awaits_classes: bool,
     partitions: BTreeMap<PartitionId, PartitionInfo>,
     /// Client addresses of other nodes.
     others: Vec<SmolStr>,

@@ -290,6 +290,11 @@ impl Clients<'_> {
         if matches!(self.state.redirects.all(), Redirect::Drain { .. }) && id.has_socket() {
             return self.refuse_while_draining(id);
         }
+        if self.turn.routes().awaits_classes {
+            debug!(client = ?id, "refusing a client, because the node is changing its classes at its start");
+            self.state.begin_close(id.slot, CloseCode::NotReady);
+            return Admitted::No;
+        }
         // The connection was accepted beyond the limit, but a slot may have become free since.
         if self.state[id.slot].gate == Gate::Full
             && self.state.has_free_slot(self.turn.stats.load(Stat::Connections) as usize)

@@ -8,7 +8,7 @@ use crate::broker::base::identity::{ClientId, ClientInfo, ClientName, User};
 use crate::broker::trace::latency::LatencyReport;
 use crate::broker::trace::trace_event::MessageReport;
 use crate::broker::trace::why::{Report, SESSIONS_MAX};
-use crate::class::PartitionId;
+use crate::class::{Estimate, PartitionId, Survey};
 use crate::ids::Replica;
 use multibeam_wire::Position;
 use multibeam_wire::link::NodeId;
@@ -84,6 +84,13 @@ pub enum Query {
     Commits,
     /// Whether groups or sessions may have progress that is not stored yet.
     Saves,
+    /// What a change of the classes would move. Each node works out the survey for itself, because shards
+    /// trust its partition sets.
+    Estimate(Box<Survey>),
+    /// The topics of some recent messages of a set's only partition.
+    TopicSample {
+        partition: PartitionId,
+    },
 }
 
 /// The result from one shard, or the merged results from several.
@@ -119,6 +126,8 @@ pub enum QueryResult {
         /// A save may be in progress. If none is, no save is queued either.
         is_saving: bool,
     },
+    Estimate(Estimate),
+    TopicSample(Vec<SmolStr>),
 }
 
 impl Query {
@@ -139,6 +148,7 @@ impl Query {
                 | Self::Unread { .. }
                 | Self::Commits
                 | Self::Saves
+                | Self::TopicSample { .. }
         )
     }
 }
@@ -191,6 +201,13 @@ impl QueryResult {
             ) => {
                 *has_had_mqtt_clients |= other_has_had;
                 *is_saving |= is_other_saving;
+            }
+            (Self::Estimate(own), Self::Estimate(other), Query::Estimate(_)) => own.merge(other),
+            // All replicas sample the same messages.
+            (Self::TopicSample(own), Self::TopicSample(other), _) => {
+                if other.len() > own.len() {
+                    *own = other;
+                }
             }
             // The revocations are enforced only if every shard says so.
             (Self::Enforced(own), Self::Enforced(other), _) => *own &= other,

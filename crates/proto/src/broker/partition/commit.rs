@@ -131,7 +131,10 @@ impl Partitions<'_> {
         if !is_internal(&entry.topic) {
             let is_unpartitioned = classes.class(id.class).partitions == 1;
             self.turn.stats.add(Stat::Stored, 1);
-            self.turn.stats.add(Stat::StoredUnpartitioned, is_unpartitioned.into());
+            if is_unpartitioned {
+                self.turn.stats.add(Stat::StoredUnpartitioned, 1);
+                self.state.topic_sample.handle_commit(id, offset, &entry.topic);
+            }
         }
     }
 

@@ -179,6 +179,11 @@ impl Archive {
         self.blocks(Level::Base).is_empty()
     }
 
+    /// The first name and the number of heads of each base block. Those have most of the archived heads.
+    pub(super) fn base_blocks(&self) -> impl Iterator<Item = (&SmolStr, u64)> {
+        self.blocks(Level::Base).iter().map(|(first, listing)| (first, listing.heads as u64))
+    }
+
     pub(super) fn memory_bytes(&self) -> usize {
         self.directory.iter().map(BTreeMap::len).sum::<usize>() * LISTED_BYTES
     }

@@ -137,11 +137,15 @@ impl LatencyReport {
     /// One histogram per [`Stage`].
     #[must_use]
     pub fn of_all_classes(&self) -> [Histogram; 3] {
-        let mut sums = [Histogram::default(); 3];
-        for stages in self.classes.values() {
-            sums.iter_mut().zip(stages).for_each(|(sum, of_class)| sum.merge(of_class));
-        }
-        sums
+        self.of_sets(self.classes.keys().copied()).unwrap_or_default()
+    }
+
+    /// The same for some partition sets. `None` if none of them has had a message.
+    pub fn of_sets(&self, sets: impl Iterator<Item = ClassId>) -> Option<[Histogram; 3]> {
+        sets.filter_map(|id| self.classes.get(&id).copied()).reduce(|mut sums, stages| {
+            sums.iter_mut().zip(&stages).for_each(|(sum, of_set)| sum.merge(of_set));
+            sums
+        })
     }
 
     /// Adds the report of another shard or node.

@@ -119,6 +119,7 @@ fn settings_apply_during_a_plan_unless_moving_topics_would_lose_messages() {
     assert_eq!([0, 1].map(|id| planned.class(ClassId(id)).retain.messages), [10, 1000]);
     let other = with_catch_all(vec![class("c.>", 1)]);
     assert_eq!(planned.replaced_by(other, &[]), Err(ClassError::PlanRunning));
+    assert_eq!(planned.replaced_by(before.configured().to_vec(), &[]), Err(ClassError::PlanRunning));
 }
 
 #[test]

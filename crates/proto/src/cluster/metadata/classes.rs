@@ -8,11 +8,42 @@ use multibeam_wire::Position;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// What has become of a plan.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PlanState {
+    /// This metadata is from before the plan began.
+    Unknown,
+    /// Its parents are copying, and `near` of them have almost caught up.
+    Pending {
+        parents: usize,
+        near: usize,
+    },
+    Switched,
+    /// The reason is only kept for the last plan that was dropped.
+    Dropped(Option<DropReason>),
+}
+
 impl ClusterMetadata {
     /// The last plan that was dropped, so that the command which waits for it can say why.
     #[must_use]
     pub const fn dropped_plan(&self) -> Option<(PlanId, DropReason)> {
         self.dropped_plan
+    }
+
+    #[must_use]
+    pub fn plan_state(&self, id: PlanId) -> PlanState {
+        let Some(classes) = &self.classes else { return PlanState::Unknown };
+        if let Some(plan) = classes.plan().filter(|plan| plan.id() == id) {
+            let records = plan.parents().iter().filter_map(|parent| self.records.get(parent));
+            let near = records.filter(|record| record.split != SplitStage::Copying).count();
+            PlanState::Pending { parents: plan.parents().len(), near }
+        } else if classes.switches_since(0).any(|switch| switch.added.start == id.0) {
+            PlanState::Switched
+        } else if classes.is_later(id.0) {
+            PlanState::Unknown
+        } else {
+            PlanState::Dropped(self.dropped_plan.filter(|(plan, _)| *plan == id).map(|(_, reason)| reason))
+        }
     }
 
     /// Whether the children of all parents have almost caught up, so that their leaders may seal them.

@@ -86,7 +86,7 @@ impl Value {
     }
 
     /// The memory of the value and of its entries in the indexes.
-    pub(in crate::broker::log) fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         let large_bytes = self.fields().large_body.as_ref().map_or(0, |body| body.len());
         VALUE_OVERHEAD_BYTES + self.packed.slice.len() + large_bytes
     }

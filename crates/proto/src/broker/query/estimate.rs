@@ -1,0 +1,112 @@
+//! What a change of the classes would do to the messages in memory, the last values, the subscriptions and the
+//! stored MQTT sessions of a shard. The store counts the messages on disk.
+
+use super::{INTERNAL_PREFIX, OpenQuery, Queries};
+use crate::broker::base::work;
+use crate::broker::clients::cursors::Sub;
+use crate::broker::log::idle::log_bytes;
+use crate::broker::log::topic_log::{Source, SubscriberRef, TopicLog};
+use crate::broker::log::values::Value;
+use crate::broker::services::Services;
+use crate::class::{Amounts, Estimate, PartitionId, Storage, Survey, TopicSize};
+use multibeam_wire::Offset;
+use smol_str::SmolStr;
+
+/// Adds a last value to an estimate if it is a stored session. Only MQTT knows the format.
+pub(super) type SurveySession = fn(&Value, &Survey, &mut Estimate);
+
+/// The memory that a subscription needs for one more partition: its cursor, and its entry in a list of
+/// subscribers that is a quarter full.
+const PART_BYTES: usize = size_of::<Sub>() + 4 * size_of::<SubscriberRef>();
+
+/// The work for finding the sets of a topic before and after the change.
+const TOPIC_WORK: u64 = 2 * work::MATCH;
+
+/// How far a survey has come with the last values. [`OpenQuery::unchecked`] says that for the logs.
+#[derive(Debug, Default)]
+pub(super) struct EstimateScan {
+    pub(super) estimate: Estimate,
+    /// The partition and the offset of the last value that was counted.
+    values_to: (PartitionId, Offset),
+    /// The partition and the topic of the last internal value that was examined.
+    sessions_to: (PartitionId, SmolStr),
+}
+
+impl Queries<'_> {
+    /// Continues a survey for one share of the turn. Returns whether it is complete.
+    pub(super) fn estimate(&mut self, survey: &Survey, query: &mut OpenQuery) -> bool {
+        let work_max = self.shard.turn.end_of_share();
+        while let Some(slot) = query.unchecked.checked_sub(1) {
+            if self.shard.turn.work >= work_max {
+                return false;
+            }
+            query.unchecked = slot;
+            self.shard.turn.work += TOPIC_WORK;
+            if let Some(log) = self.shard.logs.at(slot) {
+                count_log(log, survey, &mut query.estimate.estimate);
+            }
+        }
+        !survey.moves_topics
+            || (self.count_values(survey, &mut query.estimate, work_max)
+                && self.count_sessions(survey, &mut query.estimate, work_max))
+    }
+
+    /// Returns whether all values are counted.
+    fn count_values(&mut self, survey: &Survey, scan: &mut EstimateScan, work_max: u64) -> bool {
+        let Services { logs, turn, .. } = &mut self.shard;
+        let (first, counted_to) = scan.values_to;
+        for partition in survey.partitions().filter(|partition| *partition >= first) {
+            let after = if partition == first { counted_to } else { Offset(0) };
+            for value in logs.values.after(partition, after) {
+                let (set, _) = survey.after.set_of(value.topic());
+                let amounts =
+                    Amounts { values: 1, value_bytes: value.memory_bytes() as u64, ..Amounts::default() };
+                scan.estimate.add_stored(partition, set.id, amounts);
+                scan.values_to = (partition, value.offset());
+                turn.work += TOPIC_WORK;
+                if turn.work >= work_max {
+                    return false;
+                }
+            }
+        }
+        true
+    }
+
+    /// Returns whether all sessions are examined. Each counts only on the leader of its record.
+    fn count_sessions(&mut self, survey: &Survey, scan: &mut EstimateScan, work_max: u64) -> bool {
+        let Services { logs, turn, .. } = &mut self.shard;
+        let (first, examined) = scan.sessions_to.clone();
+        for (partition, value) in logs.values.with_prefix(INTERNAL_PREFIX, first, &examined) {
+            turn.work += work::MATCH;
+            if turn.routes().leader(partition) == Some(turn.routes().own.node) {
+                (self.survey_session)(value, survey, &mut scan.estimate);
+                turn.work += work::LOG + work::of_parsed(value.body().len());
+            }
+            if turn.work >= work_max {
+                scan.sessions_to = (partition, value.topic().into());
+                return false;
+            }
+        }
+        true
+    }
+}
+
+fn count_log(log: &TopicLog, survey: &Survey, estimate: &mut Estimate) {
+    if log.filter {
+        // A filter has a log in each of its partitions, all with the same subscribers, so only one counts.
+        let is_first = || survey.before.partitions_of_filter(&log.text).next() == Some(log.partition);
+        if survey.moves_topics && !log.subscribers.is_empty() && is_first() {
+            let bytes = log.subscribers.len() * PART_BYTES + log_bytes(&log.text, true, 1);
+            estimate.subscription_bytes += (survey.added_parts(&log.text) * bytes) as u64;
+        }
+        return;
+    }
+    // Any other log of a topic only has copies of the latest messages.
+    let set = survey.before.set(log.partition.class);
+    if log.source == Source::Replica && set.is_some_and(|set| set.settings.storage == Storage::Memory) {
+        let size = TopicSize { messages: log.len() as u64, bytes: log.memory() as u64, is_young: true };
+        if let Some((set, amounts)) = survey.measure(log.partition, &log.text, size) {
+            estimate.add_stored(log.partition, set, amounts);
+        }
+    }
+}

@@ -1,0 +1,133 @@
+use super::*;
+use crate::class::estimate::TopicSize;
+use crate::class::{Retention, catch_all};
+
+fn class(pattern: &str, partitions: u16) -> Class {
+    Class { pattern: Pattern::new(pattern).unwrap(), partitions, ..catch_all() }
+}
+
+fn on_disk(class: Class) -> Class {
+    Class { storage: Storage::Disk, ..class }
+}
+
+fn retaining(messages: u32, class: Class) -> Class {
+    Class { retain: Retention { messages, ..class.retain }, ..class }
+}
+
+fn preview(before: &[Class], after: &[Class]) -> Preview {
+    let [before, after] = [before, after].map(|classes| [classes, &[catch_all()]].concat());
+    Preview::new(Arc::new(ClassSet::complete(before).unwrap()), after).unwrap()
+}
+
+/// Three replicas of these topics, each with its number of messages of 100 bytes.
+fn findings(preview: &Preview, topics: &[(&str, u64)]) -> Findings {
+    let mut node = NodeEstimate { free_memory_bytes: 1 << 20, ..NodeEstimate::default() };
+    for (topic, messages) in topics.iter().copied() {
+        let partition = preview.before.partition_of(topic);
+        let size = TopicSize { messages, bytes: 100 * messages, is_young: false };
+        if let Some((set, amounts)) = preview.survey().and_then(|it| it.measure(partition, topic, size)) {
+            node.estimate.add_stored(partition, set, amounts);
+        }
+    }
+    let nodes = ["node a", "node b", "node c"].map(|name| (name.to_owned(), node.clone())).into();
+    Findings { nodes, ..Findings::default() }
+}
+
+fn assess(preview: &Preview, topics: &[(&str, u64)]) -> Assessment {
+    preview.assess(&findings(preview, topics), ChangeOrigin::Command, &[])
+}
+
+#[test]
+fn new_key_counts_only_the_topics_that_move_and_each_replica_once() {
+    let preview = preview(&[], &[class("device.{id}.>", 16)]);
+    let assessment = assess(&preview, &[("device.1.state", 500), ("device.2", 524), ("chat.1", 7)]);
+    assert_eq!(assessment.refusals, [""; 0]);
+    assert_eq!(
+        assessment.to_string(),
+        "\nMove device.>\n  from   > (1 partition in memory)\n  to     device.{id}.> (16 partitions in memory)\n  \
+         copy   about 100.0 KiB on each replica: 1024 messages in 2 topics, and 0 last values\n  order  Topics \
+         stay in one order only if their segment 2 is the same. They are no longer ordered with the other \
+         topics of >.\n"
+    );
+}
+
+#[test]
+fn higher_retention_needs_no_survey() {
+    let preview = preview(&[class("a.>", 1)], &[retaining(5000, class("a.>", 1))]);
+    assert_eq!((preview.survey(), preview.plan()), (None, None));
+    assert_eq!(assess(&preview, &[]), Assessment::default());
+}
+
+#[test]
+fn partitions_that_differ_from_the_file_are_explained() {
+    let notes = |count| assess(&preview(&[class("a.{k}", 16)], &[class("a.{k}", count)]), &[]).notes;
+    assert!(notes(24)[0].starts_with("Class a.{k} has 32 partitions instead of 24"));
+    assert!(notes(8)[0].starts_with("Class a.{k} has 16 partitions instead of 8"));
+    assert_eq!(notes(32), [""; 0]);
+}
+
+#[test]
+fn merge_is_refused_only_if_its_topics_have_stored_data() {
+    let inboxes = class("user.{id}.msg", 4);
+    let users = class("user.{id}.>", 16);
+    let preview = preview(std::slice::from_ref(&inboxes), &[users.clone(), inboxes.clone()]);
+    assert_eq!(assess(&preview, &[("chat.1", 5)]).refusals, [""; 0]);
+
+    let mut findings = findings(&preview, &[("user.1.msg", 5), ("user.1.state", 2)]);
+    findings.groups = ["user.*.msg", "chat.>", "not..valid"].map(SmolStr::new).into();
+    let refusals = preview.assess(&findings, ChangeOrigin::Command, &[inboxes.pattern]).refusals;
+    assert_eq!(
+        refusals,
+        [
+            "class user.{id}.> would merge partitions, which deletes 7 messages and 0 last values, and affects 0 \
+          MQTT sessions and 1 consumer group; list the class user.{id}.msg before it, omit its key, or allow \
+          that with --discard 'user.{id}.>'"
+        ]
+    );
+    let allowed = preview.assess(&findings, ChangeOrigin::Command, &[users.pattern]);
+    assert_eq!((allowed.refusals.len(), allowed.losses[0].messages), (0, 7));
+}
+
+#[test]
+fn move_from_disk_to_memory_is_a_loss() {
+    let preview = preview(&[on_disk(class("a.>", 1))], &[class("a.>", 1)]);
+    assert!(assess(&preview, &[("a.1", 1)]).refusals[0].contains("would move from disk to memory"));
+}
+
+#[test]
+fn removed_class_on_disk_needs_discard_only_for_messages_beyond_the_new_limits() {
+    let preview = preview(&[retaining(5000, on_disk(class("a.>", 1)))], &[]);
+    let within = assess(&preview, &[("a.1", 1000)]);
+    assert_eq!(within.refusals, [""; 0]);
+    assert!(within.notes[0].contains("stay in their 1 partition on disk"), "{within:?}");
+    assert!(assess(&preview, &[("a.1", 1200)]).refusals[0].contains("up to 200 messages"));
+
+    let unanswered = Findings { silent: vec!["node a".to_owned()], ..Findings::default() };
+    assert_eq!(preview.assess(&unanswered, ChangeOrigin::Command, &[]).refusals.len(), 1);
+}
+
+#[test]
+fn lower_retention_on_disk_needs_discard_at_a_start_but_not_in_a_command() {
+    let orders = on_disk(class("order.*", 1));
+    let preview = preview(std::slice::from_ref(&orders), &[retaining(1, orders.clone())]);
+    let findings = findings(&preview, &[("order.1", 3)]);
+    let by_command = preview.assess(&findings, ChangeOrigin::Command, &[]);
+    assert_eq!(by_command.notes, ["The topics order.* retain less, which deletes up to 2 messages."]);
+    assert_eq!(by_command.refusals, [""; 0]);
+    assert_eq!(preview.assess(&findings, ChangeOrigin::Start, &[]).refusals.len(), 1);
+    assert_eq!(preview.assess(&findings, ChangeOrigin::Start, &[orders.pattern]).refusals, [""; 0]);
+}
+
+#[test]
+fn node_without_capacity_for_the_copies_refuses_the_change_with_figures() {
+    let refusals = |class: Class, free_memory_bytes, free_disk_bytes| {
+        let preview = preview(&[], &[class]);
+        let mut findings = findings(&preview, &[("a.1", 1000)]);
+        findings.nodes[1].1.free_memory_bytes = free_memory_bytes;
+        findings.nodes[1].1.free_disk_bytes = free_disk_bytes;
+        preview.assess(&findings, ChangeOrigin::Command, &[]).refusals.concat()
+    };
+    assert!(refusals(class("a.>", 1), 1024, None).starts_with("node b needs 98.0 KiB of memory"));
+    assert!(refusals(on_disk(class("a.>", 1)), 0, Some(1024)).starts_with("node b needs 97.7 KiB of disk"));
+    assert_eq!(refusals(class("a.>", 1), 1 << 20, Some(0)), "");
+}

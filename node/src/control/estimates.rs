@@ -1,0 +1,109 @@
+//! [`Estimates`]: asks the members how much of their data a change of the classes would move or delete, and
+//! whether they have the capacity for the copies.
+
+use crate::control::base::Base;
+use crate::control::queries::Queries;
+use crate::control::requests;
+use crate::peer::hex;
+use crate::platform::Platform;
+use multibeam_proto::class::{Class, Findings, NodeEstimate, Preview};
+use multibeam_proto::query::{Query, QueryResult};
+use multibeam_proto::shard::loan_room;
+use multibeam_proto::stats::Stat;
+use multibeam_proto::store::HeadScan;
+use multibeam_store::MessageStore;
+use smol_str::SmolStr;
+use std::rc::Rc;
+use std::sync::Weak;
+use std::time::Duration;
+
+/// Time for a member to answer. Unlike other queries, this one visits each topic, last value and session.
+pub(super) const ESTIMATE_MAX: Duration = Duration::from_secs(4);
+
+pub(super) struct Estimates<P: Platform> {
+    base: Rc<Base<P>>,
+    queries: Rc<Queries<P>>,
+    messages: Weak<MessageStore>,
+}
+
+impl<P: Platform> Estimates<P> {
+    pub(super) fn new(base: &Rc<Base<P>>, queries: &Rc<Queries<P>>, messages: Weak<MessageStore>) -> Self {
+        Self { base: Rc::clone(base), queries: Rc::clone(queries), messages }
+    }
+
+    /// The answers of all members. No node is asked if the change concerns nothing that is stored.
+    pub(super) async fn of_members(&self, preview: &Preview) -> Findings {
+        if preview.survey().is_none() {
+            return Findings::default();
+        }
+        let request = requests::encode(&preview.classes());
+        let own = self.own(preview);
+        let answers = self.queries.ask_members_within(ESTIMATE_MAX, requests::ESTIMATE, request, own);
+        let (answers, groups) = tokio::join!(biased; answers, self.topics_of_groups(preview));
+        let metadata = self.base.metadata();
+        let mut findings = Findings { groups, ..Findings::default() };
+        for (node, answer) in answers {
+            let name = match metadata.members().get(&node) {
+                _ if !self.base.settings.is_configured() => "this node".to_owned(),
+                Some(member) => format!("node {}", member.address),
+                None => format!("node {}", hex(node.0)),
+            };
+            match answer {
+                Some(estimate) => findings.nodes.push((name, estimate)),
+                None => findings.silent.push(name),
+            }
+        }
+        findings
+    }
+
+    /// Answers another member. `None` if the classes cannot follow those that this node has.
+    pub(super) async fn answer(&self, classes: Vec<Class>) -> Option<NodeEstimate> {
+        let present = self.base.metadata().classes().cloned()?;
+        self.own(&Preview::new(present, classes).ok()?).await
+    }
+
+    /// `None` if the shards or the store do not answer in time.
+    async fn own(&self, preview: &Preview) -> Option<NodeEstimate> {
+        let survey = preview.survey()?;
+        let counted = async {
+            let query = Query::Estimate(Box::new(survey.clone()));
+            let QueryResult::Estimate(mut estimate) = self.base.control.ask(query).await? else {
+                return None;
+            };
+            for partition in survey.partitions().filter(|id| preview.before().is_on_disk(id.class)) {
+                let mut scan = HeadScan::new(partition);
+                let of_replica = loop {
+                    // This thread also sends the heartbeats.
+                    tokio::task::yield_now().await;
+                    if let Some(result) = self.messages.upgrade()?.survey(&mut scan, &survey) {
+                        break result;
+                    }
+                };
+                estimate.merge(of_replica);
+            }
+            Some(estimate)
+        };
+        let estimate = self.base.platform.timeout(ESTIMATE_MAX, counted).await??;
+        let total = |stat| self.base.total(stat);
+        Some(NodeEstimate {
+            estimate,
+            free_memory_bytes: loan_room(
+                total(Stat::UsersBytesMax),
+                total(Stat::UsersBytes),
+                total(Stat::LoanBytes),
+            ),
+            free_disk_bytes: self.messages.upgrade()?.free_bytes(),
+        })
+    }
+
+    /// The topic or filter of each consumer group, if the change may cost groups their messages.
+    async fn topics_of_groups(&self, preview: &Preview) -> Vec<SmolStr> {
+        if !preview.empties_topics() {
+            return Vec::new();
+        }
+        match self.queries.query(&Query::Groups { name: None }).await.result {
+            Some(QueryResult::Groups(list)) => list.groups.into_keys().map(|group| group.topic).collect(),
+            Some(_) | None => Vec::new(),
+        }
+    }
+}
