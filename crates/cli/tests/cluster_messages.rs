@@ -192,12 +192,12 @@ fn classes_are_changed_on_all_nodes_while_they_serve() {
     let refused = output(multibeam(&apply));
     assert!(refused.stderr.contains("--yes"), "{refused:?}");
     let printed = output(multibeam(&[&apply[..], &["--yes"]].concat())).good().stdout;
-    assert!(printed.contains("+ many.*\nThis discards the history of all topics in many.*"), "{printed}");
+    assert!(printed.contains("+ many.*\n\nMove many.*\n"), "{printed}");
     let again = output(multibeam(&apply)).good().stdout;
     assert_eq!(again, "the cluster has these classes already\n");
 
-    wait_until("it is stored", || moved.end(moved.begin_publish("after")).is_ok());
-    assert_eq!([moved.message_after_gap(), reader.message_after_gap()], [b"after", b"after"]);
+    moved.publish("after");
+    assert_eq!([moved.message(), reader.message()], [b"after", b"after"]);
     stays.publish("after");
     assert_eq!(stays.message(), b"after");
 }

@@ -241,7 +241,7 @@ fn backup_creates_a_cluster_or_is_added_to_one() {
     let admin = nodes[0].admin().to_string();
     let unasked = output_of(multibeam(&["restore", "-", "--admin", &admin]), sound.as_bytes());
     assert_eq!(unasked.code, Some(1), "{unasked:?}");
-    assert!(unasked.stderr.contains("discards the history"), "{unasked:?}");
+    assert!(unasked.stderr.contains("Move many.*"), "{unasked:?}");
     output_of(multibeam(&["restore", "-", "--yes", "--admin", &admin]), sound.as_bytes()).good();
     let [classes, revocations] = lasting(&nodes[0]);
     assert_eq!((&classes, revocations["subjects"].as_array().unwrap().len()), (&kept[0], 2));

@@ -1,11 +1,9 @@
-//! What a node does with its default classes: how it shares its memory, what it says about losses, and how a
-//! class with a key is added.
+//! What a node does with its default classes: how it shares its memory, and what it says about losses.
 
 use crate::command_line::{
     PROGRAM, Subscriber, client, multibeam, node, output, publish, scratch, wait_until,
 };
 use crate::node_process::NodeProcess;
-use multibeam_client::{Client, Config, Event, TcpConnector};
 use serde_json::Value;
 use std::fs::File;
 use std::io::{Read, Write};
@@ -63,38 +61,6 @@ fn lost_messages_are_counted_and_logged_with_client_and_topic() {
     let log = std::fs::read_to_string(log).unwrap();
     let parts = ["WARN", "missed messages", "client=", "orders.new", "messages=90"];
     assert!(log.lines().any(|line| parts.iter().all(|part| line.contains(part))), "{log}");
-}
-
-#[tokio::test]
-async fn new_class_waits_for_groups_and_keeps_last_values() {
-    let node = node();
-    let file = node.data_dir().join("classes.toml");
-    std::fs::write(&file, "[[class]]\npattern = 'device.{id}.>'\n").unwrap();
-    let admin = node.admin().to_string();
-    let apply = |wait: &str| {
-        let args = ["classes", "apply", file.to_str().unwrap(), "--yes", "--wait", wait, "--admin", &admin];
-        let command = multibeam(&args);
-        tokio::task::spawn_blocking(|| output(command))
-    };
-    let keys: Vec<String> = (0..200).map(|key| key.to_string()).collect();
-    for keys in keys.chunks(50) {
-        publish(&node, &["device.*.state", "on", "--last-value", "--keys", &keys.join(",")]);
-    }
-    publish(&node, &["device.1.job", "work"]);
-
-    let worker = Client::connect(Config::new(node.clients().to_string()), TcpConnector);
-    let mut jobs = worker.subscribe_group("device.*.job", "workers").unwrap();
-    while !matches!(jobs.next().await, Some(Event::Message(_))) {}
-    let refused = apply("1s").await.unwrap();
-    assert_eq!(refused.code, Some(1), "{refused:?}");
-    assert!(refused.stderr.contains("workers on device.*.job"), "{refused:?}");
-
-    // Asking for the next message acknowledges the one before.
-    tokio::spawn(async move { while jobs.next().await.is_some() {} });
-    apply("60s").await.unwrap().good();
-    let args = ["--start", "values", "--count", "200", "--json"];
-    let values = Subscriber::start(node.clients(), &["device.*.state"], &args).end();
-    assert_eq!(values.bodies(), ["on"; 200]);
 }
 
 /// Each worker writes the first progress of the group, while earlier workers write theirs or take its lanes.

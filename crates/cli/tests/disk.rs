@@ -7,7 +7,6 @@ use crate::http_api::ask;
 use crate::node_process::NodeProcess;
 use crate::ports::free_addresses;
 use crate::processes::{all_ready, begin, config, start, status};
-use serde_json::json;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -91,35 +90,6 @@ fn last_values_survive_a_kill() {
 }
 
 #[test]
-fn last_values_survive_a_stop_while_a_change_of_the_classes_moves_them() {
-    const BATCHES: u64 = 20;
-    const BATCH_VALUES: u64 = 250;
-    let node = single_node();
-    for batch in 0..BATCHES {
-        let value =
-            |index| json!({ "topic": format!("order.{batch}-{index}"), "text": "paid", "last_value": true });
-        let body = json!({ "messages": (0..BATCH_VALUES).map(value).collect::<Vec<_>>() }).to_string();
-        let (status, answer) = ask(&node, "/v1/publish", "", &["--json", &body]);
-        assert_eq!(status, 200, "{answer}");
-    }
-    let changed = ORDERS.replace("partitions = 4", "partitions = 3");
-    let file = node.data_dir().join("changed.toml");
-    fs::write(&file, &changed).unwrap();
-    let mut apply =
-        multibeam(&["classes", "apply", "--yes", "--discard", "--admin", &node.admin().to_string()]);
-    apply.arg(file);
-    let applying = std::thread::spawn(|| output(apply));
-    while node.metric("multibeam_values_moving", "") == 0 && !applying.is_finished() {
-        std::thread::yield_now();
-    }
-    let (_, data_dir) = node.stop();
-    applying.join().unwrap();
-
-    let node = NodeProcess::start_in(Command::new(PROGRAM), &changed, data_dir);
-    receive(&node, (BATCHES * BATCH_VALUES) as usize, &["order.*", "--start", "values"]);
-}
-
-#[test]
 fn retry_with_the_same_idempotency_key_is_stored_once_across_a_kill() {
     let post = |node: &NodeProcess| {
         let (status, receipt) =
@@ -156,42 +126,6 @@ fn cluster_keeps_every_message_when_all_nodes_are_killed() {
         bodies.sort();
         assert_eq!(bodies, keys);
     }
-}
-
-#[test]
-fn classes_apply_discards_messages_on_disk_only_with_discard() {
-    let node = single_node();
-    let folder = scratch("disk-classes");
-    publish(&node, &["order.1", "paid"]);
-    let file = folder.join("classes.toml");
-    let admin = node.admin().to_string();
-    fs::write(&file, ORDERS.replace("partitions = 4", "partitions = 8")).unwrap();
-    let apply = ["classes", "apply", file.to_str().unwrap(), "--yes", "--json", "--admin", &admin];
-
-    fails(&apply, 1, &["order.*", "--discard"]);
-    assert_eq!(history(&node, "order.1"), ["paid"]);
-    output(multibeam(&[&apply[..], &["--discard"]].concat())).good();
-    publish(&node, &["order.1", "new"]);
-    assert_eq!(history(&node, "order.1"), ["new"]);
-    fs::remove_dir_all(folder).unwrap();
-}
-
-#[test]
-fn single_node_starts_with_classes_that_discard_messages_only_with_discard() {
-    let node = single_node();
-    publish(&node, &["order.1", "paid"]);
-    let data_dir = node.kill();
-    let changed = ORDERS.replace("partitions = 4", "partitions = 8");
-    start_fails(&data_dir, &changed, &["order.*", "--discard"]);
-
-    let node = NodeProcess::start_in(Command::new(PROGRAM), ORDERS, data_dir);
-    assert_eq!(history(&node, "order.1"), ["paid"]);
-
-    let mut command = Command::new(PROGRAM);
-    command.args(["serve", "--discard"]);
-    let node = NodeProcess::start_in(command, &changed, node.kill());
-    publish(&node, &["order.1", "new"]);
-    assert_eq!(history(&node, "order.1"), ["new"]);
 }
 
 #[test]

@@ -5,6 +5,7 @@
 
 mod access;
 mod bench;
+mod class_changes;
 mod classes;
 mod cli;
 mod cluster;

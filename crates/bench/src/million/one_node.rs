@@ -18,11 +18,17 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use crowd::Crowd;
 use multibeam::admin_client::{Asking, Question};
 use multibeam::load::{Percentiles, Stopwatch, reserve_descriptors};
-use multibeam_node::http::types::{ConnectionsRequest, PresenceRequest, WhyRequest};
+use multibeam_node::control::{ClassChange, ClassChangeState};
+use multibeam_node::http::types::{
+    AppliedClasses, ClassChangeRequest, ConnectionsRequest, PresenceRequest, WhyRequest,
+};
 use probe::Probe;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::time::Duration;
+
+/// The time for which the probe is watched after the switch of a change of the classes.
+const MIGRATION_TIME: Duration = Duration::from_secs(5);
 
 /// Files that the node keeps for other uses than admitted clients.
 const FILES_RESERVED: usize = 1_500;
@@ -251,9 +257,22 @@ impl Run {
             for class in classes.iter_mut().filter(|class| class["pattern"] == ">") {
                 class["partitions"] = json!(256);
             }
-            run.crowd.expect_closes();
-            run.ask(Question::Change("/classes", json!(classes)))?;
-            run.crowd.serve_until(|crowd| crowd.len() == 0)
+            let began = run.ask(Question::Change("/classes", json!(classes)))?;
+            let AppliedClasses { plan } = serde_json::from_str(&began)?;
+            loop {
+                let change: ClassChange =
+                    serde_json::from_str(&run.ask(Question::of(&ClassChangeRequest { plan }))?)?;
+                match change.state {
+                    ClassChangeState::Pending => {}
+                    ClassChangeState::Switched => break,
+                    ClassChangeState::Dropped | ClassChangeState::Unknown => {
+                        bail!("the change has failed: {change:?}")
+                    }
+                }
+            }
+            // The shard moves the subscriptions after the switch, and the probe has to see that too.
+            let switched = Stopwatch::start();
+            run.crowd.serve_until(|_| switched.elapsed() >= MIGRATION_TIME)
         })
     }
 }

@@ -35,7 +35,7 @@ impl HeadScan {
     pub fn step(&mut self, log: &StoredLog, survey: &Survey) -> Option<Estimate> {
         // After a crash, the tail has messages that were acknowledged (D20).
         let mut uncommitted = BTreeMap::<&str, TopicSize>::new();
-        for entry in log.header.tail.iter().filter(|entry| !entry.properties.is_only_trim()) {
+        for entry in log.header.tail.iter().filter(|entry| !entry.is_only_trim()) {
             let size = uncommitted.entry(&entry.topic).or_default();
             size.messages += 1;
             size.bytes += (entry.topic.len() + entry.body.len()) as u64;
