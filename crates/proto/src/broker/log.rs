@@ -30,7 +30,6 @@ pub(crate) mod losses;
 pub(crate) mod marks;
 pub(crate) mod matching;
 mod memory;
-pub(crate) mod move_scan;
 mod outdated;
 pub(crate) mod pages;
 mod retention;

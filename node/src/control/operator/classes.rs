@@ -262,7 +262,9 @@ fn explain(metadata: &ClusterMetadata, reason: Option<DropReason>) -> String {
     match reason {
         Some(DropReason::Cancelled) => "an operator has cancelled it".to_owned(),
         Some(DropReason::Memory(node)) => format!(
-            "{} had no memory left for the copies; raise limits.users_bytes_max, or move fewer topics at a time",
+            "{} had no memory left for the copies; raise limits.users_bytes_max, or \
+             limits.dedup_bytes_per_shard_max if many publishes have idempotency keys, or move fewer topics \
+             at a time",
             name(node)
         ),
         Some(DropReason::Disk(node)) => format!(

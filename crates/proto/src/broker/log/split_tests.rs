@@ -1,7 +1,6 @@
 //! Tests of a parent and its child on one shard, from the plan to the repayment of the loan.
 
 use super::budgets::StoredBytes;
-use super::move_scan::{MoveAmounts, MoveScan};
 use super::topic_log::{Arrival, Source};
 use super::{Logs, PageRequest, TopicLogName, TopicLogState};
 use crate::broker::base::LogSlot;
@@ -195,18 +194,4 @@ fn dropped_plan_leaves_nothing_of_its_children() {
     assert_eq!((logs.len(), logs.values.len(), logs.loan_bytes()), (3, 3, 0));
     assert!(!logs.partitions.contains_key(&CHILD));
     assert_eq!(page(&mut logs, PARENT), (vec![1, 2, 3, 4], 0));
-}
-
-#[test]
-fn scan_predicts_the_size_of_the_loan() {
-    let mut logs = before_plan();
-    let classes = planned();
-    let mut scan = MoveScan::default();
-    while !scan.is_done() {
-        logs.measure_move(classes.plan().unwrap(), &mut scan);
-    }
-    copy(&mut logs);
-    let memory_bytes = logs.loan_bytes() as u64;
-    let expected = MoveAmounts { topics: 2, messages: 2, values: 2, sessions: 0, memory_bytes };
-    assert_eq!(scan.amounts, [(CHILD.class, expected)].into());
 }

@@ -7,7 +7,6 @@
 use super::{GROUPS_PART, REMOVED_MAX, Value, ValueChange, Values};
 use crate::class::{ClassSet, PartitionId, Residence};
 use multibeam_wire::Offset;
-use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 use tracing::debug;
 
@@ -84,17 +83,5 @@ impl Values {
         let [values, sessions, groups] = self.budgets_used();
         let [loaned_values, loaned_sessions, loaned_groups] = self.loan_bytes;
         [values + loaned_values, sessions + loaned_sessions, groups + GROUPS_PART * loaned_groups]
-    }
-
-    /// All values by partition and then by offset, beginning after an offset of the partition `first`.
-    pub(in crate::broker::log) fn all_after(
-        &self,
-        first: PartitionId,
-        after: Offset,
-    ) -> impl Iterator<Item = (PartitionId, &Value)> {
-        self.partitions.range(first..).flat_map(move |(partition, values)| {
-            let after = if *partition == first { after } else { Offset(0) };
-            values.by_offset.range((Excluded(after), Unbounded)).map(|listed| (*partition, &listed.value))
-        })
     }
 }
