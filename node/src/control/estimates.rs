@@ -17,7 +17,7 @@ use std::rc::Rc;
 use std::sync::Weak;
 use std::time::Duration;
 
-/// Time for a member to answer. Unlike other queries, this one visits each topic, last value and session.
+/// Time for a member to answer. Unlike other queries, this one visits each topic and last value.
 pub(super) const ESTIMATE_MAX: Duration = Duration::from_secs(4);
 
 pub(super) struct Estimates<P: Platform> {
@@ -84,14 +84,14 @@ impl<P: Platform> Estimates<P> {
             Some(estimate)
         };
         let estimate = self.base.platform.timeout(ESTIMATE_MAX, counted).await??;
-        let total = |stat| self.base.total(stat);
+        let total = |stat| self.base.total(stat) as usize;
         Some(NodeEstimate {
             estimate,
             free_memory_bytes: loan_room(
                 total(Stat::UsersBytesMax),
                 total(Stat::UsersBytes),
                 total(Stat::LoanBytes),
-            ),
+            ) as u64,
             free_disk_bytes: self.messages.upgrade()?.free_bytes(),
         })
     }

@@ -27,6 +27,9 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use std::time::Duration;
 
+/// The pause between two questions about a change of the classes.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 /// The time for which the probe is watched after the switch of a change of the classes.
 const MIGRATION_TIME: Duration = Duration::from_secs(5);
 
@@ -162,6 +165,11 @@ impl Run {
         asking.join().map_err(|_| anyhow!("a request has panicked"))?
     }
 
+    fn serve_for(&mut self, time: Duration) -> Result<()> {
+        let began = Stopwatch::start();
+        self.crowd.serve_until(|_| began.elapsed() >= time)
+    }
+
     fn queries(&mut self) -> Result<()> {
         let topic = || crowd::topic(7);
         let connection = ConnectionsRequest { topic: Some(topic()), ..ConnectionsRequest::default() };
@@ -263,7 +271,7 @@ impl Run {
                 let change: ClassChange =
                     serde_json::from_str(&run.ask(Question::of(&ClassChangeRequest { plan }))?)?;
                 match change.state {
-                    ClassChangeState::Pending => {}
+                    ClassChangeState::Pending => run.serve_for(POLL_INTERVAL)?,
                     ClassChangeState::Switched => break,
                     ClassChangeState::Dropped | ClassChangeState::Unknown => {
                         bail!("the change has failed: {change:?}")
@@ -271,8 +279,7 @@ impl Run {
                 }
             }
             // The shard moves the subscriptions after the switch, and the probe has to see that too.
-            let switched = Stopwatch::start();
-            run.crowd.serve_until(|_| switched.elapsed() >= MIGRATION_TIME)
+            run.serve_for(MIGRATION_TIME)
         })
     }
 }

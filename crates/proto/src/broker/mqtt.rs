@@ -49,7 +49,7 @@ mod will_mark;
 
 pub use ownership::SESSION_SAVE_DELAY;
 pub use store::session_topic;
-pub(crate) use store::{list_session, session_cursors, survey_session};
+pub(crate) use store::{list_session, session_cursors};
 
 use crate::broker::base::columns::Column;
 use crate::broker::base::numbers::RequestNumber;

@@ -94,7 +94,6 @@ pub(crate) struct Queries<'a> {
     pub(crate) state: &'a mut QueriesState,
     pub(crate) shard: Services<'a>,
     pub(crate) list_session: stored_sessions::ListSession,
-    pub(crate) survey_session: estimate::SurveySession,
 }
 
 impl QueriesState {

@@ -46,7 +46,7 @@ use crate::broker::log::Logs;
 use crate::broker::log::budgets::StoredBytes;
 use crate::broker::mail::store::Restored;
 use crate::broker::mail::{Inbox, Outbox};
-use crate::broker::mqtt::{Mqtt, MqttState, list_session, session_cursors, survey_session};
+use crate::broker::mqtt::{Mqtt, MqttState, list_session, session_cursors};
 use crate::broker::native::{Native, NativeState};
 use crate::broker::partition::replication::{Committed, Replication};
 use crate::broker::partition::{Advance, FurtherCommits, Partitions, PartitionsState};
@@ -690,6 +690,6 @@ impl Shard {
     }
 
     fn queries(&mut self) -> Queries<'_> {
-        Queries { shard: services!(self), state: &mut self.queries, list_session, survey_session }
+        Queries { shard: services!(self), state: &mut self.queries, list_session }
     }
 }

@@ -4,9 +4,8 @@
 //! The numbers serve the operator's decision, and need not be exact. A plan checks for itself that its copies
 //! fit (G10), and that the topics of a set that begins empty have nothing stored.
 
-use super::{BURST_BYTES_MAX, ClassId, Layout, PartitionId, Retention};
+use super::{BURST_BYTES_MAX, ClassId, Layout, PartitionId, Retention, SetOrigin};
 use serde::{Deserialize, Serialize};
-use smol_str::SmolStr;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -19,6 +18,8 @@ pub struct Survey {
     pub(crate) sets: BTreeSet<ClassId>,
     /// Whether any topic gets another partition. If not, values and subscriptions are not concerned.
     pub(crate) moves_topics: bool,
+    /// Whether a new set begins empty. If not, stored sessions are not concerned.
+    pub(crate) empties_topics: bool,
 }
 
 /// What some topics have stored, in one replica.
@@ -54,10 +55,6 @@ pub struct Estimate {
     pub(crate) subscription_bytes: u64,
     /// The stored MQTT sessions that read from each set that begins empty.
     pub(crate) sessions: BTreeMap<ClassId, u64>,
-    /// The stored MQTT sessions whose cursors would no longer fit into their records.
-    pub(crate) oversized_sessions: u64,
-    /// The name of one of them.
-    pub(crate) oversized_example: Option<SmolStr>,
 }
 
 /// What a node has of the data that a change concerns, and its free capacity for copies.
@@ -101,7 +98,7 @@ impl Survey {
     /// The new sets that begin empty, and can have topics of a valid topic or filter.
     pub(crate) fn emptied_sets(&self, text: &str) -> impl Iterator<Item = ClassId> {
         let sets = self.after.ranges_of_filter(text).map(|(set, _)| set);
-        sets.filter(|set| set.origin == super::SetOrigin::Empty && self.before.set(set.id).is_none())
+        sets.filter(|set| set.origin == SetOrigin::Empty && self.before.set(set.id).is_none())
             .map(|set| set.id)
     }
 }
@@ -169,8 +166,6 @@ impl Estimate {
             *self.sessions.entry(set).or_default() += sessions;
         }
         self.subscription_bytes += other.subscription_bytes;
-        self.oversized_sessions += other.oversized_sessions;
-        self.oversized_example = self.oversized_example.take().or(other.oversized_example);
     }
 }
 

@@ -120,6 +120,7 @@ impl Preview {
             after: self.after().clone(),
             sets,
             moves_topics: self.plan().is_some(),
+            empties_topics: self.empties_topics(),
         })
     }
 
@@ -159,7 +160,6 @@ impl Preview {
             }
         }
         assessment.refusals.extend(findings.nodes.iter().flat_map(|(name, node)| self.shortages(name, node)));
-        assessment.refusals.extend(oversized_sessions(findings));
         assessment
     }
 
@@ -367,20 +367,6 @@ fn cause_of_emptying(transfers: &[Transfer<'_>]) -> (LossCause, String) {
         None => "keep the key that its topics have now, omit the key".to_owned(),
     };
     (LossCause::Merge, advice)
-}
-
-/// Why the change is refused, if stored MQTT sessions would get more cursors than their records can hold.
-fn oversized_sessions(findings: &Findings) -> Option<String> {
-    let estimates = || findings.nodes.iter().map(|(_, node)| &node.estimate);
-    let example = estimates().find_map(|estimate| estimate.oversized_example.as_deref())?;
-    let count = estimates().map(|estimate| estimate.oversized_sessions).fold(0, u64::saturating_add);
-    // Clients choose their names, so the name is escaped.
-    Some(format!(
-        "{}, such as {example:?}, would need more cursors than a session can store, because a filter without \
-         the key has one in each partition; choose fewer partitions, or delete these sessions with \
-         'multibeam sessions delete'",
-        counted(count, "MQTT session"),
-    ))
 }
 
 #[cfg(test)]

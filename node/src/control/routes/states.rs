@@ -49,7 +49,7 @@ impl PartitionCounts {
 /// A partition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionStatus {
-    /// Class id and index.
+    /// The id of its set, and its index.
     pub partition: String,
     /// served, moving, below_min_in_sync, offline, or electing: it gets another leader.
     pub state: String,

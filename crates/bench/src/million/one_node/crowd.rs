@@ -166,7 +166,6 @@ pub(super) struct Crowd {
     /// Subscribed clients that read.
     len: usize,
     deliveries: u64,
-    expects_closes: bool,
 }
 
 fn describe(error: impl Into<io::Error>) -> anyhow::Error {
@@ -180,16 +179,7 @@ impl Crowd {
         let epoll = epoll::create(epoll::CreateFlags::CLOEXEC).map_err(describe)?;
         let events = Vec::with_capacity(512);
         let clients = Vec::new();
-        Ok(Self {
-            node,
-            epoll,
-            events,
-            buffer: vec![0; READ_BYTES],
-            clients,
-            len: 0,
-            deliveries: 0,
-            expects_closes: false,
-        })
+        Ok(Self { node, epoll, events, buffer: vec![0; READ_BYTES], clients, len: 0, deliveries: 0 })
     }
 
     pub(super) const fn len(&self) -> usize {
@@ -198,10 +188,6 @@ impl Crowd {
 
     pub(super) const fn deliveries(&self) -> u64 {
         self.deliveries
-    }
-
-    pub(super) const fn expect_closes(&mut self) {
-        self.expects_closes = true;
     }
 
     pub(super) fn connect(&mut self, count: usize, is_mqtt: bool, progress: &ProgressDisplay) -> Result<()> {
@@ -309,13 +295,8 @@ impl Crowd {
         });
         self.deliveries += received.deliveries;
         self.len += usize::from(received.is_subscribed);
-        match received.end {
-            Some(_) if self.expects_closes => {
-                self.clients[number] = None;
-                self.len -= 1;
-            }
-            Some(reason) => bail!(reason),
-            None => {}
+        if let Some(reason) = received.end {
+            bail!(reason);
         }
         Ok(())
     }

@@ -8,14 +8,12 @@
 mod holder;
 mod listed;
 mod record;
-mod survey;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use listed::{list_session, session_cursors};
 pub use record::session_topic;
 pub(super) use record::{SessionKey, Will};
-pub(crate) use survey::survey_session;
 
 use super::news::News;
 use crate::broker::base::budget::Budget;

@@ -6,14 +6,11 @@ use crate::broker::base::work;
 use crate::broker::clients::cursors::Sub;
 use crate::broker::log::idle::log_bytes;
 use crate::broker::log::topic_log::{Source, SubscriberRef, TopicLog};
-use crate::broker::log::values::Value;
 use crate::broker::services::Services;
 use crate::class::{Amounts, Estimate, PartitionId, Storage, Survey, TopicSize};
 use multibeam_wire::Offset;
 use smol_str::SmolStr;
-
-/// Adds a last value to an estimate if it is a stored session. Only MQTT knows the format.
-pub(super) type SurveySession = fn(&Value, &Survey, &mut Estimate);
+use std::collections::BTreeSet;
 
 /// The memory that a subscription needs for one more partition: its cursor, and its entry in a list of
 /// subscribers that is a quarter full.
@@ -46,9 +43,8 @@ impl Queries<'_> {
                 count_log(log, survey, &mut query.estimate.estimate);
             }
         }
-        !survey.moves_topics
-            || (self.count_values(survey, &mut query.estimate, work_max)
-                && self.count_sessions(survey, &mut query.estimate, work_max))
+        (!survey.moves_topics || self.count_values(survey, &mut query.estimate, work_max))
+            && (!survey.empties_topics || self.count_sessions(survey, &mut query.estimate, work_max))
     }
 
     /// Returns whether all values are counted.
@@ -78,8 +74,15 @@ impl Queries<'_> {
         let (first, examined) = scan.sessions_to.clone();
         for (partition, value) in logs.values.with_prefix(INTERNAL_PREFIX, first, &examined) {
             turn.work += work::MATCH;
-            if turn.routes().leader(partition) == Some(turn.routes().own.node) {
-                (self.survey_session)(value, survey, &mut scan.estimate);
+            let routes = turn.routes();
+            if routes.leader(partition) == Some(routes.own.node)
+                && let Some(session) = (self.list_session)(value, routes, turn.now, &mut |_, _| true)
+            {
+                let cursors = session.subscriptions.iter().flat_map(|subscription| &subscription.cursors);
+                let texts: BTreeSet<&str> = cursors.map(|cursor| cursor.text.as_str()).collect();
+                let sets: BTreeSet<_> =
+                    texts.into_iter().flat_map(|text| survey.emptied_sets(text)).collect();
+                sets.into_iter().for_each(|set| *scan.estimate.sessions.entry(set).or_default() += 1);
                 turn.work += work::LOG + work::of_parsed(value.body().len());
             }
             if turn.work >= work_max {
