@@ -98,7 +98,7 @@ pub fn keys() -> Vec<Key> {
         key("presence", List, None, |config| config.shard.presence.to_vec()),
         key("connection_events", Toml, None, |config| config.shard.connection_events),
         key("storage", Text, CLASSES, |config| {
-            config.shard.classes.iter().last().map(|(_, class)| class.storage)
+            config.shard.classes.configured().last().map(|class| class.storage)
         }),
         key("class", Toml, CLASSES, |config| config.shard.classes.configured().to_vec()),
         key("auth.keys", List, None, |config| {

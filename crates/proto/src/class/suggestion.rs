@@ -54,8 +54,10 @@ impl Suggestion {
         }
         let busy_class = &classes.class(set).pattern;
         let suggest = |family: &Vec<&str>| {
-            let pattern =
-                best_pattern(family).filter(|pattern| keeps_messages(classes, busy_class, pattern))?;
+            let pattern = narrowed(&best_pattern(family)?, busy_class)?;
+            if !keeps_messages(classes, busy_class, &pattern) {
+                return None;
+            }
             let taken = topics.iter().filter(|topic| pattern.scope().matches(topic)).count();
             let percent = 100 * taken / topics.len();
             Some(Self {
@@ -133,6 +135,16 @@ fn candidate(topics: &[&str], key: usize) -> Option<Candidate> {
     Some(Candidate { pattern, peak })
 }
 
+/// The pattern with the same key for only those of its topics that the busy class matches. Other topics must
+/// not get the settings of that class.
+fn narrowed(pattern: &Pattern, busy_class: &Pattern) -> Option<Pattern> {
+    let filter = pattern.scope().intersection(busy_class.scope())?.filters().pop()?;
+    let mut segments: Vec<&str> = filter.split('.').collect();
+    let key = segments.get_mut(usize::from(pattern.key_segment()?))?;
+    *key = if *key == ">" { "{id}.>" } else { "{id}" };
+    Pattern::new(&segments.join(".")).ok()
+}
+
 /// Whether the cluster would accept the class, and would copy all its topics.
 fn keeps_messages(present: &ClassSet, busy_class: &Pattern, pattern: &Pattern) -> bool {
     let mut classes = present.configured().to_vec();
@@ -190,6 +202,12 @@ mod tests {
     #[test]
     fn segment_that_is_no_plain_word_is_not_quoted() {
         assert_eq!(patterns(|n| format!("a.\"b`.{n}")), ["a.*.{id}.> 100"]);
+    }
+
+    #[test]
+    fn suggestion_takes_no_topics_of_other_classes() {
+        let suggested = suggestions(&["device.*.telemetry"], |n| format!("device.{n}.telemetry"));
+        assert_eq!(suggested[0].pattern.as_str(), "device.{id}.telemetry");
     }
 
     #[test]
