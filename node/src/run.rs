@@ -217,7 +217,8 @@ pub async fn run<P: Platform>(
     platform.spawn_http("admin", admin_mailbox, serve_admin).map_err(RunError::Admin)?;
     let own = cluster.own();
     let node = crate::peer::hex(own.node.0);
-    // While a standalone node copies topics to their new classes, it answers health checks and can be stopped.
+    // While a standalone node copies topics to their new classes, it answers health checks and can be
+    // stopped.
     let become_ready = async {
         if let Some(plan) = plan {
             cluster

@@ -61,7 +61,8 @@ pub(super) struct ServeArgs {
     /// Otherwise they may do nothing.
     #[arg(long, value_name = "RIGHTS")]
     anonymous: Option<String>,
-    /// Start even if the classes of the configuration delete stored messages of this class. It can be repeated.
+    /// Start even if the classes of the configuration delete stored messages of this class. It can be
+    /// repeated.
     ///
     /// This applies only to a node without a cluster. Otherwise use 'multibeam classes apply --discard'.
     #[arg(long, value_name = "PATTERN", value_parser = Pattern::new)]

@@ -185,8 +185,8 @@ fn standalone_node_splits_at_its_start_and_refuses_a_loss() {
 #[ignore = "slow; run it with `just test-slow`"]
 fn cancelled_change_fails_its_command_and_can_be_applied_again() {
     // No partition can be sealed while its only replica stands still.
-    const SINGLE_COPIES: &str = "[[class]]\npattern = 'device.>'\npartitions = 32\nreplicas = 1\nmin_in_sync = 1\n\
-        storage = 'disk'\n";
+    const SINGLE_COPIES: &str = "[[class]]\npattern = 'device.>'\npartitions = 32\n\
+        replicas = 1\nmin_in_sync = 1\nstorage = 'disk'\n";
     let nodes = three(SINGLE_COPIES);
     assert_eq!(classes(&nodes[0], &["cancel"]).stdout, "no change of the classes is running\n");
     store_states(&nodes[0], 100);

@@ -265,9 +265,10 @@ pub fn class_settings() -> Vec<KeyHelp> {
             "partitions",
             "16 if the pattern has a key, otherwise 1",
             range(PARTITIONS_MAX.into()),
-            "The least number of partitions, the ordered logs across which the topics of the class are spread \
-             by key. It is not inherited. Raising it splits each partition into the same number, and keeps all \
-             messages. Lowering it has no effect on a running cluster, because partitions never merge.",
+            "The least number of partitions, the ordered logs across which the topics of the class are \
+             spread by key. It is not inherited. Raising it splits each partition into the same number, and \
+             keeps all messages. Lowering it has no effect on a running cluster, because partitions \
+             never merge.",
         ),
         setting(
             "storage",

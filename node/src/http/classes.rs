@@ -23,7 +23,8 @@ use std::sync::Arc;
 /// A list of all classes with the longest patterns.
 pub(super) const CLASSES_BYTES_MAX: usize = CLASSES_MAX * 1024;
 
-const CLASSES_EXPECTED: &str = r#"expected a JSON list of topic classes, in the form that GET /classes returns, or {"classes": [...], "discard": ["PATTERN"]}"#;
+const CLASSES_EXPECTED: &str = "expected a JSON list of topic classes, in the form that GET /classes \
+                                returns, or an object with such a list in the field classes";
 
 /// The two forms of the body of a change.
 #[derive(Deserialize)]
@@ -62,7 +63,8 @@ pub(super) async fn assess(State(admin): State<Admin>, body: Body) -> Response {
     respond(answer.map(Ok), identity, status)
 }
 
-/// `POST /classes`: replaces the classes. If topics have to move, it answers once the plan for that has begun.
+/// `POST /classes`: replaces the classes. If topics have to move, it answers once the plan for that has
+/// begun.
 pub(super) async fn apply(State(admin): State<Admin>, body: Body) -> Response {
     let Some(ApplyClassesRequest { classes, discard }) = read_change(body).await else {
         return failed(StatusCode::BAD_REQUEST, CLASSES_EXPECTED);

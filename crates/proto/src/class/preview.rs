@@ -269,8 +269,8 @@ impl Preview {
         emptied.chunk_by(|one, other| one.to.id == other.to.id).filter_map(loss_of).collect()
     }
 
-    /// The losses on disk by a lower retention that the operator may not have meant. Any other lower retention
-    /// only adds to `notes`.
+    /// The losses on disk by a lower retention that the operator may not have meant. Any other lower
+    /// retention only adds to `notes`.
     fn losses_by_retention(
         &self,
         stored: &BTreeMap<(PartitionId, ClassId), Amounts>,
@@ -329,9 +329,9 @@ impl Preview {
         let subscriptions = node.estimate.subscription_bytes;
         if copies_in_memory.saturating_add(subscriptions) > node.free_memory_bytes {
             shortages.push(format!(
-                "{name} needs {} of memory for the copies and {} for the new parts of subscriptions, but only \
-                 {} of limits.users_bytes_max is available; raise that setting, move fewer topics at a time, \
-                 or choose fewer partitions",
+                "{name} needs {} of memory for the copies and {} for the new parts of subscriptions, but \
+                 only {} of limits.users_bytes_max is available; raise that setting, move fewer topics at a \
+                 time, or choose fewer partitions",
                 size(copies_in_memory),
                 size(subscriptions),
                 size(node.free_memory_bytes),

@@ -38,8 +38,9 @@ struct Candidate {
 }
 
 impl Suggestion {
-    /// The classes that would spread the load of a set, the most useful first. `sample` has the topics of some
-    /// of its recent messages. The result is empty if a few topics have most of them, which no key can divide.
+    /// The classes that would spread the load of a set, the most useful first. `sample` has the topics of
+    /// some of its recent messages. The result is empty if a few topics have most of them, which no key can
+    /// divide.
     #[must_use]
     pub fn for_set(classes: &ClassSet, set: ClassId, sample: &[SmolStr]) -> Vec<Self> {
         // The names may come from another node.
@@ -104,8 +105,8 @@ fn replaces(pattern: &Pattern, busy_class: &Pattern) -> bool {
     !busy_class.is_everything() && pattern.scope().covers(busy_class.scope())
 }
 
-/// The pattern whose key spreads these topics best. `None` if none takes a quarter of the load off the busiest
-/// partition.
+/// The pattern whose key spreads these topics best. `None` if none takes a quarter of the load off the
+/// busiest partition.
 fn best_pattern(topics: &[&str]) -> Option<Pattern> {
     let candidates: Vec<Candidate> = (0..KEY_SEGMENTS_MAX).filter_map(|key| candidate(topics, key)).collect();
     let part = topics.len() / PEAK_PART;
@@ -214,8 +215,8 @@ mod tests {
     fn class_without_a_key_is_replaced() {
         assert_eq!(
             suggestions(&["device.>"], |n| format!("device.{n}"))[0].to_string(),
-            "Give the class `device.>` the settings `pattern = \"device.{id}.>\"` and `partitions = 16`, which \
-             spreads 100 % of the recent messages of `device.>`."
+            "Give the class `device.>` the settings `pattern = \"device.{id}.>\"` and `partitions = 16`, \
+             which spreads 100 % of the recent messages of `device.>`."
         );
     }
 }

@@ -7,8 +7,8 @@ use multibeam_proto::class::{Estimate, Survey};
 use multibeam_proto::store::HeadScan;
 
 impl MessageStore {
-    /// Continues a scan by one short step, which does not wait for the disk. Returns the result after the last
-    /// one. It is empty if the store has no replica of the partition.
+    /// Continues a scan by one short step, which does not wait for the disk. Returns the result after the
+    /// last one. It is empty if the store has no replica of the partition.
     pub fn survey(&self, scan: &mut HeadScan, survey: &Survey) -> Option<Estimate> {
         match lock(&self.state).replicas.get(&scan.partition()) {
             Some(replica) => scan.step(&replica.log, survey),

@@ -100,8 +100,8 @@ impl<P: Platform> Operator<P> {
         self.begin_change(classes, ChangeOrigin::Command, discard).await
     }
 
-    /// As [`Operator::apply_classes`], for the configuration of a standalone node at its start. A pending plan
-    /// continues if it leads to these classes, and is dropped otherwise.
+    /// As [`Operator::apply_classes`], for the configuration of a standalone node at its start. A pending
+    /// plan continues if it leads to these classes, and is dropped otherwise.
     ///
     /// # Errors
     /// See [`ClassesError`].
@@ -166,7 +166,8 @@ impl<P: Platform> Operator<P> {
             }
             if self.base.now() >= next_log {
                 let ClassChange { percent, bytes_copied, .. } = change;
-                tracing::info!(node = %self.base.id(), percent, bytes_copied, "copying topics to their new classes");
+                let node = self.base.id();
+                tracing::info!(%node, percent, bytes_copied, "copying topics to their new classes");
                 next_log = self.base.now() + PROGRESS_LOG_INTERVAL;
             }
             self.base.platform.sleep(SWITCH_CHECK_INTERVAL).await;
@@ -271,10 +272,12 @@ fn explain(metadata: &ClusterMetadata, reason: Option<DropReason>) -> String {
             "{} had no disk space left for the copies; enlarge its volume, or move fewer topics at a time",
             name(node)
         ),
-        Some(DropReason::NotEmpty(_)) => "a class would have lost messages or last values, because it merges \
-                                          partitions or moves from disk to memory; apply the classes again to \
-                                          see which, and allow the loss with --discard if it is intended"
-            .to_owned(),
+        Some(DropReason::NotEmpty(_)) => {
+            "a class would have lost messages or last values, because it merges \
+                                          partitions or moves from disk to memory; apply the classes again \
+                                          to see which, and allow the loss with --discard if it is intended"
+                .to_owned()
+        }
         None => "the log of the nodes says why".to_owned(),
     }
 }

@@ -116,8 +116,8 @@ pub(super) fn class_change(metadata: &ClusterMetadata) -> Option<String> {
     let plan = metadata.classes()?.plan()?.id();
     let PlanState::Pending { parents, near } = metadata.plan_state(plan) else { return None };
     Some(format!(
-        "A change of the topic classes is copying messages, and {near} of its {parents} partitions have caught \
-         up. Rebalancing waits for it. To end it, run 'multibeam classes cancel'."
+        "A change of the topic classes is copying messages, and {near} of its {parents} partitions have \
+         caught up. Rebalancing waits for it. To end it, run 'multibeam classes cancel'."
     ))
 }
 

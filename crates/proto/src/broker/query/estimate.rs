@@ -1,5 +1,5 @@
-//! What a change of the classes would do to the messages in memory, the last values, the subscriptions and the
-//! stored MQTT sessions of a shard. The store counts the messages on disk.
+//! What a change of the classes would do to the messages in memory, the last values, the subscriptions and
+//! the stored MQTT sessions of a shard. The store counts the messages on disk.
 
 use super::{INTERNAL_PREFIX, OpenQuery, Queries};
 use crate::broker::base::work;

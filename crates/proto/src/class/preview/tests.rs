@@ -44,10 +44,10 @@ fn new_key_counts_only_the_topics_that_move_and_each_replica_once() {
     assert_eq!(assessment.refusals, [""; 0]);
     assert_eq!(
         assessment.to_string(),
-        "\nMove device.>\n  from   > (1 partition in memory)\n  to     device.{id}.> (16 partitions in memory)\n  \
-         copy   about 100.0 KiB on each replica: 1024 messages in 2 topics, and 0 last values\n  order  Topics \
-         stay in one order only if their segment 2 is the same. They are no longer ordered with the other \
-         topics of >.\n"
+        "\nMove device.>\n  from   > (1 partition in memory)\n  to     device.{id}.> (16 partitions in \
+         memory)\n  copy   about 100.0 KiB on each replica: 1024 messages in 2 topics, and 0 last values\n  \
+         order  Topics stay in one order only if their segment 2 is the same. They are no longer ordered \
+         with the other topics of >.\n"
     );
 }
 
@@ -78,11 +78,9 @@ fn merge_is_refused_only_if_its_topics_have_stored_data() {
     let refusals = preview.assess(&findings, ChangeOrigin::Command, &[inboxes.pattern]).refusals;
     assert_eq!(
         refusals,
-        [
-            "class user.{id}.> would merge partitions, which deletes 7 messages and 0 last values, and affects 0 \
-          MQTT sessions and 1 consumer group; list the class user.{id}.msg before it, omit its key, or allow \
-          that with --discard 'user.{id}.>'"
-        ]
+        ["class user.{id}.> would merge partitions, which deletes 7 messages and 0 last values, and \
+          affects 0 MQTT sessions and 1 consumer group; list the class user.{id}.msg before it, omit its \
+          key, or allow that with --discard 'user.{id}.>'"]
     );
     let allowed = preview.assess(&findings, ChangeOrigin::Command, &[users.pattern]);
     assert_eq!((allowed.refusals.len(), allowed.losses[0].messages), (0, 7));

@@ -143,7 +143,8 @@ fn any_classes() -> impl Strategy<Value = Vec<Class>> {
 }
 
 proptest! {
-    /// G1: a topic stays, goes to a child of its partition, or begins empty. It never joins another partition.
+    /// G1: a topic stays, goes to a child of its partition, or begins empty. It never joins another
+    /// partition.
     #[test]
     fn topics_only_move_to_children_of_their_partition(lists in proptest::collection::vec(any_classes(), 2..5)) {
         let ends = || ["", ".a", ".b", ".c", ".a.a", ".c.d", ".d.c.a"].into_iter();

@@ -268,7 +268,8 @@ pub const RULES: &[Rule] = &[
         pending_for: minutes(5),
         summary: "A topic class with one partition keeps its core more than 70 % busy.",
         remedy: "Give its busiest topics a class whose pattern has a key, and run `multibeam classes \
-                 apply`, which keeps all messages and connections. The console suggests a pattern if a key would help.",
+                 apply`, which keeps all messages and connections. The console suggests a pattern if a key \
+                 would help.",
         prometheus: PrometheusRule {
             expression: "rate(multibeam_busy_seconds_total[1m]) > 0.7 and \
                          rate(multibeam_stored_unpartitioned_total[1m]) > 1000",
