@@ -15,7 +15,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 pub enum Event {
     /// The subscription has begun. Sent before any message, and not repeated after a reconnect. Another one
     /// follows for partitions that were [unreachable](Self::Unreachable), and for those that a change of the
-    /// classes has added to a filter. [`crate::Client::subscribe_system`] gets it only if called before the client first connects.
+    /// classes has added to a filter. [`crate::Client::subscribe_system`] gets it only if called before the
+    /// client first connects.
     ///
     /// A member of a [group](crate::Client::subscribe_group) gets one whenever its lanes change, and after a
     /// reconnect. It lists all reachable lanes that the member has now, possibly none. Positions may go back

@@ -65,8 +65,8 @@ pub(crate) async fn read(
     Err(HistoryError::Unreachable)
 }
 
-/// Reads a page through one subscription, which replays `count` messages if it reads backwards. Returns `None` if
-/// a change of the classes has given the filter other partitions meanwhile.
+/// Reads a page through one subscription, which replays `count` messages if it reads backwards. Returns
+/// `None` if a change of the classes has given the filter other partitions meanwhile.
 async fn try_read(
     subscriber: &Subscriber,
     topic: &str,
@@ -126,8 +126,9 @@ fn poll_event(
     }
 }
 
-/// The bound in a partition that a split has added since the cursor was made, which the node reports as the head.
-/// Such a partition has the generation of its parent. One that has begun empty since then has a later one.
+/// The bound in a partition that a split has added since the cursor was made, which the node reports as the
+/// head. Such a partition has the generation of its parent. One that has begun empty since then has a later
+/// one.
 fn inherited_bound(bound: &Cursor, part: &Part) -> Option<Position> {
     bound.parts().any(|(_, position)| position.generation >= part.head.generation).then_some(part.head)
 }

@@ -53,8 +53,9 @@ impl CursorUpdate {
 
     /// Removes the partitions that `received` does not have from a cursor and from its next updates.
     ///
-    /// A cursor keeps them until it has all partitions of `received`. A node finds the position in a partition
-    /// that a split has added from the one in its parent, so a cursor without either would lose its place.
+    /// A cursor keeps them until it has all partitions of `received`. A node finds the position in a
+    /// partition that a split has added from the one in its parent, so a cursor without either would lose its
+    /// place.
     pub(super) fn retain<'a>(
         cursor: Option<&mut Cursor>,
         updates: impl Iterator<Item = &'a mut Self>,

@@ -176,8 +176,8 @@ impl Unacked {
         self.acked = cursor.cloned();
     }
 
-    /// Removes partitions from the cursors that the subscription no longer covers, see [`CursorUpdate::retain`].
-    /// `queue` has the updates by the events that come next.
+    /// Removes partitions from the cursors that the subscription no longer covers, see
+    /// [`CursorUpdate::retain`]. `queue` has the updates by the events that come next.
     pub(super) fn retain<'a>(
         &mut self,
         queue: impl Iterator<Item = &'a mut CursorUpdate>,

@@ -214,8 +214,8 @@ impl Turn {
             && self.config.classes.is_later(PartitionId::from_number(partition).class)
     }
 
-    /// Whether any of these positions, each with the number of its partition, is in a child of a split that this
-    /// shard has not switched to yet (G5).
+    /// Whether any of these positions, each with the number of its partition, is in a child of a split that
+    /// this shard has not switched to yet (G5).
     ///
     /// A child has the generation of its parent. That tells it from a partition of another cluster, whose
     /// positions would otherwise be refused for ever.

@@ -1,8 +1,8 @@
 //! Inheritance: where a cursor continues in a partition that a split has added since it was saved (G6).
 //!
-//! A child has the messages of its topics at the positions that they had in its parent. A reader that has come
-//! to some position in the parent has therefore had all messages of the child up to there. That holds only up
-//! to the seal, because both partitions use the later offsets for different messages.
+//! A child has the messages of its topics at the positions that they had in its parent. A reader that has
+//! come to some position in the parent has therefore had all messages of the child up to there. That holds
+//! only up to the seal, because both partitions use the later offsets for different messages.
 
 use super::{ClassSet, Parent, PartitionId};
 use multibeam_wire::Position;
@@ -11,8 +11,8 @@ impl ClassSet {
     /// The partition whose position a cursor inherits in a `child` for which it has none of its own.
     /// `position_in` looks up the positions of the cursor.
     ///
-    /// That is the nearest ancestor for which the cursor has a position. If that position is past the seal, the
-    /// cursor says nothing about the child, and the result is `None`.
+    /// That is the nearest ancestor for which the cursor has a position. If that position is past the seal,
+    /// the cursor says nothing about the child, and the result is `None`.
     #[must_use]
     pub fn inherited(
         &self,

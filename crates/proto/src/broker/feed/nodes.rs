@@ -263,8 +263,8 @@ impl Feeds<'_> {
         }
     }
 
-    /// Sends a watermark to the nodes that have got all messages of a partition. The others get one with their
-    /// last message.
+    /// Sends a watermark to the nodes that have got all messages of a partition. The others get one with
+    /// their last message.
     pub(super) fn send_watermark_to_nodes(&mut self, partition: PartitionId, to: Position) {
         for reader in self.state.nodes.linked.iter().filter(|reader| !reader.has_waiting(partition)) {
             if self.outbox.queued_answers(reader.node) < QUEUED_FOR_LINK_MAX {

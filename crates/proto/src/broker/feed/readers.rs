@@ -139,8 +139,8 @@ impl Feeds<'_> {
         self.send_to(follow.reader);
     }
 
-    /// Whether a partition is a child to which other nodes may still be migrating their subscriptions (G9). The
-    /// budgets of their users bound what they follow meanwhile.
+    /// Whether a partition is a child to which other nodes may still be migrating their subscriptions (G9).
+    /// The budgets of their users bound what they follow meanwhile.
     fn is_new_child(&self, partition: PartitionId) -> bool {
         self.state.switched_at.is_some_and(|at| self.turn.now < at + MIGRATION_MAX)
             && self.turn.config.classes.parent_of(partition).is_some()

@@ -45,8 +45,8 @@ impl Upstream {
     /// Otherwise chooses anew. There may be no node.
     ///
     /// `rank` is the number of this node among those without a replica. The first of them prefers the leader,
-    /// which has each message first, and each further one the next replica. A replica has a limit for the logs
-    /// that other nodes follow, which would be reached early if all followed the same one.
+    /// which has each message first, and each further one the next replica. A replica has a limit for the
+    /// logs that other nodes follow, which would be reached early if all followed the same one.
     pub(super) fn choose(&mut self, record: &PartitionInfo, rank: usize, is_linked: impl Fn(NodeId) -> bool) {
         // A replica that is not in sync may lack messages, so it is never followed.
         let is_leader = |replica: &&Replica| Some(replica.node) == record.leader;

@@ -14,9 +14,9 @@
 //! waited for some time therefore requests the progress of its own logs instead, see
 //! `subscription/order_waits.rs`.
 //!
-//! A shard without recent messages has an old watermark. Shortly before a split, that of each parent is therefore
-//! *announced* to all shards. It tells them that their quiet subscriptions lack nothing up to the seal, so that
-//! those continue in the children without a page, see `subscription/migration.rs`.
+//! A shard without recent messages has an old watermark. Shortly before a split, that of each parent is
+//! therefore *announced* to all shards. It tells them that their quiet subscriptions lack nothing up to the
+//! seal, so that those continue in the children without a page, see `subscription/migration.rs`.
 
 use super::{Feeds, FeedsState};
 use crate::broker::base::LogSlot;
@@ -54,7 +54,8 @@ pub(super) struct Watermarks {
 struct Announcement {
     /// The watermark that was announced last.
     to: Position,
-    /// Whether the next one is announced. While the copy is far from complete, that is only so after new routes.
+    /// Whether the next one is announced. While the copy is far from complete, that is only so after new
+    /// routes.
     is_due: bool,
     is_seal_near: bool,
 }
@@ -168,8 +169,8 @@ impl Feeds<'_> {
         self.state.watermarks.parents = parents.collect();
     }
 
-    /// Owes the watermarks of the parents to all other shards and to the nodes that follow logs here, as far as
-    /// they have moved.
+    /// Owes the watermarks of the parents to all other shards and to the nodes that follow logs here, as far
+    /// as they have moved.
     fn announce_watermarks(&mut self) {
         let mut parents = std::mem::take(&mut self.state.watermarks.parents);
         for (partition, announcement) in parents.iter_mut().filter(|(_, announcement)| announcement.is_due) {

@@ -1,9 +1,9 @@
 //! [`ClassChange`]: brings the subscriptions and topic logs of a shard in line with new classes, over several
 //! turns.
 //!
-//! The new classes apply at once. The shard then checks all its clients, see `subscription/migration.rs`, and at
-//! last removes the topic logs that other shards and nodes still follow in a partition that their topics have
-//! left. Meanwhile these logs get neither messages nor subscribers.
+//! The new classes apply at once. The shard then checks all its clients, see `subscription/migration.rs`, and
+//! at last removes the topic logs that other shards and nodes still follow in a partition that their topics
+//! have left. Meanwhile these logs get neither messages nor subscribers.
 
 use super::Broker;
 use crate::broker::base::{LogSlot, work};
@@ -33,7 +33,8 @@ impl Broker<'_> {
         ClassChange::Clients
     }
 
-    /// Continues for one share of the turn, and for at most half of its output. Returns `None` when it is done.
+    /// Continues for one share of the turn, and for at most half of its output. Returns `None` when it is
+    /// done.
     pub(crate) fn advance_class_change(&mut self, mut change: ClassChange) -> Option<ClassChange> {
         let work_max = self.services.turn.end_of_share();
         let mut outputs = self.services.turn.output_capacity.div_ceil(2);
@@ -76,7 +77,8 @@ impl Broker<'_> {
 
 /// Whether each subscription has the same partitions with both classes.
 fn have_same_partitions(before: &ClassSet, after: &ClassSet) -> bool {
-    // The ids alone do not tell, because those of a node's configuration are unrelated to those of its cluster.
+    // The ids alone do not tell, because those of a node's configuration are unrelated to those of its
+    // cluster.
     let is_same = |(one, other): (&PartitionSet, &PartitionSet)| {
         (one.id, &one.scope, one.key) == (other.id, &other.scope, other.key)
             && one.settings.partitions == other.settings.partitions

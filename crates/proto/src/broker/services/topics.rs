@@ -429,8 +429,8 @@ impl ServiceTopics {
         self.retries.push_back((now + RETRY, task));
     }
 
-    /// A watch has started, and its retained messages end at `head`. It starts again after a split, which means
-    /// nothing to the service of a watch that is current.
+    /// A watch has started, and its retained messages end at `head`. It starts again after a split, which
+    /// means nothing to the service of a watch that is current.
     pub(crate) fn handle_started(&mut self, id: SubscriptionId, head: Position) {
         if let Some(watch) = self.watches.get_mut(&id).filter(|watch| watch.phase != WatchPhase::Current) {
             watch.phase = WatchPhase::Replaying(head);

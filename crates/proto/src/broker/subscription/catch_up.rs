@@ -464,8 +464,8 @@ impl Subscriptions<'_> {
         self.state.catch_ups.enqueue(subscriber, self.clients.ledger.user_key(subscriber.client));
     }
 
-    /// Gives a subscription a page without messages, for the offsets after `from` and up to `to`. A cursor from
-    /// an earlier generation gets the gap for that from it, and any other only a progress.
+    /// Gives a subscription a page without messages, for the offsets after `from` and up to `to`. A cursor
+    /// from an earlier generation gets the gap for that from it, and any other only a progress.
     pub(super) fn hold_empty_page(&mut self, subscriber: SubscriberRef, from: Offset, to: Offset) {
         let log = &self.logs[self.clients[subscriber.client].cursors[subscriber.sub].log];
         let catch_ups = &mut self.state.catch_ups;

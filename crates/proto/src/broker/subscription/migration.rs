@@ -1,7 +1,8 @@
 //! Migration: lets the subscriptions of connected clients continue in the children of a split (G6, G9).
 //!
-//! After a switch, each client is *unchecked*. It gets no output until it has been checked, so all its cursors
-//! are still valid in the children. Clients are checked when they are touched, and otherwise over several turns.
+//! After a switch, each client is *unchecked*. It gets no output until it has been checked, so all its
+//! cursors are still valid in the children. Clients are checked when they are touched, and otherwise over
+//! several turns.
 //!
 //! A subscription whose partitions have changed resumes as if its client had reconnected, but on the same
 //! connection:
@@ -36,8 +37,8 @@ pub(super) struct Migration {
     /// The clients with a socket in the slots below this one are unchecked, except for those in `checked`.
     unchecked_below: ClientSlot,
     checked: BTreeSet<ClientSlot>,
-    /// For each parent, the position up to which the topic logs of this shard had received its messages at the
-    /// switch.
+    /// For each parent, the position up to which the topic logs of this shard had received its messages at
+    /// the switch.
     received_to: BTreeMap<PartitionId, Position>,
 }
 
@@ -72,8 +73,8 @@ pub(crate) enum Checked {
 }
 
 impl Subscriptions<'_> {
-    /// Called when the shard has got classes that place topics differently from those `before`. It has to come
-    /// before the parents are removed. All clients count as unchecked from here on.
+    /// Called when the shard has got classes that place topics differently from those `before`. It has to
+    /// come before the parents are removed. All clients count as unchecked from here on.
     pub(crate) fn begin_migration(&mut self, before: &ClassSet) {
         let migration = self.state.migration.get_or_insert_default();
         migration.unchecked_below = self.clients.slots();
@@ -125,8 +126,8 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Whether a client with a socket must get no output before it is checked. If so, it is touched, which leads
-    /// to that check. This changes no topic log, so it may be called between a staging and its commit.
+    /// Whether a client with a socket must get no output before it is checked. If so, it is touched, which
+    /// leads to that check. This changes no topic log, so it may be called between a staging and its commit.
     pub(crate) fn must_wait_for_check(&mut self, id: ConnectionId) -> bool {
         let is_unchecked = |migration: &Migration| {
             id.slot < migration.unchecked_below && !migration.checked.contains(&id.slot)
@@ -202,8 +203,8 @@ impl Subscriptions<'_> {
             .collect()
     }
 
-    /// What the present classes mean for a subscription with `count` cursors, of which `first` is one. `None` if
-    /// nothing changes.
+    /// What the present classes mean for a subscription with `count` cursors, of which `first` is one. `None`
+    /// if nothing changes.
     fn change_of(
         &self,
         first: &Sub,

@@ -351,8 +351,8 @@ impl<'a> Outgoing<'a> {
         Some(Started { from, head: head.max(from), count, has_gap })
     }
 
-    /// The partitions that a subscription no longer has, and whose positions its client still needs, because a
-    /// child that is out of reach inherits them (G6).
+    /// The partitions that a subscription no longer has, and whose positions its client still needs, because
+    /// a child that is out of reach inherits them (G6).
     pub(crate) fn former_ancestors(&self, subscription: SubscriptionId) -> BTreeSet<PartitionId> {
         let cursors = || self.client.cursors.with_id(subscription).map(|(_, sub)| sub);
         let partition_of = |sub: &Sub| self.logs[sub.log].partition;

@@ -1,7 +1,7 @@
 //! [`Part`]: where a subscription is to start in one of its partitions, according to its request.
 //!
-//! A cursor may be older than the classes. In a child that it does not name, it then *inherits* its position in
-//! the parent (G6). It may also be newer than the classes of this node, and is refused then (G5).
+//! A cursor may be older than the classes. In a child that it does not name, it then *inherits* its position
+//! in the parent (G6). It may also be newer than the classes of this node, and is refused then (G5).
 
 use super::Subscriptions;
 use crate::broker::base::Turn;
@@ -181,8 +181,8 @@ fn inherited_cursor(
     Some(Cursor { partition: child.number(), position: cursor.position, replay_to })
 }
 
-/// Whether the cursors of a filter come from a node that has later classes. `partitions` are those of the filter
-/// on this node.
+/// Whether the cursors of a filter come from a node that has later classes. `partitions` are those of the
+/// filter on this node.
 fn are_from_later_classes(cursors: &BTreeMap<u32, Cursor>, partitions: &[PartitionId], turn: &Turn) -> bool {
     let routes = turn.routes();
     // A generation is the epoch in which it began. The limit in time keeps the cursor of another cluster from

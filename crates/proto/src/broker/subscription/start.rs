@@ -312,8 +312,9 @@ impl Subscriptions<'_> {
             || self.clients[id.slot].cursors.with_id(subscription).filter(|(_, sub)| sub.is_waiting());
         let is_out_of_reach = |sub: &Sub| self.feeds.is_out_of_reach(sub.log, self.logs, self.turn);
         let is_unanswered = |sub: &Sub| sub.waiting().is_some_and(Waiting::is_answer_owed);
-        // The first answer, and the one after a split, wait for all partitions that can be reached. The search
-        // goes backwards, because this runs for each reply, and the last partition tends to get the last one.
+        // The first answer, and the one after a split, wait for all partitions that can be reached. The
+        // search goes backwards, because this runs for each reply, and the last partition tends to get the
+        // last one.
         let holds_up_answer = |sub: &Sub| is_unanswered(sub) && !self.is_ready(sub) && !is_out_of_reach(sub);
         if waiting().rev().any(|(_, sub)| holds_up_answer(sub)) {
             return Ok(());
@@ -470,7 +471,8 @@ impl Subscriptions<'_> {
 
         self.turn.stats.add(Stat::Resumed, u64::from(sub.resumes_at().is_some() && continuation.is_none()));
         let next_index = log.index_after(cursor);
-        // This log can't vouch for offsets in which the former one is known to have had nothing for the client.
+        // This log can't vouch for offsets in which the former one is known to have had nothing for the
+        // client.
         let passes_to = continuation
             .map(|continuation| continuation.complete_to)
             .filter(|to| cursor < *to && is_before_log(log, cursor, next_index, self.turn.now));
@@ -521,7 +523,8 @@ impl Subscriptions<'_> {
             Some(request) => {
                 self.clients.answer(id.slot, Answer::Refused { request, code, outcome: Outcome::NotStored })
             }
-            // It has been migrated, and its request is long done. The client learns the reason when it resumes.
+            // It has been migrated, and its request is long done. The client learns the reason when it
+            // resumes.
             None if subscription != SubscriptionId::SYSTEM => {
                 debug!(client = ?id, code = code.label(), "closing a client whose migration has failed");
                 self.close(id, CloseCode::TopicsMoved);

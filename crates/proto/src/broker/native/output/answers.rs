@@ -16,8 +16,8 @@ use multibeam_wire::{
 use smallvec::SmallVec;
 use smol_str::SmolStr;
 
-/// The first channel for the parts of former partitions, on which nothing is ever sent. The channels of cursors
-/// count up from 0 and down from the maximum, and never get here.
+/// The first channel for the parts of former partitions, on which nothing is ever sent. The channels of
+/// cursors count up from 0 and down from the maximum, and never get here.
 const FORMER_CHANNELS_FROM: u32 = 1 << 31;
 
 /// Converts to the 32 bits of the wire format, and saturates.
