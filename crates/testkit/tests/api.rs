@@ -283,3 +283,24 @@ fn only_the_node_itself_publishes_to_reserved_topics_and_needs_no_token() {
     assert!(results.iter().all(Result::is_ok), "{results:?}");
     assert_eq!(node.stat(Stat::Connections), connections, "the node's own client counts as a connection");
 }
+
+#[test]
+fn cursors_of_history_pages_stay_valid_after_a_split() {
+    let mut node = node(shard_config());
+    let store = |node: &mut Node, bodies: &[&str]| {
+        publish(node, Caller::Host(1), "", bodies.iter().map(|body| message("alarm.fire", body)).collect());
+    };
+    store(&mut node, &["1", "2", "3", "4"]);
+    let [newest, oldest] = [HistoryRange::Newest, HistoryRange::Oldest]
+        .map(|range| history(&mut node, "alarm.*", range, 2)["cursor"].as_str().unwrap().parse().unwrap());
+    let mut classes = example_classes();
+    classes[0].partitions = 4;
+    node.split(&shard_config().classes, classes);
+    store(&mut node, &["5"]);
+    for (range, expected) in [(HistoryRange::Before(newest), "12"), (HistoryRange::After(oldest), "345")] {
+        let page = history(&mut node, "alarm.*", range, 10);
+        let events = page["events"].as_array().unwrap();
+        let texts: String = events.iter().map(|event| event["text"].as_str().unwrap_or("gap")).collect();
+        assert_eq!(texts, expected);
+    }
+}

@@ -414,3 +414,29 @@ fn stream_has_the_rights_of_its_token_until_that_is_revoked_or_expires() {
     node.advance(Duration::from_millis(5_100));
     assert_eq!(expiring.summary(&mut node), ["TOKEN_EXPIRED"]);
 }
+
+#[test]
+fn stream_and_its_ids_continue_after_a_split() {
+    const QUERY: &str = "topic=alarm.*&topic=news";
+    let mut node = node();
+    let mut publisher = Publisher::new(&mut node);
+    let [mut stream, mut absent] = [(); 2].map(|()| Stream::open(&mut node, QUERY, ""));
+    publisher.publish(&mut node, "alarm.fire", "1");
+    assert_eq!(absent.summary(&mut node), ["subscribed", "subscribed", "1"]);
+    publisher.publish(&mut node, "alarm.fire", "2");
+    stream.events(&mut node);
+
+    let mut classes = example_classes();
+    classes[0].partitions = 4;
+    node.split(&shard_config().classes, classes);
+    publisher.publish(&mut node, "alarm.fire", "3");
+    assert_eq!(stream.summary(&mut node), ["subscribed", "3"]);
+    // The children follow the cursor of the second topic in the table, but the id has each topic once.
+    assert_eq!(stream.last_id.split(';').count(), 2, "{}", stream.last_id);
+    publisher.publish(&mut node, "alarm.fire", "4");
+    assert_eq!(stream.resume(&mut node, QUERY).summary(&mut node), ["subscribed", "subscribed", "4"]);
+    assert_eq!(
+        absent.resume(&mut node, QUERY).summary(&mut node),
+        ["subscribed", "subscribed", "2", "3", "4"]
+    );
+}

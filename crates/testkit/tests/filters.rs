@@ -6,6 +6,7 @@ mod generations;
 mod group_splits;
 mod lanes;
 mod replays;
+mod splits;
 
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;

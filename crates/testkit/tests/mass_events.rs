@@ -19,7 +19,7 @@ use multibeam_testkit::sockets::{Caps, SocketId};
 use multibeam_testkit::{example_classes, shard_config};
 use multibeam_token::{Claims, Key, Policy, Revocation, Revocations};
 use multibeam_wire::link::Incarnation;
-use multibeam_wire::{CloseCode, Features, Generation, Hello, Payload, Start, SystemStart};
+use multibeam_wire::{CloseCode, Features, Generation, Hello, Payload, Position, Start, SystemStart};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -201,6 +201,18 @@ impl World {
         self.node.send(ShardCommand::Routes(Arc::new(routes)));
     }
 
+    /// Splits the partitions of the crowd, which have no messages.
+    fn split(&mut self) {
+        let mut classes = example_classes();
+        classes.last_mut().unwrap().partitions += 1;
+        let pending = shard_config().classes.replaced_by(classes, &[]).unwrap();
+        let seals = pending.plan().unwrap().parents().iter().map(|parent| (*parent, Position::new(3, 0)));
+        let mut routes = Routes::alone(Replica::default(), Generation(3));
+        routes.classes = Some(Arc::new(pending.switched(seals.collect())));
+        self.node.send(ShardCommand::Routes(Arc::new(routes)));
+    }
+
+    /// Moves the topics of the crowd to partitions in which its cursors mean nothing.
     fn change_classes(&mut self) {
         let mut classes = example_classes();
         classes.last_mut().unwrap().partitions += 1;
@@ -265,6 +277,16 @@ fn class_change_is_spread_over_turns() {
         Some((_, Command::Runtime(RuntimeCommand::RoutesApplied { .. })))
     ));
     world.expect_all_closed();
+}
+
+#[test]
+fn split_is_spread_over_turns_and_closes_no_client() {
+    let mut world = world();
+    world.split();
+    world.expect_all_told();
+    world.publish(NEWS);
+    world.expect_all_told();
+    assert_eq!(world.node.stat(Stat::Subscriptions), 2 * world.crowd.len() as u64 + 1);
 }
 
 #[test]

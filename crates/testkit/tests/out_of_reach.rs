@@ -2,7 +2,7 @@
 
 use crate::support::{Node, publish, subscribe};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::class::PartitionId;
+use multibeam_proto::class::{Class, ClassSet, PartitionId, Pattern, catch_all};
 use multibeam_proto::commands::ShardCommand;
 use multibeam_proto::replication::PartitionInfo;
 use multibeam_proto::shard::Routes;
@@ -23,7 +23,10 @@ fn set_routes(node: &mut Node, epoch: u64, away: Option<PartitionId>) {
 
 /// Routes in which the only replica of `away` is on another node, and all others are here.
 fn routes(epoch: u64, away: Option<PartitionId>) -> Routes {
-    let classes = example_class_set(Vec::new());
+    routes_with(example_class_set(Vec::new()), epoch, away)
+}
+
+fn routes_with(classes: ClassSet, epoch: u64, away: Option<PartitionId>) -> Routes {
     let facts = |partition| {
         let replica = if Some(partition) == away { OTHER } else { OWN };
         PartitionInfo {
@@ -91,5 +94,59 @@ fn node_with_old_classes_refuses_a_cursor_in_a_later_partition() {
         let mut client = node.client();
         client.send(&mut node, &subscribe(1, "many.*", Start::AfterEach(Cursors::new(&later))));
         assert_eq!(client.bye(&mut node), Some(CloseCode::TopicsMoved as u16), "{members:?}");
+    }
+}
+
+/// The classes before and after `t.*` has got two partitions of its own, in generation 5.
+fn split() -> [ClassSet; 2] {
+    let class =
+        |pattern, partitions| Class { pattern: Pattern::new(pattern).unwrap(), partitions, ..catch_all() };
+    let before = example_class_set(vec![class("t.>", 1)]);
+    let classes = std::iter::once(class("t.{id}", 2)).chain(before.configured().iter().cloned());
+    let pending = before.replaced_by(classes.collect(), &[]).unwrap();
+    let after = pending.switched([(before.partition_of("t.1"), Position::new(5, 0))].into());
+    [before, after]
+}
+
+#[test]
+fn parent_waits_for_a_child_that_is_out_of_reach() {
+    let [before, after] = split();
+    let parent = before.partition_of("t.1").number();
+    let away = after.partition_of("t.1");
+    // The second filter no longer has the parent, whose position its client needs all the same.
+    for filter in ["t.>", "t.*"] {
+        let mut node = Node::new(shard_config(), LoopLimits::default(), Caps::default());
+        node.command(ShardCommand::Routes(Arc::new(routes_with(after.clone(), 5, Some(away)))));
+        let cursors = [Cursor { partition: parent, position: Position::new(5, 0), replay_to: None }];
+        let mut client = node.client();
+        client.send(&mut node, &subscribe(1, filter, Start::AfterEach(Cursors::new(&cursors))));
+        let received = client.receive(&mut node).concat();
+        let counts = ["waits: true", "waits: false"].map(|text| received.matches(text).count());
+        assert_eq!(counts, [2, 1], "{received}");
+        assert!(received.contains(&format!("partition: {parent},")), "{received}");
+
+        node.command(ShardCommand::Routes(Arc::new(routes_with(after.clone(), 6, None))));
+        let received = client.receive(&mut node);
+        let last = received.iter().rfind(|frame| frame.starts_with("Subscribed")).unwrap();
+        assert_eq!(
+            last.matches("waits: false").count(),
+            after.partitions_of_filter(filter).count(),
+            "{last}"
+        );
+        assert!(!last.contains("waits: true"), "{last}");
+    }
+}
+
+#[test]
+fn node_that_has_not_switched_refuses_a_cursor_in_a_child_but_not_one_of_another_cluster() {
+    let [before, after] = split();
+    let partition = after.partition_of("t.1").number();
+    for (generation, expected) in [(5, Some(CloseCode::TopicsMoved as u16)), (2, None)] {
+        let mut node = Node::new(shard_config(), LoopLimits::default(), Caps::default());
+        node.command(ShardCommand::Routes(Arc::new(routes_with(before.clone(), 5, None))));
+        let cursors = [Cursor { partition, position: Position::new(generation, 1), replay_to: None }];
+        let mut client = node.client();
+        client.send(&mut node, &subscribe(1, "t.>", Start::AfterEach(Cursors::new(&cursors))));
+        assert_eq!(client.bye(&mut node), expected, "generation {generation}");
     }
 }

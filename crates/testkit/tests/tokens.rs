@@ -378,7 +378,8 @@ fn system_subscription_ends_when_its_class_is_no_longer_for_everybody() {
     peer.send(&mut node, &Payload::Hello(hello));
     let private = example_classes().into_iter().map(|class| Class { on_connect: false, ..class });
     node.set_classes(example_class_set(private.collect()), 4);
-    assert_eq!(peer.bye(&mut node), Some(CloseCode::TopicsMoved as u16));
+    assert_eq!(peer.bye(&mut node), None);
+    assert_eq!((node.stat(Stat::Connections), node.stat(Stat::Subscriptions)), (1, 0));
 }
 
 #[test]

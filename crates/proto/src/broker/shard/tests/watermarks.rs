@@ -1,6 +1,8 @@
 //! A shard learns up to which position all its copies of a partition are complete.
 
 use super::*;
+use crate::broker::base::routes::{SplitInfo, SplitStage};
+use crate::class::{ClassId, PlanId};
 
 /// The messages, watermarks and progress among these commands, with their offsets.
 fn describe<'a>(commands: impl Iterator<Item = &'a ShardCommand>) -> Vec<String> {
@@ -47,4 +49,25 @@ fn proxy_passes_on_watermarks_and_requests_for_progress() {
     nodes.run();
     let expected = ["message 1", "message 2 as watermark", "watermark 2", "progress 2 of copy 1"];
     assert_eq!(describe(nodes.read[&2].iter()), expected);
+}
+
+#[test]
+fn watermark_of_a_parent_reaches_shards_without_messages_once_its_seal_is_near() {
+    let (mut nodes, _) = following(2);
+    let plan = PlanId(ClassId(100));
+    let split = Some(SplitInfo { plan, stage: SplitStage::Near, is_switch_near: false });
+    let info = PartitionInfo { split, partition_epoch: 2, ..partition_info(1, 1, &[1], &[1]) };
+    for node in [1, 2] {
+        nodes.command(
+            node,
+            RUNTIME,
+            ShardCommand::Routes(routes(node, 2, [(nodes.partition, info.clone())])),
+        );
+    }
+    let unfollowed = partition().1.nth(2).unwrap();
+    nodes.store(1, entry(&unfollowed, 1));
+    nodes.run();
+    for node in [1, 2] {
+        assert_eq!(describe(nodes.read[&node].iter()).pop().as_deref(), Some("watermark 2"), "node {node}");
+    }
 }

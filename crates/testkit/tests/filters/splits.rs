@@ -1,0 +1,153 @@
+//! G6 and G9: subscriptions and saved cursors continue when their partitions are split.
+
+use super::{Subscriber, World, class};
+use crate::support::subscribe;
+use multibeam_proto::class::{ClassSet, Overflow};
+use multibeam_proto::shard::ShardConfig;
+use multibeam_proto::stats::Stat;
+use multibeam_testkit::{example_class_set, shard_config};
+use multibeam_wire::{GapReason, Start};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+const RETAINED: u32 = 1000;
+
+/// One of them covers the parent and its children, one only the children, one only one child, and the last
+/// only the parent.
+const TEXTS: [&str; 4] = ["t.>", "t.*.a", "t.3.a", "t.stays.b"];
+
+/// A world in which all topics are in one partition, with its classes.
+fn world(config: ShardConfig) -> (World, ClassSet) {
+    let classes = example_class_set(vec![class("t.>", 1, Overflow::Gap, RETAINED)]);
+    (World::with(ShardConfig { classes: Arc::new(classes.clone()), scan_step: 64, ..config }), classes)
+}
+
+/// Gives the topics `t.*.a` a key and this many partitions. Their former partition stays.
+fn split(world: &mut World, before: &ClassSet, partitions: u16) -> ClassSet {
+    let mut classes = before.configured().to_vec();
+    classes.retain(|class| class.pattern.as_str() != "t.{id}.a");
+    classes.insert(0, class("t.{id}.a", partitions, Overflow::Gap, RETAINED));
+    world.node.split(before, classes)
+}
+
+/// Publishes to topics that move and to one that stays, and notes the topic of each message.
+fn publish(world: &mut World, rounds: usize, published: &mut Vec<String>) {
+    for _ in 0..rounds {
+        let topics: Vec<_> = (0..9).map(|id| format!("t.{id}.a")).chain(["t.stays.b".to_owned()]).collect();
+        world.publish(&topics);
+        published.extend(topics);
+    }
+}
+
+/// The numbers of the messages of each topic, in their order.
+fn by_topic<'a>(messages: impl Iterator<Item = (&'a String, u64)>) -> BTreeMap<&'a String, Vec<u64>> {
+    let mut numbers: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    messages.for_each(|(topic, number)| numbers.entry(topic).or_default().push(number));
+    numbers
+}
+
+/// Checks that a subscriber has got each matching message after the first `skipped` once, and no gap.
+#[track_caller]
+fn assert_has_all(subscriber: &Subscriber, published: &[String], skipped: usize) {
+    let text = &subscriber.text;
+    let matches = |(topic, _): &(&String, u64)| multibeam_wire::TopicFilter::matches(text, topic);
+    let expected = by_topic(published.iter().zip(1..).skip(skipped).filter(matches));
+    let received = by_topic(subscriber.messages.iter().map(|(topic, number)| (topic, *number)));
+    assert_eq!(received, expected, "{text}");
+    assert_eq!(subscriber.gaps, [], "{text}");
+    assert_eq!(subscriber.refusal, None, "{text}");
+}
+
+/// A subscriber whose window holds only a few messages.
+fn slow(world: &mut World, text: &str, start: Start<'_>) -> Subscriber {
+    let mut subscriber = Subscriber::new(&mut world.node, text);
+    subscriber.peer.raw.window = 4;
+    subscriber.peer.send(&mut world.node, &subscribe(1, text, start));
+    subscriber.read_once(&mut world.node);
+    subscriber
+}
+
+#[test]
+fn connected_subscribers_get_each_message_once_across_two_splits() {
+    let (mut world, first) = world(shard_config());
+    let mut published = Vec::new();
+    let mut quick = TEXTS.map(|text| world.read(text, Start::New));
+    let mut lagging = TEXTS.map(|text| slow(&mut world, text, Start::New));
+    publish(&mut world, 50, &mut published);
+    quick.iter_mut().for_each(|subscriber| subscriber.read(&mut world.node));
+    let second = split(&mut world, &first, 2);
+    publish(&mut world, 5, &mut published);
+    split(&mut world, &second, 4);
+    publish(&mut world, 5, &mut published);
+    for subscriber in quick.iter_mut().chain(&mut lagging) {
+        subscriber.read(&mut world.node);
+        assert_has_all(subscriber, &published, 0);
+    }
+}
+
+#[test]
+fn replay_goes_on_in_the_children() {
+    let (mut world, before) = world(shard_config());
+    let mut published = Vec::new();
+    publish(&mut world, 50, &mut published);
+    let mut subscribers = TEXTS.map(|text| slow(&mut world, text, Start::First));
+    assert!(subscribers[0].messages.len() < published.len());
+    split(&mut world, &before, 4);
+    publish(&mut world, 2, &mut published);
+    for subscriber in &mut subscribers {
+        subscriber.read(&mut world.node);
+        assert_has_all(subscriber, &published, 0);
+    }
+}
+
+#[test]
+fn saved_cursor_of_a_filter_resumes_after_two_splits() {
+    let (mut world, first) = world(shard_config());
+    let mut published = Vec::new();
+    publish(&mut world, 3, &mut published);
+    // These keep their cursors, because they do not read what follows.
+    let absent = ["t.>", "t.*.a", "t.3.*"].map(|text| world.read(text, Start::First));
+    let seen = published.len();
+    publish(&mut world, 3, &mut published);
+    let second = split(&mut world, &first, 2);
+    publish(&mut world, 3, &mut published);
+    split(&mut world, &second, 4);
+    publish(&mut world, 3, &mut published);
+    for subscriber in absent {
+        assert_has_all(&subscriber.resume(&mut world), &published, seen);
+    }
+}
+
+#[test]
+fn quiet_subscribers_need_no_page_and_get_no_gap_for_evicted_topics() {
+    let (mut world, before) = world(ShardConfig { topics_bytes_max: 64 << 10, ..shard_config() });
+    let mut quiet = ["t.quiet.*", "t.quiet.a"].map(|text| world.read(text, Start::New));
+    let absent = world.read("t.quiet.*", Start::New);
+    world.publish((0..2000).map(|id| format!("t.{id}.a")));
+    let pages = world.node.stat(Stat::Pages);
+    split(&mut world, &before, 1);
+    world.publish(["t.quiet.a"]);
+    for subscriber in &mut quiet {
+        subscriber.read(&mut world.node);
+        assert_eq!(
+            (subscriber.numbers(), &subscriber.gaps[..]),
+            (vec![2001], &[][..]),
+            "{}",
+            subscriber.text
+        );
+    }
+    assert_eq!(world.node.stat(Stat::Pages), pages);
+    // The saved cursor alone does not show that none of the evicted topics has matched.
+    assert!(absent.resume(&mut world).gaps.iter().any(|(.., reason)| *reason == GapReason::Uncertain));
+}
+
+#[test]
+fn limit_on_subscriptions_ends_none_that_gains_partitions() {
+    let (mut world, before) = world(ShardConfig { subscriptions_max: 1, ..shard_config() });
+    let mut subscriber = world.read("t.>", Start::New);
+    split(&mut world, &before, 64);
+    let mut published = Vec::new();
+    publish(&mut world, 1, &mut published);
+    subscriber.read(&mut world.node);
+    assert_has_all(&subscriber, &published, 0);
+}
