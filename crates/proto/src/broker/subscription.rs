@@ -202,7 +202,6 @@ impl SubscriptionsState {
         self.catch_ups.held_bytes()
     }
 
-    #[inline]
     pub(crate) const fn is_migrating(&self) -> bool {
         self.migration.is_some()
     }

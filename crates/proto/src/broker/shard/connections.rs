@@ -246,9 +246,7 @@ impl Shard {
         loop {
             let id = self.clients.poll_touched()?;
             if id.has_socket() {
-                if self.subscriptions.is_migrating() {
-                    self.subscriptions().check_if_due(id);
-                }
+                self.subscriptions().check_if_due(id);
                 let now = self.turn.now;
                 with_protocol!(self, id, |protocol| protocol.handle_touched(id, now));
                 return Some(id);
@@ -298,10 +296,7 @@ impl Shard {
         staged: &mut Vec<Staged>,
         now: Time,
     ) -> Output {
-        if self.subscriptions.is_migrating() && self.subscriptions().must_wait_for_check(id) {
-            return Output::default();
-        }
-        match self.protocol(id) {
+        match self.protocol(id).filter(|_| !self.subscriptions().must_wait_for_check(id)) {
             Some(Protocol::Native) => self.native().stage(id, bytes_max, direct, out, staged, now),
             Some(Protocol::Sse) => Output { bytes: self.sse().stage(id, bytes_max, out, now), range: None },
             Some(Protocol::Mqtt) => Output { bytes: self.mqtt().stage(id, bytes_max, out, now), range: None },

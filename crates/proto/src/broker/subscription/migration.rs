@@ -18,7 +18,8 @@
 //! several switches needs only one migration, and checking a client twice does no harm.
 
 use super::parts::{Beginning, Continuation, Part};
-use super::{LeaveCause, Subscriptions};
+use super::start::system_log;
+use super::{Dismissal, LeaveCause, Subscriptions};
 use crate::broker::base::columns::EXTRA_SLOT;
 use crate::broker::base::{ClientSlot, LogSlot, SubIndex, work};
 use crate::broker::clients::cursors::{StartKind, Sub, SubState, Waiting};
@@ -40,6 +41,12 @@ pub(super) struct Migration {
     /// For each parent, the position up to which the topic logs of this shard had received its messages at
     /// the switch.
     received_to: BTreeMap<PartitionId, Position>,
+}
+
+impl Migration {
+    fn is_unchecked(&self, slot: ClientSlot) -> bool {
+        slot < self.unchecked_below && !self.checked.contains(&slot)
+    }
 }
 
 /// What a change of the classes means for one subscription.
@@ -117,24 +124,24 @@ impl Subscriptions<'_> {
     }
 
     /// Checks a client with a socket, unless that is done already.
+    #[inline]
     pub(crate) fn check_if_due(&mut self, id: ConnectionId) {
-        if let Some(migration) = &mut self.state.migration
-            && id.slot < migration.unchecked_below
-            && migration.checked.insert(id.slot)
-        {
+        if let Some(migration) = self.state.migration.as_mut().filter(|it| it.is_unchecked(id.slot)) {
+            migration.checked.insert(id.slot);
             self.check(id);
         }
     }
 
     /// Whether a client with a socket must get no output before it is checked. If so, it is touched, which
     /// leads to that check. This changes no topic log, so it may be called between a staging and its commit.
+    #[inline]
     pub(crate) fn must_wait_for_check(&mut self, id: ConnectionId) -> bool {
-        let is_unchecked = |migration: &Migration| {
-            id.slot < migration.unchecked_below && !migration.checked.contains(&id.slot)
-        };
-        if self.clients.get(id).is_none() || !self.state.migration.as_ref().is_some_and(is_unchecked) {
-            return false;
-        }
+        self.state.migration.as_ref().is_some_and(|it| it.is_unchecked(id.slot)) && self.touch_if_affected(id)
+    }
+
+    /// Returns whether an unchecked client is affected. Otherwise it counts as checked from now on.
+    #[cold]
+    fn touch_if_affected(&mut self, id: ConnectionId) -> bool {
         if self.changes(id).is_empty() {
             self.state.migration.get_or_insert_default().checked.insert(id.slot);
             return false;
@@ -150,6 +157,7 @@ impl Subscriptions<'_> {
     }
 
     /// Brings all subscriptions of a client in line with the present classes.
+    #[cold]
     fn check(&mut self, id: ConnectionId) -> Checked {
         let changes = self.changes(id);
         if changes.is_empty() {
@@ -159,7 +167,7 @@ impl Subscriptions<'_> {
         let is_of_api = !id.has_socket() && !id.is_internal();
         if is_of_api || changes.iter().any(|(_, change)| matches!(change, Change::BeginsAnew)) {
             self.turn.work += work::FRAME;
-            if self.dismiss(id, CloseCode::TopicsMoved) == super::Dismissal::MustCloseNow {
+            if self.dismiss(id, CloseCode::TopicsMoved) == Dismissal::MustCloseNow {
                 self.close(id, CloseCode::TopicsMoved);
             }
             return Checked::Affected;
@@ -215,7 +223,7 @@ impl Subscriptions<'_> {
         let former = self.logs[first.log].name();
         let mut name = former.clone();
         let partitions: SmallVec<[PartitionId; 4]> = if first.id == SubscriptionId::SYSTEM {
-            let Some(system) = super::start::system_log(classes) else { return Some(Change::Ends) };
+            let Some(system) = system_log(classes) else { return Some(Change::Ends) };
             name = system;
             [name.partition].into_iter().collect()
         } else if name.filter {
