@@ -270,8 +270,9 @@ impl multibeam_node::shard::kernel::Mailbox for ModelMailbox {
         let mut digest = DefaultHasher::new();
         (mailboxes.counts.digest, from, self.own, &command).hash(&mut digest);
         mailboxes.counts.digest = digest.finish();
-        if let Command::Shard(ShardCommand::Published(request) | ShardCommand::PublishedLate(request)) =
-            &command
+        if let Command::Shard(command) = &command
+            && let ShardCommand::Published(request) | ShardCommand::PublishedLate(request) =
+                command.without_marker()
         {
             mailboxes.answered.insert((self.own, request.connection, request.request.0));
         }

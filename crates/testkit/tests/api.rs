@@ -177,6 +177,23 @@ fn rest_of_a_batch_does_not_overtake_a_message_whose_topic_has_moved() {
 }
 
 #[test]
+fn batch_is_completed_in_order_through_a_change_of_the_classes() {
+    let config = ShardConfig { requests_in_flight_max: 1, ..shard_config() };
+    let mut classes = config.classes.configured().to_vec();
+    classes.last_mut().unwrap().retain.messages += 1;
+    let changed = config.classes.replaced_by(classes, &[]).unwrap();
+    let mut node = node(config);
+    node.lease.set(multibeam_proto::Time(0));
+    send(&mut node, Caller::Host(1), request("key", vec![message("alarm.fire", ""); 3]));
+    node.set_classes(changed, 3);
+    node.lease.set(multibeam_proto::Time(u64::MAX));
+    node.run();
+    let Some(CallResult::Published(results)) = result(&node) else { panic!("no result") };
+    let offsets: Vec<_> = results.iter().map(|it| it.map(|stored| stored.position.offset.0)).collect();
+    assert_eq!(offsets, [Ok(1), Ok(2), Ok(3)]);
+}
+
+#[test]
 fn idempotency_key_belongs_to_its_subject_or_address() {
     let [alice, bob] = ["alice", "bob"].map(|sub| Claims { publish: vec![">".into()], ..claims(sub) });
     for (mut node, own, other) in [

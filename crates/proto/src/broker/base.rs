@@ -91,6 +91,12 @@ impl ShardSetup {
         Self::threads_for(self.shards.into())
     }
 
+    /// The other shards of this node.
+    pub(crate) fn other_shards(&self) -> impl Iterator<Item = ShardId> + use<> {
+        let own = self.id;
+        (0..self.shards).map(ShardId).filter(move |shard| *shard != own)
+    }
+
     /// The thread that takes [`crate::commands::RuntimeCommand::Propose`].
     #[must_use]
     pub const fn runtime_thread(&self) -> ShardId {

@@ -18,6 +18,7 @@ mod ring_quota;
 pub(crate) mod self_checks;
 pub(crate) mod sessions;
 pub(crate) mod store;
+pub(crate) mod switch;
 pub(crate) mod topics;
 
 pub(crate) use peers::{BUFFER_BYTES, Inbox, Peer, PeerInput};
@@ -47,6 +48,7 @@ pub(crate) struct Outbox {
     link_thread: ShardId,
     store_thread: ShardId,
     quotas: RingQuotas,
+    unsent_markers: switch::UnsentMarkers,
     /// The nodes that this one has a link to, each at most once.
     peers: Vec<Peer>,
     spare_buffers: Vec<Box<PeerMessages>>,
@@ -62,6 +64,7 @@ impl Outbox {
             link_thread: setup.link_thread(),
             store_thread: setup.store_thread(),
             quotas: RingQuotas::new(setup.threads(), replies_max),
+            unsent_markers: switch::UnsentMarkers::new(),
             peers: Vec::new(),
             spare_buffers: Vec::new(),
             spare_requests: Vec::new(),
@@ -72,6 +75,7 @@ impl Outbox {
     /// Queues a command whose slot in the ring is reserved: in the [quotas](Self::quotas), or by the request
     /// that it answers. The same holds for the methods that send to the other kinds of thread.
     pub(crate) fn send_to_shard(&mut self, shard: ShardId, command: ShardCommand) {
+        let command = if self.has_unsent_markers() { self.with_marker(shard, command) } else { command };
         self.commands.push_back((shard, Command::Shard(command)));
     }
 

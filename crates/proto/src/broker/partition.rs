@@ -10,6 +10,7 @@
 //! | `dedup` | recognises retried publishes by their producer and sequence number |
 //! | `conditions` | refuses the node's own publishes if their topic has changed, and handles reservations |
 //! | `forward` | forwards them to the leader on another node, and handles the messages of other nodes |
+//! | `reroute` | takes them to the new partitions of their topics after a switch of the classes |
 //! | `snapshot` | builds the chunks of a snapshot for a replica that catches up |
 //! | `apply_snapshot` | applies those chunks at that replica |
 //! | `split` | copies a parent to its children in a change of the classes |
@@ -41,6 +42,7 @@ mod read_chunks;
 mod repair;
 pub mod replication;
 mod requests;
+mod reroute;
 mod restored_tail;
 mod snapshot;
 mod split;
@@ -111,6 +113,7 @@ pub(crate) struct PartitionsState {
     dedup: Dedup,
     requests: PendingRequests,
     intake: intake::Intake,
+    rerouting: reroute::Rerouting,
     /// Bytes of the publishes in partitions, which have no result yet.
     publish_bytes: usize,
     /// Partitions with entries that are not committed, or publishes that are not acknowledged. Also those
@@ -153,6 +156,7 @@ impl PartitionsState {
             dedup: Dedup::new(turn.setup.seed, &turn.config),
             requests: PendingRequests::new(turn.setup.threads()),
             intake: intake::Intake::default(),
+            rerouting: reroute::Rerouting::new(turn),
             publish_bytes: 0,
             commit_queue: VecDeque::new(),
             expected: Vec::new(),
@@ -470,9 +474,9 @@ impl PartitionsState {
         count
     }
 
-    /// The size of the publishes without a result, including those that wait in the intake.
+    /// The size of the publishes without a result, including those that wait in the intake or are rerouted.
     pub(crate) const fn publish_bytes(&self) -> usize {
-        self.publish_bytes + self.intake.bytes()
+        self.publish_bytes + self.intake.bytes() + self.rerouting.bytes()
     }
 
     /// The size of the snapshot chunks that were read and are not sent yet.
@@ -524,13 +528,17 @@ impl PartitionsState {
             let awaits_tail = partition.restored_tail.is_some() && partition.timer.is_some();
             has_no_record || awaits_tail || partition.has_publishes()
         };
-        self.table.iter().any(waits) || self.requests.awaits_late_results() || self.storage.is_busy()
+        self.table.iter().any(waits)
+            || self.requests.awaits_late_results()
+            || self.rerouting.awaits_shards()
+            || self.storage.is_busy()
     }
 
     /// When a partition, the intake, the store or a snapshot needs the next turn, even without any input.
     pub(crate) fn wake(&self, now: Time) -> Wake {
         Wake::earliest([
             self.intake.wake(now),
+            self.rerouting.wake(),
             Wake::at(self.timers.first().map(|(at, _)| *at)),
             Wake::at(self.storage.next_tick()),
             Wake::at(self.repairs.next_tick()),
@@ -546,6 +554,7 @@ impl PartitionsState {
 
     pub(crate) fn invariants(&self) {
         self.intake.invariants();
+        self.rerouting.invariants();
         let bytes = self.table.iter().map(|(_, partition)| partition.publish_bytes()).sum::<usize>();
         assert_eq!(self.publish_bytes, bytes, "the bytes of publishes are miscounted");
         for (id, partition) in self.table.iter() {

@@ -251,6 +251,7 @@ impl Shard {
         self.internal().send(now);
         self.api().advance(now);
         self.api.send_results(&mut self.outbox);
+        self.partitions().reroute(now).into_iter().for_each(|reply| self.clients().handle_reply(reply));
         // The intake has the expensive publishes that wait for their user's turn. It gets as much work as one
         // connection, and returns only refusals.
         let work_max = self.turn.end_of_share();

@@ -33,22 +33,36 @@ pub(super) struct Publishing {
     is_refused: bool,
 }
 
+/// Whether the order of a call allows its next message to be passed on.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NextMessage {
+    MayFollow,
+    /// It waits for the results of the earlier messages.
+    Waits,
+    /// An earlier message has failed. The call ends as if it were late, and its caller retries.
+    MustNotFollow,
+}
+
 /// Adapts the results of a call with an idempotency key, which may be a retry. An earlier attempt may have
 /// stored any valid message.
 pub(super) fn allow_for_earlier_attempts(results: &mut [PublishResult]) {
     for refusal in results.iter_mut().filter_map(|result| result.as_mut().err()) {
-        let is_invalid = matches!(
-            refusal.code,
-            ErrorCode::BodyTooLong
-                | ErrorCode::HeadersInvalid
-                | ErrorCode::TopicInvalid
-                | ErrorCode::KeysInvalid
-                | ErrorCode::TopicReserved
-        );
-        if !is_invalid {
+        if !is_invalid(refusal.code) {
             refusal.outcome = Outcome::Unknown;
         }
     }
+}
+
+/// Whether every attempt of a message is refused with this code.
+const fn is_invalid(code: ErrorCode) -> bool {
+    matches!(
+        code,
+        ErrorCode::BodyTooLong
+            | ErrorCode::HeadersInvalid
+            | ErrorCode::TopicInvalid
+            | ErrorCode::KeysInvalid
+            | ErrorCode::TopicReserved
+    )
 }
 
 /// The sequence numbers that the messages before the one at `index` take. Each takes as many as it could have
@@ -101,12 +115,9 @@ impl Publishing {
         if self.is_refused {
             return Some(CallResult::Published(std::mem::take(&mut self.results)));
         }
-        let classes = &broker.turn().config.classes;
-        let is_outdated = self.order.as_ref().is_some_and(|order| order.is_outdated(classes));
-        // After a change of the classes, a later message could overtake an earlier one in another partition.
-        // So the call ends as if it were late, and its caller retries.
-        let is_late = is_late || (is_outdated && self.sent.len() < messages.len());
-        if !is_late {
+        let next = self.check_order(broker, id);
+        let is_late = is_late || next == NextMessage::MustNotFollow;
+        if !is_late && next == NextMessage::MayFollow {
             self.send_remaining(broker, id, messages, now);
         }
         let client = broker.client(id);
@@ -118,6 +129,23 @@ impl Publishing {
             !self.sent.is_empty()
         };
         has_ended.then(|| CallResult::Published(std::mem::take(&mut self.results)))
+    }
+
+    /// After a change of the classes, the next message may go to another partition than its predecessor, and
+    /// so can't name that. It waits for the results of all earlier ones instead, and then begins a new order.
+    fn check_order(&mut self, broker: &mut Broker<'_>, id: ConnectionId) -> NextMessage {
+        if !self.order.as_ref().is_some_and(|order| order.is_outdated(&broker.turn().config.classes)) {
+            return NextMessage::MayFollow;
+        }
+        if !broker.client(id).are_requests_done() {
+            return NextMessage::Waits;
+        }
+        let sent = &self.results[..self.sent.last().map_or(0, |range| range.end)];
+        if sent.iter().any(|result| result.is_err_and(|refusal| !is_invalid(refusal.code))) {
+            return NextMessage::MustNotFollow;
+        }
+        self.order = Some(PublishOrder::new(&broker.turn().config.classes));
+        NextMessage::MayFollow
     }
 
     /// Passes messages on until the client stalls or closes.

@@ -186,6 +186,17 @@ impl Routes {
         }
     }
 
+    /// The [version](ClassSet::version) of their classes.
+    pub(crate) fn classes_version(&self) -> u32 {
+        self.classes.as_ref().map_or(0, |classes| classes.version())
+    }
+
+    /// Whether these routes have overtaken the `other` ones. That takes a switch of the classes, which a
+    /// shard may learn from another shard while earlier routes of the runtime are still on their way.
+    pub(crate) fn have_overtaken(&self, other: &Self) -> bool {
+        self.epoch > other.epoch && self.classes_version() >= other.classes_version().max(1)
+    }
+
     pub(crate) fn is_member(&self, node: Replica) -> bool {
         self.members.binary_search(&node).is_ok()
     }

@@ -26,7 +26,8 @@
 //!   [`ShardCommand::StoreStatus`], [`ShardCommand::Counters`], [`ShardCommand::Watermark`],
 //!   [`ShardCommand::RequestProgress`], [`ShardCommand::Stop`]. The sender keeps these until the ring has
 //!   capacity. [`ShardCommand::UseShareOf`] is not kept, because the next [`ShardCommand::Append`] shows that
-//!   it still has to be sent.
+//!   it still has to be sent. [`ShardCommand::Switched`], [`ShardCommand::Rerouted`] and
+//!   [`ShardCommand::ReroutedResults`] are kept too, and the last one grows meanwhile.
 
 use super::call::{Call, CallResult};
 use super::login::{Login, LoginResult};
@@ -34,6 +35,7 @@ use super::pieces::CopyCommand;
 use super::query::{Query, QueryResult};
 use super::self_checks::SelfChecks;
 use super::store::{StoreReply, StoreRequest, StoreStatus};
+use super::switch::{Rerouted, ReroutedResults, Switched};
 use crate::broker::base::body::Body;
 use crate::broker::base::entry::{Entry, Properties};
 use crate::broker::base::fair_queue::UserKey;
@@ -81,6 +83,13 @@ pub enum ShardCommand {
     PublishWaits,
     /// Home shard → shard: result of a publish after [`ShardCommand::PublishWaits`].
     PublishedLate(Box<PublishRequest>),
+    /// Shard → shard: the sender has switched to later classes, and the receiver has to do so before it goes
+    /// on (G5). If it carries another command, it uses the slot of that one.
+    Switched(Box<Switched>),
+    /// Shard → shard: the publishes whose topics a switch has moved to partitions of the receiver.
+    Rerouted(Rerouted),
+    /// Shard → shard: results of publishes that the receiver has rerouted.
+    ReroutedResults(ReroutedResults),
     /// Shard → home shard: become a reader of a topic log. Answered by [`ShardCommand::Followed`], then by an
     /// [`ShardCommand::Append`] for each retained and each new message. If the shard is a reader already, it
     /// only gets the state of the log.
@@ -302,10 +311,11 @@ impl Command {
     }
 
     /// Whether this is a reply, which has a reserved slot.
+    #[inline]
     #[must_use]
-    pub const fn is_reply(&self) -> bool {
+    pub fn is_reply(&self) -> bool {
         match self {
-            Self::Shard(command) => command.is_reply(),
+            Self::Shard(command) => command.without_marker().is_reply(),
             Self::Runtime(command) => command.is_reply(),
             Self::Links(LinksCommand::HandledFromPeer(_) | LinksCommand::MalformedFromPeer(_)) => true,
             Self::Links(LinksCommand::SendToPeer(_))
@@ -316,9 +326,9 @@ impl Command {
 
     /// Whether this is a request that gets a reply.
     #[must_use]
-    pub const fn is_request(&self) -> bool {
+    pub fn is_request(&self) -> bool {
         match self {
-            Self::Shard(command) => command.is_request(),
+            Self::Shard(command) => command.without_marker().is_request(),
             Self::Links(LinksCommand::SendToPeer(_)) | Self::Store(StoreCommand::ToStore(_)) => true,
             Self::Links(LinksCommand::HandledFromPeer(_) | LinksCommand::MalformedFromPeer(_))
             | Self::Runtime(_)
@@ -351,6 +361,9 @@ impl ShardCommand {
             | Self::SentToPeer(_) => true,
             Self::Publish(_)
             | Self::PublishedLate(_)
+            | Self::Switched(_)
+            | Self::Rerouted(_)
+            | Self::ReroutedResults(_)
             | Self::Follow { .. }
             | Self::ReadPage(..)
             | Self::Append { .. }
@@ -522,7 +535,7 @@ impl PublishRequest {
 }
 
 /// What a leader has to know of a publish, apart from its message, to store it once and in order.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub(crate) struct Attempt {
     /// Set if an earlier attempt may have been stored: generation of the first one.
     pub(crate) retry_of: Option<Generation>,

@@ -1,10 +1,14 @@
 //! Messages between the home shards of a partition on two nodes, and their encoding.
 //!
 //! ```text
-//!  length u32 │ partition u32 │ time of the sender, message (postcard)
+//!  length u32 │ partition u32 │ version of the classes, time of the sender, message (postcard)
 //! ```
 //!
 //! The clocks of nodes differ, so the receiver interprets all times relative to the sender's time.
+//!
+//! The version is that of the sender's classes. A message waits until the receiver has at least that version
+//! (G5). It is in each message because two nodes may have different numbers of shards, so a marker for the
+//! whole link would reach only one of them.
 
 use super::command::PEER_PREFIX_BYTES;
 use super::replica_message::{EntryId, ReceivedEntry, ReplicaMessage, SnapshotChunk};
@@ -119,6 +123,7 @@ impl ForwardResult {
 /// What follows the prefix of a message. `now` is the time of the sender.
 #[derive(Serialize)]
 struct Outgoing<'a> {
+    version: u32,
     now: Time,
     message: &'a PeerMessage,
 }
@@ -126,19 +131,21 @@ struct Outgoing<'a> {
 /// [`Outgoing`], as the receiver reads it.
 #[derive(Deserialize)]
 struct Incoming<'a> {
+    /// [`classes_version`] has read it before.
+    _version: u32,
     now: Time,
     #[serde(borrow)]
     message: PeerMessage<ReceivedEntry<'a>>,
 }
 
 impl PeerMessage {
-    /// Appends the message with its prefix.
-    pub(crate) fn encode(&self, partition: PartitionId, now: Time, out: &mut Vec<u8>) {
+    /// Appends the message with its prefix. `version` is that of this shard's classes.
+    pub(crate) fn encode(&self, partition: PartitionId, version: u32, now: Time, out: &mut Vec<u8>) {
         let start = out.len();
         // The length is known only after encoding, so the prefix is filled in last.
         out.extend_from_slice(&[0; PEER_PREFIX_BYTES]);
         // postcard takes the buffer by value, and returns it with the message appended.
-        let encoded = postcard::to_extend(&Outgoing { now, message: self }, std::mem::take(out));
+        let encoded = postcard::to_extend(&Outgoing { version, now, message: self }, std::mem::take(out));
         *out = encoded.expect("postcard fails only for sequences of unknown length");
         let length = (out.len() - start - PEER_PREFIX_BYTES) as u32;
         out[start..start + 4].copy_from_slice(&length.to_be_bytes());
@@ -148,7 +155,7 @@ impl PeerMessage {
     /// Decodes a message without its prefix, and converts its times to this node's clock. Its entries are
     /// copied into memory from `pool`. Returns `None` for a malformed message, which no correct peer sends.
     pub(crate) fn decode(bytes: &[u8], now: Time, pool: &mut EntryPool) -> Option<Self> {
-        let Incoming { now: sender_now, message } = postcard::from_bytes(bytes)
+        let Incoming { now: sender_now, message, .. } = postcard::from_bytes(bytes)
             .inspect_err(|error| debug!(bytes = bytes.len(), %error, "cannot decode a message of a peer"))
             .ok()?;
         let mut to_entry = |received: ReceivedEntry<'_>| {
@@ -205,6 +212,12 @@ pub(crate) fn split_first(bytes: &[u8]) -> Option<(u32, &[u8], &[u8])> {
     Some((u32::from_be_bytes(*partition), message, rest))
 }
 
+/// The version of the sender's classes in a message without its prefix. It is 0 if it can't be read, so that
+/// a malformed message does not wait, and [`PeerMessage::decode`] rejects it.
+pub(crate) fn classes_version(message: &[u8]) -> u32 {
+    postcard::take_from_bytes(message).map_or(0, |(version, _)| version)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -225,10 +238,10 @@ mod tests {
             ForwardedPublish { number: 3, attempt: Attempt::default(), entry: Arc::new(entry.clone()) };
         let partition = PartitionId { class: ClassId(1), index: 2 };
         let mut bytes = vec![];
-        PeerMessage::Publish(publish).encode(partition, Time(1000), &mut bytes);
+        PeerMessage::Publish(publish).encode(partition, 300, Time(1000), &mut bytes);
         let (number, message, rest) = split_first(&bytes).unwrap();
         let mut pool = EntryPool::default();
-        assert_eq!((number, rest.len()), (partition.number(), 0));
+        assert_eq!((number, classes_version(message), rest.len()), (partition.number(), 300, 0));
         let Some(PeerMessage::Publish(decoded)) = PeerMessage::decode(message, Time(5000), &mut pool) else {
             panic!("{message:?}")
         };
@@ -246,7 +259,7 @@ mod tests {
     fn fixtures_of_peer_messages_keep_their_meaning() {
         let encode = |message: &PeerMessage| {
             let mut bytes = Vec::new();
-            message.encode(PartitionId { class: ClassId(1), index: 2 }, Time(1000), &mut bytes);
+            message.encode(PartitionId { class: ClassId(1), index: 2 }, 3, Time(1000), &mut bytes);
             bytes
         };
         check_samples_with("peer-message", encode, |bytes| {

@@ -309,7 +309,8 @@ impl Partitions<'_> {
 
     /// Passes what the commits of this turn have left to do on to other shards, the store and the runtime.
     pub(crate) fn end_turn(&mut self, now: Time) {
-        // This comes first, because it may need reads of the store.
+        self.send_rerouted();
+        // This comes before the store is served, because it may need reads.
         self.advance_splits(now);
         self.send_to_store(now);
         self.send_proposals();

@@ -22,7 +22,7 @@ use tracing::debug;
 pub(crate) enum Routing {
     /// The partition is open now, and the message has to be handled.
     Correct,
-    /// It is a publish to a topic of another partition, and its refusal is queued.
+    /// It is a publish that was routed by other classes, and must not be handled.
     Misrouted,
 }
 
@@ -38,17 +38,27 @@ pub(crate) enum ReplicaOutput {
 }
 
 impl Partitions<'_> {
-    /// Opens the partition for a message of another node, unless that is a misrouted publish, which is
-    /// refused.
+    /// Opens the partition for a message of another node, unless that is a misrouted publish. `version` is
+    /// that of the sender's classes, which is not later than that of this shard.
     pub(crate) fn open_for(
         &mut self,
         id: PartitionId,
         from: &PeerMessages,
+        version: u32,
         message: &PeerMessage,
         now: Time,
     ) -> Routing {
-        // Two nodes learn of a change of the classes at different times, and disagree on the partition until
-        // then.
+        // Even a topic that has stayed must wait, because its predecessor may have moved. No answer is
+        // needed: the sender could only read one after its own switch, at which it sends all these publishes
+        // again.
+        if let PeerMessage::Publish(ForwardedPublish { number, .. }) = message
+            && self.turn.config.classes.has_lost_topics_since(id, version)
+        {
+            let peer = from.peer.node;
+            debug!(partition = %id, %peer, number, "dropping a publish from before a switch");
+            return Routing::Misrouted;
+        }
+        // No correct node sends this, but the message must not be stored where no subscriber finds it.
         if let PeerMessage::Publish(ForwardedPublish { number, entry, .. }) = message
             && self.target(&entry.topic).partition != id
         {

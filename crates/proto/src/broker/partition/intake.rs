@@ -143,17 +143,29 @@ impl Intake {
         let (_, id) = *self.due.first().filter(|(at, _)| *at <= now)?;
         let queue = self.queues.get_mut(&id).expect("a queue with a timer exists");
         let mut entering = queue.waiting.pop_front().expect("a queue with a timer has publishes");
-        queue.partitions.adjust(entering.partition, 1, 0);
-        queue.is_flushed &= !queue.waiting.is_empty();
-        let bytes = entering.publish.entry.bytes();
-        self.bytes -= bytes;
-        self.cheap_bytes -= if entering.is_expensive { 0 } else { bytes };
+        self.uncount(id, &entering);
         // The caller refuses an overdue publish, so it uses nothing of the quantum.
         if !entering.publish.is_overdue(now) {
             self.charge(id, &mut entering, now);
         }
         self.schedule(id);
         Some(entering)
+    }
+
+    /// Removes the waiting publishes for some partitions. Those of one user and partition stay in order.
+    pub(super) fn remove(&mut self, is_removed: impl Fn(PartitionId) -> bool) -> Vec<Entering> {
+        let mut all_removed = Vec::new();
+        let ids: Vec<QueueId> = self.due.iter().map(|(_, id)| *id).collect();
+        for id in ids {
+            let queue = self.queues.get_mut(&id).expect("a queue with a timer exists");
+            let (removed, kept): (VecDeque<_>, VecDeque<_>) =
+                queue.waiting.drain(..).partition(|entering| is_removed(entering.partition));
+            queue.waiting = kept;
+            removed.iter().for_each(|entering| self.uncount(id, entering));
+            all_removed.extend(removed);
+            self.schedule(id);
+        }
+        all_removed
     }
 
     /// Lets all publishes of a queue leave with the next calls of [`Intake::poll`].
@@ -184,6 +196,16 @@ impl Intake {
             assert_eq!(is_scheduled, !queue.waiting.is_empty(), "a queue of the intake has no timer");
             assert!(is_scheduled || queue.in_progress_bytes > 0, "the intake keeps an unused queue");
         }
+    }
+
+    /// Stops counting a publish that was taken from the waiting ones of a queue.
+    fn uncount(&mut self, id: QueueId, entering: &Entering) {
+        let queue = self.queues.get_mut(&id).expect("the queue exists");
+        queue.partitions.adjust(entering.partition, 1, 0);
+        queue.is_flushed &= !queue.waiting.is_empty();
+        let bytes = entering.publish.entry.bytes();
+        self.bytes -= bytes;
+        self.cheap_bytes -= if entering.is_expensive { 0 } else { bytes };
     }
 
     /// Charges an expensive publish to the quantum of its user. If that is used up, the next one begins.

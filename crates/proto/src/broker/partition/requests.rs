@@ -41,6 +41,7 @@ pub(crate) struct Target {
 }
 
 /// The result of a publish for a client of this shard.
+#[derive(Debug)]
 #[must_use]
 pub(crate) enum Reply {
     /// The result of a publish that was taken with [`Partitions::store`].
@@ -119,9 +120,12 @@ impl Partitions<'_> {
     }
 
     /// Passes a publish of this node to its partition, or leaves it in the intake until it is its user's
-    /// turn.
+    /// turn. After a switch of the classes it may be held first, see `reroute`.
     #[inline]
-    fn admit(&mut self, partition: PartitionId, mut publish: state::Publish, is_expensive: bool) {
+    pub(super) fn admit(&mut self, partition: PartitionId, mut publish: state::Publish, is_expensive: bool) {
+        if self.state.rerouting.holds(partition, &self.turn.config.classes) {
+            return self.state.rerouting.hold(Entering { partition, publish, is_expensive });
+        }
         self.hide_sender(partition, &mut publish);
         let entry = &publish.entry;
         // The node's own messages have one producer whatever their users, so they must stay in order. Their
@@ -152,26 +156,31 @@ impl Partitions<'_> {
     /// has moved.
     pub(crate) fn poll_intake(&mut self, work_max: u64, now: Time) -> Option<Reply> {
         while self.turn.work < work_max
-            && let Some(Entering { partition, publish, .. }) = self.state.intake.poll(now)
+            && let Some(entering) = self.state.intake.poll(now)
         {
             self.turn.work += work::MATCH;
-            // A change of the classes may have moved its topic while it waited.
+            let Entering { partition, ref publish, .. } = entering;
+            // The first classes of the cluster may have moved its topic while it waited.
             let has_moved = self.target(&publish.entry.topic).partition != partition;
             if !has_moved && !publish.is_overdue(now) {
-                self.enter(partition, publish);
+                self.enter(partition, entering.publish);
                 continue;
             }
             debug!(%partition, has_moved, "a publish leaves the intake without entering its partition");
             let has_waited_for_disk = !has_moved && self.turn.is_on_disk(partition.class);
             let code = if has_waited_for_disk { ErrorCode::DiskStalled } else { ErrorCode::Offline };
-            // `finish` subtracts the bytes of every publish, although this one has never entered its
-            // partition.
-            self.state.publish_bytes += publish.entry.bytes();
-            if let Some(reply) = self.refuse(partition, publish, code) {
+            if let Some(reply) = self.refuse_outside(entering, code) {
                 return Some(reply);
             }
         }
         None
+    }
+
+    /// As [`Partitions::refuse`], for a publish that is not in the queue of a partition.
+    pub(super) fn refuse_outside(&mut self, entering: Entering, code: ErrorCode) -> Option<Reply> {
+        // `finish` subtracts the bytes of every publish from those in the partitions.
+        self.state.publish_bytes += entering.publish.entry.bytes();
+        self.refuse(entering.partition, entering.publish, code)
     }
 
     /// Queues a publish in its partition, which is opened if needed. It is appended or forwarded later in the
@@ -204,10 +213,16 @@ impl Partitions<'_> {
         let accepted_at = request.accepted_at;
         // The publisher's shard has charged exactly the expensive requests to a window of their user.
         let is_expensive = request.window_charge.is_some();
-        // Messages whose topic has another home shard by the classes of this one.
+        // Messages whose topic has another home shard, because only one of the two shards has replaced the
+        // classes of the node's file by those of the cluster.
         let mut moved = Vec::new();
         let mut store = |topic: &str, number: u64, index: u32| {
-            let target = self.target(topic);
+            let mut target = self.target(topic);
+            // A message from before a switch has to queue up after the earlier ones in its former partition.
+            if let Some(source) = self.state.rerouting.source_of(topic, from, &self.turn.config.classes) {
+                target.partition = source;
+                target.home = source.home(self.turn.setup.shards);
+            }
             if target.home != own {
                 return moved.push((target.partition, index));
             }
@@ -272,6 +287,10 @@ impl Partitions<'_> {
                 outcome = ?refusal.outcome,
                 "refusing a publish"
             );
+            // Only the node of the publisher reroutes its later messages.
+            if !matches!(publish.origin, Origin::Peer { .. }) {
+                self.state.rerouting.refusals.record(publish.entry.producer, refusal.code, self.turn.now);
+            }
         }
         self.state.publish_bytes -= publish.entry.bytes();
         self.state.intake.release(&publish);
@@ -281,7 +300,7 @@ impl Partitions<'_> {
 
     /// Sends a result to another shard or node, or returns it if it is for a client of this shard. A request
     /// is only answered with the result of its last message.
-    fn route_result(
+    pub(super) fn route_result(
         &mut self,
         partition: PartitionId,
         origin: Origin,
@@ -301,6 +320,7 @@ impl Partitions<'_> {
                     }
                 }
             }
+            Origin::Rerouted(ticket) => return self.redeem(ticket, result),
             Origin::Peer { node, link, number } => {
                 let result = match result {
                     Ok(stored) => ForwardResult::Stored(stored.position, stored.replicas),
@@ -315,22 +335,6 @@ impl Partitions<'_> {
         None
     }
 
-    /// Refuses the publishes of a partition whose topics have left it in a change of the classes. Returns the
-    /// replies for clients of this shard. The outcome is unknown for a publish that was already appended or
-    /// forwarded, or is a retry.
-    pub(crate) fn refuse_moved(&mut self, partition: PartitionId) -> Vec<Reply> {
-        let classes = &self.turn.config.classes;
-        let moved = self
-            .state
-            .partition_mut(partition)
-            .remove_publishes(|topic| classes.partition_of(topic) != partition);
-        let refuse = |publish: state::Publish| {
-            let refusal = PublishRefusal { code: ErrorCode::Offline, outcome: publish.outcome() };
-            self.finish(partition, publish, Err(refusal))
-        };
-        moved.into_iter().filter_map(refuse).collect()
-    }
-
     /// Frees the reply slot of a request, so that its shard can publish to other partitions meanwhile.
     pub(super) fn free_reply_slot(&mut self, slot: u32) {
         if let Some(from) = self.state.requests.free_reply_slot(slot) {
@@ -341,7 +345,8 @@ impl Partitions<'_> {
     /// Whether the publishes without a result exceed their memory.
     pub(crate) fn has_too_many_publishes(&self) -> bool {
         // The expensive publishes in the intake do not count, because the windows of their users bound them.
-        let bytes = self.state.publish_bytes + self.state.intake.cheap_bytes();
+        let bytes =
+            self.state.publish_bytes + self.state.intake.cheap_bytes() + self.state.rerouting.cheap_bytes();
         self.turn.config.publishes_budget().is_short(bytes)
     }
 

@@ -25,6 +25,7 @@ use crate::broker::base::reservations::Reservations;
 use crate::broker::base::trim::TrimRun;
 use crate::broker::mail::command::Attempt;
 use crate::broker::mail::pieces::Common;
+use crate::broker::mail::switch::Ticket;
 use crate::class::PartitionId;
 use crate::ids::{ConnectionId, Replica};
 use crate::mutations::{self, Mutation};
@@ -53,6 +54,8 @@ pub(crate) enum Origin {
     Request { slot: u32, index: u32 },
     /// A publish that another node has forwarded on `link`, with that node's id for it.
     Peer { node: NodeId, link: u64, number: u64 },
+    /// A publish that another shard has passed on after a switch of the classes.
+    Rerouted(Ticket),
 }
 
 /// How far a publish has got.
@@ -499,6 +502,13 @@ impl Partition {
     /// Removes [`Partition::next_waiting`] without appending or forwarding it.
     pub(super) fn remove_waiting(&mut self) -> Option<Publish> {
         self.publishes.remove(self.in_progress)
+    }
+
+    /// Removes all publishes, so that they can enter a partition again. Those that were appended or forwarded
+    /// become retries, and results that are still on their way will be stale. `id` is only for the log.
+    pub(super) fn take_publishes(&mut self, id: PartitionId) -> VecDeque<Publish> {
+        self.restart_publishes(id);
+        std::mem::take(&mut self.publishes)
     }
 
     /// Removes the publishes whose topic matches `is_removed`.

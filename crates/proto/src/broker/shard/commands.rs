@@ -12,6 +12,7 @@ use crate::broker::feed::pages::Requester;
 use crate::broker::log::topic_log::Reader;
 use crate::broker::mail::PeerInput;
 use crate::broker::mail::command::{Command, RuntimeCommand, ShardCommand};
+use crate::broker::mail::switch::Switched;
 use crate::broker::partition::{Reply, Role, StoreNews, WITHOUT_LEASE};
 use crate::broker::subscription::prefetch::{GROUP, prefetch_commands};
 use crate::class::{ClassSet, PartitionId};
@@ -48,6 +49,9 @@ impl Shard {
                 self.partitions().count_late_result();
                 self.clients().handle_reply(Reply::Request(request));
             }
+            ShardCommand::Switched(switched) => self.handle_switched(from, *switched, now),
+            ShardCommand::Rerouted(batch) => self.partitions.handle_rerouted(from, batch, now),
+            ShardCommand::ReroutedResults(results) => self.partitions().handle_rerouted_results(results),
             ShardCommand::Follow { topic_log, name, share, user_bytes } => {
                 self.turn.work += work::LOG;
                 self.feeds().handle_follow(from, topic_log, name, share, user_bytes)
@@ -100,7 +104,9 @@ impl Shard {
             }
             ShardCommand::StoreStatus(status) => self.partitions.set_store_status(status, &self.turn),
             ShardCommand::Routes(routes) => {
-                self.set_routes(routes, now);
+                if !self.turn.routes().have_overtaken(&routes) {
+                    self.set_routes(routes, now);
+                }
                 self.outbox
                     .send_to_runtime(RuntimeCommand::RoutesApplied { epoch: self.turn.routes().epoch });
             }
@@ -132,6 +138,17 @@ impl Shard {
         }
     }
 
+    /// Follows another shard to later classes, before the first command that it has sent with them (G5).
+    fn handle_switched(&mut self, from: ShardId, switched: Switched, now: Time) {
+        self.partitions.handle_marker(from, switched.routes.classes_version());
+        if switched.routes.classes_version() > self.turn.config.classes.version() {
+            self.set_routes(switched.routes, now);
+        }
+        if let Some(command) = switched.command {
+            self.command(from, command, now);
+        }
+    }
+
     /// Prefetches for the commands that will be handled next.
     pub fn prefetch_commands<'a>(&self, commands: impl Iterator<Item = &'a ShardCommand> + Clone) {
         prefetch_commands(&self.logs, &self.clients, commands);
@@ -143,11 +160,12 @@ impl Shard {
     }
 
     /// Sets how many commands the ring to `to` can take, and resumes what has waited for that ring. Called at
-    /// the start of each turn. Late results of publishes go first, then the requests of subscriptions, the
-    /// messages for readers, and the requests of clients.
+    /// the start of each turn. Rerouted publishes and late results go first, then the requests of
+    /// subscriptions, the messages for readers, and the requests of clients.
     pub fn set_quota(&mut self, to: ShardId, commands: usize) {
         let has_waiting_work = self.outbox.quotas_mut().set(to, commands);
         if has_waiting_work {
+            self.partitions().send_rerouted_to(to);
             self.partitions().send_late_results(to);
             // A backlog of messages for readers could otherwise take all free slots in each turn, and stop
             // all publishes.
@@ -198,6 +216,7 @@ impl Shard {
     fn set_routes(&mut self, routes: Arc<Routes>, now: Time) {
         debug!(shard = self.turn.setup.id.0, epoch = routes.epoch, "applying new routes");
         let has_new_classes = routes.classes != self.turn.routes().classes;
+        self.outbox.announce_switch(&routes, &self.turn);
         // The classes come first, because the records may be those of new partitions.
         if let Some(classes) = routes.classes.as_ref().filter(|classes| **classes != self.turn.config.classes)
         {
@@ -251,20 +270,18 @@ impl Shard {
         self.partitions.queue_commit(partition);
     }
 
-    /// Replaces the topic classes. Publishes on their way to the former partition of their topic are refused.
+    /// Replaces the topic classes. They also change without a switch: when a plan begins or is dropped, and
+    /// for new settings.
     fn set_classes(&mut self, classes: &Arc<ClassSet>, now: Time) {
         debug!(shard = self.turn.setup.id.0, "applying new topic classes");
         let before = std::mem::replace(&mut self.turn.config.classes, Arc::clone(classes));
+        // This has to come before any publish is routed by the new classes, and before partitions are
+        // removed.
+        self.partitions().withdraw_moved_publishes();
         self.logs.set_classes(Arc::clone(classes));
         self.services().change_lanes_of_groups();
         // Removing what has moved may take many turns, see `advance_class_change`.
         self.unfinished.class_change = Some(self.broker().begin_class_change(&before));
-        // This has to come before partitions are removed, or their publishes would never get a result.
-        for partition in self.partitions.ids() {
-            for reply in self.partitions().refuse_moved(partition) {
-                self.clients().handle_reply(reply);
-            }
-        }
         self.partitions.remove_unknown(&self.turn);
         self.feeds().remove_unknown();
     }

@@ -12,7 +12,7 @@ use crate::broker::base::stats::Stat;
 use crate::broker::base::work;
 use crate::broker::feed::pages::Requester;
 use crate::broker::mail::command::{LinksCommand, PeerMessages};
-use crate::broker::mail::peer_message::{PeerMessage, split_first};
+use crate::broker::mail::peer_message::{PeerMessage, classes_version, split_first};
 use crate::broker::mail::{BUFFER_BYTES, Peer, PeerInput};
 use crate::broker::partition::{ReplicaOutput, Routing, WITHOUT_LEASE};
 use crate::class::PartitionId;
@@ -84,9 +84,10 @@ impl Shard {
         while let Some((number, bytes, rest)) = split_first(&input.messages.bytes[input.handled..]) {
             let partition = PartitionId::from_number(number);
             let classes = &self.turn.config.classes;
-            // The other node may have newer classes. Its message waits for them, because replication does not
-            // repeat what is dropped while the link is up.
-            if self.turn.routes().classes.is_none() || classes.is_later(partition.class) {
+            let version = classes_version(bytes);
+            // The other node may have later classes, by which the same message means something else (G5). It
+            // waits for them, because replication does not repeat what is dropped while the link is up.
+            if self.turn.routes().classes.is_none() || version > classes.version() {
                 return Handled::Partly;
             }
             if classes.contains(partition) {
@@ -103,7 +104,12 @@ impl Shard {
                     debug!(%partition, %peer, "ending a link because of a malformed message");
                     return Handled::Malformed;
                 };
-                self.check_and_handle(&input.messages, partition, message, now);
+                // This drops a forwarded publish that was routed by other classes.
+                if self.partitions().open_for(partition, &input.messages, version, &message, now)
+                    == Routing::Correct
+                {
+                    self.check_and_handle(&input.messages, partition, message, now);
+                }
             } else {
                 debug!(%partition, %peer, "ignoring a message for a partition that does not exist");
             }
@@ -122,10 +128,6 @@ impl Shard {
         message: PeerMessage,
         now: Time,
     ) {
-        // A forwarded publish whose topic belongs to another partition here is refused by this call.
-        if self.partitions().open_for(partition, from, &message, now) == Routing::Misrouted {
-            return;
-        }
         // This drops stale messages, and those that contradict themselves or name logs that they must not.
         if self.feeds().accepts(partition, from.peer.node, &message) {
             self.handle_peer_message(from, partition, message, now);
@@ -249,12 +251,13 @@ impl Shard {
     /// turn reaches `work_max`.
     fn fill_buffer(&mut self, at: usize, bytes: &mut Vec<u8>, work_max: u64, now: Time) {
         let node = self.outbox.peers()[at].replica().node;
+        let version = self.turn.config.classes.version();
         // Half of a buffer is kept for those messages, so that replication under load cannot starve them.
         let others_max = if self.feeds.has_deliveries(node) { BUFFER_BYTES / 2 } else { BUFFER_BYTES };
         while bytes.len() < others_max {
             let peer = &mut self.outbox.peers_mut()[at];
             if let Some((partition, answer)) = peer.pop_answer() {
-                answer.encode(partition, now, bytes);
+                answer.encode(partition, version, now, bytes);
                 continue;
             }
             let Some(partition) = peer.next_partition() else { break };
@@ -264,7 +267,7 @@ impl Shard {
                     self.outbox.peers_mut()[at].set_pending(partition, false);
                     break;
                 };
-                message.encode(partition, now, bytes);
+                message.encode(partition, version, now, bytes);
             }
         }
         // Answers come before the messages of the topic logs that they are about, so none is sent while an
@@ -274,7 +277,7 @@ impl Shard {
             && !self.outbox.peers()[at].has_answers()
             && let Some((partition, message)) = self.feeds().poll_delivery(node)
         {
-            message.encode(partition, now, bytes);
+            message.encode(partition, version, now, bytes);
             if let PeerMessage::Delivered { entry, .. } = message {
                 self.outbox.entries().release(entry);
             }

@@ -12,6 +12,7 @@ mod readers;
 mod restarts;
 mod snapshots;
 mod splits;
+mod switches;
 mod watermarks;
 
 use super::*;
@@ -87,6 +88,13 @@ fn classes() -> ClassSet {
     ClassSet::new(vec![crate::class::Class { partitions: 16, retain, ..crate::class::catch_all() }]).unwrap()
 }
 
+/// The classes after the switch to a new list.
+fn switched(before: &ClassSet, classes: Vec<crate::class::Class>) -> ClassSet {
+    let planned = before.replaced_by(classes, &[]).unwrap();
+    let parents = planned.plan().unwrap().parents();
+    planned.switched(parents.iter().map(|parent| (*parent, Position::new(1, 0))).collect())
+}
+
 fn config() -> ShardConfig {
     ShardConfig { classes: classes().into(), ..ShardConfig::default() }
 }
@@ -131,8 +139,18 @@ fn turn(
 }
 
 fn from_peer(node: u64, partition: PartitionId, message: &PeerMessage) -> (ShardId, ShardCommand) {
+    from_peer_with_version(node, partition, 0, message)
+}
+
+/// A message of a node whose classes have this version.
+fn from_peer_with_version(
+    node: u64,
+    partition: PartitionId,
+    version: u32,
+    message: &PeerMessage,
+) -> (ShardId, ShardCommand) {
     let mut messages = PeerMessages { peer: replica(node), link: 1, bytes: Vec::new() };
-    message.encode(partition, NOW, &mut messages.bytes);
+    message.encode(partition, version, NOW, &mut messages.bytes);
     (LINKS, ShardCommand::FromPeer(Box::new(messages)))
 }
 

@@ -123,12 +123,9 @@ impl ClusterMetadata {
         };
         self.restart_parents();
         for parent in plan.parents() {
-            let record = PartitionRecord {
-                partition_epoch: 1,
-                leader_epoch: 1,
-                keeps_log: false,
-                ..self.records[parent].clone()
-            };
+            // The epochs go on too. A publish that is rerouted to a child may name a leadership of the
+            // parent, and would wait for the child to reach it.
+            let record = PartitionRecord { keeps_log: false, ..self.records[parent].clone() };
             self.records.extend(plan.children_of(*parent).map(|child| (child, record.clone())));
         }
         let switched = classes.switched(seals);

@@ -3,29 +3,35 @@
 use super::*;
 use crate::broker::mail::command::Attempt;
 use crate::broker::mail::peer_message::ForwardedPublish;
-use crate::class::{Class, built_in};
+use crate::class::{Class, Pattern, catch_all};
 
-/// Classes that replace the default ones, and routes with them.
-fn later_classes() -> (ClassSet, (ShardId, ShardCommand)) {
-    let classes = classes()
-        .replaced_by(vec![Class { partitions: 1, ..built_in().pop().unwrap() }], &[])
-        .unwrap()
-        .switched(Default::default());
-    let routes = Routes::new(replica(1), 2, Some(Arc::new(classes.clone())), BTreeMap::new());
-    (classes, (RUNTIME, ShardCommand::Routes(Arc::new(routes))))
+/// Classes that take the topics `b.>` from the partitions of the default ones, which all stay.
+fn later_classes() -> ClassSet {
+    let mut list = classes().configured().to_vec();
+    list.insert(0, Class { pattern: Pattern::new("b.>").unwrap(), ..catch_all() });
+    switched(&classes(), list)
+}
+
+fn routes_with(
+    classes: ClassSet,
+    records: impl Into<BTreeMap<PartitionId, PartitionInfo>>,
+) -> (ShardId, ShardCommand) {
+    let routes = Routes::new(replica(1), 2, Some(Arc::new(classes)), records.into());
+    (RUNTIME, ShardCommand::Routes(Arc::new(routes)))
 }
 
 /// With the classes of its file, a node could take a partition for another one.
 #[test]
-fn messages_wait_until_the_classes_of_their_partitions_are_known() {
+fn messages_wait_until_the_classes_of_their_sender_are_known() {
     let mut shard = shard(config(), Arc::new(Routes::new(replica(1), 0, None, BTreeMap::new())));
     shard.command(LINKS, ShardCommand::PeerLink { peer: replica(2), link: Some(1) }, NOW);
     let first = classes();
-    let (second, second_routes) = later_classes();
+    let second = later_classes();
     let ask = |classes: &ClassSet| {
-        from_peer(
+        from_peer_with_version(
             2,
-            classes.partition_of("a"),
+            partition().0,
+            classes.version(),
             &PeerMessage::Replica(ReplicaMessage::Ask {
                 generation: Generation(1),
                 leader_epoch: 1,
@@ -43,7 +49,7 @@ fn messages_wait_until_the_classes_of_their_partitions_are_known() {
     assert_eq!(handled(vec![(RUNTIME, ShardCommand::Routes(routes(1, 1, [])))]), 1);
     // The second message has to wait for the first.
     assert_eq!(handled(vec![ask(&second), ask(&first)]), 0);
-    assert_eq!(handled(vec![second_routes]), 2);
+    assert_eq!(handled(vec![routes_with(second, [])]), 2);
 }
 
 /// Its entry is in the tail of the replicas, and may still be committed.
@@ -78,7 +84,34 @@ fn refused_publish_in_the_tail_has_an_unknown_outcome() {
     };
     assert!(sent(vec![from_peer(2, partition, &publish)]).iter().any(is_entry));
     let result = ForwardResult::Refused { code: ErrorCode::Offline as u16, is_not_stored: false };
-    assert_eq!(sent(vec![later_classes().1]), [PeerMessage::Published { number: 7, result }]);
+    let unrelated = ClassSet::complete(vec![catch_all()]).unwrap();
+    assert_eq!(sent(vec![routes_with(unrelated, [])]), [PeerMessage::Published { number: 7, result }]);
+}
+
+/// Its node sends it again after its own switch, with the predecessor that it has then.
+#[test]
+fn leader_drops_a_forwarded_publish_from_before_a_switch() {
+    let partition = partition().0;
+    let mut shard = shard(config(), routes(1, 0, []));
+    let publish = |version, number| {
+        let entry = Arc::new(entry(&topic(), number));
+        let publish = ForwardedPublish { number, attempt: Attempt::default(), entry };
+        from_peer_with_version(2, partition, version, &PeerMessage::Publish(publish))
+    };
+    let commands = vec![
+        routes_with(later_classes(), [(partition, partition_info(1, 1, &[1], &[1]))]),
+        (LINKS, ShardCommand::PeerLink { peer: replica(2), link: Some(1) }),
+        publish(0, 1),
+        publish(1, 2),
+    ];
+    let mut sent = Vec::new();
+    for (_, command) in turn(&mut shard, commands, 100, NOW) {
+        if let Command::Links(LinksCommand::SendToPeer(messages)) = command {
+            sent.extend(decode(&messages));
+        }
+    }
+    let result = ForwardResult::Stored(Position::new(1, 1), 1);
+    assert_eq!(sent, [PeerMessage::Published { number: 2, result }]);
 }
 
 #[test]
