@@ -6,7 +6,8 @@
 //! | --- | --- |
 //! | `connections` | the events of sockets |
 //! | `commands` | the commands of other threads |
-//! | `peers` | the messages of other nodes, in both directions |
+//! | `peers` | the messages of other nodes |
+//! | `peer_output` | the messages for other nodes, to the buffers of their links |
 //! | `protocols` | each call for a connection, to the protocol that it speaks |
 //!
 //! # Contract
@@ -27,6 +28,7 @@
 
 mod commands;
 mod connections;
+mod peer_output;
 mod peers;
 mod protocols;
 #[cfg(test)]
@@ -60,6 +62,7 @@ use crate::class::PartitionId;
 use crate::ids::ShardId;
 use crate::time::Time;
 use multibeam_wire::{Offset, Position, ProducerId};
+use peer_output::PeerOutput;
 use protocols::{Protocol, Protocols};
 use tracing::debug;
 use unfinished::{Step, Unfinished};
@@ -230,7 +233,7 @@ impl Shard {
         self.subscriptions().after_commits();
         self.feeds().remove_ended_nodes();
         // Other nodes and the store get the appends and the commits of this turn together.
-        self.send_to_peers(now);
+        self.unfinished.deliveries = self.peer_output().send(now);
         self.partitions().end_turn(now);
         self.free_logs();
         if cfg!(debug_assertions)
@@ -637,6 +640,11 @@ impl Shard {
     fn feeds(&mut self) -> Feeds<'_> {
         let Self { feeds: state, turn, logs, outbox, partitions, .. } = self;
         Feeds { state, turn, logs, outbox, partitions }
+    }
+
+    fn peer_output(&mut self) -> PeerOutput<'_> {
+        let Self { turn, trace, logs, outbox, partitions, feeds, .. } = self;
+        PeerOutput { turn, trace, logs, outbox, partitions, feeds }
     }
 
     #[inline]
