@@ -220,7 +220,7 @@ impl Shard {
         // The classes come first, because the records may be those of new partitions.
         if let Some(classes) = routes.classes.as_ref().filter(|classes| **classes != self.turn.config.classes)
         {
-            self.set_classes(classes, now);
+            self.set_classes(classes);
         }
         self.clients().handle_revocations(&routes.revoked, now);
         // These owners compare the new routes with the present ones, which are therefore replaced only
@@ -272,7 +272,7 @@ impl Shard {
 
     /// Replaces the topic classes. They also change without a switch: when a plan begins or is dropped, and
     /// for new settings.
-    fn set_classes(&mut self, classes: &Arc<ClassSet>, now: Time) {
+    fn set_classes(&mut self, classes: &Arc<ClassSet>) {
         debug!(shard = self.turn.setup.id.0, "applying new topic classes");
         let before = std::mem::replace(&mut self.turn.config.classes, Arc::clone(classes));
         // This has to come before any publish is routed by the new classes, and before partitions are
