@@ -15,7 +15,7 @@ pub mod workload;
 
 pub use progress::{SubscriptionState, WorkloadTracker};
 
-use crate::history::{End, Facts, PublishId, What};
+use crate::history::{End, Entry, Facts, PublishId, Splits, What};
 use crate::monitors::client_connections::ClientMonitor;
 use crate::oracles::p13_access::CLOCK_ERROR_MS;
 use crate::plan::tokens::wall_ms;
@@ -24,7 +24,7 @@ use crate::platform::{Phase, World};
 use availability::ServiceCheck;
 use multibeam_client::{Client, ErrorCode, MemoryCursorStore, PublishError, Published, RefusalError};
 use multibeam_testkit::core::{ClassSet, PartitionId, session_topic};
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, Ref, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -184,9 +184,21 @@ impl Shared {
         };
     }
 
-    /// The number of the partition in which a topic is at the start of the run.
+    fn splits(&self) -> Ref<'_, Splits> {
+        self.world.history.splits.borrow()
+    }
+
+    /// What the devices have done so far, in terms of the present partitions.
+    fn device_history(&self) -> Vec<Entry> {
+        let entries = self.world.history.entries();
+        let own: Vec<Entry> =
+            entries.iter().filter(|entry| matches!(entry.what, What::Device(_))).cloned().collect();
+        self.splits().rewrite(&[], &own).into_owned()
+    }
+
+    /// The number of the partition in which a topic began, or of the last child that has inherited it.
     fn partition_of(&self, topic: &str) -> u32 {
-        self.classes.partition_of(topic).number()
+        self.splits().follow_topic(topic, self.classes.partition_of(topic).number())
     }
 
     /// The number of the partition that stores an MQTT session. The subject counts only in plans with tokens.

@@ -4,6 +4,7 @@
 //! plan](PlanKind::Stress). Both kinds get their [features](Feature) independently of each other. Each plan
 //! has a random subset of the possible faults, because some bugs show only when little else happens.
 
+mod class_changes;
 mod cluster;
 mod disasters;
 mod faults;

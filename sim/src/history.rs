@@ -10,10 +10,12 @@
 mod bodies;
 mod devices;
 mod facts;
+mod splits;
 
 pub use bodies::{body, publish_of};
 pub use devices::{DeviceEvent, DeviceMessage, MessageKind};
 pub use facts::{Fact, Facts, Period};
+pub use splits::{Parent, Split, Splits};
 
 use crate::plan::{StartPlan, Target};
 use crate::trace::{ExternalTrace, Trace};
@@ -27,6 +29,7 @@ use std::collections::BTreeMap;
 pub struct History {
     entries: RefCell<Vec<Entry>>,
     pub facts: Facts,
+    pub splits: RefCell<Splits>,
     /// The violations that have been found so far.
     pub failures: RefCell<Vec<Failure>>,
     pub trace: RefCell<Trace>,
@@ -44,6 +47,7 @@ impl History {
         Self {
             entries: RefCell::default(),
             facts: Facts::default(),
+            splits: RefCell::default(),
             failures: RefCell::default(),
             trace: RefCell::new(Trace::new(keep_trace)),
             external_trace: ExternalTrace::default(),

@@ -2,6 +2,7 @@
 //! stored and run again.
 
 pub mod aged;
+mod class_changes;
 mod classes;
 mod cluster;
 mod defaults;
@@ -25,6 +26,7 @@ use multibeam_testkit::core::Time;
 
 use serde::{Deserialize, Serialize};
 
+pub use class_changes::ClassChange;
 pub use classes::{ClassPlan, OverflowPlan, class_of, matches};
 pub use cluster::ClusterPlan;
 pub use faults::{ClientFault, Disaster, FaultEvent, NodeFault};

@@ -39,6 +39,7 @@ use multibeam_testkit::core::Class;
 pub struct Rehearsal {
     settings: Settings,
     config: NodeConfig,
+    new_settings: Option<Settings>,
     setup: Setup,
     /// The classes that get a load, by their index in the configuration.
     classes: Vec<usize>,
@@ -62,9 +63,19 @@ impl Rehearsal {
                  {average_max}"
             );
         }
-        let mut rehearsal = Self { settings, config, setup, classes: Vec::new() };
+        let mut rehearsal = Self { settings, config, new_settings: None, setup, classes: Vec::new() };
         rehearsal.classes = rehearsal.select_classes(patterns)?;
         Ok(rehearsal)
+    }
+
+    /// Sets the classes for [`Event::ClassChange`] to those of these settings.
+    ///
+    /// # Errors
+    /// The settings are invalid, or the present classes can't be changed to theirs.
+    pub fn with_new_classes(self, settings: Settings) -> Result<Self> {
+        let classes = settings.load()?.shard.classes.configured().to_vec();
+        self.config.shard.classes.replaced_by(classes, &[])?;
+        Ok(Self { new_settings: Some(settings), ..self })
     }
 
     fn select_classes(&self, patterns: &[String]) -> Result<Vec<usize>> {

@@ -167,7 +167,9 @@ fn check_history(shared: &Shared, hits: u64) {
     history.failures.borrow_mut().splice(..0, r13_generations::check(&history.entries(), &history.facts));
     // The first failure during the run explains later ones, so the history is checked only without any.
     if !world.has_failed() {
-        history.failures.replace(oracles::check(&world.plan, &history.entries(), &history.facts));
+        let entries = history.entries();
+        let entries = history.splits.borrow().rewrite(&world.plan.workload.topics, &entries);
+        history.failures.replace(oracles::check(&world.plan, &entries, &history.facts));
     }
     let deliveries = shared.progress.deliveries.get();
     if !world.has_failed()

@@ -30,7 +30,7 @@ pub mod core {
     pub use multibeam_proto::class::{
         Class, ClassSet, OWN_PATTERN, Overflow, Pattern, Retention, built_in, built_in_with, catch_all,
     };
-    pub use multibeam_proto::class::{LIVE_PATTERN, Storage};
+    pub use multibeam_proto::class::{LIVE_PATTERN, Layout, Parent, Storage};
     pub use multibeam_proto::commands::Command;
     pub use multibeam_proto::shard::footprint;
     pub use multibeam_proto::shard::{Shard, ShardConfig};

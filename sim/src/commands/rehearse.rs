@@ -15,6 +15,9 @@ pub(super) struct RehearseArgs {
     /// Configuration file of any one of your nodes [default: the default settings]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
+    /// Configuration file with the classes that you want to apply; adds the event "class-change"
+    #[arg(long, value_name = "FILE")]
+    new_config: Option<PathBuf>,
     /// Override a setting, such as cluster.lease_ms=800; can be repeated
     #[arg(long, value_name = "KEY=VALUE")]
     set: Vec<String>,
@@ -50,7 +53,11 @@ const JOBS_DEFAULT_MAX: usize = 4;
 
 /// Returns whether all limits are met.
 pub(super) fn rehearse(args: &RehearseArgs) -> Result<bool> {
-    let rehearsal = Rehearsal::new(args.settings()?, args.setup.clone(), &args.class)?;
+    let mut rehearsal =
+        Rehearsal::new(args.settings(args.config.as_deref())?, args.setup.clone(), &args.class)?;
+    if let Some(path) = &args.new_config {
+        rehearsal = rehearsal.with_new_classes(args.settings(Some(path))?)?;
+    }
     let events = args.events()?;
     let unwritable = |path: &Path| format!("can't write the report {}", path.display());
     if let Some(path) = &args.report {
@@ -75,9 +82,9 @@ fn logs(report: &Report) -> String {
 }
 
 impl RehearseArgs {
-    fn settings(&self) -> Result<Settings> {
+    fn settings(&self, file: Option<&Path>) -> Result<Settings> {
         let mut settings = Settings::default();
-        if let Some(path) = &self.config {
+        if let Some(path) = file {
             let name = path.display().to_string();
             let text = std::fs::read_to_string(path)
                 .with_context(|| format!("can't read the configuration file {name}"))?;
@@ -97,9 +104,11 @@ impl RehearseArgs {
     }
 
     fn events(&self) -> Result<Vec<Event>> {
-        let is_possible = |event: &Event| self.setup.nodes > 1 || !event.needs_other_nodes();
-        if let Some(event) = self.event.iter().find(|event| !is_possible(event)) {
-            bail!("the event {} needs several nodes; raise --nodes", event.name());
+        let is_possible = |event: &Event| self.lacks_for(*event).is_none();
+        for event in &self.event {
+            if let Some(lack) = self.lacks_for(*event) {
+                bail!("the event {} needs {lack}", event.name());
+            }
         }
         let is_chosen = |event: &Event| {
             (self.event.is_empty() || self.event.contains(event)) && !self.skip.contains(event)
@@ -110,6 +119,17 @@ impl RehearseArgs {
             bail!("--skip leaves no event to rehearse");
         }
         Ok(events)
+    }
+
+    /// What the arguments lack for an event, with the remedy.
+    fn lacks_for(&self, event: Event) -> Option<&'static str> {
+        if event.needs_other_nodes() && self.setup.nodes == 1 {
+            Some("several nodes; raise --nodes")
+        } else if event == Event::ClassChange && self.new_config.is_none() {
+            Some("the new classes; name their file with --new-config")
+        } else {
+            None
+        }
     }
 
     fn run_all(&self, rehearsal: &Rehearsal, events: &[Event]) -> Vec<EventRun> {
@@ -141,6 +161,9 @@ impl RehearseArgs {
         };
         if let Some(path) = &self.config {
             add("config", &path.to_string_lossy());
+        }
+        if let Some(path) = &self.new_config {
+            add("new-config", &path.to_string_lossy());
         }
         self.set.iter().for_each(|assignment| add("set", assignment));
         self.class.iter().for_each(|pattern| add("class", pattern));

@@ -2,7 +2,9 @@
 
 use super::Times;
 
-use crate::plan::{ClientFault, ClusterPlan, FaultEvent, HOSTILE_HOST, NodeFault, Plan, Workload};
+use crate::plan::{
+    ClassChange, ClientFault, ClusterPlan, FaultEvent, HOSTILE_HOST, NodeFault, Plan, Workload,
+};
 use crate::random::Random;
 
 /// Kinds of faults of clients.
@@ -136,7 +138,10 @@ fn several_nodes(random: &mut Random, cluster: &ClusterPlan) -> Vec<FaultEvent> 
                 delay_ms: random.pick(&[None, Some(1_200), Some(3_000)]),
                 for_ms: random.pick(&[4_000, 9_000]),
             },
-            _ => NodeFault::Classes { node, split: random.chance(50) },
+            _ => {
+                let change = random.pick(&[ClassChange::OwnClass, ClassChange::MorePartitions]);
+                NodeFault::Classes { node, topic: 0, change }
+            }
         }));
     }
     faults

@@ -35,6 +35,8 @@ pub enum Feature {
     Retention,
     /// The budgets are full before the first fault. Only production plans have this.
     Age,
+    /// The operator changes the classes, so that partitions split.
+    ClassChanges,
 }
 
 impl Feature {
@@ -55,6 +57,7 @@ impl Feature {
         Self::Departure,
         Self::Retention,
         Self::Age,
+        Self::ClassChanges,
     ];
 
     /// Its name in the report of a sweep.
@@ -76,6 +79,7 @@ impl Feature {
             Self::Disaster => "a disaster",
             Self::Departure => "a departure of all clients",
             Self::Retention => "changes of the retention",
+            Self::ClassChanges => "changes of the classes",
             Self::Age => "full budgets from the start",
         }
     }
@@ -95,6 +99,7 @@ impl Feature {
             Self::Departure => plan.has_departure,
             Self::Retention => plan.varies_retention(),
             Self::Age => plan.is_aged,
+            Self::ClassChanges => plan.has_fault(|fault| matches!(fault, NodeFault::Classes { .. })),
             Self::Journal => plan.has_journal,
             Self::Rooms => plan.has_rooms,
             Self::Operator => !plan.operator.is_empty(),

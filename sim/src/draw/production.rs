@@ -3,10 +3,10 @@
 
 use super::cluster::{self, failover_ms};
 use super::features::{self, Feature};
-use super::{Times, disasters, faults, hostile, interfaces, workload};
+use super::{Times, class_changes, disasters, faults, hostile, interfaces, workload};
 use crate::plan::{
-    ClientKnobs, FaultEvent, Interface, Network, NodeFault, Plan, Procedure, PublisherPlan, Settings, Target,
-    Workload, aged,
+    ClassChange, ClientKnobs, Interface, Network, Plan, Procedure, PublisherPlan, Settings, Target, Workload,
+    aged,
 };
 use crate::random::Random;
 
@@ -167,8 +167,6 @@ fn add_bursts(plan: &mut Plan) {
 }
 
 fn add_faults(plan: &mut Plan, is_on_disk: bool, random: &mut Random) {
-    // A change of the classes discards messages, so production plans have none.
-    plan.faults.retain(|(_, fault)| !matches!(fault, FaultEvent::Node(NodeFault::Classes { .. })));
     faults::add_closes_of_all(plan, random, Times::of(&plan.cluster));
     if let Some(mut random) = Feature::Disaster.draw(plan.seed, 20) {
         disasters::add_survivable(plan, &mut random);
@@ -181,6 +179,16 @@ fn add_faults(plan: &mut Plan, is_on_disk: bool, random: &mut Random) {
         plan.cluster.stranger = plan.routine.iter().any(|it| matches!(it, Procedure::Duplicate { .. }));
     }
     faults::add_disk_faults(plan, random);
+    if let Some(mut random) = Feature::ClassChanges.draw(plan.seed, 50) {
+        use ClassChange::{Key, MorePartitions, MoreSessionPartitions, OwnClass, ToDisk};
+        // The model of an aged plan has to know which topics the budget for memory evicts.
+        let to_disk = if plan.is_aged { Key } else { ToDisk };
+        class_changes::add(
+            plan,
+            &[OwnClass, MorePartitions, Key, MoreSessionPartitions, to_disk],
+            &mut random,
+        );
+    }
 }
 
 /// A procedure for a cluster of three nodes.

@@ -5,9 +5,9 @@ use super::features::{self, Feature};
 use super::{Times, disasters, faults, hostile, interfaces, scenarios, workload};
 use crate::clients::scenarios::{devices, journal, rooms};
 use crate::plan::{
-    ClassPlan, ClusterPlan, Duty, FaultEvent, HostKnobs, Interface, LastingKind, Network, NodeFault,
-    NodeKnobs, OverflowPlan, PROBE_PARTITIONS, PROBE_PATTERN, Plan, QUIET_MS, StoreKnobs, SubscriberPlan,
-    Target, USERS_BYTES_SCARCE,
+    ClassChange, ClassPlan, ClusterPlan, Duty, FaultEvent, HostKnobs, Interface, LastingKind, Network,
+    NodeFault, NodeKnobs, OverflowPlan, PROBE_PARTITIONS, PROBE_PATTERN, Plan, QUIET_MS, StoreKnobs,
+    SubscriberPlan, Target, USERS_BYTES_SCARCE,
 };
 use crate::random::Random;
 use multibeam_testkit::core::{LIVE_PATTERN, OWN_PATTERN};
@@ -84,9 +84,6 @@ fn adapt_to_cluster(plan: &mut Plan, random: &mut Random) {
     let keeps = random.chance(50);
     if keeps {
         node.keep_messages();
-    } else {
-        // A topic that moves begins anew, as if all of its messages were evicted.
-        plan.faults.retain(|(_, fault)| !matches!(fault, FaultEvent::Node(NodeFault::Classes { .. })));
     }
     for publisher in &mut plan.workload.publishers {
         publisher.pause_ms *= 4;
@@ -103,14 +100,11 @@ fn adapt_to_cluster(plan: &mut Plan, random: &mut Random) {
         // grow faster than it is done.
         plan.node.requests_in_flight_max = plan.node.requests_in_flight_max.max(16);
     }
-    if keeps && random.chance(40) {
-        // A topic gets a class of its own, and comes back.
-        for half in 0..2 {
-            let at_ms = QUIET_MS + random.range(0..=5_000) + half * 5_500;
-            let node = random.length(0..=plan.cluster.nodes - 1);
-            plan.faults.push((at_ms, FaultEvent::Node(NodeFault::Classes { node, split: true })));
-        }
-        plan.faults.sort_by_key(|(at_ms, _)| *at_ms);
+    if let Some(mut random) = Feature::ClassChanges.draw(plan.seed, 40) {
+        use ClassChange::{Key, KeyOrDiscard, MorePartitions, OwnClass};
+        // A topic that is discarded begins anew, which the model of retention would take for an eviction.
+        let changes = [OwnClass, MorePartitions, Key, if keeps { KeyOrDiscard } else { Key }];
+        super::class_changes::add(plan, &changes, &mut random);
     }
 }
 

@@ -56,10 +56,14 @@ pub enum Fact {
     GenerationEnded { partition: u32, next: Generation, has_copy: bool },
     /// The generation `next` of a partition has begun with a copy that was committed up to `kept`.
     LogKept { partition: u32, next: Generation, kept: Position },
-    /// A change of the classes has removed a partition.
+    /// A change of the classes has removed a partition, and no children have taken its messages.
     PartitionRemoved { partition: u32 },
-    /// A change of the classes has moved a topic of the workload to another partition.
+    /// A change of the classes has moved a topic of the workload to another partition, without its messages.
     TopicMoved { topic: usize, from: u32, to: u32 },
+    /// A change of the classes has given some topics new partitions without any messages.
+    TopicsBeganEmpty,
+    /// A child has taken a topic of the workload over from its parent, with its messages.
+    TopicInherited { topic: usize, child: u32 },
     /// A partition had no leader, or fewer in-sync replicas than an acknowledgement needs.
     PartitionUnavailable { partition: u32 },
     /// A shard with a replica of the partition has evicted messages while its budget for messages was used
@@ -97,8 +101,10 @@ pub enum Fact {
     DisksRestored,
     /// An operator has asked for a recovery from a lost quorum.
     RecoveryRequested,
-    /// An operator has asked for a change of the classes, and has accepted that it discards messages.
+    /// An operator has asked for a change of the classes.
     ClassChangeRequested,
+    /// An operator has accepted that a change of the classes discards messages.
+    DiscardAllowed,
     /// An operator has asked for the revocation with this number.
     RevocationRequested { number: usize },
     /// A fault has delayed a link between two nodes.
@@ -112,6 +118,23 @@ pub enum Fact {
     MajorityDown,
     /// A fault may have closed or delayed the connections of the hostile clients.
     HostileClientsDisturbed,
+}
+
+impl Fact {
+    /// The same fact about the partition `to`, if this one is about the state of the partition `from`.
+    fn transferred(mut self, from: u32, to: u32) -> Option<Self> {
+        if let Self::GenerationEnded { partition, .. }
+        | Self::LogKept { partition, .. }
+        | Self::PartitionUnavailable { partition }
+        | Self::MessageBudgetFull { partition }
+        | Self::TopicBudgetFull { partition } = &mut self
+            && *partition == from
+        {
+            *partition = to;
+            return Some(self);
+        }
+        None
+    }
 }
 
 /// The facts of one run, and how often each excuse was used.
@@ -141,6 +164,13 @@ impl Facts {
     pub fn end(&self, fact: Fact, until_us: u64) {
         for period in self.periods.borrow_mut().get_mut(&fact).into_iter().flatten() {
             period.until_us = period.until_us.min(until_us.max(period.from_us));
+        }
+    }
+
+    /// Records that what has happened to a partition up to `now_us` has also happened to its child.
+    pub fn inherit(&self, parent: u32, child: u32, now_us: u64) {
+        for (fact, period) in self.find(|fact| fact.transferred(parent, child)) {
+            self.record(fact, Period::new(period.from_us, period.until_us.min(now_us)));
         }
     }
 

@@ -8,9 +8,11 @@ use super::generations::Processes;
 use super::{Monitors, disasters, partitions, replicas};
 use crate::history::{Fact, Period};
 use crate::oracles::excuses::{Excuse, SERVED_WITHIN_MS, is_disturbed};
+use crate::plan::PlanKind;
 use crate::platform::World;
 use crate::platform::{Node, SimPlatform};
 use multibeam_node::control::Cluster;
+use multibeam_testkit::core::metadata::DropReason;
 use multibeam_testkit::core::metadata::{ClusterMetadata, Member, PartitionRecord};
 use multibeam_testkit::core::{NodeId, PartitionId, Replica};
 use multibeam_wire::link::Incarnation;
@@ -91,6 +93,9 @@ pub const RARE: &[&str] = &[
     "served_during_lasting_fault",
     "client_redirected",
     "client_redirected_in_time",
+    "classes_switched",
+    "classes_switched_again",
+    "class_change_dropped",
     "client_moved",
     "client_moved_by_drain",
     "client_moved_by_balance",
@@ -271,9 +276,36 @@ impl ClusterMonitor {
             self.check_drains(&before, metadata, now_ms);
         }
         self.note_hand_overs(&before, metadata);
+        self.check_class_change(&before, metadata);
         self.processes.check_generations(&self.world, &before, metadata);
         partitions::note_changes(&self.world, &before, metadata);
         disasters::check(&self.world, metadata, now_ms);
+    }
+
+    /// P16: with the settings of production, a change of the classes fails only if a disk has no space for it.
+    fn check_class_change(&mut self, before: &ClusterMetadata, metadata: &ClusterMetadata) {
+        let version = |metadata: &ClusterMetadata| metadata.classes().map_or(0, |classes| classes.version());
+        if version(metadata) > version(before) {
+            self.count(if version(metadata) == 1 { "classes_switched" } else { "classes_switched_again" });
+        }
+        let Some((_, reason)) = metadata.dropped_plan().filter(|plan| Some(*plan) != before.dropped_plan())
+        else {
+            return;
+        };
+        self.count("class_change_dropped");
+        let plan = &self.world.plan;
+        if matches!(reason, DropReason::Memory(_)) && plan.kind() == PlanKind::Production {
+            self.world.fail("P16", format!("a change of the classes was dropped: {reason:?}"));
+        }
+    }
+
+    /// The change of the classes that is still pending, if there is one.
+    fn pending_class_change(&self) -> Option<String> {
+        let metadata = self.newest.as_ref()?;
+        let parents = metadata.classes()?.plan()?.parents().iter();
+        let stages: Vec<_> =
+            parents.map(|id| (id, metadata.records().get(id).map(|it| it.split))).take(8).collect();
+        Some(format!("a change of the classes is pending, with the parents {stages:?}"))
     }
 
     /// P6, R3, and the separation of clusters.
@@ -516,6 +548,7 @@ impl ClusterMonitor {
             .or_else(|| {
                 self.at_other_epoch().filter(|_| !is_steady).map(|missing| self.with_steps(3, missing))
             })
+            .or_else(|| self.pending_class_change().map(|missing| self.with_steps(3, missing)))
             .or_else(|| self.moving().map(|missing| self.with_steps(3, missing)))
             .or_else(|| self.not_settled().map(|missing| self.with_steps(2, missing)))
             .or_else(|| {

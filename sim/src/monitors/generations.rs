@@ -50,11 +50,11 @@ impl Processes {
         let period = Period::until(world.time_us());
         for (id, old) in before.records() {
             match metadata.records().get(id) {
+                None if metadata.classes().is_some_and(|classes| classes.last_seal(*id).is_some()) => {}
                 None if Excuse::ClassesChanged { period }.applies(&world.history.facts) => {}
-                None => world.fail(
-                    ORACLE,
-                    format!("{id:?} was deleted, although no operator has changed the classes"),
-                ),
+                None => {
+                    world.fail(ORACLE, format!("{id:?} was deleted, although no operator has allowed that"))
+                }
                 Some(record) if record.generation != old.generation => {
                     self.check_end(world, (*id, old), record, metadata)
                 }

@@ -2,19 +2,31 @@
 //!
 //! `generations` has checked that each loss has a cause, so these facts may excuse what clients notice of it.
 
-use crate::history::{Fact, Period};
+use crate::history::{Fact, Parent, Period, Split};
 use crate::platform::World;
 use multibeam_testkit::core::metadata::{ClusterMetadata, PartitionRecord};
+use multibeam_testkit::core::{ClassSet, PartitionId};
 
 pub(super) fn note_changes(world: &World, before: &ClusterMetadata, metadata: &ClusterMetadata) {
     let facts = &world.history.facts;
     // The change was applied during the last step, and a client may have noticed it then.
     let now_us = world.time_us();
     let last_step = Period::new(now_us.saturating_sub(world.plan.network.tick_ms * 1000), now_us);
+    let classes = before.classes().zip(metadata.classes());
+    if let Some((old, new)) = classes {
+        note_splits(world, old, new);
+        note_moved_topics(world, old, new, last_step);
+    }
+    let has_parent = |id| metadata.classes().is_some_and(|classes| classes.parent_of(id).is_some());
     for (id, old) in before.records() {
         let partition = id.number();
         match metadata.records().get(id) {
-            None => facts.record(Fact::PartitionRemoved { partition }, last_step),
+            None => {
+                facts.end(Fact::PartitionUnavailable { partition }, now_us);
+                if !has_passed_on_all_topics(metadata, *id) {
+                    facts.record(Fact::PartitionRemoved { partition }, last_step);
+                }
+            }
             Some(record) if record.generation != old.generation => {
                 let has_copy = record.first_generation != record.generation;
                 facts.record(
@@ -24,13 +36,19 @@ pub(super) fn note_changes(world: &World, before: &ClusterMetadata, metadata: &C
                 if let Some(kept) = record.ancestors.parent() {
                     facts.record(Fact::LogKept { partition, next: record.generation, kept }, last_step);
                 }
+                // The clients name the partition in which their sessions were at the start of the run.
+                for ancestor in ended_ancestors(metadata, *id) {
+                    let ended =
+                        Fact::GenerationEnded { partition: ancestor, next: record.generation, has_copy };
+                    facts.record(ended, last_step);
+                }
             }
             Some(_) => {}
         }
     }
     for (id, record) in metadata.records() {
         let fact = Fact::PartitionUnavailable { partition: id.number() };
-        if !before.records().contains_key(id) {
+        if !before.records().contains_key(id) && !has_parent(*id) {
             // Clients may publish while the cluster still forms.
             facts.record(fact, Period::until(now_us));
         }
@@ -40,14 +58,59 @@ pub(super) fn note_changes(world: &World, before: &ClusterMetadata, metadata: &C
             facts.record(fact, Period::since(last_step.from_us));
         }
     }
-    let (Some(old), Some(new)) = (before.classes(), metadata.classes()) else { return };
+}
+
+/// Records the switches from the classes `old` to the `new` ones.
+fn note_splits(world: &World, old: &ClassSet, new: &ClassSet) {
+    let mut switches = new.switches_since(old.version()).peekable();
+    while let Some(switch) = switches.next() {
+        let layout = switches.peek().map_or(new.layout(), |next| &next.before);
+        if !switch.emptied.is_empty() {
+            world.history.note(Fact::TopicsBeganEmpty);
+        }
+        let parent = |(id, seal): (&PartitionId, _)| {
+            let is_child = |child: &PartitionId| {
+                switch.added.contains(&child.class)
+                    && new.parent_of(*child).is_some_and(|it| it.partition == *id)
+            };
+            let children: Vec<u32> = layout.partitions().filter(is_child).map(PartitionId::number).collect();
+            for child in &children {
+                world.history.facts.inherit(id.number(), *child, world.time_us());
+            }
+            (id.number(), Parent { seal, children })
+        };
+        let parents = switch.seals.iter().map(|(id, seal)| parent((id, *seal))).collect();
+        world.history.splits.borrow_mut().all.push(Split { parents, layout: layout.clone() });
+    }
+}
+
+fn note_moved_topics(world: &World, old: &ClassSet, new: &ClassSet, period: Period) {
     for (topic, name) in world.plan.workload.topics.iter().enumerate() {
-        let from = old.partition_of(name).number();
-        let to = new.partition_of(name).number();
-        if from != to {
-            facts.record(Fact::TopicMoved { topic, from, to }, last_step);
+        let (from, to) = (old.partition_of(name), new.partition_of(name));
+        if new.lineage(to).any(|parent| parent.partition == from) {
+            world.history.facts.record(Fact::TopicInherited { topic, child: to.number() }, period);
+        } else if from != to {
+            world
+                .history
+                .facts
+                .record(Fact::TopicMoved { topic, from: from.number(), to: to.number() }, period);
         }
     }
+}
+
+/// Whether all topics of a former partition have gone to its children.
+fn has_passed_on_all_topics(metadata: &ClusterMetadata, id: PartitionId) -> bool {
+    metadata.classes().is_some_and(|classes| {
+        classes.last_seal(id).is_some()
+            && !classes.switches_since(0).any(|switch| switch.emptied.contains(&id))
+    })
+}
+
+/// The ancestors of a partition that do not exist any more.
+fn ended_ancestors(metadata: &ClusterMetadata, id: PartitionId) -> Vec<u32> {
+    let Some(classes) = metadata.classes() else { return Vec::new() };
+    let ancestors = classes.lineage(id).map(|parent| parent.partition);
+    ancestors.filter(|ancestor| !classes.contains(*ancestor)).map(PartitionId::number).collect()
 }
 
 /// Whether a partition has a leader, and enough in-sync replicas on members.

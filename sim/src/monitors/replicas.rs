@@ -9,9 +9,10 @@
 //!
 //! The state of a replica changes only in turns of its home shard, after each of which it is read.
 
+use multibeam_testkit::core::Parent;
 use multibeam_testkit::core::metadata::ClusterMetadata;
 use multibeam_testkit::core::replication::Replication;
-use multibeam_testkit::core::{PartitionId, Replica, Shard};
+use multibeam_testkit::core::{ClassSet, PartitionId, Replica, Shard};
 use multibeam_wire::{Generation, Offset, ProducerId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -121,7 +122,11 @@ impl Replicas {
         if state == *known && state.compared == replica.polled() {
             return Ok(());
         }
-        let history = self.histories.entry((id, state.generation)).or_default();
+        let classes = &shard.config().classes;
+        // A pending child has no leader. It may have only what the leaders of its parent have committed.
+        let pending_parent = classes.plan().and_then(|plan| plan.parent_of(id));
+        self.inherit_history(classes, pending_parent.unwrap_or(id));
+        let history = self.histories.entry((pending_parent.unwrap_or(id), state.generation)).or_default();
         let name =
             || format!("partition {id:?}, {:?}, replica on node {:016x}", state.generation, key.1.node.0);
         if state.applied > history.last {
@@ -157,6 +162,19 @@ impl Replicas {
         }
         self.states.insert(key, State { compared: replica.polled(), ..state });
         Ok(())
+    }
+
+    /// Begins the history of a child with that of its parent, unless it has one already.
+    fn inherit_history(&mut self, classes: &ClassSet, id: PartitionId) {
+        let Some(Parent { partition: parent, seal }) = classes.parent_of(id) else { return };
+        if self.histories.contains_key(&(id, seal.generation)) {
+            return;
+        }
+        let of_parent = self.histories.get(&(parent, seal.generation));
+        let inherited = of_parent.into_iter().flat_map(|history| history.messages.range(..=seal.offset));
+        let messages = inherited.map(|(offset, message)| (*offset, *message)).collect();
+        self.histories
+            .insert((id, seal.generation), History { messages, last: seal.offset, leader_epoch: 0 });
     }
 
     /// Whether the living replicas of the recorded in-sync sets have everything that was committed. Returns

@@ -96,7 +96,8 @@ excuses! {
     oracles: "P1, P13", in_production: false,
     permitted_by: "The guarantees assume that a majority of the voting nodes keep their disks.";
 
-    /// A partition is removed, because an operator has changed the classes.
+    /// A partition is removed with its messages, because an operator has let a change of the classes discard
+    /// them.
     ClassesChanged { period: Period },
     oracles: "P1", in_production: false,
     permitted_by: "A change of the topic classes can remove a partition, and the cursor of a filter then \
@@ -253,7 +254,7 @@ impl Excuse {
                     || facts.holds(Fact::NodeRemoved { node }, period)
             }
             Self::ClusterRebuilt { period } => was_rebuilt(facts, period),
-            Self::ClassesChanged { period } => facts.holds(Fact::ClassChangeRequested, period),
+            Self::ClassesChanged { period } => facts.holds(Fact::DiscardAllowed, period),
             Self::PartitionRemoved { partition, period } => {
                 facts.holds(Fact::PartitionRemoved { partition }, period)
             }

@@ -86,7 +86,7 @@ fn may_have_expired(ttl_ms: Option<u64>, invoked_us: u64, at_us: u64) -> bool {
 /// Only the SDK repeats each publish until it has a result. The other clients of the workload give some up on
 /// purpose.
 fn find_failed_publish(plan: &Plan, history: &[Entry], facts: &Facts) -> Option<String> {
-    let classes = plan.node.class_set();
+    let known = Known::of(plan, history, facts);
     let mut invoked = BTreeMap::new();
     for Entry { time_us, what } in history {
         if let What::Invoke { publish, topics, ttl_ms, .. } = what {
@@ -100,8 +100,7 @@ fn find_failed_publish(plan: &Plan, history: &[Entry], facts: &Facts) -> Option<
             }
             let period = Period::new(invoked_us, *time_us);
             let is_excused = |topic: &usize| {
-                let partition = classes.partition_of(&plan.workload.topics[*topic]).number();
-                Excuse::TooFewReplicas { partition, period }.applies(facts)
+                Excuse::TooFewReplicas { partition: known.home_of(*topic), period }.applies(facts)
             };
             if !topics.iter().any(is_excused) && !(Excuse::Failover { period }).applies(facts) {
                 return Some(format!(

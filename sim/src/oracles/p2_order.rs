@@ -10,7 +10,7 @@
 
 use super::Excuse;
 use super::mqtt::Publishes;
-use crate::history::{End, Entry, Facts, Failure, Period, Places, PublishId, What};
+use crate::history::{End, Entry, Fact, Facts, Failure, Period, Places, PublishId, What};
 use crate::plan::{Plan, Target};
 use multibeam_wire::Position;
 use std::collections::{BTreeMap, BTreeSet};
@@ -176,11 +176,20 @@ impl<'a> Checker<'a> {
             return Err(format!("{publish:?} was delivered on topic {topic}, but not published there"));
         }
         let class = self.plan.class(topic);
-        let is_elsewhere = partition >> 16 != self.plan.class_of(topic) as u32
-            || partition & 0xffff >= u32::from(class.partitions)
+        let is_of_class = partition >> 16 == self.plan.class_of(topic) as u32
+            && partition & 0xffff < u32::from(class.partitions);
+        let is_inherited =
+            || self.facts.holds(Fact::TopicInherited { topic, child: partition }, Period::since(0));
+        let is_elsewhere = !(is_of_class || is_inherited())
             || *self.partition_of.entry(topic).or_insert(partition) != partition;
         let period = Period::until(self.now_us);
-        if is_elsewhere && !(Excuse::TopicArrived { topic, partition, period }).applies(self.facts) {
+        // The topic may have moved without its messages, and been split later.
+        let has_arrived = || {
+            Excuse::TopicArrived { topic, partition, period }.applies(self.facts)
+                || (is_inherited()
+                    && Excuse::TopicLeft { topic, partition: None, period }.applies(self.facts))
+        };
+        if is_elsewhere && !has_arrived() {
             return Err(format!("topic {topic}, a {}, is in partition {partition:#x}", class.pattern));
         }
         match self.by_position.insert((partition, position), (publish, topic)) {
@@ -256,7 +265,6 @@ impl<'a> Checker<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::history::Fact;
     use crate::oracles::fixture::{self, at, delivered, gap, history, id, publishes, subscribe};
     use multibeam_wire::Generation;
 

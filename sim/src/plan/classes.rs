@@ -124,12 +124,12 @@ pub fn class_of(classes: &[ClassPlan], topic: &str) -> usize {
 }
 
 /// Whether a topic matches a filter or pattern: `*` and `{name}` stand for one segment, a final `>` for one
-/// or more.
+/// or more. In a pattern with a key, that `>` may also stand for none.
 #[must_use]
 pub fn matches(filter: &str, topic: &str) -> bool {
     let mut segments = topic.split('.');
     for wanted in filter.split('.') {
-        let Some(segment) = segments.next() else { return false };
+        let Some(segment) = segments.next() else { return wanted == ">" && filter.contains('{') };
         match wanted {
             ">" => return true,
             "*" => {}
@@ -155,6 +155,7 @@ mod tests {
             (">", "a", true),
             ("user.{id}.msg", "user.7.msg", true),
             ("user.{id}.msg", "user.7.x", false),
+            ("device.{id}.>", "device.7", true),
             ("*.fire", "alarm.fire", true),
         ] {
             assert_eq!(matches(filter, topic), expected, "{filter} {topic}");

@@ -1,5 +1,6 @@
 //! Faults of a plan, as plain data.
 
+use super::ClassChange;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -137,9 +138,9 @@ pub enum NodeFault {
     Split { first: usize, for_ms: u64 },
     /// Partitions a node from all clients.
     Unreachable { node: usize, for_ms: u64 },
-    /// A node moves a topic to another partition, by a class more or fewer or by another number of
-    /// partitions.
-    Classes { node: usize, split: bool },
+    /// An operator changes the classes through a node. `topic` is an index into the topics that may change
+    /// their class, and wraps around. This is no failure, and so it excuses nothing.
+    Classes { node: usize, topic: usize, change: ClassChange },
     /// A fault that damages what nodes keep on their disks, or the time that they believe.
     Disaster(Disaster),
 }

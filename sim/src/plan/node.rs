@@ -173,10 +173,7 @@ impl Plan {
         let mut config = match &self.settings {
             Some(settings) => {
                 let mut config = settings.load().unwrap_or_else(|error| panic!("{error:#}"));
-                // The publishers also stand for back ends.
-                change_classes(&mut config, |class| {
-                    class.clients_publish |= !class.pattern.as_str().starts_with('$')
-                });
+                change_classes(&mut config, let_clients_publish);
                 config
             }
             None => {
@@ -202,6 +199,24 @@ impl Plan {
         }
         config
     }
+
+    /// The classes that a rehearsal applies in its event "class-change".
+    ///
+    /// # Panics
+    /// If the plan has none, or its settings are invalid.
+    pub(crate) fn new_classes(&self) -> Vec<Class> {
+        let settings = self.rehearsal.as_ref().and_then(|rehearsal| rehearsal.new_settings.as_ref());
+        let config = settings.expect("the event needs new settings").load();
+        let mut classes =
+            config.unwrap_or_else(|error| panic!("{error:#}")).shard.classes.configured().to_vec();
+        classes.iter_mut().for_each(let_clients_publish);
+        classes
+    }
+}
+
+/// The publishers also stand for back ends.
+fn let_clients_publish(class: &mut Class) {
+    class.clients_publish |= !class.pattern.as_str().starts_with('$');
 }
 
 fn change_classes(config: &mut NodeConfig, change: impl Fn(&mut Class)) {

@@ -14,6 +14,9 @@ pub struct RehearsalPlan {
     /// Whether the event hits nodes that the majority depends on, if there are any, even if they lead no
     /// topic.
     pub aims_at_majority: bool,
+    /// The settings whose classes the event "class-change" applies.
+    #[serde(default)]
+    pub new_settings: Option<super::Settings>,
 }
 
 /// The machines and the load, which a configuration file does not describe.
@@ -138,6 +141,8 @@ pub enum Event {
     Burst,
     /// All clients lose their connections, and can connect again after 1 s
     Reconnect,
+    /// The classes of --new-config are applied
+    ClassChange,
 }
 
 impl Event {
@@ -175,7 +180,12 @@ impl Event {
     /// The sets of nodes that the event can hit.
     pub(crate) fn targets(self, setup: &Setup) -> Vec<Vec<usize>> {
         let sets = match self {
-            Self::NoFault | Self::PowerLoss | Self::RollingRestart | Self::Burst | Self::Reconnect => 1,
+            Self::NoFault
+            | Self::PowerLoss
+            | Self::RollingRestart
+            | Self::Burst
+            | Self::Reconnect
+            | Self::ClassChange => 1,
             Self::ZoneFails => setup.zones,
             Self::NodeKilled
             | Self::NodeFrozen

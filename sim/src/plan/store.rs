@@ -70,6 +70,10 @@ impl Plan {
         self.faults.iter().any(|(_, fault)| matches!(fault, FaultEvent::Node(fault) if matches(fault)))
     }
 
+    pub(crate) fn has_class_change(&self, wanted: super::ClassChange) -> bool {
+        self.has_fault(|fault| matches!(fault, NodeFault::Classes { change, .. } if *change == wanted))
+    }
+
     /// Whether the operator changes the retention while nodes are down. Two changes of the classes at a time
     /// could undo each other.
     pub(crate) fn varies_retention(&self) -> bool {

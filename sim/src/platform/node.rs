@@ -42,8 +42,6 @@ pub struct Node {
     pub(crate) wall_error_s: Cell<i64>,
     /// Lets an operator recover the cluster at this node.
     pub(crate) recovery: Notify,
-    /// Lets an operator move a topic to another partition; whether by a class more or fewer.
-    pub(crate) class_change: Rc<(Notify, Cell<bool>)>,
     /// Takes commands of an operator for the running incarnation.
     commands: RefCell<Option<mpsc::UnboundedSender<Command>>>,
     /// Its disk id and the voters that it knows, as last seen while it ran.
@@ -76,7 +74,6 @@ impl Node {
                 needs_restore_mark: Cell::new(false),
                 wall_error_s: Cell::new(0),
                 recovery: Notify::new(),
-                class_change: Rc::default(),
                 commands: RefCell::default(),
                 seen: Cell::default(),
                 bootstrapped: Rc::default(),

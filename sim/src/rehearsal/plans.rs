@@ -27,7 +27,12 @@ impl Rehearsal {
         let Setup { seed, nodes, zones, round_trip_ms, sync_ms, .. } = self.setup;
         let mut plan = Plan::with_settings(seed, self.settings.clone(), nodes);
         plan.cluster = ClusterPlan { round_trip_ms, sync_ms, zones, ..plan.cluster };
-        plan.rehearsal = Some(RehearsalPlan { setup: self.setup.clone(), event, aims_at_majority: true });
+        plan.rehearsal = Some(RehearsalPlan {
+            setup: self.setup.clone(),
+            event,
+            aims_at_majority: true,
+            new_settings: self.new_settings.clone(),
+        });
         for class in classes {
             self.add_clients(&mut plan.workload, *class);
         }

@@ -93,7 +93,10 @@ impl Diagnosis<'_> {
     /// Whether more machines or replicas could keep the service up during the event.
     fn can_fail_over(&self) -> bool {
         self.record.ending != Ending::NeverReady
-            && !matches!(self.event, Event::NoFault | Event::PowerLoss | Event::Burst | Event::Reconnect)
+            && !matches!(
+                self.event,
+                Event::NoFault | Event::PowerLoss | Event::Burst | Event::Reconnect | Event::ClassChange
+            )
     }
 
     fn for_machines(&self) -> Option<Remedy> {
@@ -249,7 +252,7 @@ impl Diagnosis<'_> {
                 "A publish to a class on disk waits for the slowest in-sync replica. Keep data_dir on a disk \
                  of its own, and stop a node whose disk has become slow.",
             )),
-            Event::NoFault | Event::DiskFull => None,
+            Event::NoFault | Event::DiskFull | Event::ClassChange => None,
         }
     }
 }

@@ -3,9 +3,10 @@
 
 use crate::history::{Fact, Period};
 use crate::monitors::Monitors;
+use crate::plan::ClassChange;
 use crate::platform::{Phase, SimPlatform, World};
 use multibeam_node::control::{Cluster, RecoverError, RecoverOptions};
-use multibeam_testkit::core::{Class, NotRecoverable, Overflow, Pattern, Storage};
+use multibeam_testkit::core::{Class, NotRecoverable, Overflow, Storage};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -18,30 +19,38 @@ const RETENTION_PAUSE: Duration = Duration::from_secs(2);
 /// The raised limits are this many times those of the plan.
 const RETENTION_FACTOR: u32 = 3;
 
-/// Moves a topic to another partition whenever the node is asked to. Other topics of its class may move too.
-pub(super) async fn change_classes(world: Rc<World>, node: usize, cluster: Cluster<SimPlatform>) {
-    let (requested, splits) = &*world.nodes[node].class_change;
-    let topics = &world.plan.workload.topics;
+/// The topics of the stories, whose classes change like those of the workload.
+const STORY_TOPICS: [&str; 3] = ["ledger.1", "plant.d1.data", "room.1"];
+
+/// Lets a node change the class of a topic. `topic` is an index that wraps around.
+pub(super) fn change_classes(world: &Rc<World>, node: usize, topic: usize, change: ClassChange) {
+    let plan = &world.plan;
     // The topics that every session receives have to stay in their class.
-    let topic =
-        &topics[(0..topics.len()).find(|topic| !world.plan.class(*topic).on_connect).unwrap_or_default()];
-    loop {
-        requested.notified().await;
-        let Some(classes) = cluster.metadata().classes().cloned() else { continue };
-        let current = classes.class(classes.partition_of(topic).class).clone();
-        let mut classes: Vec<Class> = classes.configured().to_vec();
-        let at = classes.iter().position(|class| *class == current).unwrap_or_default();
-        if !splits.get() {
-            classes[at].partitions = classes[at].partitions % 3 + 1;
-        } else if current.pattern.as_str() == topic {
-            classes.remove(at);
-        } else if let Ok(pattern) = Pattern::new(topic) {
-            classes.insert(0, Class { pattern, ..current });
-        }
-        world.history.note(Fact::ClassChangeRequested);
-        // It may fail because of other faults.
-        let _ = cluster.operator().apply_classes(classes, true).await;
+    let movable = plan.workload.topics.iter().enumerate().filter(|(topic, _)| !plan.class(*topic).on_connect);
+    let names: Vec<&str> = movable.map(|(_, name)| name.as_str()).chain(STORY_TOPICS).collect();
+    let topic = names[topic % names.len()].to_owned();
+    let shared = Rc::clone(world);
+    world.nodes[node].command(async move |cluster| {
+        // A node runs one command at a time, and this one may wait for long.
+        tokio::task::spawn_local(request_change(shared, cluster, topic, change));
+    });
+}
+
+async fn request_change(world: Rc<World>, cluster: Cluster<SimPlatform>, topic: String, change: ClassChange) {
+    let Some(present) = cluster.metadata().classes().cloned() else { return };
+    let mut classes = present.configured().to_vec();
+    let discard = change.apply(&topic, &mut classes);
+    world.history.note(Fact::ClassChangeRequested);
+    if !discard.is_empty() {
+        world.history.note(Fact::DiscardAllowed);
     }
+    // It may fail because of other faults, or because an earlier change is still pending.
+    let result = if change == ClassChange::Cancel {
+        cluster.operator().cancel_class_change().await.map(drop)
+    } else {
+        cluster.operator().apply_classes(classes, discard).await.map(drop)
+    };
+    world.log(world.time_us() / 1000, &format!("operator: {change:?} for {topic}: {result:?}"));
 }
 
 /// Raises and lowers the limits of the classes on disk in turn, whenever another node is down and this is the

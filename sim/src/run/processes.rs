@@ -59,7 +59,6 @@ pub(super) async fn run(world: Rc<World>, monitors: Rc<Monitors>, node: usize) -
     let started = move |_: &multibeam_node::Ready, cluster: &Cluster<SimPlatform>| {
         ready.serves(cluster.lease());
         shared.nodes[node].serve(cluster);
-        tokio::task::spawn_local(operations::change_classes(Rc::clone(&shared), node, cluster.clone()));
         tokio::task::spawn_local(operations::vary_retention(Rc::clone(&shared), node, cluster.clone()));
         tokio::task::spawn_local(operations::recover(Rc::clone(&shared), monitors, node, cluster.clone()));
         if bootstraps {

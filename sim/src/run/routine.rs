@@ -40,8 +40,8 @@ const TAKEN_OVER_MAX_MS: u64 = 5_000;
 /// How long a drain has to wait for a node whose disk hangs.
 const SLOW_COPY_MS: u64 = 5_000;
 
-/// How often the operator asks for the progress of a drain.
-const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How often the operator asks for the progress of a drain or of a change of the classes.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Step {
@@ -71,6 +71,8 @@ pub(crate) enum Step {
         with_disk: bool,
     },
     StopCopy,
+    /// Lets a node apply the new classes of a rehearsal.
+    ApplyNewClasses(usize),
 
     Sleep {
         for_ms: u64,
@@ -79,8 +81,8 @@ pub(crate) enum Step {
     AwaitReady(usize),
     /// Waits until the cluster has recorded that the node is drained.
     AwaitDrained(usize),
-    /// Waits until [`Step::FollowDrain`] has been told that the drain is complete.
-    AwaitDrainReport,
+    /// Waits until [`Step::FollowDrain`] or [`Step::ApplyNewClasses`] has been told that the work is complete.
+    AwaitReport,
     /// Waits until the node answers that it may be stopped.
     AwaitMayStop(usize),
     /// Waits until every partition on disk has a leader and enough in-sync replicas.
@@ -162,7 +164,7 @@ fn steps_of(procedure: Procedure) -> Vec<Step> {
             steps.extend([Step::AwaitTakeover { from: slow, within_ms: TAKEN_OVER_MAX_MS }]);
             steps.extend([Step::Drain(node), Step::FollowDrain(node)]);
             steps.extend([Step::Sleep { for_ms: SLOW_COPY_MS }, Step::RepairDisk(slow)]);
-            steps.extend([Step::AwaitDrained(node), Step::AwaitDrainReport, Step::AwaitExit(node)]);
+            steps.extend([Step::AwaitDrained(node), Step::AwaitReport, Step::AwaitExit(node)]);
             steps.extend([Step::Replace(node), Step::AwaitReady(node)]);
         }
         Procedure::Duplicate { node, with_disk } => {
@@ -206,8 +208,8 @@ pub(super) struct Routine {
     steps: VecDeque<Step>,
     /// When the present step began.
     began_ms: u64,
-    /// Set by [`Step::FollowDrain`], and cleared by [`Step::AwaitDrainReport`].
-    has_drain_report: Rc<Cell<bool>>,
+    /// Set when a command has completed, and cleared by [`Step::AwaitReport`].
+    has_report: Rc<Cell<bool>>,
 }
 
 impl Routine {
@@ -217,12 +219,7 @@ impl Routine {
     }
 
     pub(super) fn with_steps(world: &Rc<World>, steps: Vec<Step>, now_ms: u64) -> Self {
-        Self {
-            world: Rc::clone(world),
-            steps: steps.into(),
-            began_ms: now_ms,
-            has_drain_report: Rc::default(),
-        }
+        Self { world: Rc::clone(world), steps: steps.into(), began_ms: now_ms, has_report: Rc::default() }
     }
 
     /// Returns whether all procedures are done. Fails the run if a step takes too long.
@@ -274,6 +271,7 @@ impl Routine {
             Step::Replace(node) => schedule.replace(node, now_ms),
             Step::Drain(node) => self.drain(schedule, node, now_ms),
             Step::FollowDrain(node) => self.follow_drain(node),
+            Step::ApplyNewClasses(node) => self.apply_new_classes(node),
             Step::ExpectNeeded(node) => self.expect_needed(node),
             Step::StartCopy { of, with_disk } => {
                 world.make_copy(of, with_disk);
@@ -290,7 +288,7 @@ impl Routine {
                 return self.cluster(node).is_some_and(|it| it.lease_status().not_ready_reason().is_none());
             }
             Step::AwaitDrained(node) => return self.is_drained(node),
-            Step::AwaitDrainReport => return self.has_drain_report.take(),
+            Step::AwaitReport => return self.has_report.take(),
             Step::AwaitMayStop(node) => return self.may_stop(node).is_some_and(|answer| answer.may_stop),
             Step::AwaitService => return self.on_disk(is_available),
             Step::AwaitWrite(node) => return world.nodes[node].disk(JOURNAL_FILE).has_waiting_job(),
@@ -331,6 +329,27 @@ impl Routine {
         });
     }
 
+    fn apply_new_classes(&self, node: usize) {
+        let classes = self.world.plan.new_classes();
+        let world = Rc::clone(&self.world);
+        let has_report = Rc::clone(&self.has_report);
+        self.world.nodes[node].command(async move |cluster| {
+            let refuse =
+                |reason: String| world.fail_command("classes", format!("the change is refused: {reason}"));
+            let dropped_before = cluster.metadata().dropped_plan();
+            if let Err(error) = cluster.operator().apply_classes(classes, Vec::new()).await {
+                return refuse(error.to_string());
+            }
+            while cluster.metadata().classes().is_some_and(|classes| classes.plan().is_some()) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+            match cluster.metadata().dropped_plan().filter(|dropped| Some(*dropped) != dropped_before) {
+                Some((_, reason)) => refuse(format!("{reason:?}")),
+                None => has_report.set(true),
+            }
+        });
+    }
+
     /// Asks the node whether it may be stopped. Returns `None` if it is down or not in its own metadata.
     fn may_stop(&self, node: usize) -> Option<MayStop> {
         self.cluster(node)?.operator().may_stop(&self.world.link_address(node)).ok()
@@ -352,7 +371,7 @@ impl Routine {
     /// fault makes the node rejoin in this procedure, so it is never reported as up.
     fn follow_drain(&self, node: usize) {
         let world = Rc::clone(&self.world);
-        let has_report = Rc::clone(&self.has_drain_report);
+        let has_report = Rc::clone(&self.has_report);
         self.world.nodes[self.node_before(node)].command(async move |cluster| {
             loop {
                 match cluster.operator().drain_progress(&world.link_address(node)).await {
@@ -369,7 +388,7 @@ impl Routine {
                             .fail(ORACLE, format!("the drain of {} reports {answer:?}", world.name(node)));
                     }
                 }
-                tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         });
     }

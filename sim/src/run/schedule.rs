@@ -246,7 +246,8 @@ impl Schedule {
         };
         if hit {
             self.count_hit(&fault);
-            if matches!(fault, FaultEvent::Node(fault) if !matches!(fault, NodeFault::Stop { .. })) {
+            if matches!(fault, FaultEvent::Node(fault) if !matches!(fault, NodeFault::Stop { .. } | NodeFault::Classes { .. }))
+            {
                 self.world.history.note(Fact::FaultOfNodesActive);
                 self.world.history.note(Fact::FaultOfNodesChanged);
             }
@@ -519,10 +520,8 @@ impl Schedule {
             NodeFault::BitsFlip { node, seed } => {
                 self.world.nodes[node].disk(MESSAGES_FILE).damage_blocks(seed)
             }
-            NodeFault::Classes { node, split } => {
-                let (requested, splits) = &*self.world.nodes[node].class_change;
-                splits.set(split);
-                requested.notify_one();
+            NodeFault::Classes { node, topic, change } => {
+                super::operations::change_classes(&self.world, node, topic, change);
                 self.is_up(node)
             }
             NodeFault::Disaster(disaster) => self.begin_disaster(sim, disaster, now_ms),

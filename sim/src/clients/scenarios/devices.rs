@@ -130,7 +130,7 @@ pub(super) async fn run(stage: Rc<Stage>) {
     let shared = run.shared();
     shared.world.wait_for_phase(Phase::Healing).await;
     loop {
-        let missing = missing(&shared.plan, &shared.world.history.entries(), shared.facts());
+        let missing = missing(&shared.plan, &shared.device_history(), shared.facts());
         let messages = missing.unwrap_or_else(|detail| {
             shared.fail(ORACLE, detail);
             Vec::new()

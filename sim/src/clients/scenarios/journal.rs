@@ -12,13 +12,14 @@
 use super::Stage;
 use crate::clients::Awaited;
 use crate::clients::Shared;
+use crate::history::Splits;
 
 use crate::platform::Phase;
 
 use multibeam_client::{Client, Event, HistoryRange, Message, PartitionId, Publish, Start};
 
 use multibeam_wire::Position;
-use std::cell::RefCell;
+use std::cell::{RefCell, RefMut};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::{Duration, SystemTime};
@@ -48,14 +49,19 @@ enum Kind {
 struct Write {
     topic: String,
     kind: Kind,
-    /// `None` unless the writer has got a receipt.
+    /// `None` unless the writer has got a receipt. If the partition has split since, this names the child.
     stored: Option<Place>,
 }
 
 #[derive(Default)]
 struct Journal {
     writes: Vec<Write>,
+    /// The times of the messages, by the places at which readers have seen them.
     times: BTreeMap<Place, SystemTime>,
+    /// The same by topic, because a message has one place before a split and another after it.
+    times_by_topic: BTreeMap<(String, Position), SystemTime>,
+    /// The splits that this journal has followed.
+    splits: Splits,
     /// For each partition that the group has had, the number of writes before it first got it.
     group_began: BTreeMap<PartitionId, usize>,
     group: Received,
@@ -64,29 +70,57 @@ struct Journal {
 /// The messages and gaps of a reader.
 #[derive(Debug, Default)]
 struct Received {
-    messages: BTreeSet<Place>,
+    /// The topic and the position of each message.
+    messages: BTreeSet<(String, Position)>,
+    places: BTreeSet<Place>,
     gaps: Vec<(PartitionId, Position, Position)>,
 }
 
 impl Received {
     fn add(&mut self, event: &Event) {
         if let Event::Message(message) = event {
-            self.messages.insert((message.partition, message.position));
+            self.messages.insert((message.topic.as_str().to_owned(), message.position));
+            self.places.insert((message.partition, message.position));
         } else if let Event::Gap { partition, from, to, .. } = event {
             self.gaps.push((*partition, *from, *to));
         }
     }
 
-    fn covers(&self, place: Place) -> bool {
-        let (partition, position) = place;
+    fn has(&self, topic: &str, position: Position) -> bool {
+        self.messages.contains(&(topic.to_owned(), position))
+    }
+
+    fn covers(&self, splits: &Splits, topic: &str, (partition, position): Place) -> bool {
         let is_in = |(of, from, to): &(PartitionId, Position, Position)| {
-            *of == partition && *from < position && position <= *to
+            *from < position && position <= *to && splits.descends_from(partition.0, position, of.0)
         };
-        self.messages.contains(&(partition, position)) || self.gaps.iter().any(is_in)
+        self.has(topic, position) || self.gaps.iter().any(is_in)
     }
 }
 
 impl Journal {
+    /// Moves the writes to the children that have inherited them. A group that has had a parent owes its
+    /// children the same messages.
+    fn follow(&mut self, splits: &Splits) {
+        for split in &splits.all[self.splits.all.len()..] {
+            for write in &mut self.writes {
+                if let Some((partition, position)) = &mut write.stored {
+                    partition.0 = split.follow(&write.topic, partition.0, *position);
+                }
+            }
+            for (number, parent) in &split.parents {
+                let Some(&began) = self.group_began.get(&PartitionId(*number)) else { continue };
+                self.group_began.extend(parent.children.iter().map(|child| (PartitionId(*child), began)));
+            }
+            self.splits.all.push(split.clone());
+        }
+    }
+
+    fn note_stored(&mut self, index: usize, (partition, position): Place) {
+        let write = &mut self.writes[index];
+        write.stored = Some((PartitionId(self.splits.follow(&write.topic, partition.0, position)), position));
+    }
+
     /// The writes that are known to be stored in a topic, or in those of [`FILTER`].
     fn stored<'a>(&'a self, text: &'a str) -> impl Iterator<Item = (usize, &'a Write, Place)> {
         let writes =
@@ -107,7 +141,9 @@ impl Journal {
         if !write.is_some_and(is_same) || message.sender.is_some() {
             return Err(format!("{message:?} was published as {write:?}"));
         }
-        let time = *self.times.entry(place).or_insert(message.time);
+        self.times.entry(place).or_insert(message.time);
+        let of_topic = (message.topic.as_str().to_owned(), message.position);
+        let time = *self.times_by_topic.entry(of_topic).or_insert(message.time);
         let in_generation =
             self.times.iter().filter(|((of, at), _)| (*of, at.generation) == (place.0, place.1.generation));
         if time != message.time || !in_generation.map(|(_, time)| time).is_sorted() {
@@ -134,7 +170,7 @@ impl Journal {
                 });
             // A publish without a result may be stored at any later time.
             let mut later = others.filter(|(_, other)| other.stored.is_none_or(|at| at > place));
-            let is_wrong = if received.messages.contains(&place) {
+            let is_wrong = if received.has(&write.topic, place.1) {
                 matches!(write.kind, Kind::Message | Kind::Deletion)
                     || later.any(|(_, other)| other.stored.is_some_and(is_replayed))
             } else {
@@ -154,13 +190,14 @@ impl Journal {
     /// and its last message.
     fn check_page(&self, text: &str, since: Option<SystemTime>, received: &Received) -> Result<(), String> {
         for (index, write, place) in self.stored(text) {
-            let mut returned = received.messages.iter().filter(|(of, _)| *of == place.0);
-            let is_since = since.zip(self.times.get(&place)).map(|(since, time)| *time >= since);
+            let mut returned = received.places.iter().filter(|(of, _)| *of == place.0);
+            let time = self.times_by_topic.get(&(write.topic.clone(), place.1));
+            let is_since = since.zip(time).map(|(since, time)| *time >= since);
             let has_begun = is_since == Some(true) || returned.clone().any(|other| *other < place);
             let is_missing = has_begun
                 && returned.any(|other| *other > place && other.1.generation == place.1.generation)
-                && !received.covers(place);
-            if is_missing || (is_since == Some(false) && received.messages.contains(&place)) {
+                && !received.covers(&self.splits, &write.topic, place);
+            if is_missing || (is_since == Some(false) && received.has(&write.topic, place.1)) {
                 return Err(format!(
                     "the history of {text} since {since:?} was {received:?}, which is wrong for write \
                      {index}: {write:?}"
@@ -175,7 +212,9 @@ impl Journal {
         let is_due =
             |index, place: Place| self.group_began.get(&place.0).is_some_and(|began| index >= *began);
         self.stored(FILTER)
-            .filter(move |(index, _, place)| is_due(*index, *place) && !self.group.covers(*place))
+            .filter(move |(index, write, place)| {
+                is_due(*index, *place) && !self.group.covers(&self.splits, &write.topic, *place)
+            })
             .map(|(index, write, _)| (index, write))
     }
 }
@@ -209,7 +248,7 @@ pub(super) async fn run(stage: Rc<Stage>) {
     }
     loop {
         let missed = |(index, write)| format!("the group has missed write {index}: {write:?}");
-        let unhandled = Awaited::of(run.journal.borrow().unhandled().map(missed));
+        let unhandled = Awaited::of(run.journal().unhandled().map(missed));
         let is_done = unhandled.is_none();
         run.shared().set_awaited(NAME, unhandled);
         if is_done {
@@ -240,8 +279,15 @@ impl Run {
         format!("ledger.{}", self.stage.draw(1..=TOPICS))
     }
 
+    /// The journal, after it has followed the latest splits.
+    fn journal(&self) -> RefMut<'_, Journal> {
+        let mut journal = self.journal.borrow_mut();
+        journal.follow(&self.shared().splits());
+        journal
+    }
+
     fn check(&self, check: impl FnOnce(&mut Journal) -> Result<(), String>) {
-        if let Err(detail) = check(&mut self.journal.borrow_mut()) {
+        if let Err(detail) = check(&mut self.journal()) {
             self.shared().fail(NAME, detail);
         }
     }
@@ -279,8 +325,9 @@ impl Run {
             let result = client.publish_with(publish).await;
             match result {
                 Ok(published) => {
-                    let stored = published.receipt().map(|receipt| (receipt.partition, receipt.position));
-                    self.journal.borrow_mut().writes[index].stored = stored;
+                    if let Some(receipt) = published.receipt() {
+                        self.journal().note_stored(index, (receipt.partition, receipt.position));
+                    }
                 }
                 // It can't have replaced a value.
                 Err(error) if error.is_not_stored() => {
@@ -372,7 +419,7 @@ impl Run {
                 if let Event::Message(message) = &event {
                     self.check(|journal| journal.check_message(message));
                 }
-                let journal = &mut *self.journal.borrow_mut();
+                let journal = &mut *self.journal();
                 journal.group.add(&event);
                 if let Event::Subscribed { parts } = event {
                     parts.iter().for_each(|part| {

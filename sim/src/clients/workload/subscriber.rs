@@ -344,7 +344,9 @@ impl Subscriber {
         let has_topic_left = |topic| {
             Excuse::TopicLeft { topic, partition: Some(partition), period }.applies(self.shared.facts())
         };
-        Excuse::PartitionRemoved { partition, period }.applies(self.shared.facts())
+        // The children of a parent replace it. P3 checks that they continue where it has ended.
+        self.shared.splits().is_parent(partition)
+            || Excuse::PartitionRemoved { partition, period }.applies(self.shared.facts())
             || self.shared.plan.wanted(&self.plan.target).into_iter().any(has_topic_left)
     }
 

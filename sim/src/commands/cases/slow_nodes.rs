@@ -2,7 +2,7 @@
 
 use super::{Case, cases};
 use crate::plan::ClusterPlan;
-use crate::plan::{FaultEvent, NodeFault, Plan};
+use crate::plan::{ClassChange, FaultEvent, NodeFault, Plan};
 use crate::run::{Options, run_plan};
 use multibeam_node::config::LogFilter;
 
@@ -92,8 +92,8 @@ fn voter_with_stalled_disk_keeps_its_lease() {
         let other = (node + 1) % 3;
         let mut plan = plan([
             (5_000, NodeFault::DiskStalls { node, for_ms: 3_000 }),
-            (5_300, NodeFault::Classes { node: other, split: true }),
-            (7_000, NodeFault::Classes { node: other, split: false }),
+            (5_300, NodeFault::Classes { node: other, topic: 0, change: ClassChange::OwnClass }),
+            (7_000, NodeFault::Classes { node: other, topic: 0, change: ClassChange::MorePartitions }),
         ]);
         plan.heal_at_ms = 9_000;
         let outcome = run_plan(&plan, Options { log: Some(&LogFilter::default()), ..Options::default() });

@@ -1,7 +1,7 @@
 //! Known messages of a history: all publishes, and all positions from deliveries and receipts.
 
-use crate::history::{End, Entry, Facts, MqttEvent, PublishId, What};
-use crate::plan::{Interface, Plan, Target};
+use crate::history::{End, Entry, Fact, Facts, MqttEvent, PublishId, What};
+use crate::plan::{ClassChange, Interface, Plan, Target};
 use multibeam_testkit::core::ClassSet;
 use multibeam_wire::Position;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,7 @@ pub(in crate::oracles) struct PublishInfo {
     pub(in crate::oracles) invoked_us: u64,
     pub(in crate::oracles) ttl_ms: Option<u64>,
     pub(in crate::oracles) bytes: usize,
-    /// Whether one of its topics is on disk.
+    /// Whether one of its topics is on disk, or may move there.
     pub(in crate::oracles) is_on_disk: bool,
     /// How often an MQTT client has sent it again.
     pub(in crate::oracles) repeats: usize,
@@ -53,6 +53,7 @@ impl<'a> Known<'a> {
             publishes: BTreeMap::new(),
             of_topic: BTreeMap::new(),
         };
+        let moves_to_disk = plan.has_class_change(ClassChange::ToDisk);
         let mut calls: BTreeMap<PublishId, (Vec<usize>, usize)> = BTreeMap::new();
         for (at, entry) in history.iter().enumerate() {
             match &entry.what {
@@ -68,7 +69,7 @@ impl<'a> Known<'a> {
                         ttl_ms: *ttl_ms,
                         bytes: *bytes,
                         repeats: 0,
-                        is_on_disk: topics.iter().any(|topic| plan.class(*topic).is_on_disk),
+                        is_on_disk: moves_to_disk || topics.iter().any(|topic| plan.class(*topic).is_on_disk),
                         ended: None,
                     };
                     known.publishes.insert(*publish, info);
@@ -124,10 +125,19 @@ impl<'a> Known<'a> {
             .nth(number)
     }
 
-    /// The partition of a message. If no client has seen that, it is the one in which its topic began.
+    /// The partition of a message. If no client has seen that, it is [that of its topic](Known::home_of).
     pub(in crate::oracles) fn partition_of(&self, message: MessageId) -> u32 {
-        let first = || self.classes.partition_of(&self.plan.workload.topics[message.1]).number();
-        self.position_of.get(&message).map_or_else(first, |(partition, _)| *partition)
+        self.position_of.get(&message).map_or_else(|| self.home_of(message.1), |(partition, _)| *partition)
+    }
+
+    /// The partition in which a topic began, or the last child that has inherited it.
+    pub(in crate::oracles) fn home_of(&self, topic: usize) -> u32 {
+        let children = self.facts.find(|fact| {
+            let Fact::TopicInherited { topic: own, child } = fact else { return None };
+            (own == topic).then_some(child)
+        });
+        let first = || self.classes.partition_of(&self.plan.workload.topics[topic]).number();
+        children.last().map_or_else(first, |(child, _)| *child)
     }
 
     fn add(&mut self, message: MessageId, place: (u32, Position)) {

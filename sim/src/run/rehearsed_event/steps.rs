@@ -47,6 +47,7 @@ pub(super) fn steps_of(event: Event, setup: &Setup, nodes: &[usize]) -> Vec<Step
             nodes.iter().flat_map(restart).collect()
         }
         Event::Drain => vec![Step::Drain(node), Step::AwaitDrained(node), Step::AwaitExit(node)],
+        Event::ClassChange => vec![Step::ApplyNewClasses(node), Step::AwaitReport],
         Event::Burst => vec![Step::Burst { messages: setup.burst }],
         Event::Reconnect => vec![
             Step::ClientFault(ClientFault::CloseAll { for_ms: RESTART_MS }),
