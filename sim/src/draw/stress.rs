@@ -5,9 +5,9 @@ use super::features::{self, Feature};
 use super::{Times, disasters, faults, hostile, interfaces, scenarios, workload};
 use crate::clients::scenarios::{devices, journal, rooms};
 use crate::plan::{
-    ClassChange, ClassPlan, ClusterPlan, Duty, FaultEvent, HostKnobs, Interface, LastingKind, Network,
-    NodeFault, NodeKnobs, OverflowPlan, PROBE_PARTITIONS, PROBE_PATTERN, Plan, QUIET_MS, StoreKnobs,
-    SubscriberPlan, Target, USERS_BYTES_SCARCE,
+    ClassChange, ClassPlan, ClusterPlan, Duty, HostKnobs, Interface, LastingKind, Network, NodeKnobs,
+    OverflowPlan, PROBE_PARTITIONS, PROBE_PATTERN, Plan, StoreKnobs, SubscriberPlan, Target,
+    USERS_BYTES_SCARCE,
 };
 use crate::random::Random;
 use multibeam_testkit::core::{LIVE_PATTERN, OWN_PATTERN};

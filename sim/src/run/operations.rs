@@ -48,7 +48,7 @@ async fn request_change(world: Rc<World>, cluster: Cluster<SimPlatform>, topic: 
     let result = if change == ClassChange::Cancel {
         cluster.operator().cancel_class_change().await.map(drop)
     } else {
-        cluster.operator().apply_classes(classes, discard).await.map(drop)
+        cluster.operator().apply_classes(classes, &discard).await.map(drop)
     };
     world.log(world.time_us() / 1000, &format!("operator: {change:?} for {topic}: {result:?}"));
 }
@@ -77,7 +77,7 @@ pub(super) async fn vary_retention(world: Rc<World>, node: usize, cluster: Clust
             Class { retain, ..class.clone() }
         };
         // It may fail because of other faults.
-        if cluster.operator().apply_classes(classes.iter().map(vary).collect(), true).await.is_ok() {
+        if cluster.operator().apply_classes(classes.iter().map(vary).collect(), &[]).await.is_ok() {
             world.log(world.time_us() / 1000, "the retention on disk has changed");
         }
         tokio::time::sleep(RETENTION_PAUSE).await;

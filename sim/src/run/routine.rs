@@ -40,8 +40,8 @@ const TAKEN_OVER_MAX_MS: u64 = 5_000;
 /// How long a drain has to wait for a node whose disk hangs.
 const SLOW_COPY_MS: u64 = 5_000;
 
-/// How often the operator asks for the progress of a drain or of a change of the classes.
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// How often the operator asks for the progress of a drain.
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Step {
@@ -334,18 +334,14 @@ impl Routine {
         let world = Rc::clone(&self.world);
         let has_report = Rc::clone(&self.has_report);
         self.world.nodes[node].command(async move |cluster| {
-            let refuse =
-                |reason: String| world.fail_command("classes", format!("the change is refused: {reason}"));
-            let dropped_before = cluster.metadata().dropped_plan();
-            if let Err(error) = cluster.operator().apply_classes(classes, Vec::new()).await {
-                return refuse(error.to_string());
-            }
-            while cluster.metadata().classes().is_some_and(|classes| classes.plan().is_some()) {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-            match cluster.metadata().dropped_plan().filter(|dropped| Some(*dropped) != dropped_before) {
-                Some((_, reason)) => refuse(format!("{reason:?}")),
-                None => has_report.set(true),
+            let operator = cluster.operator();
+            let result = match operator.apply_classes(classes, &[]).await {
+                Ok(Some(plan)) => operator.await_switch(plan).await,
+                other => other.map(drop),
+            };
+            match result {
+                Ok(()) => has_report.set(true),
+                Err(error) => world.fail_command("classes", format!("the change has failed: {error}")),
             }
         });
     }
@@ -388,7 +384,7 @@ impl Routine {
                             .fail(ORACLE, format!("the drain of {} reports {answer:?}", world.name(node)));
                     }
                 }
-                tokio::time::sleep(POLL_INTERVAL).await;
+                tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
             }
         });
     }
