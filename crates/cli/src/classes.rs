@@ -2,7 +2,7 @@
 //! cluster.
 
 pub(crate) mod apply;
-mod change;
+pub(crate) mod change;
 
 use super::admin_client::{AdminArgs, ask};
 use super::output::{cell, print};

@@ -2,7 +2,8 @@
 
 use super::admin_client::{AdminArgs, ask};
 use super::backup::{STANDARD, check_complete};
-use super::classes::apply::{await_pending_change, confirm_change};
+use super::classes::apply::confirm_change;
+use super::classes::change::await_switch;
 use super::progress::ProgressBar;
 use crate::output::print_result;
 use anyhow::{Context as _, Result, anyhow, bail};
@@ -165,10 +166,10 @@ fn restore_metadata(args: &RestoreArgs, file: &str, input: Input) -> Result<()> 
         confirm_change(&args.admin, &backup.classes)?;
     }
     let restored = ask(&args.admin, &backup)?;
-    if !restored.decode()?.created {
-        await_pending_change(&args.admin, args.json)?;
+    if let Some(plan) = restored.decode()?.plan {
+        await_switch(&args.admin, plan, None, args.json)?;
     }
-    restored.print(args.json, |RestoreReport { cluster, created, classes, revocations }| {
+    restored.print(args.json, |RestoreReport { cluster, created, classes, revocations, .. }| {
         let verb = if created { "created with" } else { "updated with" };
         format!(
             "cluster {cluster} {verb} the {classes} topic classes and {revocations} \

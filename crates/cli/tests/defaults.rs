@@ -1,8 +1,6 @@
 //! What a node does with its default classes: how it shares its memory, and what it says about losses.
 
-use crate::command_line::{
-    PROGRAM, Subscriber, client, multibeam, node, output, publish, scratch, wait_until,
-};
+use crate::command_line::{PROGRAM, client, node, output, publish, scratch, wait_until};
 use crate::node_process::NodeProcess;
 use serde_json::Value;
 use std::fs::File;

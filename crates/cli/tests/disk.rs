@@ -7,6 +7,7 @@ use crate::http_api::ask;
 use crate::node_process::NodeProcess;
 use crate::ports::free_addresses;
 use crate::processes::{all_ready, begin, config, start, status};
+use serde_json::json;
 use std::fs;
 use std::path::Path;
 use std::process::Command;

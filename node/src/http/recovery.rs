@@ -1,6 +1,7 @@
 //! Commands of the admin server for disasters: recovery from a lost quorum, backup and restore.
 
-use super::change::{CLASSES_BYTES_MAX, respond};
+use super::change::respond;
+use super::classes::CLASSES_BYTES_MAX;
 use super::{Admin, failed, json, read_json, unanswered};
 use crate::control::{BootstrapError, ClassesError, RecoverError, Request, RestoreError, RevokeError};
 use axum::body::Body;

@@ -9,9 +9,7 @@ use crate::values;
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
 use multibeam_node::control::ClassesError;
-use multibeam_node::http::types::{
-    ApplyClassesRequest, AssessClassesRequest, ClassChangeRequest, ClassesRequest, sorted_json,
-};
+use multibeam_node::http::types::{ApplyClassesRequest, AssessClassesRequest, ClassesRequest, sorted_json};
 use multibeam_proto::class::{Assessment, Class, Pattern};
 use serde::Serialize;
 use std::io::{BufRead, IsTerminal, Write};
@@ -109,12 +107,6 @@ pub(crate) fn confirm_change(admin: &AdminArgs, wanted: &[Class]) -> Result<()> 
     }
     eprint!("{}", report.text());
     confirm()
-}
-
-/// Waits for the switch if a change of the classes is running.
-pub(crate) fn await_pending_change(admin: &AdminArgs, is_quiet: bool) -> Result<()> {
-    let pending = ask(admin, &ClassChangeRequest { plan: None })?.decode()?.plan;
-    pending.map_or(Ok(()), |plan| await_switch(admin, plan, None, is_quiet))
 }
 
 impl Report {

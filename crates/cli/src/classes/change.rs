@@ -2,6 +2,7 @@
 //! cancel`.
 
 use crate::admin_client::{AdminArgs, ask};
+use crate::load::Stopwatch;
 use crate::output::print_result;
 use crate::run_client;
 use crate::stop::Stopper;
@@ -12,7 +13,6 @@ use multibeam_node::control::{ClassChange, ClassChangeState, ClassesError};
 use multibeam_node::http::types::{CancelClassChangeRequest, ClassChangeRequest};
 use multibeam_proto::class::PlanId;
 use std::time::Duration;
-use tokio::time::Instant;
 
 const EXAMPLES: &str = "No message is lost, because the former classes apply until a change is complete.
 
@@ -56,7 +56,7 @@ pub(super) fn cancel(args: &CancelArgs) -> Result<()> {
 
 /// Waits until the switch of a plan, for at most `within`. Unless `is_quiet`, it prints the progress to
 /// standard error.
-pub(super) fn await_switch(
+pub(crate) fn await_switch(
     admin: &AdminArgs,
     plan: PlanId,
     within: Option<Duration>,
@@ -73,8 +73,8 @@ pub(super) fn await_switch(
 }
 
 async fn follow(admin: &AdminArgs, plan: PlanId, is_quiet: bool) -> Result<()> {
-    let mut answered_at = Instant::now();
-    let mut reported_at = Instant::now();
+    let mut since_answer = Stopwatch::start();
+    let mut since_report = Stopwatch::start();
     let mut last_line = String::new();
     loop {
         let answer =
@@ -86,19 +86,19 @@ async fn follow(admin: &AdminArgs, plan: PlanId, is_quiet: bool) -> Result<()> {
                 // A node that has just started has no metadata yet.
                 ClassChangeState::Unknown => Some(anyhow!("the node does not know it")),
                 ClassChangeState::Pending => {
-                    answered_at = Instant::now();
+                    since_answer = Stopwatch::start();
                     let line = describe(&change);
-                    if !is_quiet && line != last_line && reported_at.elapsed() >= REPORT_INTERVAL {
+                    if !is_quiet && line != last_line && since_report.elapsed() >= REPORT_INTERVAL {
                         eprintln!("{line}");
                         last_line = line;
-                        reported_at = Instant::now();
+                        since_report = Stopwatch::start();
                     }
                     None
                 }
             },
             Err(error) => Some(error),
         };
-        if let Some(error) = trouble.filter(|_| answered_at.elapsed() >= SILENCE_MAX) {
+        if let Some(error) = trouble.filter(|_| since_answer.elapsed() >= SILENCE_MAX) {
             bail!(
                 "it is unknown whether the change is complete ({error:#}); at another node, {HOW_TO_CONTINUE}"
             );

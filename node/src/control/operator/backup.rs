@@ -3,6 +3,7 @@
 use super::{BootstrapError, ClassesError, Operator, RevokeError};
 use crate::control::proposals::APPLIED_MAX;
 use crate::platform::Platform;
+use multibeam_proto::class::PlanId;
 use multibeam_proto::cluster::CLOCK_DIFFERENCE_MAX_MS;
 use multibeam_proto::cluster::metadata::{Backup, BadBackup, ClusterMetadata};
 use multibeam_wire::link::ClusterId;
@@ -20,6 +21,9 @@ pub struct RestoreReport {
     pub created: bool,
     pub classes: usize,
     pub revocations: usize,
+    /// The plan that moves topics of a running cluster to the restored classes. It is absent if none moves.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub plan: Option<PlanId>,
 }
 
 /// Why a backup was not restored, or only in part. The command can be repeated.
@@ -57,8 +61,9 @@ impl<P: Platform> Operator<P> {
         let classes = backup.classes.len();
         let revocations = backup.revocations.len();
         let created = self.base.own().cluster == ClusterId::default();
-        if created {
+        let plan = if created {
             self.bootstrap_from(&metadata).await?;
+            None
         } else if self.base.has_lost_quorum() {
             return Err(BootstrapError::QuorumLost(self.base.own().cluster).into());
         } else {
@@ -70,14 +75,15 @@ impl<P: Platform> Operator<P> {
                 // This waits until the cluster has agreed on them.
                 self.add_revocations(some, self.base.now() + APPLIED_MAX).await?;
             }
-            self.apply_classes(backup.classes, &[]).await?;
-        }
+            self.apply_classes(backup.classes, &[]).await?
+        };
         tracing::info!(node = %self.base.id(), of = ?backup.cluster, classes, revocations, "backup restored");
         Ok(RestoreReport {
             cluster: format!("{:032x}", self.base.own().cluster.0),
             created,
             classes,
             revocations,
+            plan,
         })
     }
 }
