@@ -68,8 +68,11 @@ use problem::Problem;
 use rustls::time_provider::TimeProvider;
 use serde::de::DeserializeOwned;
 use server::{Endpoints, Peer};
+use std::future::poll_fn;
 use std::io;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -439,6 +442,11 @@ fn failed(status: StatusCode, error: impl Into<String>) -> Response {
 
 /// Waits for the body of a request. Fails with status 408 if it is late.
 async fn receive_in_time<T>(receive: impl Future<Output = T>) -> Result<T, Problem> {
+    let mut receive = pin!(receive);
+    // Most bodies arrive with their headers, and need no timer.
+    if let Poll::Ready(received) = poll_fn(|cx| Poll::Ready(receive.as_mut().poll(cx))).await {
+        return Ok(received);
+    }
     tokio::time::timeout(BODY_TIMEOUT, receive).await.map_err(|_| {
         let error = format!("the body did not arrive within {} s", BODY_TIMEOUT.as_secs());
         Problem::new(StatusCode::REQUEST_TIMEOUT, error)

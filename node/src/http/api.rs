@@ -129,15 +129,22 @@ impl AsRef<[u8]> for Charged {
     }
 }
 
-/// Answers with `json`, which stays charged to the user until it is sent.
+/// Answers with `json`, which stays charged to the user until it is sent. The content type is added to
+/// `headers`.
 ///
 /// # Errors
 /// The response is larger than the charge, and the user has its share.
-fn respond_charged(status: StatusCode, json: Vec<u8>, mut charge: Charge) -> Result<Response, Problem> {
+fn respond_charged(
+    status: StatusCode,
+    mut headers: HeaderMap,
+    json: Vec<u8>,
+    mut charge: Charge,
+) -> Result<Response, Problem> {
     charge.resize_for_response(json.capacity())?;
     let mut response = Response::new(Body::from(Bytes::from_owner(Charged { json, _charge: charge })));
     *response.status_mut() = status;
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(JSON));
+    headers.insert(header::CONTENT_TYPE, const { HeaderValue::from_static(JSON) });
+    *response.headers_mut() = headers;
     Ok(response)
 }
 
@@ -147,7 +154,7 @@ fn respond_json(status: StatusCode, body: &impl Serialize, charge: Charge) -> Re
     if json.capacity() > SMALL_RESPONSE_BYTES {
         json.shrink_to_fit();
     }
-    respond_charged(status, json, charge)
+    respond_charged(status, HeaderMap::new(), json, charge)
 }
 
 /// The problem of a call whose client was closed.

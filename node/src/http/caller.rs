@@ -88,7 +88,7 @@ async fn authenticate(
     let Some(text) = text.filter(|_| !policy.keys.is_empty()) else {
         return if policy.anonymous.is_some() { Ok(None) } else { Err(TokenError::Missing.into()) };
     };
-    if !is_for_repair(parts) {
+    if admin.lease.metadata_current_until() == Time::default() && !is_for_repair(parts) {
         await_first_metadata(admin).await;
     }
     // Without a recent lease, the node may have missed a revocation.

@@ -283,7 +283,17 @@ impl Charge {
     /// # Errors
     /// The charge would grow, and the user has its share.
     pub(super) fn resize(&mut self, bytes: usize) -> Result<(), Problem> {
+        self.resize_within(bytes, |_| usize::MAX)
+    }
+
+    /// `charged_max` derives the largest charge from the size of the budget.
+    fn resize_within(
+        &mut self,
+        bytes: usize,
+        charged_max: impl FnOnce(usize) -> usize,
+    ) -> Result<(), Problem> {
         let mut state = lock(&self.slot.shares.state);
+        let bytes = bytes.min(charged_max(state.bytes_max));
         if bytes > self.bytes && !state.make_room(&self.user, bytes - self.bytes) {
             let error = format!(
                 "this user's unfinished HTTP requests take too much of the {} MiB that all users share; send \
@@ -301,8 +311,7 @@ impl Charge {
     /// allows, and must still be readable. Such a response is charged over half of the budget, so that there
     /// is only one at a time.
     pub(super) fn resize_for_response(&mut self, bytes: usize) -> Result<(), Problem> {
-        let charged_max = lock(&self.slot.shares.state).bytes_max / 8 * 5;
-        self.resize(bytes.min(charged_max))
+        self.resize_within(bytes, |budget| budget / 8 * 5)
     }
 
     /// Waits until the user has fewer costly requests in progress. This one counts until the permit is

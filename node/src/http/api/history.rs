@@ -8,7 +8,7 @@ use super::super::shares::Charge;
 use super::{closed, query, respond_charged};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use multibeam_proto::calls::{CallRequest, CallResult, HISTORY_BYTES_MAX, HistoryRange, HistoryRequest};
 use multibeam_proto::http::since_ms;
@@ -84,7 +84,7 @@ async fn read(
     match admin.calls.call(caller, CallRequest::History(request), charge).await? {
         (CallResult::Page(page), mut charge) => {
             charge.resize_for_response(page.bytes_max())?;
-            respond_charged(StatusCode::OK, page.finish(), charge)
+            respond_charged(StatusCode::OK, HeaderMap::new(), page.finish(), charge)
         }
         (CallResult::Refused(ErrorCode::Forbidden), _) => Err(caller.forbidden(admin, "subscribe", &topic)),
         (CallResult::Refused(code), _) => Err(Problem::refused(code, code.sentence())),

@@ -6,9 +6,10 @@ use super::super::server::Peer;
 use super::super::shares::Charge;
 use super::super::{Admin, receive_in_time};
 use super::messages::{self, Checked, Options};
-use super::{closed, respond_json};
+use super::{closed, respond_charged, respond_json};
 use axum::body::{Body, Bytes};
 use axum::extract::State;
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, Method, Request, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use hyper::body::Incoming;
@@ -38,6 +39,12 @@ const KEY_BYTES_MAX: usize = multibeam_wire::limits::IDEMPOTENCY_KEY_BYTES_MAX;
 
 /// The charge for the outcome of one topic, and for its part of the answer, without the topic itself.
 const OUTCOME_BYTES: usize = 768;
+
+/// The longest receipt as JSON, without its topic.
+const RECEIPT_BYTES: usize = 112;
+
+/// A connection keeps a map of up to this many headers, which takes a few KiB, for its next request.
+const RECYCLED_HEADERS_MAX: usize = 24;
 
 /// The body of a request, as hyper or axum passes it.
 trait RequestBody: hyper::body::Body<Data = Bytes, Error: Display> + Unpin {}
@@ -72,17 +79,52 @@ pub(super) async fn one(admin: &Admin, peer: &Peer, request: Request<Incoming>) 
     });
     // The headers refer to the input buffer of the connection, which hyper can only use again once they are
     // gone.
-    drop(parts);
+    let headers = recycle_headers(parts);
     let (caller, topic, options, key) = match head {
         Ok(head) => head,
         Err(problem) => return Err(discard(admin, body, problem).await),
     };
+    let has_key = key.is_some();
     let read = read(admin, &caller, body, admin.message_bytes_max, Some(&topic)).await;
-    let (body, charge) = read.map_err(unsent(key.is_some()))?;
-    let (mut outcomes, charge) =
-        store(admin, &caller, key, vec![options.check(topic, None, body)], charge).await?;
-    let (_, outcome) = outcomes.pop().expect("one message has one outcome");
-    respond_json(StatusCode::OK, &outcome?, charge)
+    let (body, mut charge) = read.map_err(unsent(has_key))?;
+    let checked = options.check(topic, None, body);
+    charge.add(answer_bytes(&checked)).map_err(unsent(has_key))?;
+    let request = CallRequest::Publish { key, messages: vec![checked.message?] };
+    let called = admin.calls.call(&caller, request, charge).await;
+    let (results, charge) = results_of(admin, &caller, has_key, called)?;
+    let topic = &checked.topics[0];
+    let stored =
+        results[0].map_err(|refusal| refused(admin, &caller, topic, refusal, has_key, &mut false))?;
+    respond_charged(StatusCode::OK, headers, receipt_json(topic, stored), charge)
+}
+
+/// Drops the head of a request, and returns an empty map for the headers of the response. hyper parses the
+/// next request into that map, so a connection needs no allocation for its headers.
+fn recycle_headers(parts: Parts) -> HeaderMap {
+    let mut headers = parts.headers;
+    if headers.capacity() > RECYCLED_HEADERS_MAX {
+        return HeaderMap::new();
+    }
+    headers.clear();
+    headers
+}
+
+/// A [`Receipt`] as one line of JSON. This takes a fraction of the time that `Display` and serde need for it.
+fn receipt_json(topic: &str, Stored { partition, position, replicas }: Stored) -> Vec<u8> {
+    let mut json = Vec::with_capacity(RECEIPT_BYTES + topic.len());
+    json.extend_from_slice(br#"{"topic":"#);
+    serde_json::to_writer(&mut json, topic).expect("a vector takes any string");
+    let mut append = |text: &str, number: u64| {
+        json.extend_from_slice(text.as_bytes());
+        serde_json::to_writer(&mut json, &number).expect("a vector takes any number");
+    };
+    append(r#","partition":""#, partition.class.0.into());
+    append("/", partition.index.into());
+    append(r#"","position":""#, position.generation.0);
+    append(":", position.offset.0);
+    append(r#"","replicas":"#, replicas.into());
+    json.extend_from_slice(b"}\n");
+    json
 }
 
 fn decode_topic(uri: &Uri) -> Result<String, Problem> {
@@ -176,6 +218,9 @@ async fn discard(admin: &Admin, mut body: impl RequestBody, problem: Problem) ->
 
 /// The next piece of a body, or `None` at its end.
 async fn next_data(body: &mut impl RequestBody) -> Result<Option<Bytes>, Problem> {
+    if body.is_end_stream() {
+        return Ok(None);
+    }
     let frame = poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await;
     Ok(frame.transpose().map_err(Problem::malformed)?.map(|frame| frame.into_data().unwrap_or_default()))
 }
@@ -241,62 +286,82 @@ async fn store(
     checked: Vec<Checked>,
     mut charge: Charge,
 ) -> Result<(Vec<Outcome>, Charge), Problem> {
-    // The answer is charged first, because it can't be refused once the messages are stored. An error may
-    // quote the topic again.
-    let answer_bytes =
-        checked.iter().flat_map(|message| &message.topics).map(|topic| OUTCOME_BYTES + 8 * topic.len()).sum();
     let has_key = key.is_some();
-    charge.add(answer_bytes).map_err(unsent(has_key))?;
+    charge.add(checked.iter().map(answer_bytes).sum()).map_err(unsent(has_key))?;
     let mut messages = Vec::with_capacity(checked.len());
     let mut topics = Vec::with_capacity(checked.len());
     for (index, Checked { topics: own, message }) in checked.into_iter().enumerate() {
         let invalid_before = index - messages.len();
-        let bytes_max = admin.message_bytes_max;
         let message = message.and_then(|message| match message.body.len() {
-            bytes if bytes > bytes_max => {
-                Err(too_large(admin, caller, Some(&message.topic), bytes, bytes_max))
+            bytes if bytes > admin.message_bytes_max => {
+                Err(too_large(admin, caller, Some(&message.topic), bytes, admin.message_bytes_max))
             }
             _ => Ok(message),
         });
         let problem = message.map(|message| messages.push(CallMessage { invalid_before, ..message })).err();
         topics.extend(own.into_iter().map(|topic| (topic, problem.clone())));
     }
-    let mut results = Vec::new().into_iter();
-    if !messages.is_empty() {
+    let (results, charge) = if messages.is_empty() {
+        (Vec::new(), charge)
+    } else {
         let called = admin.calls.call(caller, CallRequest::Publish { key, messages }, charge).await;
-        // `false`: the shard may have stored the messages, so their outcome is unknown.
-        match called.map_err(|problem| problem.with_outcome(false))? {
-            (CallResult::Published(published), returned) => {
-                results = published.into_iter();
-                charge = returned;
-            }
-            (other, _) => return Err(unsent(has_key)(closed(admin, caller, other))),
-        }
-    }
-    // The publish rate applies to the request as a whole.
-    if let [Err(PublishRefusal { code: code @ ErrorCode::PublishRate, .. }), ..] = *results.as_slice() {
-        return Err(unsent(has_key)(Problem::refused(code, code.sentence())));
-    }
-    // `Caller::forbidden` writes to the log, so it is used for the first forbidden topic only.
+        results_of(admin, caller, has_key, called)?
+    };
+    let mut results = results.into_iter();
     let mut is_logged = false;
     let outcome = |(topic, problem): (SmolStr, Option<Problem>)| {
         let result = problem.map_or_else(|| Ok(results.next().expect("each topic has a result")), Err);
-        match result {
-            Ok(Ok(Stored { partition, position, replicas })) => {
-                (topic.clone(), Ok(Receipt::new(topic, partition, position, replicas.into())))
+        let receipt = result.and_then(|result| match result {
+            Ok(Stored { partition, position, replicas }) => {
+                Ok(Receipt::new(topic.clone(), partition, position, replicas.into()))
             }
-            Ok(Err(PublishRefusal { code, outcome })) => {
-                let problem = if code == ErrorCode::Forbidden && !std::mem::replace(&mut is_logged, true) {
-                    caller.forbidden(admin, "publish", &topic)
-                } else {
-                    Problem::refused(code, if has_key { sentence_with_key(code) } else { code.sentence() })
-                };
-                (topic, Err(problem.with_outcome(outcome == wire::Outcome::NotStored)))
-            }
-            Err(problem) => (topic, Err(problem)),
-        }
+            Err(refusal) => Err(refused(admin, caller, &topic, refusal, has_key, &mut is_logged)),
+        });
+        (topic, receipt)
     };
     Ok((topics.into_iter().map(outcome).collect(), charge))
+}
+
+/// The charge for the part of the answer that concerns one message. It is taken before the call, because an
+/// answer can't be refused once the messages are stored. An error may quote the topic again.
+fn answer_bytes(message: &Checked) -> usize {
+    message.topics.iter().map(|topic| OUTCOME_BYTES + 8 * topic.len()).sum()
+}
+
+/// The result for each topic of a call. An error applies to the request as a whole.
+fn results_of(
+    admin: &Admin,
+    caller: &Caller,
+    has_key: bool,
+    called: Result<(CallResult, Charge), Problem>,
+) -> Result<(Vec<Result<Stored, PublishRefusal>>, Charge), Problem> {
+    // `false`: the shard may have stored the messages, so their outcome is unknown.
+    let (results, charge) = match called.map_err(|problem| problem.with_outcome(false))? {
+        (CallResult::Published(results), charge) => (results, charge),
+        (other, _) => return Err(unsent(has_key)(closed(admin, caller, other))),
+    };
+    if let [Err(PublishRefusal { code: code @ ErrorCode::PublishRate, .. }), ..] = results[..] {
+        return Err(unsent(has_key)(Problem::refused(code, code.sentence())));
+    }
+    Ok((results, charge))
+}
+
+/// The problem of a message that a shard has refused. `Caller::forbidden` writes to the log, so it is used
+/// only for the first forbidden topic of a request, which sets `is_logged`.
+fn refused(
+    admin: &Admin,
+    caller: &Caller,
+    topic: &str,
+    PublishRefusal { code, outcome }: PublishRefusal,
+    has_key: bool,
+    is_logged: &mut bool,
+) -> Problem {
+    let problem = if code == ErrorCode::Forbidden && !std::mem::replace(is_logged, true) {
+        caller.forbidden(admin, "publish", topic)
+    } else {
+        Problem::refused(code, if has_key { sentence_with_key(code) } else { code.sentence() })
+    };
+    problem.with_outcome(outcome == wire::Outcome::NotStored)
 }
 
 /// Explains an error in terms of the idempotency key, because callers know nothing of producers and sequence
@@ -318,5 +383,45 @@ const fn sentence_with_key(code: ErrorCode) -> &'static str {
              this key is among them."
         }
         _ => code.sentence(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use axum::http::HeaderValue;
+    use multibeam_proto::class::PartitionId;
+    use multibeam_wire::Position;
+
+    fn stored(partition: u32, generation: u64, offset: u64, replicas: u8) -> Stored {
+        let position = Position::new(generation, offset);
+        Stored { partition: PartitionId::from_number(partition), position, replicas }
+    }
+
+    #[test]
+    fn receipt_of_one_message_has_the_same_json_as_in_a_batch() {
+        let largest = stored(u32::MAX, u64::MAX, u64::MAX, u8::MAX);
+        for stored in [stored(0, 0, 0, 0), stored(0x2_0007, 1_798_301_129_131, 42, 3), largest] {
+            for topic in ["news.1", "größe.\"a\\b\""] {
+                let receipt = Receipt::new(topic, stored.partition, stored.position, stored.replicas.into());
+                let expected = serde_json::to_string(&receipt).unwrap() + "\n";
+                assert_eq!(String::from_utf8(receipt_json(topic, stored)).unwrap(), expected);
+            }
+        }
+        assert!(receipt_json("", largest).len() <= RECEIPT_BYTES);
+    }
+
+    #[test]
+    fn recycled_headers_are_empty_and_small() {
+        for (count, is_kept) in [(4, true), (RECYCLED_HEADERS_MAX + 1, false)] {
+            let (mut parts, ()) = Request::new(()).into_parts();
+            for index in 0..count {
+                let name = HeaderName::try_from(format!("x-{index}")).unwrap();
+                parts.headers.insert(name, HeaderValue::from_static("secret"));
+            }
+            let headers = recycle_headers(parts);
+            assert!(headers.is_empty());
+            assert_eq!(headers.capacity() > 0, is_kept, "{count}");
+        }
     }
 }
