@@ -80,6 +80,11 @@ impl<'a> Reader<'a> {
     }
 
     fn longer_varint(&mut self, field: &'static str) -> Result<u64, Unreadable> {
+        // Most lengths have two bytes.
+        if let &[low @ 0x80..=0xff, high @ 1..0x80, ref rest @ ..] = self.rest {
+            self.rest = rest;
+            return Ok(u64::from(high) << 7 | u64::from(low & 0x7f));
+        }
         let mut value = 0;
         for (at, &byte) in self.rest.iter().take(VARINT_BYTES_MAX).enumerate() {
             if at + 1 == VARINT_BYTES_MAX && byte > 1 {
@@ -126,7 +131,7 @@ impl<'a> Reader<'a> {
 
     /// Reads flags. Unknown ones are rejected: they could announce fields that this version would take for
     /// others.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn flags(&mut self, allowed: u64) -> Result<u64, Unreadable> {
         let flags = self.varint("flags")?;
         if flags & !allowed == 0 {
@@ -156,7 +161,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn str(&mut self, field: &'static str, len_max: usize) -> Result<&'a str, Unreadable> {
         let at = self.offset();
         let bytes = self.bytes(field, len_max)?;
@@ -164,7 +169,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads bytes with a length prefix.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn bytes(&mut self, field: &'static str, len_max: usize) -> Result<&'a [u8], Unreadable> {
         let at = self.offset();
         let len = self.length(field, len_max)?;

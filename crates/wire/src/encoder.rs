@@ -2,7 +2,7 @@
 
 use crate::codec::{Count, Writer};
 use crate::compact::{Compact, Last};
-use crate::frame::Payload;
+use crate::frame::{Delivery, Payload};
 use crate::header::{FrameType, HEADER_BYTES, Header};
 use crate::ids::Seq;
 use crate::limits::PAYLOAD_BYTES_MAX;
@@ -80,7 +80,16 @@ impl Encoder {
 /// Appends `head_bytes` bytes written by `put`, then `tail`.
 #[inline]
 fn append(out: &mut Vec<u8>, head_bytes: usize, tail: &[u8], put: impl FnOnce(&mut Writer<'_>)) {
-    out.reserve(head_bytes + tail.len());
+    let mut writer = add_head(out, head_bytes, tail.len());
+    put(&mut writer);
+    writer.finish();
+    out.extend_from_slice(tail);
+}
+
+/// Appends `head_bytes` bytes for the result to fill, and reserves `tail_bytes` after them.
+#[inline(always)]
+fn add_head(out: &mut Vec<u8>, head_bytes: usize, tail_bytes: usize) -> Writer<'_> {
+    out.reserve(head_bytes + tail_bytes);
     let start = out.len();
     if head_bytes <= SHORT_BYTES && out.capacity() - start >= SHORT_BYTES {
         out.extend_from_slice(&[0; SHORT_BYTES]);
@@ -88,10 +97,7 @@ fn append(out: &mut Vec<u8>, head_bytes: usize, tail: &[u8], put: impl FnOnce(&m
     } else {
         out.resize(start + head_bytes, 0);
     }
-    let mut writer = Writer::new(&mut out[start..]);
-    put(&mut writer);
-    writer.finish();
-    out.extend_from_slice(tail);
+    Writer::new(&mut out[start..])
 }
 
 fn header(frame_type: FrameType, seq: Seq, ack_seq: Seq, window: u16, len: usize) -> Header {
@@ -106,5 +112,26 @@ impl Payload<'_> {
     /// As [`Encoder::encode`].
     pub fn encode(&self, seq: Seq, ack_seq: Seq, window: u16, out: &mut Vec<u8>) -> usize {
         Encoder::new().encode(self, seq, ack_seq, window, out)
+    }
+}
+
+impl Delivery<'_> {
+    /// Appends this delivery as a frame whose compact header has only the length. Such a frame has the same
+    /// bytes on every connection. `payload_bytes` is the result of [`Delivery::payload_bytes`].
+    ///
+    /// # Panics
+    /// As [`Encoder::encode`], and if `payload_bytes` is wrong.
+    #[inline(always)]
+    pub fn encode_with_implied_header(&self, payload_bytes: usize, out: &mut Vec<u8>) {
+        let last = Last::default();
+        let header = header(FrameType::Data, last.seq.next(), last.ack_seq, last.window, payload_bytes);
+        let compact = Compact::new(&header, &last);
+        let mut head = Count { bytes: payload_bytes - self.body.len() };
+        compact.put(&mut head);
+        let mut writer = add_head(out, head.bytes, self.body.len());
+        compact.put(&mut writer);
+        self.put_head(&mut writer);
+        writer.finish();
+        out.extend_from_slice(self.body);
     }
 }

@@ -116,7 +116,7 @@ impl<'a> Publish<'a> {
         self.headers.put(sink);
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, Unreadable> {
         let flags = reader.flags(
             PUBLISH_RETRY | PUBLISH_TTL | PUBLISH_KEYS | HEADERS | LAST_VALUE | PUBLISH_IDEMPOTENCY_KEY,
@@ -230,8 +230,8 @@ impl<'a> Delivery<'a> {
         head.bytes + self.body.len()
     }
 
-    #[inline]
-    pub(super) fn put_head<S: Sink>(&self, sink: &mut S) {
+    #[inline(always)]
+    pub(crate) fn put_head<S: Sink>(&self, sink: &mut S) {
         let Metadata { time_ms, sender, headers, is_last_value } = self.metadata;
         assert!(self.prev < self.position.offset, "{:?} is not before {}", self.prev, self.position);
         assert!(headers.as_bytes().len() + self.body.len() <= BODY_BYTES_MAX);
