@@ -44,6 +44,7 @@ impl Trace {
     }
 
     /// `position` is that of the last message that the event concerns.
+    #[inline]
     pub(crate) fn record_message(
         &mut self,
         partition: PartitionId,

@@ -39,8 +39,13 @@ impl Body {
     pub(crate) fn set(&mut self, bytes: &[u8]) {
         match &mut self.storage {
             Storage::Own(own) if bytes.len() <= OWN_BYTES_MAX => bytes.clone_into(own),
-            Storage::Own(_) | Storage::Shared(_) => *self = bytes.to_vec().into(),
+            Storage::Own(_) | Storage::Shared(_) => self.set_in_new_buffer(bytes),
         }
+    }
+
+    #[cold]
+    fn set_in_new_buffer(&mut self, bytes: &[u8]) {
+        *self = bytes.to_vec().into();
     }
 
     /// As [`Body::set`], but a large body is not copied.

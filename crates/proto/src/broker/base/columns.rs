@@ -13,6 +13,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
+use std::hint::cold_path;
 use std::num::NonZeroU32;
 use std::ops::{Index, IndexMut};
 
@@ -92,6 +93,7 @@ impl<T> Column<T> {
         let Some(chunk) = self.chunks.get(chunk) else {
             // Slots without a socket are far beyond all chunks, so the lookup of a socket needs no check for
             // them.
+            cold_path();
             return self.extra.get(!slot as usize)?.as_ref();
         };
         chunk.values.get(index)?.as_ref()
@@ -102,6 +104,7 @@ impl<T> Column<T> {
     pub fn at_mut(&mut self, slot: u32) -> Option<&mut T> {
         let (chunk, index) = split(slot);
         let Some(chunk) = self.chunks.get_mut(chunk) else {
+            cold_path();
             return self.extra.get_mut(!slot as usize)?.as_mut();
         };
         chunk.values.get_mut(index)?.as_mut()
@@ -281,13 +284,16 @@ impl<T> Table<T> {
     #[must_use]
     #[inline]
     pub fn at(&self, slot: u32) -> Option<&T> {
-        self.column.at(slot).map(|(_, value)| value)
+        // A table has no slots outside of the chunks.
+        let (chunk, index) = split(slot);
+        self.column.chunks.get(chunk)?.values.get(index)?.as_ref().map(|(_, value)| value)
     }
 
     #[must_use]
     #[inline]
     pub fn at_mut(&mut self, slot: u32) -> Option<&mut T> {
-        self.column.at_mut(slot).map(|(_, value)| value)
+        let (chunk, index) = split(slot);
+        self.column.chunks.get_mut(chunk)?.values.get_mut(index)?.as_mut().map(|(_, value)| value)
     }
 
     #[inline]

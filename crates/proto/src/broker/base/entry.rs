@@ -398,11 +398,12 @@ impl EntryPool {
 
     /// Takes an entry back if nothing else refers to it. It is dropped instead if its buffer is large or the
     /// pool is full.
+    #[inline(always)]
     pub(crate) fn release(&mut self, entry: Arc<Entry>) {
-        if self.free.len() < POOLED_ENTRIES_MAX
+        if Arc::strong_count(&entry) == 1
+            && self.free.len() < POOLED_ENTRIES_MAX
             && entry.body.capacity() <= POOLED_BODY_MAX
             && self.bytes < POOLED_BYTES_MAX
-            && Arc::strong_count(&entry) == 1
         {
             self.bytes += entry.body.capacity();
             self.free.push(entry);

@@ -23,9 +23,13 @@ pub(crate) fn prefetch_bytes<T>(start: *const T, bytes: usize) {
     let first = start.addr().wrapping_sub(origin.as_ptr().addr());
     // The index may be outside of the slice.
     let load = |offset: usize| prefetch_index::prefetch_index(origin, first.wrapping_add(offset));
-    // The number of loads does not depend on the address, so that the loop is unrolled for a constant length.
     let Some(last) = bytes.min(BYTES_MAX).checked_sub(1) else { return };
-    (0..last.div_ceil(CACHE_LINE_BYTES)).for_each(|line| load(line * CACHE_LINE_BYTES));
+    // The bound of the loop is constant, so that it is unrolled for any length.
+    for line in 0..BYTES_MAX / CACHE_LINE_BYTES {
+        if line * CACHE_LINE_BYTES < last {
+            load(line * CACHE_LINE_BYTES);
+        }
+    }
     // A range that is not aligned may reach into one more line.
     load(last);
 }

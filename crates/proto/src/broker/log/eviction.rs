@@ -110,6 +110,7 @@ impl Logs {
 
     /// The log that has to give way in a budget that is exceeded. `None` if that takes long to find, and can
     /// wait.
+    #[inline(never)]
     fn next_victim(&mut self, charged: Charged) -> Option<LogSlot> {
         let (pools, bytes_max) = match charged {
             Charged::Messages => (&self.pools, self.budgets.messages),
@@ -162,6 +163,7 @@ impl Logs {
     }
 
     /// Makes a log give up some memory. An owed log loses its unused memory or its mark instead of messages.
+    #[inline(never)]
     fn evict_messages(&mut self, slot: LogSlot) {
         let class = self[slot].partition.class;
         let pool = self[slot].pool;
@@ -226,6 +228,7 @@ impl Logs {
 
     /// Takes a topic out of the budget for idle ones. An owed topic only loses its mark, and goes when it
     /// comes first again.
+    #[inline(never)]
     fn evict_idle_topic(&mut self, slot: LogSlot) {
         let log = &self[slot];
         // The log has got a subscriber or a reader since it was charged as idle.

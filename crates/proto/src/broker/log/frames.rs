@@ -223,8 +223,10 @@ impl Frames {
     }
 
     /// Adds a message that fits into a frame.
+    #[inline(always)]
     pub(crate) fn push(&mut self, delivery: &Delivery<'_>, ingress: Ingress, ttl_ms: u64) {
-        let frame_bytes_max = frame_bytes_max(delivery);
+        let payload_bytes = delivery.payload_bytes();
+        let frame_bytes_max = frame_bytes_max(payload_bytes);
         if self.open.large_body().is_some() {
             // A large message has its segment to itself, because a segment can refer to only one body.
             self.replace_open(Segment::default());
@@ -234,7 +236,7 @@ impl Frames {
             self.replace_open(Segment::with_capacity(SEGMENT_BYTES, self.open.len() + self.open.len() / 16));
         }
         self.note_moved_value(delivery);
-        self.open.push(delivery, frame_bytes_max, ingress, ttl_ms);
+        self.open.push(delivery, payload_bytes, ingress, ttl_ms);
     }
 
     /// Adds a large message. `head` is its delivery without the body.

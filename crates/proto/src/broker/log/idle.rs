@@ -158,9 +158,14 @@ impl Logs {
     pub(crate) fn charge_if_idle(&mut self, slot: LogSlot) {
         let log = &self[slot];
         // Copies and the logs of filters are removed when they become idle, so they never need this budget.
-        if matches!(log.kept, Kept::Idle(_)) || !log.is_original_topic() || !log.is_idle() {
-            return;
+        if log.is_idle() && log.is_original_topic() && !matches!(log.kept, Kept::Idle(_)) {
+            self.charge_as_idle(slot);
         }
+    }
+
+    #[inline(never)]
+    fn charge_as_idle(&mut self, slot: LogSlot) {
+        let log = &self[slot];
         let kind = log.idle_pool(PoolKind::Young);
         // This total decides when the next census is due, and a cache has nothing that a census could
         // protect.

@@ -7,7 +7,9 @@
 
 use super::frames::IndexEntry;
 use super::topic_log::{Source, TopicLog};
-use crate::class::{BURST_BYTES_MAX, Class, Overflow, RETAIN_BYTES_MAX, RETAIN_MESSAGES_MAX, Storage};
+use crate::class::{
+    BURST_BYTES_MAX, Class, Overflow, RETAIN_BYTES_MAX, RETAIN_MESSAGES_MAX, Retention, Storage,
+};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use std::time::Duration;
@@ -32,9 +34,19 @@ struct Size {
 }
 
 impl Size {
+    /// The size for a cache of at most this many messages. With `None`, it stays as it is.
+    fn lowered(self, cache_messages_max: Option<usize>) -> Self {
+        let Some(messages_max) = cache_messages_max else { return self };
+        Self {
+            messages: self.messages.min(messages_max),
+            bytes: self.bytes.min(CACHE_BYTES_MAX as usize),
+            ..self
+        }
+    }
+
     /// Whether a log is larger, after `added` further messages that do not have QoS 0. A single message is
     /// never too large.
-    #[inline]
+    #[inline(always)]
     fn is_exceeded(self, log: &TopicLog, added: usize) -> bool {
         let Some(frames) = log.frames() else { return added > self.messages };
         let len = frames.len();
@@ -49,17 +61,15 @@ impl Size {
     }
 }
 
-/// The [`crate::class::Retention`] of a class, as it applies to one of its logs.
+/// The [`Retention`] of a class, as it applies to one of its logs. It is made for each message, so it
+/// computes only on demand what most messages do not need.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Limits {
+pub(super) struct Limits<'a> {
     pub(super) is_cache: bool,
     retained: Size,
-    /// Replaces `retained` for messages that are younger than `burst`.
-    young: Size,
-    burst: Duration,
-    age: Option<Duration>,
-    /// Whether it frees messages that are [spent](Limits::first_spent_at).
-    frees_spent: bool,
+    retain: &'a Retention,
+    /// The most messages in a cache, if this log is one whose limits are lowered.
+    lowered_to: Option<usize>,
 }
 
 impl TopicLog {
@@ -85,11 +95,11 @@ impl TopicLog {
     }
 }
 
-impl Limits {
+impl<'a> Limits<'a> {
     /// The limits for a log of this class. Those of a cache are lowered to `cache_messages_max` and the
     /// constants above, unless the class conflates.
     #[inline]
-    pub(super) fn of(log: &TopicLog, class: &Class, cache_messages_max: usize) -> Self {
+    pub(super) fn of(log: &TopicLog, class: &'a Class, cache_messages_max: usize) -> Self {
         let is_cache = log.is_cache(class);
         let retain = &class.retain;
         let messages = retain.messages.max(if log.filter { FILTER_MESSAGES_MIN } else { 1 });
@@ -98,34 +108,34 @@ impl Limits {
             bytes: retain.bytes.min(RETAIN_BYTES_MAX) as usize,
             spares_reliable: !is_cache && class.overflow != Overflow::Conflate,
         };
-        let young = Size { messages: usize::MAX, bytes: BURST_BYTES_MAX as usize, spares_reliable: false };
-        let mut age = retain.age;
-        let mut burst = retain.burst;
-        if mutations::on(Mutation::AgeTooEarly) {
-            age = age.map(|age| age / 2);
-        }
-        if mutations::on(Mutation::BurstEvicted) {
-            burst = Duration::ZERO;
-        }
         // A cache of a class that conflates keeps the limits of the history, so that conflation needs no
         // pages.
-        if !is_cache || class.overflow == Overflow::Conflate {
-            return Self {
-                is_cache,
-                retained,
-                young,
-                burst,
-                age,
-                frees_spent: !is_cache && !burst.is_zero(),
-            };
+        let lowered_to = (is_cache && class.overflow != Overflow::Conflate).then_some(cache_messages_max);
+        Self { is_cache, retained: retained.lowered(lowered_to), retain, lowered_to }
+    }
+
+    /// Replaces `retained` for messages that are younger than [`Limits::burst`].
+    fn young(&self) -> Size {
+        let young = Size { messages: usize::MAX, bytes: BURST_BYTES_MAX as usize, spares_reliable: false };
+        young.lowered(self.lowered_to)
+    }
+
+    fn burst(&self) -> Duration {
+        if mutations::on(Mutation::BurstEvicted) { Duration::ZERO } else { self.retain.burst }
+    }
+
+    fn age(&self) -> Option<Duration> {
+        let age = self.retain.age.map(|age| if mutations::on(Mutation::AgeTooEarly) { age / 2 } else { age });
+        if self.lowered_to.is_some() {
+            Some(age.map_or(CACHE_AGE_MAX, |age| age.min(CACHE_AGE_MAX)))
+        } else {
+            age
         }
-        let cached = |size: Size| Size {
-            messages: size.messages.min(cache_messages_max),
-            bytes: size.bytes.min(CACHE_BYTES_MAX as usize),
-            ..size
-        };
-        let age = Some(age.map_or(CACHE_AGE_MAX, |age| age.min(CACHE_AGE_MAX)));
-        Self { is_cache, retained: cached(retained), young: cached(young), burst, age, frees_spent: false }
+    }
+
+    /// Whether the log frees messages that are [spent](Limits::first_spent_at).
+    fn frees_spent(&self) -> bool {
+        !self.is_cache && !self.burst().is_zero()
     }
 
     /// Whether a log has messages that it keeps only because they are young.
@@ -137,39 +147,39 @@ impl Limits {
 
     /// Whether a log has messages, and all of them are young.
     pub(super) fn is_young(&self, log: &TopicLog, now: Time) -> bool {
-        !self.burst.is_zero() && log.first().is_some_and(|first| now < first.ingress.at_age(self.burst))
+        !self.burst().is_zero() && log.first().is_some_and(|first| now < first.ingress.at_age(self.burst()))
     }
 
     /// Whether the first message of a log has to make room, after `added` further messages.
-    #[inline]
+    #[inline(always)]
     pub(super) fn is_first_displaced(&self, log: &TopicLog, added: usize, now: Time) -> bool {
         self.retained.is_exceeded(log, added)
-            && (self.young.is_exceeded(log, added) || !self.is_young(log, now))
+            && (self.young().is_exceeded(log, added) || !self.is_young(log, now))
     }
 
     pub(super) fn is_too_old(&self, message: &IndexEntry, now: Time) -> bool {
-        self.age.is_some_and(|age| message.ingress.at_age(age) <= now)
+        self.age().is_some_and(|age| message.ingress.at_age(age) <= now)
     }
 
     /// When the first message of a log is *spent*, if ever: it is not young any more, and has QoS 0 or has
     /// outlived its time to live.
     fn first_spent_at(&self, log: &TopicLog) -> Option<Time> {
-        let first = log.first().filter(|_| self.frees_spent)?;
-        let old_at = first.ingress.at_age(self.burst);
+        let first = log.first().filter(|_| self.frees_spent())?;
+        let old_at = first.ingress.at_age(self.burst());
         if log.is_first_at_most_once() { Some(old_at) } else { first.expires_at().map(|at| at.max(old_at)) }
     }
 
     #[inline]
     pub(super) fn is_first_spent(&self, log: &TopicLog, now: Time) -> bool {
         // No young message is spent. Checking that first avoids decoding its frame for the QoS.
-        self.frees_spent && !self.is_young(log, now) && self.first_spent_at(log).is_some_and(|at| at <= now)
+        self.frees_spent() && !self.is_young(log, now) && self.first_spent_at(log).is_some_and(|at| at <= now)
     }
 
     /// When the first message of a log gets too old, or is spent. If the log [has a
     /// surplus](Limits::has_surplus), also when that message stops being young.
     pub(super) fn next_change(&self, log: &TopicLog, has_surplus: bool) -> Option<Time> {
         let first = log.first()?;
-        let ages = self.age.into_iter().chain(has_surplus.then_some(self.burst));
+        let ages = self.age().into_iter().chain(has_surplus.then_some(self.burst()));
         ages.map(|age| first.ingress.at_age(age)).chain(self.first_spent_at(log)).min()
     }
 }

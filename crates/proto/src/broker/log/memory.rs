@@ -169,6 +169,7 @@ impl Pools {
 
     /// Moves the bytes and the listing of a log from `before` to `after`. It is the part of [`Pools::update`]
     /// that is not inlined.
+    #[inline(never)]
     fn replace(&mut self, slot: LogSlot, before: Item, after: Item) {
         if before.pool != after.pool {
             // The log leaves one pool and enters the other.

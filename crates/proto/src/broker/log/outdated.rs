@@ -144,7 +144,12 @@ impl Logs {
 
     #[inline]
     pub(crate) fn is_outdated(&self, slot: LogSlot) -> bool {
-        !self.outdated.partitions.is_empty() && self.outdated.contains(self[slot].partition, slot)
+        !self.outdated.partitions.is_empty() && self.is_listed_as_outdated(slot)
+    }
+
+    #[cold]
+    fn is_listed_as_outdated(&self, slot: LogSlot) -> bool {
+        self.outdated.contains(self[slot].partition, slot)
     }
 
     /// The first outdated log of a partition from slot `from` on.

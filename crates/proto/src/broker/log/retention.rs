@@ -42,12 +42,6 @@ impl Logs {
         }
     }
 
-    #[inline]
-    fn limits_of(&self, slot: LogSlot) -> Limits {
-        let log = &self[slot];
-        Limits::of(log, self.classes.class(log.partition.class), self.cache_messages_max)
-    }
-
     /// Appends a message to a log, and evicts older ones beyond the limits of its class. It does not enforce
     /// the memory budget, for which the caller has to call [`Logs::keep_within_budget`].
     pub(crate) fn append(&mut self, slot: LogSlot, arrival: &Arrival<'_>) {
@@ -86,9 +80,14 @@ impl Logs {
     /// Applies `change` to a log, and returns its result. Every change of the messages or marks of a log has
     /// to go through here, because this updates what depends on them: the totals, the pools, the loss
     /// trackers, the owner and the timer.
-    pub(super) fn change<T>(&mut self, slot: LogSlot, change: impl FnOnce(&mut TopicLog, &Limits) -> T) -> T {
-        let limits = self.limits_of(slot);
+    pub(super) fn change<T>(
+        &mut self,
+        slot: LogSlot,
+        change: impl FnOnce(&mut TopicLog, &Limits<'_>) -> T,
+    ) -> T {
         let topic_log = self.table.at_mut(slot).expect("the slot has a topic log");
+        let class = self.classes.class(topic_log.partition.class);
+        let limits = Limits::of(topic_log, class, self.cache_messages_max);
         let before = Self::messages_of(topic_log);
         let had_surplus = limits.has_surplus(topic_log);
         let len_before = topic_log.len();
@@ -116,6 +115,7 @@ impl Logs {
         // A running timer is left alone, because one that fires too early only sets the next. But a new
         // surplus has to go when the burst time is over, which may be long before that timer.
         let needs_timer = topic_log.expiry_tick == 0 || (has_surplus && !had_surplus);
+        let next_change = if needs_timer { limits.next_change(topic_log, has_surplus) } else { None };
         let after = Self::messages_of(topic_log);
         self.pools.update(slot, before, after);
         // The offsets of an outdated log are from another generation than those of the trackers.
@@ -129,7 +129,7 @@ impl Logs {
         if is_idle {
             self.update_idle(slot);
         }
-        if needs_timer && let Some(at) = limits.next_change(&self[slot], has_surplus) {
+        if let Some(at) = next_change {
             self.schedule_expiry(slot, at);
         }
         result
@@ -194,7 +194,7 @@ impl Logs {
 }
 
 /// Adds a message, and evicts older ones that exceed the limits.
-fn add(topic_log: &mut TopicLog, limits: &Limits, arrival: &Arrival<'_>) {
+fn add(topic_log: &mut TopicLog, limits: &Limits<'_>, arrival: &Arrival<'_>) {
     // The message was received a moment ago. If it is older, a timer evicts what this leaves.
     let now = arrival.entry.ingress.at_age(Duration::ZERO);
     // The log of a filter may have copies of the purged messages. Its subscribers read those of other topics
@@ -219,7 +219,7 @@ fn add(topic_log: &mut TopicLog, limits: &Limits, arrival: &Arrival<'_>) {
 
 /// Evicts all messages whose time is over, and frees unused memory. Returns the number of those that exceeded
 /// the age limit.
-fn evict_by_time(topic_log: &mut TopicLog, limits: &Limits, now: Time) -> usize {
+fn evict_by_time(topic_log: &mut TopicLog, limits: &Limits<'_>, now: Time) -> usize {
     evict_surplus(topic_log, limits, now);
     while limits.is_first_spent(topic_log, now) && topic_log.evict_spent() {}
     let too_old = topic_log.evict_while(|log| log.first().is_some_and(|first| limits.is_too_old(first, now)));
@@ -229,21 +229,21 @@ fn evict_by_time(topic_log: &mut TopicLog, limits: &Limits, now: Time) -> usize 
 
 /// Evicts the messages beyond the limits for the number and the bytes.
 #[inline]
-fn evict_surplus(topic_log: &mut TopicLog, limits: &Limits, now: Time) {
+fn evict_surplus(topic_log: &mut TopicLog, limits: &Limits<'_>, now: Time) {
     let added = 0;
     make_room(topic_log, limits, added, now);
 }
 
 /// Evicts the messages that would be beyond the limits after `added` further ones.
 #[inline]
-fn make_room(topic_log: &mut TopicLog, limits: &Limits, added: usize, now: Time) {
+fn make_room(topic_log: &mut TopicLog, limits: &Limits<'_>, added: usize, now: Time) {
     while limits.is_first_displaced(topic_log, added, now) && evict_first(topic_log, limits, now) {}
 }
 
 /// Evicts the oldest message. Returns false if the log is empty. It is not inlined, so that the check before
 /// it stays cheap.
 #[inline(never)]
-fn evict_first(topic_log: &mut TopicLog, limits: &Limits, now: Time) -> bool {
+fn evict_first(topic_log: &mut TopicLog, limits: &Limits<'_>, now: Time) -> bool {
     // A subscriber that misses a spent message gets a gap with the reason `Expired`, which is no loss.
     if limits.is_first_spent(topic_log, now) { topic_log.evict_spent() } else { topic_log.evict() }
 }

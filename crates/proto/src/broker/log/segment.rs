@@ -20,7 +20,7 @@ use crate::broker::base::prefetch::prefetch_bytes;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::limits::TTL_MS_MAX;
-use multibeam_wire::{Delivery, Encoder, Offset, Payload, Position, Seq};
+use multibeam_wire::{Delivery, Offset, Position};
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
@@ -104,9 +104,10 @@ impl Segment {
 
     /// A segment with one large message. `head` is its delivery without the body.
     pub(super) fn of_large(head: &Delivery<'_>, body: SharedBody, ingress: Ingress, ttl_ms: u64) -> Self {
-        let frame_bytes_max = frame_bytes_max(head);
-        let mut segment = Self { large: Some(body), ..Self::with_capacity(frame_bytes_max, 1) };
-        segment.push(head, frame_bytes_max, ingress, ttl_ms);
+        let payload_bytes = head.payload_bytes();
+        let mut segment =
+            Self { large: Some(body), ..Self::with_capacity(frame_bytes_max(payload_bytes), 1) };
+        segment.push(head, payload_bytes, ingress, ttl_ms);
         segment
     }
 
@@ -237,16 +238,18 @@ impl Segment {
     pub(super) fn prefetch_push(&self) {
         let last_bytes = self.bytes.len().saturating_sub(self.byte_index(self.last.frame_start()));
         prefetch_bytes(self.bytes.as_ptr_range().end, last_bytes);
-        for entry in self.entries.front().into_iter().chain(self.entries.back()) {
-            prefetch_bytes(entry, 2 * ENTRY_BYTES);
+        if let (Some(first), Some(last)) = (self.entries.front(), self.entries.back()) {
+            prefetch_bytes(first, 2 * ENTRY_BYTES);
+            prefetch_bytes(last, 2 * ENTRY_BYTES);
         }
     }
 
-    /// Adds a message, whose frame takes at most [`frame_bytes_max`].
+    /// Adds a message, whose [`Delivery::payload_bytes`] the caller has computed.
+    #[inline(always)]
     pub(super) fn push(
         &mut self,
         delivery: &Delivery<'_>,
-        frame_bytes_max: usize,
+        payload_bytes: usize,
         ingress: Ingress,
         ttl_ms: u64,
     ) {
@@ -255,15 +258,14 @@ impl Segment {
         let retained_bytes = self.bytes.len() - evicted_bytes;
         // Reusing the space of evicted frames instead of growing is what keeps a log from allocating after
         // warm-up.
-        if self.bytes.len() + frame_bytes_max > self.bytes.capacity() && self.is_worth_compacting() {
+        let is_full = self.bytes.len() + frame_bytes_max(payload_bytes) > self.bytes.capacity();
+        if is_full && self.is_worth_compacting() {
             self.bytes.copy_within(evicted_bytes.., 0);
             self.bytes.truncate(retained_bytes);
             self.base = self.base.wrapping_add(evicted_bytes as u32);
         }
         let frame_start = self.base.wrapping_add(self.bytes.len() as u32);
-        // All header fields have their implied values, so that only the length is encoded.
-        let mut encoder = Encoder::resume(Seq(0), Seq(0), 0);
-        encoder.encode(&Payload::Delivery(*delivery), Seq(1), Seq(0), 0, &mut self.bytes);
+        delivery.encode_with_implied_header(payload_bytes, &mut self.bytes);
         let ttl_and_start = ttl_ms.min(TTL_MS_MAX) << START_BITS | u64::from(frame_start & START_MASK);
         let entry = IndexEntry { offset, prev: delivery.prev, ingress, ttl_and_start };
         self.last = entry;
@@ -293,8 +295,8 @@ impl Segment {
     }
 }
 
-/// The length of the stored frame of a message, or up to two bytes more.
-pub(super) fn frame_bytes_max(delivery: &Delivery<'_>) -> usize {
+/// The length of a stored frame with this payload, or up to two bytes more.
+pub(super) const fn frame_bytes_max(payload_bytes: usize) -> usize {
     // The header has one byte of type and up to three bytes of length.
-    4 + delivery.payload_bytes()
+    4 + payload_bytes
 }

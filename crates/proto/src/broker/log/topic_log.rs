@@ -348,6 +348,7 @@ impl TopicLog {
 
     /// Adds the next message. Callers have to drop or correct what a peer sends in another generation or out
     /// of order.
+    #[inline(always)]
     pub(crate) fn append(&mut self, arrival: &Arrival<'_>) {
         let Arrival { position, prev, entry } = *arrival;
         assert_eq!(position.generation, self.generation, "{position} in another generation");
@@ -442,10 +443,14 @@ impl TopicLog {
             // The frame only has to be decoded if the log has messages of both kinds.
             0 => false,
             count if count == self.len() => true,
-            _ => self
-                .message(self.first_index)
-                .is_some_and(|(_, first)| is_at_most_once(first.metadata.headers.as_bytes())),
+            _ => self.has_at_most_once_at(self.first_index),
         }
+    }
+
+    /// Whether the message at `index` was published with QoS 0. This decodes its frame.
+    #[inline(never)]
+    fn has_at_most_once_at(&self, index: u64) -> bool {
+        self.message(index).is_some_and(|(_, message)| is_at_most_once(message.metadata.headers.as_bytes()))
     }
 
     /// Whether it has a message that was not published with QoS 0.
@@ -634,7 +639,7 @@ impl TopicLog {
     }
 
     /// Whether the message at `index` is a [moved value](is_moved_value).
-    #[inline]
+    #[inline(always)]
     pub(crate) fn has_moved_value_at(&self, index: u64) -> bool {
         self.frames().is_some_and(|frames| frames.may_be_moved_value(self.relative_index(index)))
             && self.message(index).is_some_and(|(_, delivery)| is_moved_value(&delivery.metadata))
@@ -680,7 +685,7 @@ impl TopicLog {
     /// Next output for a subscription at `cursor`, whose next message has `index`. `None` if it has caught
     /// up. It changes nothing. Messages whose time to live is over at `now` are reported as expired instead
     /// of returned.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn next_step(&self, cursor: Position, index: u64, now: Time) -> Option<NextStep> {
         let entry = |at| self.frames()?.entry(at);
         let mut at = self.relative_index(index);

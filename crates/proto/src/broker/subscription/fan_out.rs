@@ -283,13 +283,18 @@ impl Subscriptions<'_> {
 
     /// Sends a new message to the readers of a topic log. Its subscribers are woken after the last of
     /// consecutive messages.
+    #[inline(always)]
     fn notify(&mut self, slot: LogSlot, entry: &Arc<Entry>) {
-        self.charge_fan_out(slot);
+        let log = &self.logs[slot];
+        let has_readers = !log.readers().is_empty();
+        self.charge_fan_out(log.subscribers.len());
         let unwoken = self.state.unwoken.replace((slot, entry.properties.user));
         if let Some((other, publisher)) = unwoken.filter(|(other, _)| *other != slot) {
             self.wake(other, publisher);
         }
-        self.feeds().send_appended(slot, entry);
+        if has_readers {
+            self.feeds().send_appended(slot, entry);
+        }
     }
 
     /// Tells the subscribers and readers of a topic log, if it still exists, of a loss, a new generation or a
@@ -299,7 +304,7 @@ impl Subscriptions<'_> {
             // If the log has a later generation than the routes of this shard, the next routes have to wake
             // its subscribers again.
             self.note_if_early(slot);
-            self.charge_fan_out(slot);
+            self.charge_fan_out(self.logs[slot].subscribers.len());
             self.wake(slot, UserId::default());
             self.feeds().send_change(slot);
         }
@@ -308,8 +313,8 @@ impl Subscriptions<'_> {
     /// A message for many subscribers counts as up to a whole share of the turn, although they are woken
     /// later. This slows down its publisher, which would otherwise overrun them.
     #[inline]
-    fn charge_fan_out(&mut self, slot: LogSlot) {
-        let work = work::of_subscribers(self.logs[slot].subscribers.len());
+    fn charge_fan_out(&mut self, subscribers: usize) {
+        let work = work::of_subscribers(subscribers);
         self.turn.work += work.min(self.turn.config.connection_work_max);
     }
 
@@ -333,6 +338,7 @@ impl Subscriptions<'_> {
 
     /// Begins to measure the latency of the last message of a topic log for one subscriber, which is chosen
     /// round-robin.
+    #[inline(always)]
     fn begin_sample(&mut self, slot: LogSlot, entry: &Entry, stored_at: Time) {
         let log = &self.logs[slot];
         let subscriber = match log.subscribers[..] {
@@ -340,15 +346,17 @@ impl Subscriptions<'_> {
             [only] => only,
             ref subscribers => subscribers[log.next_index() as usize % subscribers.len()],
         };
+        // A client has one sample at a time.
+        if self.clients[subscriber.client].tracing != Tracing::None {
+            return;
+        }
         let connection = self.clients.id(subscriber.client);
         let client = &mut self.clients[subscriber.client];
         let sub = &client.cursors[subscriber.sub];
         let partition = log.partition;
         let position = log.last();
-        // A client has one sample at a time. A cursor that waits, or is past the message, would not complete
-        // it.
-        if client.tracing == Tracing::None
-            && self.trace.includes(&log.text)
+        // A cursor that waits, or is past the message, would not complete the sample.
+        if self.trace.includes(&log.text)
             && !sub.is_waiting()
             && sub.cursor < position
             && let Some(vacancy) = self.trace.latencies().vacancy(subscriber.client)

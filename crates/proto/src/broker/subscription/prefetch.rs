@@ -56,6 +56,7 @@ impl Subscriptions<'_> {
 }
 
 /// Prefetches what an append to each of these logs touches. A slot may be empty by now.
+#[inline(never)]
 fn prefetch_appends(logs: &Logs, clients: &ClientsState, slots: impl Iterator<Item = LogSlot> + Clone) {
     let logs = slots.filter_map(|slot| logs.at(slot));
     for log in logs.clone() {

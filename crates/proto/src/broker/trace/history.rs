@@ -134,7 +134,7 @@ impl<T> Ring<T> {
         Self { entries: Vec::with_capacity(entries_max), oldest: 0, entries_max, displaced_at: None }
     }
 
-    #[inline]
+    #[inline(always)]
     pub(crate) fn push(&mut self, connection: ConnectionId, at: Time, what: T) {
         // The history is for the clients that an operator can ask about.
         if connection.is_internal() {
