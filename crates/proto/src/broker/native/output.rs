@@ -38,6 +38,7 @@ use crate::broker::subscription::outgoing::Outgoing;
 use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
+use multibeam_wire::limits::PAYLOAD_BYTES_MAX;
 use multibeam_wire::{CloseCode, Gap, Payload, Progress, Seq, flow};
 use staged::{Effect, Framing, OutputBuilder};
 use std::collections::BTreeMap;
@@ -95,7 +96,7 @@ struct Sender<'a> {
 }
 
 impl Native<'_> {
-    #[inline]
+    #[inline(always)]
     fn sender(&mut self, id: ConnectionId, now: Time) -> Sender<'_> {
         Sender {
             session: &mut self.state.sessions[id.slot],
@@ -201,9 +202,7 @@ impl Sender<'_> {
     ) -> Result<(), TooSlow> {
         let mut next = self.out.client().first_pending();
         // Messages of several topic logs are copied into one send, and those of a single one are not copied.
-        let may_use_range = may_use_range
-            && output.compact
-            && next.is_some_and(|sub| self.out.client().pending_after(sub).is_none());
+        let may_use_range = may_use_range && output.compact && next == self.out.client().last_pending();
         while let Some(sub) = next {
             next = self.out.client().pending_after(sub);
             match self.stage_subscription(sub, output, may_use_range) {
@@ -257,6 +256,7 @@ impl Sender<'_> {
         may_use_range: bool,
     ) -> Stop {
         let mut ahead = self.out.lookahead(sub).expect("only subscriptions that have started are pending");
+        let framing = self.framing(sub, ahead.log);
         let mut stop = Stop::Empty;
         while let Some(next) = ahead.next() {
             stop = Stop::Exhausted;
@@ -275,11 +275,10 @@ impl Sender<'_> {
             };
             // The window is checked before the gaps are staged, because a gap must not be sent without the
             // message after it. See `Effect::Gap`.
-            if let Some(first) = message {
-                let credit = self.credit_of(sub, ahead.log, first);
-                if !fits_window(self.out.client().window_bytes(), output.in_flight, credit) {
-                    return Stop::OutOfCredit;
-                }
+            if let Some(first) = message
+                && !self.has_credit_for(ahead.log, first, framing, output.in_flight)
+            {
+                return Stop::OutOfCredit;
             }
             let [missing, expired] = gaps;
             if let Some(gap) = missing {
@@ -296,7 +295,7 @@ impl Sender<'_> {
                     Self::stage_first_piece(sub, ahead.take(1, is_conflated), body, output);
                     return Stop::Full;
                 }
-                self.stage_messages(sub, &mut ahead, first, is_conflated, output, may_use_range);
+                self.stage_messages(sub, &mut ahead, framing, is_conflated, output, may_use_range);
             }
             if output.range.is_some() {
                 // Nothing can follow a range in one send.
@@ -306,6 +305,14 @@ impl Sender<'_> {
         stop
     }
 
+    /// Whether the message at an index of a log fits into the client's window.
+    fn has_credit_for(&self, log: &TopicLog, index: u64, framing: Framing, in_flight: u32) -> bool {
+        let fits = |credit| fits_window(self.out.client().window_bytes(), in_flight, credit);
+        // Most windows have space for any frame, so that the length of this one is not needed.
+        (log.large_body(index).is_none() && fits(flow::credit(PAYLOAD_BYTES_MAX as u32)))
+            || fits(large::credit_of(log, index, framing))
+    }
+
     /// Stages a GAP. `is_joined` means that the next frame has to be sent with it.
     fn stage_gap(&self, sub: SubIndex, gap: lookahead::Gap, is_joined: bool, output: &mut OutputBuilder<'_>) {
         let lookahead::Gap { from, to, reason } = gap;
@@ -313,21 +320,21 @@ impl Sender<'_> {
         output.frame(&Payload::Gap(gap), Effect::Gap { sub, to, reason, is_joined });
     }
 
-    /// Stages the message at `first`, which fits into the window, and those after it until there is a gap or
-    /// a limit is reached. It moves `ahead` past them. `is_conflated` means that the first message stands for
-    /// earlier ones that were evicted.
+    /// Stages the next message of `ahead`, which fits into the window, and those after it until there is a
+    /// gap or a limit is reached. It moves `ahead` past them. `is_conflated` means that the first message
+    /// stands for earlier ones that were evicted.
     fn stage_messages(
         &mut self,
         sub: SubIndex,
         ahead: &mut Lookahead<'_>,
-        first: u64,
+        framing: Framing,
         is_conflated: bool,
         output: &mut OutputBuilder<'_>,
         may_use_range: bool,
     ) {
         output.stage_ack_if_owed();
-        let framing = self.framing(sub, ahead.log);
         let log = ahead.log;
+        let first = ahead.next_index;
         let now = self.out.now();
         let window = self.out.client().window_bytes();
         // The flag *skipped* makes the first frame differ from the stored one, so that frame is staged alone.

@@ -87,6 +87,7 @@ impl Session {
     }
 
     /// When the client counts as dead, unless another frame arrives from it.
+    #[inline]
     fn silent_at(&self, config: &ShardConfig) -> Time {
         let missed_max = if mutations::on(Mutation::HalfOpenNeverClosed) {
             1000
@@ -95,7 +96,8 @@ impl Session {
         } else {
             HEARTBEATS_MISSED_MAX
         };
-        self.received_at + config.heartbeat_interval * missed_max
+        // This runs twice for each delivery, and multiplying a `Duration` takes a division.
+        (0..missed_max).fold(self.received_at, |at, _| at + config.heartbeat_interval)
     }
 
     /// Gives a client whose socket may have unread input [another moment](UNREAD_GRACE).

@@ -60,7 +60,7 @@ pub(crate) struct Lookahead<'a> {
     /// (D21). It is `None` while the routes can't tell.
     pub(super) continues_after: Option<Offset>,
     /// The index in `log` of the first message after `cursor`.
-    pub(super) next_index: u64,
+    pub(crate) next_index: u64,
     pub(super) now: Time,
 }
 
@@ -98,42 +98,54 @@ pub(crate) struct Batch {
     pub(crate) to: Position,
     /// The first message stands for earlier ones.
     pub(crate) is_conflated: bool,
+    /// The log has all that is retained, so the subscription needs no page after it.
+    pub(crate) has_whole_history: bool,
 }
 
 impl Lookahead<'_> {
     /// What comes next, or `None` at the end of the log. Moves past the gaps, but not past the message. It
     /// also returns `None` while the subscription needs a page or newer routes. The caller moves past the
     /// message with [`Lookahead::take`].
-    #[inline]
+    #[inline(always)]
     pub(crate) fn next(&mut self) -> Option<Next> {
-        let Some(NextStep { gap, expired, message }) = self.step() else {
+        let Some(step) = self.step() else {
             // There is neither a message nor a gap, but the cursor may still move past offsets of other
             // topics or lanes.
             self.cursor = self.progress()?;
             return Some(Next::Progress(self.cursor));
         };
+        let NextStep { gap: None, expired: None, message: Some(index) } = step else {
+            return Some(self.pass_gaps(step));
+        };
+        if self.skips(index) {
+            return Some(self.skip_moved_values());
+        }
+        self.next_index = index;
+        Some(Next::Deliver { gaps: [None, None], message: Some(index), is_conflated: false })
+    }
+
+    /// The part of [`Lookahead::next`] for a step that has missing or expired messages.
+    #[inline(never)]
+    fn pass_gaps(&mut self, NextStep { gap, expired, message }: NextStep) -> Next {
         // Retained messages may lie between those of such a page, and a gap must not cover them.
         if expired.is_some() && self.page.is_some_and(|page| page.omits_messages) {
-            return Some(self.next_expired_alone());
+            return self.next_expired_alone();
         }
         let is_overflow = matches!(gap, Some((_, GapReason::Overflow)));
         if is_overflow && self.overflow == Overflow::Disconnect {
             if self.cursor > self.sent {
                 // The messages before the gap come first, so that the client resumes after them.
-                return Some(Next::Pause);
+                return Next::Pause;
             }
             // A subscription that begins with a gap gets it. It would otherwise be disconnected again after
             // each resume.
             if self.has_delivered {
-                return Some(Next::TooSlow);
+                return Next::TooSlow;
             }
         }
         let is_conflated = is_overflow && self.is_replaced() && expired.is_none() && message.is_some();
         // A message that stands for earlier ones has to be delivered.
         let is_skipped = !is_conflated && message.is_some_and(|index| self.skips(index));
-        if is_skipped && gap.is_none() && expired.is_none() {
-            return Some(self.skip_moved_values());
-        }
         // If gaps come before a skipped message, they are returned alone, and the next call skips it.
         let message = message.filter(|_| !is_skipped);
         let missing = gap.filter(|_| !is_conflated).map(|(to, reason)| Gap { from: self.cursor, to, reason });
@@ -144,7 +156,7 @@ impl Lookahead<'_> {
         self.cursor = end_of_gaps.unwrap_or(self.cursor);
         self.next_index = message.unwrap_or_else(|| self.log.index_after(self.cursor));
         let gaps = if mutations::on(Mutation::GapOmitted) { [None, None] } else { [missing, too_old] };
-        Some(Next::Deliver { gaps, message, is_conflated })
+        Next::Deliver { gaps, message, is_conflated }
     }
 
     /// Whether the message at `index` is a moved value that this subscription does not want.
@@ -200,14 +212,24 @@ impl Lookahead<'_> {
 
     /// Moves past `count` messages without a gap between them, beginning with the one that
     /// [`Lookahead::next`] has returned.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn take(&mut self, count: u32, is_conflated: bool) -> Batch {
         let log = self.log;
         let first = self.next_index;
         let offset = |index| log.offset(index).expect("the messages are in the log");
         self.next_index += u64::from(count);
         self.cursor = log.position(offset(self.next_index - 1));
-        Batch { partition: log.partition, first, from: offset(first), count, to: self.cursor, is_conflated }
+        let from = if count == 1 { self.cursor.offset } else { offset(first) };
+        let has_whole_history = self.reads == Reads::Topic;
+        Batch {
+            partition: log.partition,
+            first,
+            from,
+            count,
+            to: self.cursor,
+            is_conflated,
+            has_whole_history,
+        }
     }
 
     /// Whether [`Lookahead::next`] would return `None`.
@@ -218,7 +240,7 @@ impl Lookahead<'_> {
 
     /// The next gaps and message in the log, as far as this way of reading can vouch for them. `None` at the
     /// end of the log, and also while the subscription needs a page or newer routes.
-    #[inline]
+    #[inline(always)]
     pub(super) fn step(&self) -> Option<NextStep> {
         let step = self.log.next_step(self.cursor, self.next_index, self.now);
         match self.reads {

@@ -249,7 +249,7 @@ impl<'a> Outgoing<'a> {
     }
 
     /// The log that a subscription reads at present: its topic log, or the one that holds its page.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn log(&self, index: SubIndex) -> &'a TopicLog {
         let sub = &self.client.cursors[index];
         self.page(index).map_or_else(|| &self.logs[sub.log], |page| &page.log)
@@ -262,7 +262,7 @@ impl<'a> Outgoing<'a> {
     /// Looks ahead from the cursor of a subscription. `None` while that waits for its partition. The result
     /// is a copy of the cursor that finds the next gaps and messages, in the topic log or in a page, and
     /// changes nothing.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn lookahead(&self, index: SubIndex) -> Option<Lookahead<'a>> {
         let sub = &self.client.cursors[index];
         let SubState::Active { mut next_index, mut has_delivered, reads_pages, wants_values, .. } = sub.state
@@ -413,9 +413,9 @@ impl<'a> Outgoing<'a> {
     }
 
     /// Moves a cursor past messages that were sent and charged.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn messages_sent(&mut self, sub: SubIndex, batch: &Batch) {
-        let Batch { partition, first, from, count, to, is_conflated } = *batch;
+        let Batch { partition, first, from, count, to, is_conflated, .. } = *batch;
         if is_conflated {
             // The client gets no gap for the replaced messages, but the delivery history has to explain where
             // they went.
@@ -579,6 +579,17 @@ impl<'a> Outgoing<'a> {
         }
     }
 
+    /// As [`Outgoing::mark_exhausted`], for a cursor that has just sent this batch. It mostly does not have
+    /// to read the log.
+    #[inline]
+    pub(crate) fn mark_exhausted_after(&mut self, sub: SubIndex, batch: &Batch) {
+        if batch.has_whole_history {
+            self.client.cursors.remove_pending(sub);
+        } else {
+            self.mark_exhausted(sub);
+        }
+    }
+
     /// Whether a cursor reads pages already, or has fallen before a log that only caches the latest messages.
     #[inline]
     fn may_need_page(&self, index: SubIndex) -> bool {
@@ -587,8 +598,8 @@ impl<'a> Outgoing<'a> {
             SubState::Waiting(_) => false,
             SubState::Active { reads_pages: false, next_index, .. } => {
                 let log = &self.logs[sub.log];
-                is_before_log(log, sub.cursor, next_index, self.now)
-                    && reads_of(log, self.turn) == Reads::Latest
+                reads_of(log, self.turn) == Reads::Latest
+                    && is_before_log(log, sub.cursor, next_index, self.now)
             }
             SubState::Active { reads_pages: true, .. } => true,
         }

@@ -22,12 +22,14 @@ impl Native<'_> {
     #[inline]
     pub(crate) fn commit(&mut self, id: ConnectionId, taken: usize, staged: &[Staged], now: Time) -> usize {
         let jittered_interval = self.jittered_heartbeat();
-        let was_large = self.state[id.slot].sending == Sending::LargeMessage;
-        let end = self.sender(id, now).commit(taken, staged, jittered_interval);
+        let mut sender = self.sender(id, now);
+        let was_large = sender.session.sending == Sending::LargeMessage;
+        let end = sender.commit(taken, staged, jittered_interval);
+        let is_large = sender.session.sending == Sending::LargeMessage;
         self.broker.end_output(id, now);
         // A client can't acknowledge a large message before its end, so a piece may restart the timeout for
         // that.
-        if was_large || self.state[id.slot].sending == Sending::LargeMessage {
+        if was_large || is_large {
             self.broker.note_piece_sent(id, now);
             // The body is charged for as long as a session holds it.
             let body = self.state.unsent.get(&id.slot).map(|message| message.body.whole());
@@ -131,18 +133,25 @@ impl Sender<'_> {
 
     /// Requeues the subscriptions that were served. Only frames that were sent count, so that the order does
     /// not depend on how much was staged.
+    #[inline(always)]
     fn requeue(&mut self, staged: &[Staged], end: usize) {
         let mut at = 0;
-        // The parts of one subscription are consecutive.
-        for parts in staged.chunk_by(|a, b| a.effect.sub() == b.effect.sub()) {
-            if at >= end {
-                break;
+        let mut parts = staged.iter().peekable();
+        while at < end
+            && let Some(mut last) = parts.next()
+        {
+            at += last.bytes;
+            let Some(sub) = last.effect.sub() else { continue };
+            // The parts of one subscription are consecutive.
+            while let Some(part) = parts.next_if(|part| part.effect.sub() == Some(sub)) {
+                at += part.bytes;
+                last = part;
             }
-            at += parts.iter().map(|part| part.bytes).sum::<usize>();
-            let Some(sub) = parts[0].effect.sub() else { continue };
-            let has_more = at > end || !parts[parts.len() - 1].is_last;
+            let has_more = at > end || !last.is_last;
             if has_more {
                 self.out.requeue(sub);
+            } else if let Effect::Messages { batch, .. } = &last.effect {
+                self.out.mark_exhausted_after(sub, batch);
             } else {
                 self.out.mark_exhausted(sub);
             }

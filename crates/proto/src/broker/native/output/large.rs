@@ -5,7 +5,7 @@
 //! if the message had been one frame.
 
 use super::Sender;
-use super::staged::{Effect, OutputBuilder, Staged};
+use super::staged::{Effect, Framing, OutputBuilder, Staged};
 use crate::broker::base::SubIndex;
 use crate::broker::base::body::{SharedBody, UnsentBody};
 use crate::broker::log::frames::StoredFrame;
@@ -26,15 +26,14 @@ pub(crate) struct UnsentMessage {
     is_conflated: bool,
 }
 
-impl Sender<'_> {
-    /// The credit of the message at an index of the log of a subscription.
-    #[inline]
-    pub(super) fn credit_of(&self, sub: SubIndex, log: &TopicLog, index: u64) -> u32 {
-        let body_bytes = log.large_body(index).map_or(0, |body| body.len());
-        let (credit, _) = self.framing(sub, log).sizes(log.frame_len(index) - body_bytes);
-        credit + body_bytes as u32
-    }
+/// The credit of the message at an index of a log.
+pub(super) fn credit_of(log: &TopicLog, index: u64, framing: Framing) -> u32 {
+    let body_bytes = log.large_body(index).map_or(0, |body| body.len());
+    let (credit, _) = framing.sizes(log.frame_len(index) - body_bytes);
+    credit + body_bytes as u32
+}
 
+impl Sender<'_> {
     /// Stages the first piece of the large message that is the only one of a batch.
     pub(super) fn stage_first_piece(
         sub: SubIndex,
@@ -61,7 +60,7 @@ impl Sender<'_> {
         };
         self.unsent.insert(self.out.id().slot, message);
         self.session.sending = Sending::LargeMessage;
-        self.out.charge_one(sub, batch.to, self.credit_of(sub, log, batch.first));
+        self.out.charge_one(sub, batch.to, credit_of(log, batch.first, self.framing(sub, log)));
         self.out.messages_sent(sub, batch);
     }
 

@@ -93,6 +93,12 @@ impl Framing {
         if self.is_stored() {
             return (flow::credit(payload as u32), stored_bytes);
         }
+        self.changed_sizes(payload)
+    }
+
+    /// As [`Framing::sizes`], for a stored frame with this payload that has to be encoded again.
+    #[inline(never)]
+    fn changed_sizes(self, payload: usize) -> (u32, usize) {
         // The channel is a varint, so another channel can change the length.
         let payload = self
             .channels
