@@ -97,6 +97,10 @@ use tracing::debug;
 use user_windows::UserWindows;
 use window::Runs;
 
+/// Bytes in flight to a member of a group. The shard remembers each of these deliveries, and the next member
+/// of a partition waits for them.
+const MEMBER_WINDOW_MAX: u32 = 64 * 1024;
+
 /// The state that [`Clients`] works on. Indexing by slot panics if the slot has no client.
 #[derive(Debug, Default)]
 pub(crate) struct ClientsState {
@@ -302,7 +306,7 @@ impl ClientsState {
 
     /// Makes a cursor pending, and touches its client. A cursor that has not started yet is left alone,
     /// because its start makes it pending.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn wake_subscriber(&mut self, subscriber: SubscriberRef) {
         let client = &mut self.rows[subscriber.client];
         // This is `touch` without a second lookup of the row. A cursor that was pending before needs no
@@ -391,12 +395,21 @@ impl ClientsState {
     }
 
     /// Applies an acknowledgement of `count` more deliveries, and the window in bytes that comes with it.
+    /// Returns the client.
     #[inline]
-    pub(crate) fn acknowledge(&mut self, slot: ClientSlot, count: u32, window: u32, now: Time) {
+    pub(crate) fn acknowledge(
+        &mut self,
+        slot: ClientSlot,
+        count: u32,
+        window: u32,
+        now: Time,
+    ) -> &mut Client {
         let client = &mut self.rows[slot];
+        let window = if client.is_in_group { window.min(MEMBER_WINDOW_MAX) } else { window };
         client.window.acknowledge(&mut self.runs, count, window, now);
         // The next delivery may fit now. If it does not, staging it blocks the client again.
         client.is_blocked = false;
+        client
     }
 
     /// When the shard needs its next turn for the sake of its clients.
@@ -719,18 +732,24 @@ impl Clients<'_> {
     ///
     /// A publish with keys gets one reply from each home shard of its keys, and is answered after the last
     /// one. A result that the client no longer waits for is dropped.
+    #[inline]
     pub(crate) fn handle_reply(&mut self, reply: Reply) {
-        let mut request = match reply {
-            Reply::One(id, request, result) => return self.end_publish(id, request, result),
-            Reply::Request(request) => request,
-        };
+        match reply {
+            Reply::One(id, request, result) => self.end_publish(id, request, result),
+            Reply::Request(request) => self.handle_results(request),
+        }
+    }
+
+    /// The part of [`Clients::handle_reply`] for a request that has come back with its results.
+    #[inline(never)]
+    fn handle_results(&mut self, mut request: Box<PublishRequest>) {
         // The charge belongs to the user, so it is released even if the client has left.
         self.release_user_window(&mut request);
         let id = request.connection;
         let number = request.request;
         if request.keys.is_empty() {
             self.end_publish(id, number, request.results[0]);
-        } else if self.is_awaited(id, number) {
+        } else if let Some(client) = self.waiting_client(id, number) {
             let mut refusals = request.results.iter().filter_map(|result| result.err());
             if let Some(first) = refusals.next() {
                 debug!(
@@ -743,7 +762,7 @@ impl Clients<'_> {
                 );
             }
             let results = request.keys.iter().map(|(index, _)| *index).zip(request.results.iter().copied());
-            if self.state[id.slot].requests.end_keys(number, results) {
+            if client.requests.end_keys(number, results) {
                 self.publish_answered(id);
             }
         }
@@ -753,26 +772,32 @@ impl Clients<'_> {
 
     /// Answers a publish without keys.
     pub(crate) fn end_publish(&mut self, id: ConnectionId, request: RequestNumber, result: PublishResult) {
-        if self.is_awaited(id, request) {
+        if let Some(client) = self.waiting_client(id, request) {
             if let Err(PublishRefusal { code, outcome }) = result {
                 log_refusal(id, Answer::Refused { request, code, outcome });
             }
-            self.state[id.slot].requests.end_publish(request, result);
-            self.publish_answered(id);
+            client.requests.end_publish(request, result);
+            // Of the many results that a publisher gets in one turn, only the first has to touch it.
+            if !client.is_touched || client.stalled.is_some() {
+                self.publish_answered(id);
+            }
         }
     }
 
-    /// Whether a client still waits for the result of a publish. It does not if it has left, which counts as
+    /// The client, if it still waits for the result of a publish. It does not if it has left, which counts as
     /// a stale command, or if it was already told that the deadline has passed.
-    fn is_awaited(&mut self, id: ConnectionId, request: RequestNumber) -> bool {
+    #[inline]
+    fn waiting_client(&mut self, id: ConnectionId, request: RequestNumber) -> Option<&mut Client> {
         let client = self.state.get_mut(id);
-        self.turn.stats.add(Stat::StaleCommands, u64::from(client.is_none()));
         let has_left = client.is_none();
-        let is_awaited = client.is_some_and(|client| client.requests.waits(request));
-        if !is_awaited {
-            debug!(client = ?id, request = request.0, has_left, "ignoring the late result of a publish");
+        if let Some(client) = client
+            && client.requests.waits(request)
+        {
+            return Some(client);
         }
-        is_awaited
+        self.turn.stats.add(Stat::StaleCommands, has_left.into());
+        debug!(client = ?id, request = request.0, has_left, "ignoring the late result of a publish");
+        None
     }
 
     /// A publish has got its result, so its client has output and may send a further request.

@@ -65,10 +65,6 @@ use multibeam_wire::{
 use std::collections::BTreeSet;
 use tracing::debug;
 
-/// Bytes in flight to a member of a group. The shard remembers each of these deliveries, and the next member
-/// of a partition waits for them.
-const MEMBER_WINDOW_MAX: u32 = 64 * 1024;
-
 /// See the module's documentation.
 pub(crate) struct Broker<'a> {
     /// The services, and through them all other owners of the shard's state.
@@ -179,16 +175,21 @@ impl<'a> Broker<'a> {
     /// Called before a publish, subscribe or unsubscribe. Stalls the client if it has too many unanswered
     /// requests, and closes it if it is dismissed or its token has expired. A *dismissed* client has lost its
     /// subscriptions, and only waits to be closed.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn check_request(&mut self, id: ConnectionId, now: Time) -> Result<(), Halted> {
-        self.check_dismissal(id)?;
         let client = &self.services.clients[id.slot];
         let config = &self.services.turn.config;
-        if client.requests.are_full(config) {
-            return Err(self.stall(id, Stall::Requests));
+        if let Some(code) = client.dismissal() {
+            self.close_dismissed(id, code);
+        } else if client.requests.are_full(config) {
+            self.stall(id, Stall::Requests);
+        } else if let Err(error) = client.check_expiry(config, now) {
+            // Its timer may be late, as after the process was stopped.
+            self.deny(id, &error);
+        } else {
+            return Ok(());
         }
-        // Its timer may be late, as after the process was stopped.
-        self.check_expiry(id, now)
+        Err(Halted)
     }
 
     /// Closes the client if its token has expired.
@@ -370,30 +371,31 @@ impl<'a> Broker<'a> {
 
     /// Called after all that was sent to a client has been reported to [`Outgoing`]. It frees what finished
     /// requests have held, and resumes a client that was stalled by too many open requests.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn end_output(&mut self, id: ConnectionId, now: Time) {
         let client = &mut self.services.clients[id.slot];
         client.requests.release_memory_unless_publishing(client.window.acked());
+        let are_requests_done = client.requests.is_empty();
+        let is_stalled = client.stalled().is_some();
         // The group has to know which acknowledgement will cover each position that was just sent.
         if client.is_in_group {
             self.services.note_sent_to_member(id.slot, now);
         }
         // A large body stays charged to its publisher until its publish has a result.
-        if self.client(id).are_requests_done() {
+        if are_requests_done {
             let clients = &mut *self.services.clients;
             clients.large_bodies.release_published(id.slot, &mut clients.ledger);
         }
-        self.services.clients().resume_for_requests(id);
+        if is_stalled {
+            self.services.clients().resume_for_requests(id);
+        }
     }
 
     /// The client has acknowledged `count` more of the deliveries in flight, and has granted a window of this
     /// many bytes.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn acknowledge(&mut self, id: ConnectionId, count: u32, window: u32, now: Time) {
-        let window_max =
-            if self.services.clients[id.slot].is_in_group { MEMBER_WINDOW_MAX } else { u32::MAX };
-        self.services.clients.acknowledge(id.slot, count, window.min(window_max), now);
-        let client = &mut self.services.clients[id.slot];
+        let client = self.services.clients.acknowledge(id.slot, count, window, now);
         // The acknowledgement may complete the latency sample of this client.
         if client.tracing == Tracing::Ack
             && self.services.trace.latencies().handle_ack(id, client.window.acked(), now)

@@ -215,18 +215,19 @@ impl Logs {
     }
 
     /// Finds a log by its key, even if it is outdated. The result becomes the hint for the next lookup.
+    #[inline(always)]
     fn find(&self, key: NameKey<'_>) -> Option<LogSlot> {
-        let has_key = |slot: &LogSlot| self.table.at(*slot).is_some_and(|log| self.has_key(log, key));
-        if has_key(&self.recent.get()) {
+        if self.has_key(self.recent.get(), key) {
             return Some(self.recent.get());
         }
-        let found = self.names.find(key.hash(self.secret), has_key);
+        let found = self.names.find(key.hash(self.secret), |slot| self.has_key(*slot, key));
         self.recent.set(found.unwrap_or_default());
         found
     }
 
-    #[inline]
-    fn has_key(&self, log: &TopicLog, key: NameKey<'_>) -> bool {
+    #[inline(always)]
+    fn has_key(&self, slot: LogSlot, key: NameKey<'_>) -> bool {
+        let Some(log) = self.table.at(slot) else { return false };
         if log.text.as_str() != key.text
             || log.filter != key.filter_lane.is_some()
             || log.is_proxied() != key.is_proxied
@@ -262,17 +263,13 @@ impl Logs {
         self.find(NameKey::of_topic(topic)).filter(|slot| !self.is_outdated(*slot))
     }
 
-    /// As [`Logs::find_topic`], but faster if the same log was found last.
-    #[inline]
-    pub(crate) fn find_topic_fast(&self, topic: &SmolStr) -> Option<LogSlot> {
-        let is_wanted =
-            |log: &TopicLog| log.text == *topic && !log.filter && !log.is_proxied() && !self.has_moved(log);
+    /// The result of [`Logs::find_topic`], if that is the log that was found last, and is in this partition.
+    #[inline(always)]
+    pub(crate) fn hinted_topic(&self, topic: &SmolStr, partition: PartitionId) -> Option<LogSlot> {
         let recent = self.recent.get();
-        if self.at(recent).is_some_and(is_wanted) && !self.is_outdated(recent) {
-            Some(recent)
-        } else {
-            self.find_topic(topic)
-        }
+        let log = self.at(recent)?;
+        let is_wanted = log.text == *topic && log.partition == partition && !log.filter && !log.is_proxied();
+        (is_wanted && !self.has_moved(log) && !self.is_outdated(recent)).then_some(recent)
     }
 
     /// The log with this name, even if it is outdated.
@@ -674,7 +671,11 @@ pub(crate) fn hash(secret: u64, text: &str, kind: u64) -> u64 {
         sum = times(sum, point) + u64::from_le_bytes([a, b, c, d, e, f, g, 0]);
         rest = after;
     }
-    let last = rest.iter().fold(0, |word, byte| word << 8 | u64::from(*byte));
+    // Both arms give the remaining bytes as a big-endian number, the first one without a loop.
+    let last = match text.as_bytes().last_chunk() {
+        Some(end) => u64::from_be_bytes(*end) & ((1 << (8 * rest.len())) - 1),
+        None => rest.iter().fold(0, |word, byte| word << 8 | u64::from(*byte)),
+    };
     mix(times(sum, point) + last)
 }
 

@@ -385,11 +385,18 @@ impl PartitionsState {
 
     /// Lets this turn, or the next one, look at the partition for something to commit.
     pub(crate) fn queue_commit(&mut self, id: PartitionId) {
-        let partition = self.partition_mut(id);
+        self.queued_for_commit(id);
+    }
+
+    /// As [`PartitionsState::queue_commit`], and returns the partition.
+    #[inline]
+    fn queued_for_commit(&mut self, id: PartitionId) -> &mut Partition {
+        let partition = self.table.get_mut(id).expect("the partition is open");
         if !partition.is_queued {
             partition.is_queued = true;
             self.commit_queue.push_back(id);
         }
+        partition
     }
 
     /// Topic logs that will get a message with the commits of this turn. The caller prefetches and removes

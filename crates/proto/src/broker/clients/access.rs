@@ -424,7 +424,7 @@ impl Clients<'_> {
     /// Checks the right of a client to publish to a topic. The token of the connection or that of any
     /// subscription may give it, and a client that acts for the node itself needs none. A missing right is
     /// counted and logged, and fails with the code from [`Policy::check`].
-    #[inline]
+    #[inline(always)]
     pub(crate) fn check_publish(&mut self, id: ConnectionId, topic: &str) -> Result<(), ErrorCode> {
         match check(self.turn, self.state[id.slot].authorization(), Action::Publish, topic) {
             Err(code) if !self.state[id.slot].is_trusted() => {

@@ -75,7 +75,8 @@ impl LargeBodies {
     /// [`LargeBodies::finish`].
     #[inline]
     pub(crate) fn take(&mut self, slot: ClientSlot) -> Option<Upload> {
-        self.uploads.remove(&slot)
+        // This runs for each publish, and `remove` is not inlined.
+        if self.uploads.is_empty() { None } else { self.uploads.remove(&slot) }
     }
 
     pub(crate) fn put_back(&mut self, slot: ClientSlot, upload: Upload) {
@@ -105,7 +106,10 @@ impl LargeBodies {
     /// All requests of a connection are done.
     #[inline]
     pub(crate) fn release_published(&mut self, slot: ClientSlot, ledger: &mut Ledger) {
-        if let Some(bytes) = self.published.remove(&slot) {
+        // This runs for each send, and `remove` is not inlined.
+        if !self.published.is_empty()
+            && let Some(bytes) = self.published.remove(&slot)
+        {
             ledger.release(slot, bytes);
         }
     }

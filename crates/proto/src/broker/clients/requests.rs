@@ -198,6 +198,7 @@ impl Requests {
     }
 
     /// Adds the next request and returns its number. `credit` is what it uses of the window for publishes.
+    #[inline(always)]
     pub(crate) fn open(&mut self, credit: u32, deadline: Option<Time>) -> RequestNumber {
         // Only publishes have a deadline.
         self.publishes |= deadline.is_some();
@@ -256,6 +257,7 @@ impl Requests {
     ///
     /// A refusal is queued as an answer. A stored publish is done at once, and gets a receipt only if the
     /// client wants those.
+    #[inline(always)]
     pub(super) fn end_publish(&mut self, request: RequestNumber, result: PublishResult) {
         match result {
             Ok(stored) => {
@@ -314,6 +316,7 @@ impl Requests {
     }
 
     /// Marks a request as done, unless it is done already.
+    #[inline]
     pub(crate) fn finish(&mut self, number: RequestNumber) {
         if let Some(request) = self.find(number) {
             request.state = State::Done;
@@ -345,6 +348,7 @@ impl Requests {
     }
 
     /// The earliest deadline.
+    #[inline]
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         // Deadlines are in ascending order. Requests without a deadline are answered by this node without
         // delay.

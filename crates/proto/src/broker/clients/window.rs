@@ -167,9 +167,9 @@ impl Window {
     /// the window.
     #[inline]
     pub(super) fn acknowledge(&mut self, runs: &mut Runs, count: u32, window: u32, now: Time) {
-        self.release(runs, count);
         // A frame that acknowledges nothing new must not put off the timeout.
         if count > 0 {
+            self.release(runs, count);
             self.since = now;
         }
         self.window = window;
@@ -213,7 +213,7 @@ impl Window {
 
     /// Records that the socket has accepted this many deliveries of equal credit, the last one at least in
     /// part.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn add(&mut self, runs: &mut Runs, deliveries: u32, credit_each: u32, now: Time) {
         if self.deliveries == 0 {
             self.since = now;

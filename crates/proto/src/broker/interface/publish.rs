@@ -5,6 +5,7 @@
 //! limit the bytes of its publishes that have no result yet.
 
 use super::{Broker, Halted, Ordered};
+use crate::broker::base::config::ShardConfig;
 use crate::broker::base::entry::{MOVED_HEADER, PropertiesRef, exceeds_frame};
 use crate::broker::base::identity::UserId;
 use crate::broker::base::numbers::RequestNumber;
@@ -197,7 +198,7 @@ impl Broker<'_> {
     /// Takes the next request of a client, and either passes its publish on or queues a refusal. With
     /// [`Halted`], no request was taken. The caller decides `are_headers_valid`, because only some publishers
     /// may use reserved names.
-    #[inline]
+    #[inline(always)]
     fn take_or_refuse(
         &mut self,
         id: ConnectionId,
@@ -266,7 +267,8 @@ impl Broker<'_> {
     /// Takes the next request of a client, and answers it with a refusal. The request is needed because
     /// requests are numbered in order.
     fn refuse(&mut self, id: ConnectionId, credit: u32, refusal: PublishRefusal, now: Time) -> RequestNumber {
-        let request = self.open_publish(id, credit, now);
+        let client = &mut self.services.clients[id.slot];
+        let request = open_publish(client, credit, &self.services.turn.config, now);
         self.services.turn.stats.add(Stat::Refused, 1);
         self.services.clients().end_publish(id, request, Err(refusal));
         request
@@ -283,10 +285,11 @@ impl Broker<'_> {
     ) -> Result<RequestNumber, NotTaken> {
         if publish.keys.is_empty() {
             let target = self.check_topic(id, publish.topic)?;
-            if let Some(window) = self.window_of_one(publish, &target) {
+            let window = self.window_of_one(publish, target);
+            if let Some(window) = window {
                 self.check_user_window(id, window)?;
             }
-            Ok(self.publish_one(id, publish, target, terms, now)?)
+            Ok(self.publish_one(id, publish, target, window, terms, now)?)
         } else {
             let parts = self.check_keys(id, publish)?;
             let window = self.window_for(&parts);
@@ -323,6 +326,7 @@ impl Broker<'_> {
     }
 
     /// Where the messages of a topic are stored, if the client may publish to it.
+    #[inline(always)]
     pub(super) fn check_topic(&mut self, id: ConnectionId, topic: &str) -> Result<Target, ErrorCode> {
         let target = match self.services.partitions().known_target(topic) {
             // A known topic has a valid name.
@@ -353,7 +357,7 @@ impl Broker<'_> {
 
     /// Checks that a client may publish to a topic. Topics that begin with `$` are reserved for the nodes,
     /// except for notices, and a class may be reserved for back ends.
-    #[inline]
+    #[inline(always)]
     fn check_right(
         &mut self,
         id: ConnectionId,
@@ -370,34 +374,29 @@ impl Broker<'_> {
         }
     }
 
-    /// Takes the next request number of a client for a publish, which uses `credit` of its window until it
-    /// has a result or its deadline has passed.
-    fn open_publish(&mut self, id: ConnectionId, credit: u32, now: Time) -> RequestNumber {
-        self.services.clients[id.slot]
-            .requests
-            .open(credit, Some(now + self.services.turn.config.publish_deadline))
-    }
-
-    /// Passes on a publish without keys. Stalls the client if the ring to the home shard is full. Returns the
-    /// number of its request, whose result comes after a later commit.
+    /// Passes on a publish without keys, and charges it to a `window` of its user if one is given. Stalls the
+    /// client if the ring to the home shard is full. Returns the number of its request, whose result comes
+    /// after a later commit.
     fn publish_one(
         &mut self,
         id: ConnectionId,
         publish: &Publish<'_>,
         target: Target,
+        window: Option<Storage>,
         Terms { author, credit, order, .. }: Terms<'_>,
         now: Time,
     ) -> Result<RequestNumber, Halted> {
         let home = target.home;
         let is_local = target.home == self.services.turn.setup.id;
-        let window = self.window_of_one(publish, &target);
         // The slot is taken before anything else changes, so that a stalled publish can simply be passed
         // again.
         if !is_local && !self.services.clients().take_ring_slot(id, home) {
             return Err(self.stall(id, Stall::RingFull(home)));
         }
-        let number = self.open_publish(id, credit, now);
-        let producer = author.producer(&self.services.clients[id.slot]);
+        let Services { partitions: state, turn, trace, logs, outbox, clients, .. } = &mut self.services;
+        let client = &mut clients[id.slot];
+        let number = open_publish(client, credit, &turn.config, now);
+        let producer = author.producer(client);
         // The predecessor is the publisher's previous message in this partition. The leader refuses this
         // message unless that one is stored.
         let predecessor =
@@ -405,13 +404,12 @@ impl Broker<'_> {
         // The common local case needs no `PublishRequest`, which saves a copy of the body. The charge to a
         // window travels in that request, so a charged publish needs one.
         if is_local && window.is_none() {
-            let Services { partitions: state, turn, trace, logs, outbox, clients, .. } = &mut self.services;
             let origin = Origin::Client(id, number);
             Partitions { state, turn, trace, logs, outbox }.store(
                 target,
                 LocalPublish {
                     producer,
-                    properties: author.properties(&clients[id.slot], publish),
+                    properties: author.properties(client, publish),
                     publish,
                     predecessor,
                 },
@@ -420,7 +418,8 @@ impl Broker<'_> {
             );
             self.services.subscriptions().prefetch_expected(GROUP);
         } else {
-            let mut request = self.request_for_shard(id, number, author, publish, target.topic);
+            let topic = self.services.partitions().topic_name(target, publish.topic);
+            let mut request = self.request_for_shard(id, number, author, publish, topic);
             request.predecessors.extend(predecessor.map(Some));
             self.send_request(home, request, window, now);
         }
@@ -488,7 +487,7 @@ impl Broker<'_> {
     /// The window that a publish without keys is charged to. A small message in memory is cheap enough to
     /// need none.
     #[inline]
-    fn window_of_one(&self, publish: &Publish<'_>, target: &Target) -> Option<Storage> {
+    fn window_of_one(&self, publish: &Publish<'_>, target: Target) -> Option<Storage> {
         if self.services.turn.is_on_disk(target.partition.class) {
             Some(Storage::Disk)
         } else {
@@ -528,6 +527,13 @@ impl Broker<'_> {
         request.body.set(publish.body);
         request
     }
+}
+
+/// Takes the next request number of a client for a publish, which uses `credit` of its window until it has a
+/// result or its deadline has passed.
+#[inline]
+fn open_publish(client: &mut Client, credit: u32, config: &ShardConfig, now: Time) -> RequestNumber {
+    client.requests.open(credit, Some(now + config.publish_deadline))
 }
 
 #[inline]

@@ -74,7 +74,7 @@ impl Broker<'_> {
     /// it. The token is checked once more for that, so that no error text has to be kept for each client that
     /// waits.
     #[cold]
-    fn close_dismissed(&mut self, id: ConnectionId, code: CloseCode) {
+    pub(super) fn close_dismissed(&mut self, id: ConnectionId, code: CloseCode) {
         let expiry =
             self.services.clients[id.slot].check_expiry(&self.services.turn.config, self.services.turn.now);
         match self.services.clients().check_revocation(id).and(expiry) {

@@ -49,6 +49,7 @@ impl Native<'_> {
                 session.hasten_heartbeat(client, now);
                 return Received { used, needed: 0 };
             }
+            let (decoder, phase) = (session.decoder, client.phase());
             let has_more = used < bytes.len();
             if self.broker.check_share(id, has_more).is_err() {
                 // The client is stalled now, which the next iteration reports.
@@ -56,7 +57,7 @@ impl Native<'_> {
             }
             // The frame is borrowed, because a copy would wait until the stores for the previous frame are
             // done.
-            match self.state.sessions[id.slot].decoder.step(&bytes[used..]) {
+            match decoder.step(&bytes[used..]) {
                 Ok(Step::Partial(needed)) => {
                     self.broker.touch(id);
                     return Received { used, needed };
@@ -64,7 +65,7 @@ impl Native<'_> {
                 Ok(Step::Frame(ref frame, length)) => {
                     // After `Halted`, the decoder must stay before the frame, because a stalled client passes
                     // it again.
-                    if self.handle_frame(id, frame, now).is_ok() {
+                    if self.handle_frame(id, phase, frame, now).is_ok() {
                         self.state.sessions[id.slot].decoder.advance(&frame.header);
                         used += length;
                     }
@@ -84,11 +85,17 @@ impl Native<'_> {
         Halted
     }
 
-    /// Handles one frame. With [`Halted`], the client is stalled and passes the frame again later, or it is
-    /// closing.
-    fn handle_frame(&mut self, id: ConnectionId, frame: &Frame<'_>, now: Time) -> Result<(), Halted> {
+    /// Handles one frame of a client in this phase. With [`Halted`], the client is stalled and passes the
+    /// frame again later, or it is closing.
+    fn handle_frame(
+        &mut self,
+        id: ConnectionId,
+        phase: Phase,
+        frame: &Frame<'_>,
+        now: Time,
+    ) -> Result<(), Halted> {
         self.broker.turn().work += work::FRAME;
-        if self.broker.client(id).phase() == Phase::Connecting {
+        if phase == Phase::Connecting {
             return self.handle_first_frame(id, frame, now);
         }
         // Only requests have sequence numbers, and only they count against the limit on open requests.
@@ -208,7 +215,7 @@ impl Native<'_> {
     }
 
     /// Applies the acknowledgement and the window of a frame. Any frame shows that the client is alive.
-    #[inline]
+    #[inline(always)]
     fn apply_header(&mut self, id: ConnectionId, header: &Header, acked: u32, now: Time) {
         let session = &mut self.state.sessions[id.slot];
         session.received_at = now;

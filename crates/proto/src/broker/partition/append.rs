@@ -75,8 +75,6 @@ impl Partitions<'_> {
         let leads = partition.leads();
         // This saves the search for the topic log when the message is committed.
         self.logs.hint_next(publish.topic_log);
-        let may_wait =
-            !partition.is_offline && !publish.is_overdue(now) && !self.is_shed_for_memory(id, publish, now);
 
         let work_before = self.turn.work;
         let appended = if leads { self.append(id, attempt, now) } else { Ok(Appended::Deferred) };
@@ -87,7 +85,7 @@ impl Partitions<'_> {
                 self.state.partition_mut(id).mark_next_sent(PublishStage::Appended(offset), epoch, now);
                 Advance::Appended
             }
-            Ok(Appended::Deferred) if may_wait => {
+            Ok(Appended::Deferred) if self.may_wait(id, now) => {
                 // The same attempt is made in each turn. If it could use up the turn, the commits would never
                 // count as done.
                 self.turn.work = work_before;
@@ -96,6 +94,13 @@ impl Partitions<'_> {
             Ok(Appended::Deferred) => self.refuse_deferred(id, now),
             Err(code) => self.refuse_waiting(id, code),
         }
+    }
+
+    /// Whether the next waiting publish, which cannot be appended now, may stay in the queue.
+    fn may_wait(&self, id: PartitionId, now: Time) -> bool {
+        let partition = self.state.partition(id);
+        let publish = partition.next_waiting().expect("a publish is waiting");
+        !partition.is_offline && !publish.is_overdue(now) && !self.is_shed_for_memory(id, publish, now)
     }
 
     /// Whether the next waiting publish must not wait, because the publishes without a result exceed their
@@ -170,7 +175,7 @@ impl Partitions<'_> {
         // An earlier attempt may have stored the message, so the refusal of a retry must not say "not
         // stored".
         let is_retry = publish.attempt.retry_of.is_some() && !mutations::on(Mutation::RetryRefusedAsDefinite);
-        self.finish(id, publish, Err(PublishRefusal::of_attempt(code, is_retry)))
+        self.finish(id, publish.into(), Err(PublishRefusal::of_attempt(code, is_retry)))
     }
 
     /// As leader, checks the next waiting publish and appends its message to the tail. An error is the code
@@ -179,7 +184,9 @@ impl Partitions<'_> {
         // The leader dates the message. The time that the store trusts keeps a wrong clock of an earlier
         // leader from dating all later messages ahead.
         let trusted_ms = self.state.storage.status.trusted_ms;
-        let entry = self.state.partition_mut(id).stamp_next(self.turn.wall_ms(now), trusted_ms);
+        let partition = self.state.partition_mut(id);
+        let entry = partition.stamp_next(self.turn.wall_ms(now), trusted_ms);
+        let is_on_disk = partition.replication.is_on_disk();
 
         // This comes first, because a stored message has to be acknowledged even if it would be refused now.
         if let EarlierAttempt::Stored(offset) = self.find_earlier_attempt(id, &entry, attempt)? {
@@ -211,7 +218,13 @@ impl Partitions<'_> {
             }
         }
 
-        let is_disk_full = match self.writability(id, now) {
+        // A partition in memory depends on no disk.
+        let writability = if is_on_disk {
+            self.state.partition(id).replication.writability(now)
+        } else {
+            Writability::Writable
+        };
+        let is_disk_full = match writability {
             Writability::Writable => false,
             // A new leader or the end of a slow sync may come soon, whereas a full disk is likely to stay
             // full.
@@ -221,7 +234,7 @@ impl Partitions<'_> {
             // The disk is full. `check_capacity` refuses the message, unless it may use the reserve.
             Writability::Blocked(_) => true,
         };
-        if let Err(code) = self.check_capacity(id, &entry, is_disk_full) {
+        if let Err(code) = self.check_capacity(id, &entry, is_on_disk, is_disk_full) {
             // Some publishers drop such a message, and their next one must not be refused for lack of it.
             self.state.partition_mut(id).record_refused_as_full(entry.producer, entry.number);
             return Err(code);
@@ -233,7 +246,7 @@ impl Partitions<'_> {
         if is_first_value {
             self.end_reservation(id, &entry);
         }
-        Ok(self.append_to_tail(id, entry, now))
+        Ok(self.append_to_tail(id, entry, is_on_disk, now))
     }
 
     /// Looks for the sequence number of a publish among the committed messages and in the tail. Fails if the
@@ -299,13 +312,6 @@ impl Partitions<'_> {
             || self.state.dedup.has_reached(partition.history(id), producer, number)
     }
 
-    /// Whether the disks of a partition can take a message. A partition in memory depends on none.
-    #[inline]
-    fn writability(&self, id: PartitionId, now: Time) -> Writability {
-        let replication = &self.state.partition(id).replication;
-        if replication.is_on_disk() { replication.writability(now) } else { Writability::Writable }
-    }
-
     /// Checks the space for a message on the disk, in the table of idempotency keys, and among the last
     /// values. It may evict old keys for that. `is_disk_full` says whether the partition depends on a replica
     /// whose disk is full.
@@ -314,9 +320,10 @@ impl Partitions<'_> {
         &mut self,
         id: PartitionId,
         entry: &Entry,
+        is_on_disk: bool,
         is_disk_full: bool,
     ) -> Result<(), ErrorCode> {
-        if self.state.partition(id).replication.is_on_disk() {
+        if is_on_disk {
             self.state.storage.check_capacity(entry, is_disk_full)?;
         }
         if is_idempotency_key(entry.producer)
@@ -341,9 +348,14 @@ impl Partitions<'_> {
     /// Appends a message that has passed all checks. On disk it also carries a trim if one is due, see
     /// `trims`. Returns `New`, or `Deferred` without any change if the replica cannot take the entry now.
     #[inline]
-    fn append_to_tail(&mut self, id: PartitionId, mut entry: Arc<Entry>, now: Time) -> Appended {
+    fn append_to_tail(
+        &mut self,
+        id: PartitionId,
+        mut entry: Arc<Entry>,
+        is_on_disk: bool,
+        now: Time,
+    ) -> Appended {
         let Entry { producer, number, .. } = *entry;
-        let is_on_disk = self.state.partition(id).replication.is_on_disk();
         // The retention limits of the class. They are `None` without a lease, because the classes may then be
         // outdated, and the message carries no trim.
         let limits = if is_on_disk { self.limits_to_state(id) } else { None };

@@ -13,11 +13,12 @@ use super::restored_tail::RestoredTail;
 use super::state::{AppliedSnapshot, Publish, PublishStage};
 use super::{Origin, Partitions, PartitionsState, Reply};
 use crate::broker::base::console::topic_for_log;
-use crate::broker::base::stats::Stat;
+use crate::broker::base::stats::{Stat, Stats};
 use crate::broker::base::{LogSlot, work};
 use crate::broker::log::TopicLogName;
 use crate::broker::log::topic_log::Arrival;
 use crate::broker::mail::command::{RuntimeCommand, Stored};
+use crate::broker::trace::Trace;
 use crate::broker::trace::history::MessageEvent;
 use crate::broker::trace::latency::{Stage, Timed};
 use crate::broker::trace::trace_event::TraceEvent;
@@ -138,8 +139,15 @@ impl Partitions<'_> {
     /// The log of a committed message's topic, which is opened if needed. `None` if the topic has moved to
     /// another partition since the message was appended. The message is then recorded as evicted, so that
     /// readers of the partition get a gap for it.
+    #[inline(always)]
     pub(crate) fn log_for(&mut self, id: PartitionId, offset: Offset, topic: &SmolStr) -> Option<LogSlot> {
-        let slot = self.logs.find_topic_fast(topic).or_else(|| {
+        self.logs.hinted_topic(topic, id).or_else(|| self.find_or_open_log(id, offset, topic))
+    }
+
+    /// As [`Partitions::log_for`], if the publish has left no valid hint.
+    #[inline(never)]
+    fn find_or_open_log(&mut self, id: PartitionId, offset: Offset, topic: &SmolStr) -> Option<LogSlot> {
+        let slot = self.logs.find_topic(topic).or_else(|| {
             let name = TopicLogName::of_topic(topic.clone(), id);
             let is_placed_here = name.is_placed(&self.turn.config.classes);
             is_placed_here.then(|| self.state.open_log(self.logs, self.turn, &name))
@@ -172,6 +180,7 @@ impl Partitions<'_> {
         let log = &self.logs[slot];
         self.turn.work += work::of_bytes(entry.content_bytes()) + work::of_subscribers(log.subscribers.len());
         let head = log.head();
+        let is_idle = log.is_idle();
         if offset <= head.offset {
             debug!(
                 partition = %log.partition,
@@ -191,7 +200,9 @@ impl Partitions<'_> {
         let prev = prev.unwrap_or(uncertain_to).max(head.offset);
         let position = Position { offset, ..head };
         self.logs.append(slot, &Arrival { position, prev, entry });
-        self.logs.charge_if_idle(slot);
+        if is_idle {
+            self.logs.charge_if_idle(slot);
+        }
         true
     }
 
@@ -200,52 +211,15 @@ impl Partitions<'_> {
     pub(crate) fn poll_acknowledged(&mut self, id: PartitionId, now: Time) -> Option<Reply> {
         loop {
             let partition = self.state.partition_mut(id);
-            let (offset, publish) = partition.pop_acked()?;
+            let (offset, publish) = partition.first_acked()?;
             let position = Position { generation: partition.generation(), offset };
             let stored = Stored { partition: id, position, replicas: partition.replication.in_sync() as u8 };
-            if let Some(reply) = self.finish_stored(stored, publish, now) {
+            record_stored(&mut self.turn.stats, self.trace, stored, publish, now);
+            let ended = partition.pop_acked();
+            if let Some(reply) = self.finish(id, ended, Ok(stored)) {
                 return Some(reply);
             }
         }
-    }
-
-    /// Ends a publish that this node has committed as leader, or whose position it has got from the leader.
-    /// Returns the reply if a client of this shard is waiting for it. The publish is also counted and traced.
-    /// A result for another shard or node goes to the outbox.
-    pub(super) fn finish_stored(&mut self, stored: Stored, publish: Publish, now: Time) -> Option<Reply> {
-        let topic = &publish.entry.topic;
-        // A forwarded publish is counted and timed by the node of its publisher.
-        let is_of_this_node = !matches!(publish.origin, Origin::Peer { .. });
-        self.turn.stats.add(Stat::Published, u64::from(is_of_this_node && !is_internal(topic)));
-        if self.trace.includes(topic) {
-            self.trace_stored(stored, &publish, is_of_this_node.then_some(publish.accepted_at), now);
-        }
-        self.finish(stored.partition, publish, Ok(stored))
-    }
-
-    /// Traces a stored publish. `accepted` is when this node has read it from its publisher, unless another
-    /// node has.
-    #[inline]
-    fn trace_stored(&mut self, stored: Stored, publish: &Publish, accepted: Option<Time>, now: Time) {
-        let Stored { partition, position, .. } = stored;
-        let entry = &publish.entry;
-        if let Some(accepted) = accepted {
-            let stage = Stage::Stored;
-            let us = now.0.saturating_sub(accepted.0);
-            self.trace.latencies().record(partition.class, stage, us, now, || {
-                let topic = entry.topic.clone();
-                let client = entry.producer.into();
-                Timed { stage, us, ended: now, partition, position, topic, client }
-            });
-        }
-        let event = MessageEvent::Publish {
-            topic: entry.topic.clone(),
-            accepted,
-            received: publish.received_at,
-            progressed: publish.sent_at,
-            is_forwarded: publish.stage == PublishStage::Forwarded,
-        };
-        self.trace.record_message(partition, position, now, event);
     }
 
     /// Traces the messages after `before` at a replica that does not lead. With `TraceEvent::Replicated` they
@@ -373,4 +347,42 @@ impl PartitionsState {
             }
         }
     }
+}
+
+/// Counts and traces a publish that this node has committed as leader, or whose position it has got from the
+/// leader.
+pub(super) fn record_stored(
+    stats: &mut Stats,
+    trace: &mut Trace,
+    stored: Stored,
+    publish: &Publish,
+    now: Time,
+) {
+    let Stored { partition, position, .. } = stored;
+    let entry = &*publish.entry;
+    let topic = entry.topic.as_str();
+    // A forwarded publish is counted and timed by the node of its publisher.
+    let is_of_this_node = !matches!(publish.origin, Origin::Peer { .. });
+    stats.add(Stat::Published, u64::from(is_of_this_node && !is_internal(topic)));
+    if !trace.includes(topic) {
+        return;
+    }
+    let accepted = is_of_this_node.then_some(publish.accepted_at);
+    if let Some(accepted) = accepted {
+        let stage = Stage::Stored;
+        let us = now.0.saturating_sub(accepted.0);
+        trace.latencies().record(partition.class, stage, us, now, || {
+            let topic = entry.topic.clone();
+            let client = entry.producer.into();
+            Timed { stage, us, ended: now, partition, position, topic, client }
+        });
+    }
+    let event = MessageEvent::Publish {
+        topic: entry.topic.clone(),
+        accepted,
+        received: publish.received_at,
+        progressed: publish.sent_at,
+        is_forwarded: publish.stage == PublishStage::Forwarded,
+    };
+    trace.record_message(partition, position, now, event);
 }

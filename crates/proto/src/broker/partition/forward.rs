@@ -1,6 +1,7 @@
 //! Exchange with the other nodes of a partition: forwards publishes to its leader, and passes on the messages
 //! of replication.
 
+use super::commit::record_stored;
 use super::replication::ReplicaMessage;
 use super::state::{Publish, PublishStage};
 use super::{Origin, Partitions, Reply};
@@ -180,7 +181,9 @@ impl Partitions<'_> {
                 // Even a stale result proves that this position is committed.
                 self.state.partition_mut(id).handle_receipt(position);
                 let publish = self.take_forwarded(id, from, number)?;
-                self.finish_stored(Stored { partition: id, position, replicas }, publish, now)
+                let stored = Stored { partition: id, position, replicas };
+                record_stored(&mut self.turn.stats, self.trace, stored, &publish, now);
+                self.finish(id, publish.into(), Ok(stored))
             }
             ForwardResult::Refused { code, is_not_stored } => {
                 let publish = self.take_forwarded(id, from, number)?;
@@ -189,7 +192,7 @@ impl Partitions<'_> {
                 let may_be_stored = publish.attempt.retry_of.is_some() || !is_not_stored;
                 // A node with a later version may use a code that this one does not know.
                 let code = ErrorCode::from_number(code.into()).unwrap_or(ErrorCode::Offline);
-                self.finish(id, publish, Err(PublishRefusal::of_attempt(code, may_be_stored)))
+                self.finish(id, publish.into(), Err(PublishRefusal::of_attempt(code, may_be_stored)))
             }
         }
     }

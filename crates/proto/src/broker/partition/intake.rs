@@ -18,6 +18,7 @@
 use super::append::LEADER_WAIT_MAX;
 use super::state::Publish;
 use crate::broker::base::budget::Shares;
+use crate::broker::base::entry::Entry;
 use crate::broker::base::identity::UserId;
 use crate::broker::base::wake::Wake;
 use crate::class::{PartitionId, Storage};
@@ -163,15 +164,13 @@ impl Intake {
     }
 
     /// Frees the part of a quantum that a publish has used, now that it has its result.
-    #[inline]
-    pub(super) fn release(&mut self, publish: &Publish) {
-        let Some(Charge { storage, quantum }) = publish.charge else { return };
-        let id = (publish.entry.properties.user, storage);
+    pub(super) fn release(&mut self, Charge { storage, quantum }: Charge, entry: &Entry) {
+        let id = (entry.properties.user, storage);
         let queue = self.queues.get_mut(&id).expect("a queue outlives its charges");
-        queue.in_progress_bytes -= publish.entry.bytes();
+        queue.in_progress_bytes -= entry.bytes();
         // A publish of an earlier quantum frees nothing of the present one, which began empty.
         if queue.quantum == quantum {
-            queue.used_bytes -= publish.entry.bytes();
+            queue.used_bytes -= entry.bytes();
         }
         self.schedule(id);
     }

@@ -70,18 +70,19 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use tracing::debug;
 
-/// A change of the committed state, for the home shard to apply.
+/// A change of the committed state, for the home shard to apply. One is returned for each message, so the
+/// large chunks are boxed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Committed {
     /// A new generation begins: discard all messages, sequence numbers and log start offsets.
     Reset(Generation),
     /// The replica continues with the state that its node's store has: a generation, and all of its snapshot
     /// but the messages.
-    Restored(Generation, SnapshotChunk),
+    Restored(Generation, Box<SnapshotChunk>),
     /// A new generation begins that keeps the messages up to this position (D19).
     Relabelled(Position),
     /// Committed state that this replica has missed.
-    Snapshot(SnapshotChunk),
+    Snapshot(Box<SnapshotChunk>),
     /// The next entry of the log.
     Entry(Offset, Arc<Entry>),
 }
@@ -379,6 +380,7 @@ impl Replication {
     }
 
     /// Adds a new entry to the tail, and queues it for the store.
+    #[inline(always)]
     fn add_entry(&mut self, entry: Arc<Entry>) {
         if let Some(disk) = &mut self.disk {
             disk.queue_entry(&entry);
@@ -387,6 +389,7 @@ impl Replication {
     }
 
     /// Adds an entry to the tail in memory only.
+    #[inline]
     fn push_tail(&mut self, entry: Arc<Entry>) {
         self.tail_bytes += entry.bytes();
         self.tail.push_back(entry);

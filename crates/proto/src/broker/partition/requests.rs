@@ -11,13 +11,13 @@
 //! rest.
 
 use super::intake::Entering;
-use super::state;
+use super::state::{self, Ended, Partition};
 use super::{Origin, Partitions};
 use crate::broker::base::console::topic_for_log;
 use crate::broker::base::entry::{Entry, PropertiesRef};
 use crate::broker::base::identity::ClientId;
 use crate::broker::base::numbers::RequestNumber;
-use crate::broker::base::work;
+use crate::broker::base::{LogSlot, work};
 use crate::broker::mail::command::{
     Attempt, Predecessor, PublishRefusal, PublishRequest, PublishResult, ShardCommand,
 };
@@ -32,10 +32,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tracing::debug;
 
-/// A topic, and where its messages are stored.
+/// Where the messages of a topic are stored.
+#[derive(Clone, Copy)]
 pub(crate) struct Target {
-    /// Long names are shared with the log of the topic.
-    pub(crate) topic: SmolStr,
+    /// The log of the topic, if this shard has one. It is only valid until logs are removed.
+    log: Option<LogSlot>,
     pub(crate) partition: PartitionId,
     pub(crate) home: ShardId,
 }
@@ -64,15 +65,23 @@ impl Partitions<'_> {
     }
 
     /// Target of a topic that has a log on this shard, which saves matching it against the classes.
+    #[inline]
     pub(crate) fn known_target(&self, topic: &str) -> Option<Target> {
-        let log = &self.logs[self.logs.find_topic(topic)?];
-        Some(Target { topic: log.text.clone(), partition: log.partition, home: log.home })
+        let slot = self.logs.find_topic(topic)?;
+        let log = &self.logs[slot];
+        Some(Target { log: Some(slot), partition: log.partition, home: log.home })
     }
 
     /// Target of any topic, according to the classes.
     pub(crate) fn new_target(&self, topic: &str) -> Target {
         let partition = self.turn.config.classes.partition_of(topic);
-        Target { topic: topic.into(), partition, home: partition.home(self.turn.setup.shards) }
+        Target { log: None, partition, home: partition.home(self.turn.setup.shards) }
+    }
+
+    /// An owned name for the topic of a target. Long names are shared with the log of the topic.
+    #[inline]
+    pub(crate) fn topic_name(&self, target: Target, topic: &str) -> SmolStr {
+        target.log.map_or_else(|| topic.into(), |slot| self.logs[slot].text.clone())
     }
 
     /// Takes the publish of a client of this shard, which is the home shard of its topic. `origin` gets the
@@ -80,59 +89,72 @@ impl Partitions<'_> {
     pub(crate) fn store(&mut self, target: Target, local: LocalPublish<'_>, origin: Origin, now: Time) {
         let LocalPublish { producer, properties, publish, predecessor } = local;
         self.turn.work += work::of_bytes(publish.body.len());
+        let topic = self.topic_name(target, publish.topic);
         let entry = self.outbox.entries().fill(|entry| {
             entry.producer = producer;
             entry.number = publish.number;
             entry.ingress = now.into();
-            entry.topic = target.topic;
+            entry.topic = topic;
             entry.properties.set(properties);
             entry.body.set(publish.body);
         });
         let attempt = Attempt { retry_of: publish.retry_of, predecessor, ..Attempt::default() };
         // An expensive publish is charged to a window of its user, and so always comes as a request.
         let is_expensive = false;
-        self.admit(target.partition, state::Publish::new(entry, attempt, origin, now, now), is_expensive);
+        let publish = |entry| state::Publish::new(entry, attempt, origin, now, now);
+        self.admit(target.partition, entry, publish, is_expensive, now);
     }
 
     /// Takes a publish that another node has forwarded. It has passed the intake of that node.
     pub(crate) fn store_entry(
         &mut self,
         partition: PartitionId,
-        entry: Arc<Entry>,
+        mut entry: Arc<Entry>,
         attempt: Attempt,
         origin: Origin,
         now: Time,
     ) {
-        let mut publish = state::Publish::new(entry, attempt, origin, now, now);
-        self.hide_sender(partition, &mut publish);
-        self.enter(partition, publish);
+        self.hide_sender(partition, &mut entry);
+        self.enter(partition, state::Publish::new(entry, attempt, origin, now, now));
     }
 
     /// Removes the sender from a message whose class does not show it to subscribers.
     #[inline]
-    fn hide_sender(&self, partition: PartitionId, publish: &mut state::Publish) {
-        if !publish.entry.properties.sender.is_empty()
-            && self.turn.config.classes.class(partition.class).hide_sender
+    fn hide_sender(&self, partition: PartitionId, entry: &mut Arc<Entry>) {
+        if !entry.properties.sender.is_empty() && self.turn.config.classes.class(partition.class).hide_sender
         {
-            Arc::make_mut(&mut publish.entry).properties.sender.clear();
+            Arc::make_mut(entry).properties.sender.clear();
         }
     }
 
     /// Passes a publish of this node to its partition, or leaves it in the intake until it is its user's
-    /// turn.
+    /// turn. `publish` makes it of its entry as late as possible, because it is expensive to move.
     #[inline]
-    fn admit(&mut self, partition: PartitionId, mut publish: state::Publish, is_expensive: bool) {
-        self.hide_sender(partition, &mut publish);
-        let entry = &publish.entry;
+    fn admit(
+        &mut self,
+        partition: PartitionId,
+        mut entry: Arc<Entry>,
+        publish: impl FnOnce(Arc<Entry>) -> state::Publish,
+        is_expensive: bool,
+        now: Time,
+    ) {
+        self.hide_sender(partition, &mut entry);
         // The node's own messages have one producer whatever their users, so they must stay in order. Their
         // services are fair themselves.
         let is_own = || entry.topic.starts_with('$') || entry.properties.borrowed().is_moved_value();
         if (!is_expensive && self.state.intake.is_empty()) || is_own() {
-            return self.enter(partition, publish);
+            let (opened, log) = self.prepare_to_enter(partition, &entry, now);
+            opened.queue_publish(publish(entry), log);
+        } else {
+            self.pass_through_intake(partition, publish(entry), is_expensive);
         }
+    }
+
+    /// The part of [`Partitions::admit`] for a publish that may have to wait for its user's turn.
+    fn pass_through_intake(&mut self, partition: PartitionId, publish: state::Publish, is_expensive: bool) {
         let now = publish.received_at;
         let storage = if self.turn.is_on_disk(partition.class) { Storage::Disk } else { Storage::Memory };
-        let queue = (entry.properties.user, storage);
+        let queue = (publish.entry.properties.user, storage);
         self.state.open(partition, self.turn, now);
         // Without a leader it would keep its part of the quantum for seconds, and so delay its user in
         // healthy partitions.
@@ -177,16 +199,23 @@ impl Partitions<'_> {
 
     /// Queues a publish in its partition, which is opened if needed. It is appended or forwarded later in the
     /// turn.
-    #[inline]
     fn enter(&mut self, partition: PartitionId, publish: state::Publish) {
-        self.state.publish_bytes += publish.entry.bytes();
+        let (opened, log) = self.prepare_to_enter(partition, &publish.entry, publish.received_at);
+        opened.queue_publish(publish, log);
+    }
+
+    /// Charges a publish, and queues its partition for the commits of the turn. Returns the partition, in
+    /// which the caller has to queue the publish, and the likely slot of its topic log.
+    #[inline(always)]
+    fn prepare_to_enter(&mut self, id: PartitionId, entry: &Entry, now: Time) -> (&mut Partition, LogSlot) {
+        self.state.publish_bytes += entry.bytes();
         // The topic was usually looked up just before. A wrong slot does no harm, because it is only a hint.
         let log = self.logs.recent();
         if self.state.expected.last() != Some(&log) {
             self.state.expected.push(log);
         }
-        self.state.open(partition, self.turn, publish.received_at).queue_publish(publish, log);
-        self.state.queue_commit(partition);
+        self.state.open(id, self.turn, now);
+        (self.state.queued_for_commit(id), log)
     }
 
     /// Takes the messages of a request. It is returned to `from` once all have a result. A request without
@@ -214,11 +243,12 @@ impl Partitions<'_> {
             }
             self.turn.work +=
                 if body.shared().is_some() { work::MESSAGE } else { work::of_bytes(body.len()) };
+            let topic = self.topic_name(target, topic);
             let entry = self.outbox.entries().fill(|entry| {
                 entry.producer = producer;
                 entry.number = number;
                 entry.ingress = now.into();
-                entry.topic = target.topic;
+                entry.topic = topic;
                 entry.properties.set(properties.borrowed());
                 // A single message can take the buffer of the request, which saves a copy.
                 if message_count == 1 { entry.take_body(body) } else { entry.body.set_from(body) }
@@ -230,8 +260,8 @@ impl Partitions<'_> {
                 predecessor: predecessors.get(index as usize).copied().flatten(),
             };
             let origin = Origin::Request { slot, index };
-            let publish = state::Publish::new(entry, attempt, origin, accepted_at, now);
-            self.admit(target.partition, publish, is_expensive);
+            let publish = |entry| state::Publish::new(entry, attempt, origin, accepted_at, now);
+            self.admit(target.partition, entry, publish, is_expensive, now);
         };
         if request.keys.is_empty() {
             store(&request.topic, request.number, 0);
@@ -257,31 +287,27 @@ impl Partitions<'_> {
     /// Ends a publish that was stored, or will not be. Returns the reply if a client of this shard is waiting
     /// for it. This frees its memory and its part of the user's quantum. A result for another shard or node
     /// goes to the outbox.
+    #[inline(always)]
     pub(super) fn finish(
         &mut self,
         partition: PartitionId,
-        publish: state::Publish,
+        Ended { entry, origin, charge }: Ended,
         result: PublishResult,
     ) -> Option<Reply> {
         if let Err(refusal) = result {
-            debug!(
-                %partition,
-                publisher = %ClientId::from(publish.entry.producer),
-                number = publish.entry.number,
-                topic = topic_for_log(&publish.entry.topic),
-                code = ?refusal.code,
-                outcome = ?refusal.outcome,
-                "refusing a publish"
-            );
+            log_refusal(partition, &entry, refusal);
         }
-        self.state.publish_bytes -= publish.entry.bytes();
-        self.state.intake.release(&publish);
-        self.outbox.entries().release(publish.entry);
-        self.route_result(partition, publish.origin, result)
+        self.state.publish_bytes -= entry.bytes();
+        if let Some(charge) = charge {
+            self.state.intake.release(charge, &entry);
+        }
+        self.outbox.entries().release(entry);
+        self.route_result(partition, origin, result)
     }
 
     /// Sends a result to another shard or node, or returns it if it is for a client of this shard. A request
     /// is only answered with the result of its last message.
+    #[inline(always)]
     fn route_result(
         &mut self,
         partition: PartitionId,
@@ -327,7 +353,7 @@ impl Partitions<'_> {
             .remove_publishes(|topic| classes.partition_of(topic) != partition);
         let refuse = |publish: state::Publish| {
             let refusal = PublishRefusal { code: ErrorCode::Offline, outcome: publish.outcome() };
-            self.finish(partition, publish, Err(refusal))
+            self.finish(partition, publish.into(), Err(refusal))
         };
         moved.into_iter().filter_map(refuse).collect()
     }
@@ -376,6 +402,19 @@ impl Partitions<'_> {
     pub(crate) fn count_late_result(&mut self) {
         self.state.requests.late_awaited -= 1;
     }
+}
+
+#[cold]
+fn log_refusal(partition: PartitionId, entry: &Entry, refusal: PublishRefusal) {
+    debug!(
+        %partition,
+        publisher = %ClientId::from(entry.producer),
+        number = entry.number,
+        topic = topic_for_log(&entry.topic),
+        code = ?refusal.code,
+        outcome = ?refusal.outcome,
+        "refusing a publish"
+    );
 }
 
 /// A request of a shard whose messages have no result yet.

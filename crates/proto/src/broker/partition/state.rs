@@ -129,6 +129,19 @@ impl Publish {
     }
 }
 
+/// What is still needed of a publish that has its result. It is much cheaper to move than a [`Publish`].
+pub(super) struct Ended {
+    pub(super) entry: Arc<Entry>,
+    pub(super) origin: Origin,
+    pub(super) charge: Option<Charge>,
+}
+
+impl From<Publish> for Ended {
+    fn from(Publish { entry, origin, charge, .. }: Publish) -> Self {
+        Self { entry, origin, charge }
+    }
+}
+
 /// How much of the leader's snapshot this replica has applied.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct AppliedSnapshot {
@@ -395,9 +408,12 @@ impl Partition {
     }
 
     /// Queues a publish, and gives it the next id. `topic_log` is the likely slot of its topic log.
+    #[inline]
     pub(super) fn queue_publish(&mut self, publish: Publish, topic_log: LogSlot) {
         self.next_number += 1;
-        self.publishes.push_back(Publish { number: self.next_number, topic_log, ..publish });
+        let queued = self.publishes.push_back_mut(publish);
+        queued.number = self.next_number;
+        queued.topic_log = topic_log;
     }
 
     /// The next publish that was neither appended nor forwarded.
@@ -530,21 +546,24 @@ impl Partition {
         self.publishes.remove(at)
     }
 
-    /// As leader, removes the first publish if it may be acknowledged, and returns it with its offset. That
-    /// needs its offset to be committed while the in-sync set has at least `min_in_sync` members.
-    pub(super) fn pop_acked(&mut self) -> Option<(Offset, Publish)> {
+    /// As leader, the first publish if it may be acknowledged, with its offset. That needs its offset to be
+    /// committed while the in-sync set has at least `min_in_sync` members.
+    pub(super) fn first_acked(&self) -> Option<(Offset, &Publish)> {
         let acked = self.replication.acked()?;
-        let PublishStage::Appended(offset) = self.publishes.front()?.stage else { return None };
-        if offset > acked {
-            return None;
-        }
+        let publish = self.publishes.front()?;
+        let PublishStage::Appended(offset) = publish.stage else { return None };
+        (offset <= acked).then_some((offset, publish))
+    }
+
+    /// Removes [`Partition::first_acked`].
+    pub(super) fn pop_acked(&mut self) -> Ended {
         self.in_progress -= 1;
-        let publish = self.publishes.pop_front()?;
+        let ended = self.publishes.pop_front().expect("a publish is acknowledged").into();
         if self.publishes.is_empty() {
             // This moves the queue back to the start of its buffer, so that it uses few cache lines.
             self.publishes.clear();
         }
-        Some((offset, publish))
+        ended
     }
 
     pub(super) fn publish_bytes(&self) -> usize {

@@ -21,7 +21,12 @@ pub(super) struct TailNumbers {
 impl TailNumbers {
     /// The producer's lowest sequence number that is at least `number`, and its offset. Of an unordered
     /// producer, only that number counts.
+    #[inline(always)]
     pub(super) fn next(&self, producer: ProducerId, number: u64) -> Option<(u64, Offset)> {
+        // A leader without followers commits each entry before it appends the next.
+        if self.newest.is_none() && self.older.is_empty() {
+            return None;
+        }
         let highest = if is_unordered(producer) { number } else { u64::MAX };
         let range = (producer, number)..=(producer, highest);
         let newest = self.newest.filter(|(key, _)| range.contains(key));
@@ -31,6 +36,7 @@ impl TailNumbers {
     }
 
     /// Adds an entry that was appended to the tail.
+    #[inline]
     pub(super) fn add(&mut self, producer: ProducerId, number: u64, offset: Offset) {
         if let Some((key, offset)) = self.newest.replace(((producer, number), offset)) {
             self.older.insert(key, offset);

@@ -30,9 +30,17 @@ pub(super) struct TimeIndex {
 
 impl TimeIndex {
     /// Records a committed message.
+    #[inline]
     pub(super) fn push(&mut self, time_ms: u64, offset: Offset) {
         // The message replaces an earlier one of the same second.
-        self.seconds.pop_if(|(last_ms, _)| *last_ms / 1000 == time_ms / 1000);
+        match self.seconds.last_mut() {
+            Some(last) if last.0 / 1000 == time_ms / 1000 => *last = (time_ms, offset),
+            Some(_) | None => self.begin_second(time_ms, offset),
+        }
+    }
+
+    #[inline(never)]
+    fn begin_second(&mut self, time_ms: u64, offset: Offset) {
         if self.seconds.len() == ENTRIES_MAX {
             let mut indexes = 0..;
             self.seconds.retain(|_| indexes.next().is_some_and(|at| at % 2 == 1 || at >= ENTRIES_MAX / 2));

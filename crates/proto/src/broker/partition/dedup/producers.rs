@@ -196,6 +196,7 @@ impl Producers {
     }
 
     /// The index of the record of a producer in a partition.
+    #[inline(always)]
     fn find(&self, history: History, producer: ProducerId) -> Option<usize> {
         let is_wanted = |record: &Record| record.producer == producer && record.history == history;
         if self.records.get(self.found.get()).is_some_and(is_wanted) {
@@ -330,6 +331,7 @@ impl Producers {
     /// Lets the next producer give up its old numbers. Returns false if it is better to evict a producer.
     /// That is so if all but the newest producer have been trimmed, or if the oldest one has been idle for
     /// much longer than the next. It also returns true if it has only skipped a producer.
+    #[inline(never)]
     fn trim_next(&mut self) -> bool {
         let at = self.untrimmed;
         let idle_s = |at: usize| self.now_s.saturating_sub(self.records[at].used_s);
@@ -419,6 +421,7 @@ impl Producers {
     /// The oldest producer, or one of the user with more than its share. That is found as by the clock
     /// algorithm, which needs no list for each user: a new record takes the slot of the evicted one, and so
     /// is the last that the hand reaches again.
+    #[inline(never)]
     fn next_evicted(&mut self) -> usize {
         let largest = self.owners.largest();
         let oldest = &self.records[self.oldest];
@@ -442,6 +445,7 @@ impl Producers {
 
     /// Removes a record. That changes the index of the last one. The eviction is remembered, so that a retry
     /// of that producer is not taken for a new message.
+    #[inline(never)]
     fn evict(&mut self, at: usize) {
         self.unlink(at);
         self.remove_from_index(at);

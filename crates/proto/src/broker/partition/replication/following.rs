@@ -165,7 +165,7 @@ impl Replication {
         while self.applied < chunk.to && self.pop_tail().is_some() {}
         self.applied = chunk.to;
         self.commit = chunk.to;
-        self.changes.push_back(Committed::Snapshot(chunk));
+        self.changes.push_back(Committed::Snapshot(Box::new(chunk)));
     }
 
     /// Handles OPEN: replaces all uncommitted entries by the leader's tail, which begins after `commit`. From

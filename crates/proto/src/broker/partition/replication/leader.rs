@@ -214,6 +214,7 @@ impl Leader {
     }
 
     /// Records that an entry was appended, so replicas that had caught up are now behind.
+    #[inline]
     pub(super) fn handle_appended(&mut self, offset: Offset, entry: &Entry, now: Time) {
         self.proposals.handle_appended(offset, now);
         self.followers.handle_appended(offset, entry, &self.record, now);
@@ -358,6 +359,7 @@ impl Leader {
 
     /// The offset that this leader and all required replicas have reached. `None` until all of them have
     /// acknowledged an OPEN of this leader epoch.
+    #[inline(always)]
     fn lowest_ack(&self, own_end: Offset) -> Option<Offset> {
         // The log of an unproven leader may lack messages that were acknowledged (D8).
         if self.proof.is_some() {
@@ -400,8 +402,8 @@ impl Leader {
         let gets_entries = |replica: &&Replica| {
             **replica == self.own || self.followers.get(**replica).is_some_and(Follower::is_open)
         };
-        self.proof.is_none()
-            && self.record.in_sync.iter().filter(gets_entries).count() >= self.record.min_in_sync
+        let mut reachable = self.record.in_sync.iter().filter(gets_entries);
+        self.proof.is_none() && (0..self.record.min_in_sync).all(|_| reachable.next().is_some())
     }
 
     pub(super) fn writability(&self, now: Time) -> Writability {
@@ -410,6 +412,7 @@ impl Leader {
 
     /// The offset up to which the replicas that catch up let the leader append now; `None` if there is no
     /// limit.
+    #[inline]
     pub(super) fn append_limit(&self, now: Time) -> Option<Offset> {
         // Only a replica on disk reports its progress with a snapshot.
         if !self.is_on_disk {

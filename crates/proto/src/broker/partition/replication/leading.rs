@@ -35,6 +35,7 @@ impl Replication {
     ///
     /// # Errors
     /// If this replica cannot take it now. That is not logged, because the caller tries again in each turn.
+    #[inline(always)]
     pub fn append(&mut self, entry: Arc<Entry>, now: Time) -> Result<Offset, PublishStop> {
         let offset = Offset(self.end().0 + 1);
         let leader = self.leader.as_mut().ok_or(PublishStop::NotLeader)?;

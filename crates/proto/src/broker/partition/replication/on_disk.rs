@@ -76,7 +76,7 @@ impl Replication {
             is_rebuilt,
             "restored a replica from the store"
         );
-        self.changes.push_back(Committed::Restored(generation, committed));
+        self.changes.push_back(Committed::Restored(generation, Box::new(committed)));
     }
 
     #[must_use]
