@@ -212,7 +212,9 @@ impl Partitions<'_> {
         for (id, partition) in table.iter_mut().filter(|(id, _)| is_source(*id)) {
             for mut publish in partition.take_publishes(id) {
                 *publish_bytes -= publish.entry.bytes();
-                intake.release(&publish);
+                if let Some(charge) = publish.charge {
+                    intake.release(charge, &publish.entry);
+                }
                 publish.charge = None;
                 if !matches!(publish.origin, Origin::Peer { .. }) {
                     // It has had its turn in the intake.
@@ -237,7 +239,7 @@ impl Partitions<'_> {
         let partition = self.state.partition_mut(id);
         for publish in partition.remove_publishes(|topic| classes.partition_of(topic) != id) {
             let refusal = PublishRefusal { code: ErrorCode::Offline, outcome: publish.outcome() };
-            let reply = self.finish(id, publish, Err(refusal));
+            let reply = self.finish(id, publish.into(), Err(refusal));
             self.state.rerouting.replies.extend(reply);
         }
     }
@@ -304,7 +306,8 @@ impl Partitions<'_> {
             // The pause of the parent must not shorten the wait for the leader of the child.
             publish.received_at = now;
             let target = self.turn.config.classes.partition_of(&publish.entry.topic);
-            self.admit(target, publish, is_expensive);
+            let (entry, now) = (Arc::clone(&publish.entry), publish.received_at);
+            self.admit(target, entry, |entry| Publish { entry, ..publish }, is_expensive, now);
         }
     }
 
