@@ -40,6 +40,7 @@ use barrier::Barrier;
 use multibeam_wire::ErrorCode;
 use predecessors::{Chains, Refusals};
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 use tracing::debug;
 
@@ -212,10 +213,9 @@ impl Partitions<'_> {
         for (id, partition) in table.iter_mut().filter(|(id, _)| is_source(*id)) {
             for mut publish in partition.take_publishes(id) {
                 *publish_bytes -= publish.entry.bytes();
-                if let Some(charge) = publish.charge {
+                if let Some(charge) = publish.charge.take() {
                     intake.release(charge, &publish.entry);
                 }
-                publish.charge = None;
                 if !matches!(publish.origin, Origin::Peer { .. }) {
                     // It has had its turn in the intake.
                     rerouting.hold(Entering { partition: id, publish, is_expensive: false });
@@ -306,8 +306,12 @@ impl Partitions<'_> {
             // The pause of the parent must not shorten the wait for the leader of the child.
             publish.received_at = now;
             let target = self.turn.config.classes.partition_of(&publish.entry.topic);
-            let (entry, now) = (Arc::clone(&publish.entry), publish.received_at);
-            self.admit(target, entry, |entry| Publish { entry, ..publish }, is_expensive, now);
+            let entry = Arc::clone(&publish.entry);
+            let with_entry = |entry| {
+                publish.entry = entry;
+                publish
+            };
+            self.admit(target, entry, with_entry, is_expensive, now);
         }
     }
 
