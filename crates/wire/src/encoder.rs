@@ -86,7 +86,7 @@ fn append(out: &mut Vec<u8>, head_bytes: usize, tail: &[u8], put: impl FnOnce(&m
     out.extend_from_slice(tail);
 }
 
-/// Appends `head_bytes` bytes for the result to fill, and reserves `tail_bytes` after them.
+/// Appends `head_bytes` zeros, reserves `tail_bytes` more, and returns a writer over the zeros.
 #[inline(always)]
 fn add_head(out: &mut Vec<u8>, head_bytes: usize, tail_bytes: usize) -> Writer<'_> {
     out.reserve(head_bytes + tail_bytes);
@@ -133,5 +133,32 @@ impl Delivery<'_> {
         self.put_head(&mut writer);
         writer.finish();
         out.extend_from_slice(self.body);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{ChannelId, Metadata, Offset, Position};
+
+    #[test]
+    fn implied_header_gives_the_same_frame_as_a_compact_encoder() {
+        for body_bytes in [0, 200, 20_000] {
+            let delivery = Delivery {
+                channel: ChannelId(3),
+                position: Position::new(7, 300),
+                prev: Offset(290),
+                skipped: false,
+                topic: Some("news.1"),
+                metadata: Metadata::default(),
+                body: &vec![5; body_bytes],
+            };
+            let mut expected = Vec::new();
+            let mut encoder = Encoder::resume(Seq(0), Seq(0), 0);
+            encoder.encode(&Payload::Delivery(delivery), Seq(1), Seq(0), 0, &mut expected);
+            let mut frame = Vec::new();
+            delivery.encode_with_implied_header(delivery.payload_bytes(), &mut frame);
+            assert_eq!(frame, expected, "a body of {body_bytes} bytes");
+        }
     }
 }

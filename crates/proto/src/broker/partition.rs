@@ -385,12 +385,12 @@ impl PartitionsState {
 
     /// Lets this turn, or the next one, look at the partition for something to commit.
     pub(crate) fn queue_commit(&mut self, id: PartitionId) {
-        self.queued_for_commit(id);
+        self.queue_commit_and_borrow(id);
     }
 
     /// As [`PartitionsState::queue_commit`], and returns the partition.
     #[inline]
-    fn queued_for_commit(&mut self, id: PartitionId) -> &mut Partition {
+    fn queue_commit_and_borrow(&mut self, id: PartitionId) -> &mut Partition {
         let partition = self.table.get_mut(id).expect("the partition is open");
         if !partition.is_queued {
             partition.is_queued = true;

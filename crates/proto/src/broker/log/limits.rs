@@ -34,7 +34,7 @@ struct Size {
 }
 
 impl Size {
-    /// The size for a cache of at most this many messages. With `None`, it stays as it is.
+    /// Lowers the size to the limits of a cache of this many messages. `None` leaves it unchanged.
     fn lowered(self, cache_messages_max: Option<usize>) -> Self {
         let Some(messages_max) = cache_messages_max else { return self };
         Self {
@@ -61,8 +61,8 @@ impl Size {
     }
 }
 
-/// The [`Retention`] of a class, as it applies to one of its logs. It is made for each message, so it
-/// computes only on demand what most messages do not need.
+/// The [`Retention`] of a class, as it applies to one of its logs. One is built for each message, so the
+/// rarely needed limits are computed on demand.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits<'a> {
     pub(super) is_cache: bool,

@@ -11,7 +11,7 @@
 //! rest.
 
 use super::intake::Entering;
-use super::state::{self, Ended, Partition};
+use super::state::{self, EndedPublish, Partition};
 use super::{Origin, Partitions};
 use crate::broker::base::console::topic_for_log;
 use crate::broker::base::entry::{Entry, PropertiesRef};
@@ -128,7 +128,7 @@ impl Partitions<'_> {
     }
 
     /// Passes a publish of this node to its partition, or leaves it in the intake until it is its user's
-    /// turn. `publish` makes it of its entry as late as possible, because it is expensive to move.
+    /// turn. `publish` builds it from its entry. It is called late, because a publish is expensive to move.
     #[inline]
     fn admit(
         &mut self,
@@ -215,7 +215,7 @@ impl Partitions<'_> {
             self.state.expected.push(log);
         }
         self.state.open(id, self.turn, now);
-        (self.state.queued_for_commit(id), log)
+        (self.state.queue_commit_and_borrow(id), log)
     }
 
     /// Takes the messages of a request. It is returned to `from` once all have a result. A request without
@@ -291,7 +291,7 @@ impl Partitions<'_> {
     pub(super) fn finish(
         &mut self,
         partition: PartitionId,
-        Ended { entry, origin, charge }: Ended,
+        EndedPublish { entry, origin, charge }: EndedPublish,
         result: PublishResult,
     ) -> Option<Reply> {
         if let Err(refusal) = result {

@@ -130,13 +130,13 @@ impl Publish {
 }
 
 /// What is still needed of a publish that has its result. It is much cheaper to move than a [`Publish`].
-pub(super) struct Ended {
+pub(super) struct EndedPublish {
     pub(super) entry: Arc<Entry>,
     pub(super) origin: Origin,
     pub(super) charge: Option<Charge>,
 }
 
-impl From<Publish> for Ended {
+impl From<Publish> for EndedPublish {
     fn from(Publish { entry, origin, charge, .. }: Publish) -> Self {
         Self { entry, origin, charge }
     }
@@ -555,8 +555,9 @@ impl Partition {
         (offset <= acked).then_some((offset, publish))
     }
 
-    /// Removes [`Partition::first_acked`].
-    pub(super) fn pop_acked(&mut self) -> Ended {
+    /// Removes the publish that [`Partition::first_acked`] has returned.
+    pub(super) fn pop_acked(&mut self) -> EndedPublish {
+        debug_assert!(self.first_acked().is_some());
         self.in_progress -= 1;
         let ended = self.publishes.pop_front().expect("a publish is acknowledged").into();
         if self.publishes.is_empty() {

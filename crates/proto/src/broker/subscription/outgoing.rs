@@ -579,8 +579,8 @@ impl<'a> Outgoing<'a> {
         }
     }
 
-    /// As [`Outgoing::mark_exhausted`], for a cursor that has just sent this batch. It mostly does not have
-    /// to read the log.
+    /// As [`Outgoing::mark_exhausted`], for a cursor that has just sent this batch. It skips the check for a
+    /// page if the log has the whole history.
     #[inline]
     pub(crate) fn mark_exhausted_after(&mut self, sub: SubIndex, batch: &Batch) {
         if batch.has_whole_history {
