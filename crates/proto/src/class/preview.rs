@@ -142,6 +142,14 @@ impl Preview {
             let silent = findings.silent.join(", ");
             assessment.notes.push(format!("The numbers may be too low, because {silent} did not answer."));
         }
+        if findings.nodes.iter().any(|(_, node)| node.estimate.subscription_bytes > 0) {
+            assessment.notes.push(
+                "Some filters will read more partitions. Each of those counts against the limit on the \
+                 subscriptions of a connection, and against the memory limit in a token. A client that is \
+                 close to either may be refused or disconnected later."
+                    .to_owned(),
+            );
+        }
         // A plan that is running has passed these checks, and its copies already use the capacity.
         if self.before.plan().is_some() {
             return assessment;

@@ -3,9 +3,11 @@
 use super::{Subscriber, World, class};
 use crate::support::subscribe;
 use multibeam_proto::class::{ClassSet, Overflow};
+use multibeam_proto::shard::ShardConfig;
 use multibeam_proto::stats::Stat;
-use multibeam_testkit::example_class_set;
+use multibeam_testkit::{example_class_set, shard_config};
 use multibeam_wire::Start;
+use std::sync::Arc;
 use std::time::Duration;
 
 const GROUPS: [Start<'_>; 2] = [Start::Group("g"), Start::UnorderedGroup("g")];
@@ -120,6 +122,26 @@ fn quiet_lanes_cause_no_gap_for_what_a_busy_one_has_done() {
     read(&mut world, &mut members);
     split(&mut world, &classes, 4);
     world.publish(["jobs.1"]);
+    read(&mut world, &mut members);
+    assert_each_once(&world, &members);
+}
+
+#[test]
+fn group_goes_on_although_the_budget_has_no_space_for_its_new_records() {
+    let (_, classes) = world(100);
+    let begin = |values_bytes_max| {
+        let config = ShardConfig { classes: Arc::new(classes.clone()), values_bytes_max, ..shard_config() };
+        let mut world = World::with(config);
+        let mut members = [join(&mut world, Start::Group("g"))];
+        world.publish(topics());
+        read(&mut world, &mut members);
+        (world, members)
+    };
+    // Groups get an eighth of the setting, so this has space for half as many records again.
+    let used = begin(1 << 20).0.node.stat(Stat::ValueBytes) as usize;
+    let (mut world, mut members) = begin(12 * used);
+    split(&mut world, &classes, 4);
+    world.publish(topics());
     read(&mut world, &mut members);
     assert_each_once(&world, &members);
 }

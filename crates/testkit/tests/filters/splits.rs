@@ -142,6 +142,26 @@ fn quiet_subscribers_need_no_page_and_get_no_gap_for_evicted_topics() {
 }
 
 #[test]
+fn quiet_filter_with_unsent_messages_gets_no_gap_for_evicted_topics() {
+    // The first topic moves, and the second one stays although its filter gains a partition. The filter of
+    // the third is not affected.
+    for (text, topic) in [("t.quiet.*", "t.quiet.a"), ("t.quiet.*", "t.quiet.b"), ("t.*.b", "t.quiet.b")] {
+        let (mut world, before) = world(ShardConfig { topics_bytes_max: 64 << 10, ..shard_config() });
+        let mut subscriber = slow(&mut world, text, Start::New);
+        let mut published = Vec::new();
+        let others: Vec<_> = (0..2000).map(|id| format!("t.{id}.c")).collect();
+        // The first messages fill its window.
+        for topics in [vec![topic.to_owned(); 4], others, vec![topic.to_owned(); 2]] {
+            world.publish(&topics);
+            published.extend(topics);
+        }
+        split(&mut world, &before, 1);
+        subscriber.read(&mut world.node);
+        assert_has_all(&subscriber, &published, 0);
+    }
+}
+
+#[test]
 fn limit_on_subscriptions_ends_none_that_gains_partitions() {
     let (mut world, before) = world(ShardConfig { subscriptions_max: 1, ..shard_config() });
     let mut subscriber = world.read("t.>", Start::New);

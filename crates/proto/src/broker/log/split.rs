@@ -12,14 +12,19 @@ use super::Logs;
 use super::idle::Kept;
 use super::topic_log::{Arrival, Source, TopicLog};
 use crate::broker::base::LogSlot;
-use crate::class::{ClassId, ClassSet, PartitionId, Residence};
+use crate::class::{ClassId, ClassSet, PartitionId, PartitionSet, Residence};
 use multibeam_wire::Position;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use tracing::debug;
 
 /// The slots that the scan visits in one turn.
 const SCANNED_MAX: LogSlot = 512;
+
+/// The evicted messages of a filter whose positions are remembered. A subscriber that is further behind
+/// relies on pages alone, like any slow one.
+const REMEMBERED_MAX: usize = 64;
 
 /// See the module's documentation.
 #[derive(Debug)]
@@ -34,6 +39,9 @@ pub(super) struct Split {
     has_departed: bool,
     /// The last seal of each partition that has been split.
     seals: BTreeMap<PartitionId, Position>,
+    /// From a switch until all subscriptions are migrated: for the last messages that it has evicted from the
+    /// log of a filter, the range from the message before each to that one.
+    evicted: Option<BTreeMap<LogSlot, Vec<Range<Position>>>>,
 }
 
 impl Split {
@@ -45,6 +53,7 @@ impl Split {
             in_use: BTreeSet::new(),
             has_departed: false,
             seals: seals.map(|(id, seal)| (*id, *seal)).collect(),
+            evicted: None,
         }
     }
 
@@ -55,6 +64,9 @@ impl Split {
 
     pub(super) fn handle_removal(&mut self, slot: LogSlot) {
         self.in_use.remove(&slot);
+        if let Some(evicted) = &mut self.evicted {
+            evicted.remove(&slot);
+        }
     }
 
     /// Whether a partition that this shard knows is a child in the pending plan.
@@ -74,34 +86,70 @@ impl Logs {
             has_plan = classes.plan().is_some(),
             "changing the classes of the topic logs"
         );
-        self.split = Split { unchecked: self.table.end(), has_departed: true, ..Split::new(&classes) };
+        let evicted = self.split.evicted.take();
+        self.split =
+            Split { unchecked: self.table.end(), has_departed: true, evicted, ..Split::new(&classes) };
         self.values.set_classes(&classes);
         self.ages.remove_unknown(&classes);
         if classes.version() != before.version() {
             self.loan.handle_switch(self.ages.now());
             let parents = classes.switches_since(before.version()).flat_map(|switch| switch.seals.keys());
             let sets: BTreeSet<ClassId> = parents.map(|parent| parent.class).collect();
-            sets.into_iter().for_each(|set| self.evict_sealed_from_filters(set));
+            let is_added = |set: &&PartitionSet| {
+                classes.switches_since(before.version()).any(|switch| switch.added.contains(&set.id))
+            };
+            let added: Vec<_> = classes.layout().sets().iter().filter(is_added).collect();
+            self.split.evicted.get_or_insert_default();
+            sets.into_iter().for_each(|set| self.evict_sealed_from_filters(set, &added));
         }
     }
 
     /// Evicts the messages up to the seal from the logs of filters in a set of parents, because subscribers
     /// would get those of moved topics from the children again. These logs are caches, so a subscriber that
-    /// is behind reads pages, which have only the topics that stay.
+    /// is behind reads pages, which have only the topics that stay. A filter that matches nothing in the
+    /// `added` sets keeps its messages.
     ///
     /// No subscriber may get another message first, so this is not spread over turns. It only visits the logs
     /// that have messages, which the budget for caches limits.
-    fn evict_sealed_from_filters(&mut self, set: ClassId) {
+    fn evict_sealed_from_filters(&mut self, set: ClassId, added: &[&PartitionSet]) {
         for slot in self.pools.caches_of(set) {
             let log = &self[slot];
-            let Some(&seal) = self.split.seals.get(&log.partition).filter(|_| log.filter) else { continue };
-            let is_sealed =
-                |log: &TopicLog| log.first().is_some_and(|first| log.position(first.offset) <= seal);
-            self.change(slot, |log, _| {
-                log.evict_while(is_sealed);
-                log.tidy();
-            });
+            if let Some(&seal) = self.split.seals.get(&log.partition)
+                && log.filter
+                && added.iter().any(|set| set.scope.overlaps_filter(&log.text))
+            {
+                self.evict_up_to(slot, seal);
+            }
         }
+    }
+
+    /// Evicts messages from the log of a filter, and remembers where the last ones were.
+    #[cold]
+    fn evict_up_to(&mut self, slot: LogSlot, to: Position) {
+        let log = self.table.at(slot).expect("the slot has a topic log");
+        if let Some(evicted) = self.split.evicted.as_mut().filter(|_| !log.subscribers.is_empty()) {
+            let range = |index| Some(log.position(log.prev(index)?)..log.position(log.offset(index)?));
+            let indexes = log.next_index() - log.len() as u64..log.index_after(to);
+            let ranges = evicted.entry(slot).or_default();
+            ranges.splice(..0, indexes.rev().take(REMEMBERED_MAX).filter_map(range));
+            ranges.truncate(REMEMBERED_MAX);
+        }
+        let is_due = |log: &TopicLog| log.first().is_some_and(|first| log.position(first.offset) <= to);
+        self.change(slot, |log, _| {
+            log.evict_while(is_due);
+            log.tidy();
+        });
+    }
+
+    /// The position of the message that follows a cursor in the log of a filter, if a switch has evicted it.
+    pub(crate) fn evicted_after(&self, slot: LogSlot, cursor: Position) -> Option<Position> {
+        let ranges = self.split.evicted.as_ref()?.get(&slot)?;
+        ranges.iter().find(|range| range.contains(&cursor)).map(|range| range.end)
+    }
+
+    /// Called when no subscription needs [`Logs::evicted_after`] any more.
+    pub(crate) fn forget_evicted(&mut self) {
+        self.split.evicted = None;
     }
 
     /// As [`Logs::evict_sealed_from_filters`], for a message that has just been appended to the log of a
@@ -113,7 +161,7 @@ impl Logs {
             && self.split.seals.get(&log.partition).is_some_and(|seal| arrival.position <= *seal)
             && self.classes.residence(&arrival.entry.topic, log.partition) == Residence::Moved
         {
-            self.change(slot, |log, _| log.evict_while(|_| true));
+            self.evict_up_to(slot, arrival.position);
         }
     }
 

@@ -340,12 +340,14 @@ impl Partitions<'_> {
         Ok(())
     }
 
-    /// Whether a last value fits both the budget of the shard and the quota of its user.
+    /// Whether a last value fits both the budget of the shard and the quota of its user, or need not.
     fn has_capacity_for_value(&self, id: PartitionId, entry: &Entry) -> bool {
         let config = &self.turn.config;
         let values = &self.logs.values;
-        values.has_capacity(id, entry, self.logs.budgets, config.access.policy.identifies_clients())
-            && values.is_within_quota(id, entry, config.values_bytes_per_user_max)
+        let fits =
+            values.has_capacity(id, entry, self.logs.budgets, config.access.policy.identifies_clients())
+                && values.is_within_quota(id, entry, config.values_bytes_per_user_max);
+        fits || values.admits_as_successor(id, &entry.topic, self.logs.budgets)
     }
 
     /// Appends a message that has passed all checks. On disk it also carries a trim if one is due, see

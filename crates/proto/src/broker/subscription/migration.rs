@@ -101,6 +101,7 @@ impl Subscriptions<'_> {
     /// Called when no topic log of the former classes is left.
     pub(crate) fn end_migration(&mut self) {
         self.state.migration = None;
+        self.logs.forget_evicted();
     }
 
     /// Checks the clients without a socket, whose owners do not ask before they deliver. Their number is
@@ -349,8 +350,12 @@ impl Subscriptions<'_> {
                 received_to.min(log.position(offset).previous())
             }
             None if sub.cursor >= log.last().max(log.head()) => received_to,
-            // The log has evicted messages after the cursor, or has still to receive them.
-            Some(_) | None => sub.cursor,
+            // The log has evicted messages after the cursor, or has still to receive them. If the switch
+            // has evicted them, it is still known where they begin.
+            Some(_) | None => {
+                let evicted = self.logs.evicted_after(sub.log, sub.cursor);
+                evicted.map_or(sub.cursor, |next| received_to.min(next.previous()))
+            }
         };
         complete_to.max(sub.cursor)
     }

@@ -4,13 +4,50 @@
 //! After the switch, the parent removes the values that have moved over several turns, and hides them until
 //! then. Neither step counts as a change of a value, so groups and presence notice nothing.
 
-use super::{GROUPS_PART, REMOVED_MAX, Value, ValueChange, Values};
-use crate::class::{ClassSet, PartitionId, Residence};
+use super::{GROUPS_PART, Kind, REMOVED_MAX, Value, ValueChange, Values};
+use crate::broker::log::budgets::StoredBytes;
+use crate::class::{ClassSet, GROUP_KEY_PREFIX, PartitionId, Residence};
 use multibeam_wire::Offset;
 use std::sync::Arc;
 use tracing::debug;
 
+/// The progress of groups may take this many times its budget while they change their lanes.
+const SUCCESSION_FACTOR: usize = 4;
+
+/// The partition and the version in the last segment of the topic of a lane's progress, which is
+/// `PARTITION[vVERSION][-LANE]`.
+fn lane_in(segment: &str) -> Option<(PartitionId, u32)> {
+    let name = segment.split('-').next()?;
+    let (partition, version) = name.split_once('v').unwrap_or((name, "0"));
+    Some((PartitionId::from_number(partition.parse().ok()?), version.parse().ok()?))
+}
+
 impl Values {
+    /// Whether a value may exceed its budget and the quota of its user, because it is the progress of a group
+    /// that still has records of former lanes (G7). Those are only deleted once all new lanes have a record,
+    /// so with a full budget the group would otherwise wait for ever.
+    #[cold]
+    pub(crate) fn admits_as_successor(
+        &self,
+        partition: PartitionId,
+        topic: &str,
+        limits: StoredBytes,
+    ) -> bool {
+        let prefix = &topic[..topic.rfind('.').map_or(0, |dot| dot + 1)];
+        let is_former = |value: &Value| {
+            let lane = lane_in(&value.topic()[prefix.len()..]);
+            lane.is_some_and(|(partition, version)| self.classes.has_lost_topics_since(partition, version))
+        };
+        let kind = Kind::GroupProgress;
+        let user_bytes = 0;
+        self.classes.version() > 0
+            && prefix.starts_with(GROUP_KEY_PREFIX)
+            && prefix.ends_with(".cursor.")
+            && self.bytes[kind as usize].total() < kind.bytes_max(limits).saturating_mul(SUCCESSION_FACTOR)
+            && self.has_slot(partition, user_bytes)
+            && self.in_partition(partition, prefix).any(is_former)
+    }
+
     /// Applies any change of the classes.
     pub(in crate::broker::log) fn set_classes(&mut self, classes: &Arc<ClassSet>) {
         let before = std::mem::replace(&mut self.classes, Arc::clone(classes));

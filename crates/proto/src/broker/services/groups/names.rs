@@ -62,7 +62,8 @@ pub(super) fn name_of(key: &str) -> &str {
 }
 
 /// The name tells how the partition is divided and since which switch it has had its topics, because progress
-/// means nothing in a lane that has other messages.
+/// means nothing in a lane that has other messages. `log/values/split.rs` reads the partition and the version
+/// from it.
 pub(super) fn progress_topic(key: &GroupKey, LaneKey { id, version }: LaneKey) -> SmolStr {
     let LaneId { partition, lane } = id;
     let partition = partition.number();
