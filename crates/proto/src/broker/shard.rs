@@ -540,7 +540,7 @@ impl Shard {
                 + self.services.waiting_bytes(),
             unsynced: self.partitions.unsynced_bytes() + self.partitions.sent_chunk_bytes(),
             budget: config.users_bytes_max
-                + self.logs.loan_bytes()
+                + self.users_and_loan_bytes().1
                 + 2 * topics
                 + messages
                 + values
@@ -558,7 +558,7 @@ impl Shard {
     /// What its clients use of `users_bytes_max`, and what the children of a split have on loan from there.
     #[must_use]
     pub fn users_and_loan_bytes(&self) -> (usize, usize) {
-        (self.clients.ledger.bytes(), self.logs.loan_bytes())
+        (self.clients.ledger.bytes(), self.logs.loan_bytes() + self.partitions.key_loan_bytes())
     }
 
     /// Sets how much the children on this shard may have on loan, beyond which their plan is dropped (G10).

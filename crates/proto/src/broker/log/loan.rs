@@ -83,9 +83,14 @@ impl Logs {
         self.loan.bytes_max = bytes_max;
     }
 
-    /// Whether the node lacks the memory for the children on this shard, whose plan then has to be dropped.
+    /// Whether the node lacks the memory for the logs and values of the children on this shard.
     pub(crate) fn is_loan_short(&self) -> bool {
-        self.loan_bytes() > self.loan.bytes_max
+        self.is_loan_short_with(0)
+    }
+
+    /// The same if they have borrowed `other_bytes` too. A pending plan then has to be dropped.
+    pub(crate) fn is_loan_short_with(&self, other_bytes: usize) -> bool {
+        self.loan_bytes() + other_bytes > self.loan.bytes_max
     }
 
     /// What the budgets will have to hold once the loan is repaid. From the switch on, the shard asks the

@@ -13,7 +13,7 @@ use super::idle::Kept;
 use super::topic_log::{Arrival, Source, TopicLog};
 use crate::broker::base::LogSlot;
 use crate::class::{ClassId, ClassSet, PartitionId, PartitionSet, Residence};
-use multibeam_wire::Position;
+use multibeam_wire::{Offset, Position};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -196,6 +196,43 @@ impl Logs {
     /// Whether no reader of its partition has to be told of the messages of a log when that is removed.
     pub(super) fn leaves_no_loss(&self, log: &TopicLog) -> bool {
         self.has_moved(log) || (self.has_departed(log) && !self.classes.has_replicas(log.partition))
+    }
+
+    /// A number that changes whenever a budget evicts messages or a topic.
+    pub(crate) const fn budget_evictions(&self) -> u64 {
+        self.evictions.by_budget + self.evictions.topics
+    }
+
+    /// For each topic of a parent whose last message up to `to` is known: the offset of that message, and the
+    /// offset up to which the topic has lost messages that had not expired. The result is sorted.
+    ///
+    /// That message may be evicted. A child that forgot such a topic would give its subscribers a gap that
+    /// the parent does not.
+    pub(crate) fn heads_up_to(&self, parent: PartitionId, to: Offset) -> Vec<(Offset, Offset)> {
+        let head_of = |log: &TopicLog| {
+            let start = log.first_prev();
+            let head = if log.first().is_some_and(|first| first.offset <= to) {
+                log.offset(log.index_after(log.position(to)) - 1)
+            } else {
+                (start > log.lost() && start.offset <= to).then_some(start.offset)
+            };
+            Some((head?, start.offset.min(log.overflow_to())))
+        };
+        let logs = self.stored_logs(parent).map(|slot| &self[slot]);
+        let mut heads: Vec<_> = logs.filter(|log| !log.filter).filter_map(head_of).collect();
+        heads.sort_unstable();
+        heads
+    }
+
+    /// Evicts the messages of a pending child's log up to an offset, because its parent has done so.
+    pub(crate) fn follow_eviction(&mut self, slot: LogSlot, to: Offset) {
+        let is_evicted = |log: &TopicLog| log.first().is_some_and(|first| first.offset <= to);
+        if is_evicted(&self[slot]) {
+            self.change(slot, |log, _| {
+                log.evict_while(is_evicted);
+                log.tidy();
+            });
+        }
     }
 
     /// Continues the scan for departed logs. Once all of them are gone, it also drops the indexes of the

@@ -59,9 +59,12 @@ pub(crate) struct Common {
     pub(crate) uncertain_to: Offset,
     /// Whether the chunk covers a damaged block whose messages no replica had.
     pub(crate) is_incomplete: bool,
-    /// Set if a parent in memory may have evicted topics with messages after `from`. It then has the sorted
-    /// heads, as of `from`, of all topics that the parent still knows from before.
+    /// Set if a parent in memory may have evicted topics with messages after `from`, and now and then while
+    /// its budgets evict anything. It then has the sorted heads, as of `from`, of all topics that the parent
+    /// still knows from before.
     pub(crate) intact_heads: Option<Vec<Offset>>,
+    /// Some of those heads, sorted, each with the offset up to which the parent has evicted that topic.
+    pub(crate) shortened: Vec<(Offset, Offset)>,
     /// Set if values were deleted since `from`: the sorted offsets of all values up to `to`.
     pub(crate) kept_values: Option<Vec<Offset>>,
     /// The sequence numbers that every child gets, sorted by offset (G8).

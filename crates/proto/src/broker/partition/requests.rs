@@ -313,7 +313,12 @@ impl Partitions<'_> {
             log_refusal(partition, &entry, refusal);
             // Only the node of the publisher reroutes its later messages.
             if !matches!(origin, Origin::Peer { .. }) {
-                self.state.rerouting.refusals.record(entry.producer, refusal.code, self.turn.now);
+                self.state.rerouting.refusals.record(
+                    entry.producer,
+                    entry.number,
+                    refusal.code,
+                    self.turn.now,
+                );
             }
         }
         self.state.publish_bytes -= entry.bytes();

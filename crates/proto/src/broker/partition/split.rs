@@ -22,8 +22,8 @@ mod children;
 mod divide;
 mod parents;
 
-use super::Partitions;
 use super::replication::PROPOSAL_RETRY;
+use super::{Partitions, PartitionsState};
 use crate::broker::base::wake::Wake;
 use crate::broker::mail::command::{RuntimeCommand, ShardCommand};
 use crate::broker::mail::pieces::CopyCommand;
@@ -95,6 +95,13 @@ impl Splits {
             Some(failure) => Wake::at(Some(failure.propose_at)),
             None => Wake::now_if(self.needs_turn).min(self.parents.wake()),
         }
+    }
+}
+
+impl PartitionsState {
+    /// What the idempotency keys of children have on loan, until their window has passed (G10).
+    pub(crate) const fn key_loan_bytes(&self) -> usize {
+        self.dedup.keys.loan_bytes()
     }
 }
 

@@ -5,7 +5,7 @@
 //! short of memory tells its leader so.
 //!
 //! The keys that a child has copied from its parent are not charged to the budget, so that they get no
-//! publish refused (G10). They make old keys go earlier, and have a limit of their own.
+//! publish refused (G10). They make old keys go earlier, and beyond the size of that budget they are on loan.
 
 use super::evictions::Evictions;
 use super::{History, Verdict, seconds};
@@ -118,9 +118,9 @@ impl Keys {
         self.copied_bytes
     }
 
-    /// Whether children have copied more young keys than a whole budget holds.
-    pub(crate) const fn has_too_many_copies(&self) -> bool {
-        self.copied_bytes > self.bytes_max + OVERRUN_BYTES
+    /// The part of [`Keys::copied_bytes`] beyond a whole budget. It counts as part of the loan of the split.
+    pub(crate) const fn loan_bytes(&self) -> usize {
+        self.copied_bytes.saturating_sub(self.bytes_max)
     }
 
     /// Evicts old keys, and returns whether the leader of a partition may then store another message with a

@@ -110,7 +110,7 @@ mod tests {
     use crate::broker::base::config::ShardConfig;
     use crate::broker::base::entry::Entry;
     use crate::broker::mail::command::Attempt;
-    use crate::broker::partition::dedup::Verdict;
+    use crate::broker::partition::dedup::{KEY_BYTES, Verdict};
     use crate::class::PartitionId;
     use multibeam_wire::{Generation, ProducerId};
 
@@ -141,6 +141,18 @@ mod tests {
         );
         let verdicts = [9, 10].map(|offset| dedup.look_up(CHILD, &Entry::default(), resent_after(offset)));
         assert_eq!(verdicts, [Verdict::Expired, Verdict::Fresh]);
+    }
+
+    #[test]
+    fn young_copies_of_keys_beyond_the_budget_are_on_loan() {
+        let mut dedup = small_table();
+        for at in 1..=1000 {
+            let entry = Entry { producer: ProducerId(at.into()), number: 1, ..Entry::default() };
+            dedup.keys.add_copy(CHILD, &StoredNumber::of(&entry, Offset(at)), None, 0, NOW);
+        }
+        assert_eq!((dedup.keys.bytes(), dedup.keys.loan_bytes()), (0, 1000 * KEY_BYTES - (16 << 10)));
+        dedup.keys.evict(NOW + 2 * ShardConfig::default().idempotency_window);
+        assert_eq!(dedup.keys.loan_bytes(), 0);
     }
 
     #[test]

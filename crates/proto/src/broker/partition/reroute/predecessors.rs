@@ -20,6 +20,9 @@ use std::time::Duration;
 /// publishing until its end, whereas an MQTT connection stops as soon as it learns of the refusal.
 const REFUSAL_RELEVANT: Duration = CALL_MAX.saturating_add(LEADER_WAIT_MAX);
 
+/// The refusals that [`Refusals`] remembers exactly.
+const EXACT_MAX: usize = 4096;
+
 /// Cells of [`Refusals`]. With 10 refused producers, 1 % of the others share a cell with one of them.
 const CELLS: usize = 1024;
 
@@ -63,13 +66,15 @@ impl Chains {
     }
 }
 
-/// The producers whose publishes this shard has recently refused.
+/// The publishes that this shard has recently refused.
 ///
-/// It is a hash table without keys, so that a flood of refusals takes no memory. If two producers share a
-/// cell, a publish may be refused at a switch without need, and is then retried. One is never stored out of
-/// order.
+/// A flood of refusals must take no memory, so those that do not fit go to a hash table without keys, by
+/// their producer. If two producers share a cell, a publish may be refused at a switch without need, and is
+/// then retried. One is never stored out of order.
 #[derive(Debug)]
 pub(crate) struct Refusals {
+    /// For a producer and a sequence number, when the refusal stops being relevant.
+    exact: BTreeMap<(ProducerId, u64, Cause), Time>,
     /// For each cell, when its last refusal stops being relevant.
     relevant_until: Box<[Time]>,
     /// Key of the hash, secret because clients choose their ids.
@@ -77,7 +82,7 @@ pub(crate) struct Refusals {
 }
 
 /// Why a publish was refused, as far as the next one of its publisher is concerned.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Cause {
     /// Some publishers give such a message up, see [`Predecessor::is_dropped_if_full`].
     LackOfCapacity,
@@ -86,24 +91,42 @@ enum Cause {
 
 impl Refusals {
     pub(super) fn new(secret: u64) -> Self {
-        Self { relevant_until: vec![Time(0); CELLS].into(), secret }
+        Self { exact: BTreeMap::new(), relevant_until: vec![Time(0); CELLS].into(), secret }
     }
 
     #[cold]
-    pub(crate) fn record(&mut self, producer: ProducerId, code: ErrorCode, now: Time) {
+    pub(crate) fn record(&mut self, producer: ProducerId, number: u64, code: ErrorCode, now: Time) {
         // The node's own conditional writes fail in normal operation, and no publish depends on them.
         if code == ErrorCode::ValueChanged {
             return;
         }
         let is_full = matches!(code, ErrorCode::DiskFull | ErrorCode::DedupFull | ErrorCode::ValuesFull);
-        let cell = self.cell(producer, if is_full { Cause::LackOfCapacity } else { Cause::Other });
-        self.relevant_until[cell] = now + REFUSAL_RELEVANT;
+        let cause = if is_full { Cause::LackOfCapacity } else { Cause::Other };
+        if self.exact.len() >= EXACT_MAX {
+            self.make_room(now);
+        }
+        self.exact.insert((producer, number, cause), now + REFUSAL_RELEVANT);
+    }
+
+    /// Frees at least half of [`Refusals::exact`], so that this is rarely needed.
+    fn make_room(&mut self, now: Time) {
+        self.exact.retain(|_, until| now < *until);
+        if self.exact.len() > EXACT_MAX / 2 {
+            for ((producer, _, cause), until) in std::mem::take(&mut self.exact) {
+                let cell = self.cell(producer, cause);
+                self.relevant_until[cell] = until.max(self.relevant_until[cell]);
+            }
+        }
     }
 
     /// Whether a message that has its result may have been refused, so that its publisher will retry it.
     pub(super) fn may_include(&self, predecessor: Predecessor, now: Time) -> bool {
-        let has = |cause| now < self.relevant_until[self.cell(predecessor.producer, cause)];
-        has(Cause::Other) || (!predecessor.is_dropped_if_full && has(Cause::LackOfCapacity))
+        let Predecessor { producer, number, is_dropped_if_full } = predecessor;
+        let has = |cause: Cause| {
+            self.exact.get(&(producer, number, cause)).is_some_and(|until| now < *until)
+                || now < self.relevant_until[self.cell(producer, cause)]
+        };
+        has(Cause::Other) || (!is_dropped_if_full && has(Cause::LackOfCapacity))
     }
 
     fn cell(&self, producer: ProducerId, cause: Cause) -> usize {
@@ -139,11 +162,23 @@ mod tests {
         let now = Time(1_000_000);
         let dropped = Predecessor { is_dropped_if_full: true, ..predecessor(1) };
         let mut refusals = Refusals::new(1);
-        refusals.record(PRODUCER, ErrorCode::ValuesFull, now);
+        refusals.record(PRODUCER, 1, ErrorCode::ValuesFull, now);
         assert!(refusals.may_include(predecessor(1), now));
         assert!(!refusals.may_include(dropped, now));
-        refusals.record(PRODUCER, ErrorCode::Offline, now);
+        refusals.record(PRODUCER, 1, ErrorCode::Offline, now);
         assert!(refusals.may_include(dropped, now));
         assert!(!refusals.may_include(predecessor(1), now + REFUSAL_RELEVANT));
+    }
+
+    #[test]
+    fn refusal_stops_no_other_publish_and_outlasts_a_flood() {
+        let now = Time(1_000_000);
+        let mut refusals = Refusals::new(1);
+        refusals.record(PRODUCER, 1, ErrorCode::Offline, now);
+        (100..4000).for_each(|other| refusals.record(ProducerId(other), 2, ErrorCode::Offline, now));
+        assert!(!refusals.may_include(predecessor(2), now));
+        (0..10_000).for_each(|number| refusals.record(ProducerId(8), number, ErrorCode::Offline, now));
+        assert!(refusals.may_include(predecessor(1), now));
+        assert!(refusals.exact.len() <= EXACT_MAX);
     }
 }

@@ -86,7 +86,7 @@ impl Partitions<'_> {
     pub(super) fn shortage(&self) -> Option<DropReason> {
         let children = &self.state.splits.children;
         let node = self.turn.routes().own.node;
-        if children.has_any && (self.logs.is_loan_short() || self.state.dedup.keys.has_too_many_copies()) {
+        if children.has_any && self.logs.is_loan_short_with(self.state.key_loan_bytes()) {
             Some(DropReason::Memory(node))
         } else if children.has_any_on_disk && self.state.storage.status.endangers_copy() {
             Some(DropReason::Disk(node))
@@ -203,7 +203,7 @@ impl Partitions<'_> {
             chunk.owed = owed;
             chunk.starts = starts;
             if let Some(intact_heads) = &common.intact_heads {
-                self.remove_evicted_topics(id, intact_heads);
+                self.follow_evictions(id, intact_heads, &common.shortened);
             }
         }
         let child = self.state.partition_mut(id);
@@ -226,12 +226,16 @@ impl Partitions<'_> {
 
     /// Removes the topics of which the parent no longer knows what the child has. They may have had further
     /// messages that are evicted. Later chunks bring back those that still exist, each with its exact losses.
-    fn remove_evicted_topics(&mut self, id: PartitionId, intact_heads: &[Offset]) {
+    /// The other topics lose what the parent has evicted, because no budget evicts anything that is on loan.
+    fn follow_evictions(&mut self, id: PartitionId, intact_heads: &[Offset], shortened: &[(Offset, Offset)]) {
         let slots: Vec<_> = self.logs.stored_logs(id).collect();
         self.turn.work += work::MATCH * slots.len() as u64;
         for slot in slots {
-            if intact_heads.binary_search(&self.logs[slot].head().offset).is_err() {
+            let head = self.logs[slot].head().offset;
+            if intact_heads.binary_search(&head).is_err() {
                 self.logs.remove(slot);
+            } else if let Ok(at) = shortened.binary_search_by_key(&head, |(head, _)| *head) {
+                self.logs.follow_eviction(slot, shortened[at].1);
             }
         }
     }

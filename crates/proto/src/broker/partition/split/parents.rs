@@ -36,6 +36,11 @@ const PIECE_BYTES: usize = 512;
 /// on disk it needs a sync.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(50);
 
+/// Children follow the evictions of their parent after this many copied bytes for each of its topics, and at
+/// least after the second amount. That takes a visit to all topics, whose cost so stays in proportion.
+const UNFOLLOWED_BYTES_PER_TOPIC: usize = 128;
+const UNFOLLOWED_BYTES_MIN: usize = 64 << 10;
+
 /// The copies of all parents on this shard.
 #[derive(Debug, Default)]
 pub(in crate::broker::partition) struct Parents {
@@ -73,6 +78,10 @@ struct ParentCopy {
     has_caught_up: bool,
     /// The earliest time for the next chunk.
     next_at: Time,
+    /// The size of the chunks since the children have last followed the evictions of the parent, and the
+    /// count of this shard's evictions at that time.
+    unfollowed_bytes: usize,
+    followed_evictions: u64,
 }
 
 /// Identifies the log of a parent. Any other log may have other messages at the same offsets.
@@ -228,6 +237,8 @@ impl Partitions<'_> {
             copied: None,
             has_caught_up: false,
             next_at: now,
+            unfollowed_bytes: 0,
+            followed_evictions: self.logs.budget_evictions(),
         };
         parents.copies.insert(id, copy);
     }
@@ -288,9 +299,10 @@ impl Partitions<'_> {
         let Some(mut chunk) = self.read_own_chunk(id, Position { generation, offset: from }) else {
             return Ok(());
         };
-        let bytes = chunk.bytes() + size_of_val(chunk.continued.as_slice());
+        let chunk_bytes = chunk.bytes();
         let Divided { pieces, common_numbers } = self.divide_by_plan(id, &mut chunk)?;
-        let common = Common { numbers: common_numbers, ..self.common_part(id, chunk) };
+        let mut common = Common { numbers: common_numbers, ..self.common_part(id, chunk) };
+        let bytes = chunk_bytes + self.add_evictions(id, &mut common, chunk_bytes);
         let has_caught_up = common.to >= readable_end(self.state.partition(id));
         self.send_pieces(plan, id, common, pieces, bytes);
 
@@ -312,8 +324,8 @@ impl Partitions<'_> {
         if is_on_disk {
             from_disk = Some(self.state.storage.take_chunk(id, after, end, is_awaited)?);
         }
-        // A child removes each topic that is not listed as continued, so that list has to be complete.
-        let continued_max = usize::MAX;
+        // The children get a list of their own, see `add_evictions`.
+        let continued_max = 0;
         let chunk = self.build_chunk(id, after.offset, from_disk, continued_max);
         // The disk reads the next chunk while the children store this one.
         let has_more = chunk.to < readable_end(self.state.partition(id));
@@ -345,7 +357,6 @@ impl Partitions<'_> {
         let SnapshotChunk { from, to, evicted_to, is_incomplete, time_ms, trims, .. } = chunk;
         let partition = self.state.partition(id);
         let applied = partition.applied();
-        let has_evicted_topics = !partition.replication.is_on_disk() && evicted_to > from;
         let to_offset = |last: &mut u64, distance: u64| {
             *last += distance;
             Some(Offset(*last))
@@ -358,7 +369,8 @@ impl Partitions<'_> {
             evicted_to,
             uncertain_to: partition.applied_snapshot.uncertain_to.min(to),
             is_incomplete,
-            intact_heads: has_evicted_topics.then(|| self.with_emptied_heads(id, from, chunk.continued)),
+            intact_heads: None,
+            shortened: Vec::new(),
             kept_values: chunk.kept_values.map(|kept| kept.into_iter().scan(0, to_offset).collect()),
             numbers: Vec::new(),
             number_ages: number_ages(&partition.times, applied, self.turn.wall_ms(self.turn.now)),
@@ -369,14 +381,38 @@ impl Partitions<'_> {
         }
     }
 
-    /// Adds to the heads of the topics with messages those, up to `to`, of the topics that retain none. A
-    /// child that forgot such a topic would give its subscribers a gap that the parent does not.
-    fn with_emptied_heads(&self, id: PartitionId, to: Offset, mut heads: Vec<Offset>) -> Vec<Offset> {
-        let logs = self.logs.stored_logs(id).map(|slot| &self.logs[slot]);
-        let emptied = logs.filter(|log| !log.filter && log.len() == 0 && log.head() > log.lost());
-        heads.extend(emptied.map(|log| log.head().offset).filter(|head| *head <= to));
-        heads.sort_unstable();
-        heads
+    /// Tells children in memory what their parent has evicted of the earlier chunks, if they could otherwise
+    /// miss a loss, or if their loan has grown for long enough. Returns the size of what it has added.
+    fn add_evictions(&mut self, id: PartitionId, common: &mut Common, chunk_bytes: usize) -> usize {
+        let replication = &self.state.partition(id).replication;
+        if replication.is_on_disk() {
+            return 0;
+        }
+        let is_awaited = replication.copy_pace() == CopyPace::Awaited;
+        let topics = self.logs.count_of_partition(id);
+        let evictions = self.logs.budget_evictions();
+        let copy = self.state.splits.parents.copies.get_mut(&id).expect("the parent is being copied");
+        if copy.children.iter().all(|child| self.turn.config.classes.is_on_disk(child.class)) {
+            return 0;
+        }
+        copy.unfollowed_bytes += chunk_bytes;
+        // The visit to all topics must not lengthen the pause for a seal.
+        let is_due = !is_awaited
+            && copy.followed_evictions != evictions
+            && copy.unfollowed_bytes >= (UNFOLLOWED_BYTES_PER_TOPIC * topics).max(UNFOLLOWED_BYTES_MIN);
+        if !is_due && common.evicted_to <= common.from {
+            return 0;
+        }
+        self.turn.work += work::MATCH * topics as u64;
+        let heads = self.logs.heads_up_to(id, common.from);
+        common.intact_heads = Some(heads.iter().map(|(head, _)| *head).collect());
+        let heads_bytes = size_of::<Offset>() * heads.len();
+        if is_due {
+            copy.unfollowed_bytes = 0;
+            copy.followed_evictions = evictions;
+            common.shortened = heads.into_iter().filter(|(_, to)| *to > Offset(0)).collect();
+        }
+        heads_bytes + size_of_val(common.shortened.as_slice())
     }
 
     /// Sends each home shard the pieces for its children. `bytes` is the size of the chunk.

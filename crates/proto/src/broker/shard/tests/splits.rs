@@ -14,6 +14,8 @@ struct Node {
     stages: BTreeMap<PartitionId, SplitStage>,
     /// Whether the metadata applies seals.
     takes_seals: bool,
+    /// Whether it applies the stage `Near`, without which publishes are never paused.
+    takes_near: bool,
     drop_reason: Option<DropReason>,
     last_number: u64,
 }
@@ -37,6 +39,7 @@ impl Node {
             classes,
             stages: BTreeMap::new(),
             takes_seals: true,
+            takes_near: true,
             drop_reason: None,
             last_number: 0,
         };
@@ -82,6 +85,7 @@ impl Node {
         match proposal.split {
             _ if proposal.if_epoch != self.epoch => {}
             SplitStage::Sealed(_) if !self.takes_seals => {}
+            SplitStage::Near if !self.takes_near => {}
             SplitStage::Sealed(offset) => {
                 assert_eq!(self.stages.len(), 1, "the tests seal only single parents");
                 let seal = Position { generation: Generation(1), offset };
@@ -220,6 +224,26 @@ fn evictions_of_other_topics_give_an_intact_topic_no_gap() {
     assert_eq!(node.all_messages(0..41), before);
     node.publish(0..1);
     assert_eq!(node.messages("a.0"), [(1, 0), (1953, 1)]);
+}
+
+#[test]
+fn loan_of_a_long_plan_follows_the_evictions_of_the_parent() {
+    let mut node = Node::new(1);
+    node.shards.iter_mut().for_each(|shard| shard.logs.budgets.messages = 256 << 10);
+    node.takes_near = false;
+    node.begin_plan(vec![catch_all_of(4)]);
+    for _ in 0..150 {
+        node.publish(0..40);
+        node.run(Duration::from_millis(50));
+    }
+    let loan_bytes: usize = node.shards.iter().map(|shard| shard.logs.loan_bytes()).sum();
+    assert!(loan_bytes < 2 << 20, "{loan_bytes} bytes are on loan");
+
+    let before = node.all_messages(0..40);
+    node.takes_near = true;
+    node.run(Duration::from_secs(2));
+    node.await_switch();
+    assert!(node.all_messages(0..40).iter().zip(&before).all(|(child, parent)| child.ends_with(parent)));
 }
 
 #[test]
