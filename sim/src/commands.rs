@@ -1,6 +1,7 @@
 //! Command line of `multibeam-sim`.
 
 mod cases;
+mod child;
 mod meta;
 mod mutations;
 mod picture;
@@ -192,7 +193,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Runs the plan of a seed.
+/// Runs the plan of a seed in this process. See [`run_plan`] for how far that can be repeated.
 #[must_use]
 pub fn run_seed(seed: u64, options: Options) -> Outcome {
     run_plan(&crate::draw::plan(seed), options)

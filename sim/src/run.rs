@@ -67,6 +67,9 @@ thread_local! {
 }
 
 /// Runs a plan on a new thread, so that no thread-local state of an earlier run is left.
+///
+/// A run repeats exactly only if it is the first in its process, because the ids of Tokio's tasks are
+/// shared by all threads. The commands therefore give each run a process.
 #[must_use]
 pub fn run_plan(plan: &Plan, options: Options) -> Outcome {
     keep_panics();

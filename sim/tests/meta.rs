@@ -1,32 +1,46 @@
 //! Determinism: a run depends on its seed only.
 
-use multibeam_sim::commands::run_seed;
-use multibeam_sim::run::Options;
+use multibeam_sim::commands::Summary;
 use multibeam_sim::run::Outcome;
 use std::process::Command;
 
-fn fresh(seed: u64) -> Outcome {
-    let seed = seed.to_string();
-    let output = Command::new(env!("CARGO_BIN_EXE_multibeam-sim"))
-        .args(["run", "--seed", seed.as_str(), "--json"])
-        .output()
-        .expect("the simulator starts");
-    serde_json::from_slice(&output.stdout).expect("an outcome as JSON")
+fn output(arguments: &[&str]) -> String {
+    let program = env!("CARGO_BIN_EXE_multibeam-sim");
+    let output = Command::new(program).args(arguments).output().expect("the simulator starts");
+    String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// A plan of each kind. `.ci/nightly` compares more seeds with the command `meta`.
+fn alone(seed: u64) -> Outcome {
+    serde_json::from_str(&output(&["run", "--seed", &seed.to_string(), "--json"]))
+        .expect("an outcome as JSON")
+}
+
+/// Plans of both kinds. `.ci/nightly` compares more seeds with the command `meta`.
 #[test]
-fn run_is_equal_in_every_process() {
-    for seed in [0, 1] {
-        assert_eq!(fresh(seed), run_seed(seed, Options::default()), "seed {seed}");
+fn seed_takes_the_same_course_in_a_sweep_as_alone() {
+    let mut expected = Summary::default();
+    for seed in 33_650..33_652 {
+        expected.add(&multibeam_sim::draw::plan(seed), &alone(seed));
     }
+    let sweep = output(&["sweep", "--seeds", "33650..33652", "--json"]);
+    let sweep: serde_json::Value = serde_json::from_str(&sweep).expect("a report as JSON");
+    assert_eq!(sweep["summary"], serde_json::json!(expected));
 }
 
+#[test]
+fn trace_and_log_do_not_change_run() {
+    let plain = alone(3);
+    assert!(output(&["run", "--seed", "3"]).trim_end().ends_with(&plain.line()));
+    assert!(output(&["run", "--seed", "3", "--trace"]).trim_end().ends_with(&plain.line()));
+}
+
+/// A sweep passes each plan to its process in this form.
 #[test]
 fn plan_round_trips_through_json() {
-    let plan = multibeam_sim::draw::plan(9);
-    let text = serde_json::to_string(&plan).expect("a plan as JSON");
-    assert_eq!(plan, serde_json::from_str(&text).expect("a plan"));
+    for plan in (0..300).map(multibeam_sim::draw::plan) {
+        let text = serde_json::to_string(&plan).expect("a plan as JSON");
+        assert_eq!(plan, serde_json::from_str(&text).expect("a plan"));
+    }
 }
 
 #[test]

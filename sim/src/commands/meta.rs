@@ -1,12 +1,13 @@
 //! Command `meta`: checks that a run depends on its seed only, by comparing traces of several processes.
 
+use super::child;
 use super::sweep::{cpu_seconds, speed};
-use crate::commands::run_seed;
-use crate::run::Options;
-use crate::run::Outcome;
-use anyhow::{Context as _, Result};
+use crate::plan::Plan;
+use anyhow::Result;
 use std::ops::Range;
-use std::process::Command;
+
+/// The number of processes that run each seed.
+const RUNS: usize = 4;
 
 /// Returns whether all runs of each seed were identical.
 pub(super) fn meta(seeds: Range<u64>) -> Result<bool> {
@@ -16,52 +17,41 @@ pub(super) fn meta(seeds: Range<u64>) -> Result<bool> {
     let mut simulated_ms = 0;
     let before = cpu_seconds();
     for seed in seeds {
-        let first = fresh(seed)?;
-        let second = fresh(seed)?;
-        let here = run_seed(seed, Options::default());
-        let again = run_seed(seed, Options::default());
-        simulated_ms += here.simulated_ms + again.simulated_ms;
-        let all = [&first.hash, &second.hash, &here.hash, &again.hash];
-        if all.iter().any(|hash| **hash != first.hash) {
+        let plan = crate::draw::plan(seed);
+        let outcomes = [(); RUNS].map(|()| child::outcome(&plan, None));
+        simulated_ms += outcomes.iter().map(|outcome| outcome.simulated_ms).sum::<u64>();
+        let all = outcomes.each_ref().map(|outcome| &outcome.hash);
+        if all[0].is_empty() {
+            same = false;
+            println!("{}", outcomes[0].line());
+        } else if all.iter().any(|hash| *hash != all[0]) {
             same = false;
             println!("seed {seed}: DIFFERS: {all:?}");
-            println!("{}", first_difference(seed)?);
+            println!("{}", first_difference(&plan)?);
         }
-        hashes.insert(first.hash);
+        hashes.insert(all[0].clone());
     }
-    println!(
-        "{count} seeds, each in two fresh processes and twice in this one: {}",
-        if same { "identical" } else { "DIFFERENT" }
-    );
+    println!("{count} seeds, each in {RUNS} processes: {}", if same { "identical" } else { "DIFFERENT" });
     let cpu = before.zip(cpu_seconds()).map(|(before, after)| after - before);
     let simulated = simulated_ms as f64 / 1000.0;
     let speed = speed(simulated, cpu);
-    println!("{} distinct traces; in this process {simulated:.0} simulated seconds{speed}", hashes.len());
+    println!("{} distinct traces; {simulated:.0} simulated seconds{speed}", hashes.len());
     Ok(same && hashes.len() as u64 == count)
 }
 
-fn child(seed: u64, flag: &str) -> Result<Vec<u8>> {
-    let program = std::env::current_exe()?;
-    let arguments = ["run", "--seed", &seed.to_string(), flag];
-    let output = Command::new(program).args(arguments).output()?;
-    Ok(output.stdout)
-}
-
-fn fresh(seed: u64) -> Result<Outcome> {
-    serde_json::from_slice(&child(seed, "--json")?).with_context(|| format!("seed {seed} in a fresh process"))
-}
-
-/// Repeats both runs with a trace and describes the first difference.
-fn first_difference(seed: u64) -> Result<String> {
-    let child = String::from_utf8_lossy(&child(seed, "--trace")?).into_owned();
-    let here = run_seed(seed, Options { keep_trace: true, ..Options::default() });
-    let theirs: Vec<&str> = child.lines().collect();
-    let differs = here.trace.iter().zip(&theirs).position(|(a, b)| a != b);
-    Ok(match differs {
-        None => format!("  both traces are equal when repeated ({} lines)", here.trace.len()),
+/// Repeats two runs with a trace and describes the first difference.
+fn first_difference(plan: &Plan) -> Result<String> {
+    let trace = || -> Result<Vec<String>> {
+        let output = child::run(plan, None, &["--trace"])?;
+        Ok(String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).collect())
+    };
+    let first = trace()?;
+    let second = trace()?;
+    Ok(match first.iter().zip(&second).position(|(a, b)| a != b) {
+        None => format!("  both traces are equal when repeated ({} lines)", first.len()),
         Some(at) => {
-            let before = &here.trace[at.saturating_sub(5)..at];
-            format!("  {}\n  here:  {}\n  there: {}", before.join("\n  "), here.trace[at], theirs[at])
+            let before = &first[at.saturating_sub(5)..at];
+            format!("  {}\n  first:  {}\n  second: {}", before.join("\n  "), first[at], second[at])
         }
     })
 }

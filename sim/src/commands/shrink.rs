@@ -1,6 +1,6 @@
 //! Command `shrink`: reduces a failing plan to the faults that it needs, first in halves, then one by one.
 
-use super::{picture, print};
+use super::{child, picture, print};
 use crate::plan::Plan;
 use crate::run::{Options, run_plan};
 use anyhow::{Result, bail};
@@ -15,11 +15,10 @@ pub(super) fn shrink(
     log: &LogFilter,
     svg: Option<&Path>,
 ) -> Result<bool> {
-    let options = Options { mutation, ..Options::default() };
-    let Some(oracle) = oracle_of(&plan, options) else {
+    let Some(oracle) = oracle_of(&plan, mutation) else {
         bail!("seed {} does not fail", plan.seed);
     };
-    let fails = |plan: &Plan| oracle_of(plan, options).as_deref() == Some(oracle.as_str());
+    let fails = |plan: &Plan| oracle_of(plan, mutation).as_deref() == Some(oracle.as_str());
     loop {
         let before = size(&plan);
         plan = without(plan, |plan| &mut plan.faults, &fails);
@@ -30,7 +29,7 @@ pub(super) fn shrink(
             break;
         }
     }
-    let options = Options { keep_timeline: svg.is_some(), log: Some(log), ..options };
+    let options = Options { mutation, keep_trace: false, keep_timeline: svg.is_some(), log: Some(log) };
     let outcome = run_plan(&plan, options);
     for line in outcome.log.iter().chain(outcome.failures.iter().map(|failure| &failure.detail)) {
         eprintln!("{line}");
@@ -50,8 +49,8 @@ fn size(plan: &Plan) -> usize {
     plan.faults.len() + plan.lasting.len() + plan.hostile.len() + plan.kernel.len()
 }
 
-fn oracle_of(plan: &Plan, options: Options) -> Option<String> {
-    let outcome = run_plan(plan, options);
+fn oracle_of(plan: &Plan, mutation: Option<Mutation>) -> Option<String> {
+    let outcome = child::outcome(plan, mutation);
     outcome.failures.into_iter().map(|failure| failure.oracle).next()
 }
 

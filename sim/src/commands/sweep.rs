@@ -1,9 +1,7 @@
-//! Command `sweep`: runs many seeds in parallel.
+//! Command `sweep`: runs many seeds in parallel, each in a process of its own.
 
-use super::to_json;
+use super::{child, to_json};
 use crate::commands::Summary;
-use crate::commands::run_seed;
-use crate::run::Options;
 use anyhow::Result;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use multibeam_testkit::core::mutations::Mutation;
@@ -73,7 +71,7 @@ pub(super) fn sweep(
     let mut summary = Summary::default();
     let mut failed = Vec::new();
     let before = cpu_seconds();
-    let run = |seed| run_seed(seed, Options { mutation, ..Options::default() });
+    let run = |seed| child::outcome(&crate::draw::plan(seed), mutation);
     in_parallel(for_minutes(seeds, minutes), jobs, run, |outcome| {
         summary.add(&crate::draw::plan(outcome.seed), &outcome);
         bar.inc(1);
@@ -159,13 +157,13 @@ pub(super) fn speed(simulated: f64, cpu: Option<f64>) -> String {
     })
 }
 
-/// Processor time of this process; `None` where `/proc` is missing.
+/// Processor time of this process and of its children that have ended; `None` where `/proc` is missing.
 pub(super) fn cpu_seconds() -> Option<f64> {
     /// Clock ticks per second in `/proc`, the same on every Linux.
     const TICKS: f64 = 100.0;
     let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
     let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
-    let user: f64 = fields.get(11)?.parse().ok()?;
-    let system: f64 = fields.get(12)?.parse().ok()?;
-    Some((user + system) / TICKS)
+    // These are the times in user mode and in the kernel, and then the same for the children.
+    let ticks: Option<f64> = fields.get(11..15)?.iter().map(|field| field.parse::<f64>().ok()).sum();
+    Some(ticks? / TICKS)
 }
