@@ -5,6 +5,7 @@
 //! reads the control planes between two steps. Both also record the [facts](crate::history::Fact) that only
 //! the nodes can show.
 
+mod class_changes;
 pub mod client_connections;
 pub mod cluster;
 mod copies;
@@ -14,7 +15,7 @@ mod generations;
 mod leftovers;
 mod memory;
 mod node_connections;
-mod partitions;
+pub(crate) mod partitions;
 mod replicas;
 pub(crate) mod retention;
 pub(crate) mod work;

@@ -204,6 +204,14 @@ mutations! {
     /// simulator's check that a voter with an old disk is noticed.
     RollbackUnnoticed "rollback-unnoticed",
 
+    // Changes of the classes.
+    /// A cursor has no position in a child until it has read that. It tests that the oracles follow a
+    /// subscription from a parent to its children (G6).
+    CursorNotInherited "cursor-not-inherited",
+    /// A leader does not pause for its seal. It tests that the oracles take no message after a seal
+    /// for one of the children (G4).
+    SealedLeaderAppends "sealed-leader-appends",
+
     // Replication.
     /// A leader commits as soon as one other replica has a message. It tests the oracle for P1, that no
     /// acknowledged message is lost.

@@ -8,10 +8,11 @@ mod rehearsals;
 mod routine;
 mod scenarios;
 mod slow_nodes;
+mod splits;
 
-use super::read_plan;
 use super::sweep::in_parallel;
-use crate::run::{Options, TESTS_TOO_LITTLE, run_plan};
+use super::{child, read_plan};
+use crate::run::TESTS_TOO_LITTLE;
 use anyhow::{Context as _, Result, anyhow, bail};
 use std::path::{Path, PathBuf};
 
@@ -60,7 +61,7 @@ impl Job {
             }
             Self::FormerBug(path) | Self::KnownFailure(path) => path,
         };
-        let outcome = run_plan(&read_plan(path)?, Options::default());
+        let outcome = child::outcome(&read_plan(path)?, None);
         // A shrunken plan may have no fault left, which only a drawn plan needs.
         let failure = outcome.failures.iter().find(|failure| failure.oracle != TESTS_TOO_LITTLE);
         match (matches!(self, Self::KnownFailure(_)), failure) {
@@ -93,8 +94,15 @@ fn plans_in(folder: &str) -> Result<Vec<PathBuf>> {
 pub(super) fn run_cases(filter: &str, jobs: usize) -> Result<bool> {
     // A handwritten case has several runs, so these start first and the short plans fill the cores at the
     // end.
-    let handwritten =
-        [proxies::CASES, rehearsals::CASES, routine::CASES, scenarios::CASES, slow_nodes::CASES].concat();
+    let handwritten = [
+        proxies::CASES,
+        rehearsals::CASES,
+        routine::CASES,
+        scenarios::CASES,
+        slow_nodes::CASES,
+        splits::CASES,
+    ]
+    .concat();
     let all = handwritten
         .into_iter()
         .map(Job::Handwritten)

@@ -4,12 +4,13 @@
 //! searches for seeds that detect it, and keeps those beside its executable, so that the next search tries
 //! them first. The other mutations are switched on by scenarios and by the tests of models.
 
+use super::child;
 use super::sweep::{for_minutes, in_parallel};
 use crate::draw::{self, Feature};
 use crate::plan::{
     Disaster, Flood, HostileKind, HostilePlan, LastingFault, LastingKind, NodeFault, Plan, PlanKind,
 };
-use crate::run::{Options, TESTS_TOO_LITTLE, run_plan};
+use crate::run::TESTS_TOO_LITTLE;
 use anyhow::{Context as _, Result, bail};
 use multibeam_testkit::core::mutations::Mutation;
 use std::collections::{BTreeMap, BTreeSet};
@@ -127,6 +128,9 @@ fn listed() -> Vec<Listed> {
     add(&[Mutation::DamageNotRepaired], |plan| {
         is_stressed_cluster(plan) && plan.has_fault(|fault| matches!(fault, NodeFault::BitsFlip { .. }))
     });
+    add(&[Mutation::CursorNotInherited, Mutation::SealedLeaderAppends], |plan| {
+        Feature::ClassChanges.is_in(plan)
+    });
     add(&[Mutation::ExcludedReturnsAtOnce], |plan| plan.lasting.iter().any(breaks_link));
     listed
 }
@@ -145,10 +149,10 @@ fn search(listed: Listed, cached: &[u64], seeds: &Range<u64>, catches: usize) ->
     let others = seeds.clone().filter(|seed| !cached.contains(seed));
     for plan in cached.iter().copied().chain(others).map(draw::plan).filter(listed.is_suitable) {
         search.runs += 1;
-        let outcome = run_plan(&plan, Options { mutation: Some(listed.mutation), ..Options::default() });
+        let outcome = child::outcome(&plan, Some(listed.mutation));
         // A seed that also fails without the mutation shows nothing.
         if let Some(failure) = outcome.failures.iter().find(|failure| failure.oracle != TESTS_TOO_LITTLE)
-            && run_plan(&plan, Options::default()).failures.is_empty()
+            && child::outcome(&plan, None).failures.is_empty()
         {
             search.detected.push((plan.seed, failure.oracle.clone()));
         }

@@ -7,7 +7,8 @@ use crate::random::Random;
 /// More than any plan has topics.
 const TOPIC_INDEX_MAX: usize = 99;
 
-/// Adds two or three changes, half of them shortly before a fault.
+/// Adds two or three changes, half of them shortly before a fault. Some of the classes that they add are
+/// removed later.
 pub(super) fn add(plan: &mut Plan, changes: &[ClassChange], random: &mut Random) {
     let times = Times::of(&plan.cluster);
     let nodes = plan.cluster.nodes;
@@ -24,6 +25,14 @@ pub(super) fn add(plan: &mut Plan, changes: &[ClassChange], random: &mut Random)
         let node = random.length(0..=nodes - 1);
         let change = random.pick(changes);
         plan.faults.push((at_ms, FaultEvent::Node(NodeFault::Classes { node, topic, change })));
+        let removal_ms = at_ms + random.range(500..=3_000);
+        if matches!(change, ClassChange::OwnClass | ClassChange::Key | ClassChange::KeyOrDiscard)
+            && removal_ms < times.quiet_ms + times.faults_ms
+            && random.chance(40)
+        {
+            let removal = NodeFault::Classes { node, topic, change: ClassChange::Remove };
+            plan.faults.push((removal_ms, FaultEvent::Node(removal)));
+        }
         if random.chance(10) {
             let cancel = NodeFault::Classes { node: (node + 1) % nodes, topic, change: ClassChange::Cancel };
             plan.faults.push((at_ms + random.range(10..=300), FaultEvent::Node(cancel)));

@@ -40,8 +40,24 @@ pub(super) fn draw(seed: u64) -> Plan {
         add_store(&mut plan, &mut random);
         faults::add_disk_faults(&mut plan, &mut random);
     }
+    add_further_class_changes(&mut plan, &mut Random::new(seed, "further class changes"));
     make_room(&mut plan);
     plan
+}
+
+/// Adds the changes that need a store or a class for sessions, and those of single nodes.
+fn add_further_class_changes(plan: &mut Plan, random: &mut Random) {
+    if !random.chance(20) {
+        return;
+    }
+    let mut changes = vec![ClassChange::OwnClass, ClassChange::Key, ClassChange::MorePartitions];
+    if plan.node.store.is_some() {
+        changes.extend([ClassChange::ToDisk; 2]);
+    }
+    if plan.node.classes.iter().any(|class| class.pattern == OWN_PATTERN) {
+        changes.extend([ClassChange::MoreSessionPartitions; 2]);
+    }
+    super::class_changes::add(plan, &changes, random);
 }
 
 pub(super) fn without_features(seed: u64, cluster: ClusterPlan) -> Plan {

@@ -2,7 +2,7 @@
 //! them.
 
 use super::{Feature, plan};
-use crate::plan::{FaultEvent, NodeFault, Plan, PlanKind, class_of};
+use crate::plan::{ClassChange, FaultEvent, NodeFault, Plan, PlanKind, class_of};
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
 
@@ -43,7 +43,7 @@ fn default_settings_meet_each_fault_that_the_guarantees_promise_to_survive() {
     let drawn: BTreeSet<&str> =
         plans.iter().flat_map(|plan| &plan.faults).map(|(_, fault)| fault.label()).collect();
     let missing: Vec<&str> = FaultEvent::labels().filter(|label| !drawn.contains(label)).collect();
-    assert_eq!(missing, ["classes", "restore all", "lose quorum"]);
+    assert_eq!(missing, ["restore all", "lose quorum"]);
 }
 
 #[test]
@@ -55,6 +55,18 @@ fn most_clusters_of_stress_plans_have_three_replicas() {
     assert!(
         percent(&clusters, |plan| plan.has_fault(|fault| matches!(fault, NodeFault::Classes { .. }))) >= 10
     );
+}
+
+#[test]
+fn each_change_of_the_classes_occurs_in_both_kinds_of_plan() {
+    use ClassChange::{Cancel, Key, MorePartitions, MoreSessionPartitions, OwnClass, Remove, ToDisk};
+    for kind in [PlanKind::Production, PlanKind::Stress] {
+        let plans = of_kind(kind);
+        for change in [OwnClass, Key, MorePartitions, ToDisk, MoreSessionPartitions, Remove, Cancel] {
+            assert!(percent(&plans, |plan| plan.has_class_change(change)) >= 2, "{kind:?}, {change:?}");
+        }
+    }
+    assert!(PLANS.iter().any(|plan| plan.cluster.nodes == 1 && Feature::ClassChanges.is_in(plan)));
 }
 
 #[test]

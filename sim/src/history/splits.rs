@@ -45,10 +45,13 @@ impl Splits {
         self.follow(topic, partition, Position::default())
     }
 
-    /// Whether a partition has had children.
+    /// Whether a split has left a parent with none of these topics.
     #[must_use]
-    pub fn is_parent(&self, partition: u32) -> bool {
-        self.all.iter().any(|split| split.parents.contains_key(&partition))
+    pub fn has_passed_on(&self, partition: u32, topics: &[&str]) -> bool {
+        self.all.iter().any(|split| {
+            split.parents.contains_key(&partition)
+                && topics.iter().all(|topic| split.layout.partition_of(topic).number() != partition)
+        })
     }
 
     /// Whether a partition is `ancestor`, or has inherited this position from it.

@@ -5,7 +5,7 @@
 //! They read the state of each node, so they see what a node would do before it does it.
 
 use super::generations::Processes;
-use super::{Monitors, disasters, partitions, replicas};
+use super::{Monitors, class_changes, disasters, partitions, replicas};
 use crate::history::{Fact, Period};
 use crate::oracles::excuses::{Excuse, SERVED_WITHIN_MS, is_disturbed};
 use crate::plan::PlanKind;
@@ -95,6 +95,11 @@ pub const RARE: &[&str] = &[
     "client_redirected_in_time",
     "classes_switched",
     "classes_switched_again",
+    "switch_with_full_budget",
+    "switch_during_fault",
+    "sessions_split",
+    "class_moved_to_disk",
+    "class_removed",
     "class_change_dropped",
     "client_moved",
     "client_moved_by_drain",
@@ -284,9 +289,10 @@ impl ClusterMonitor {
 
     /// P16: with the settings of production, a change of the classes fails only if a disk has no space for it.
     fn check_class_change(&mut self, before: &ClusterMetadata, metadata: &ClusterMetadata) {
-        let version = |metadata: &ClusterMetadata| metadata.classes().map_or(0, |classes| classes.version());
-        if version(metadata) > version(before) {
-            self.count(if version(metadata) == 1 { "classes_switched" } else { "classes_switched_again" });
+        if let Some((old, new)) = before.classes().zip(metadata.classes()) {
+            for name in class_changes::reached(old, new, &self.world.history.facts, self.world.time_us()) {
+                self.count(name);
+            }
         }
         let Some((_, reason)) = metadata.dropped_plan().filter(|plan| Some(*plan) != before.dropped_plan())
         else {

@@ -2,7 +2,7 @@
 //!
 //! `generations` has checked that each loss has a cause, so these facts may excuse what clients notice of it.
 
-use crate::history::{Fact, Parent, Period, Split};
+use crate::history::{Fact, History, Parent, Period, Split};
 use crate::platform::World;
 use multibeam_testkit::core::metadata::{ClusterMetadata, PartitionRecord};
 use multibeam_testkit::core::{ClassSet, PartitionId};
@@ -14,8 +14,7 @@ pub(super) fn note_changes(world: &World, before: &ClusterMetadata, metadata: &C
     let last_step = Period::new(now_us.saturating_sub(world.plan.network.tick_ms * 1000), now_us);
     let classes = before.classes().zip(metadata.classes());
     if let Some((old, new)) = classes {
-        note_splits(world, old, new);
-        note_moved_topics(world, old, new, last_step);
+        note_classes(&world.history, &world.plan.workload.topics, old, new, last_step);
     }
     let has_parent = |id| metadata.classes().is_some_and(|classes| classes.parent_of(id).is_some());
     for (id, old) in before.records() {
@@ -60,13 +59,32 @@ pub(super) fn note_changes(world: &World, before: &ClusterMetadata, metadata: &C
     }
 }
 
-/// Records the switches from the classes `old` to the `new` ones.
-fn note_splits(world: &World, old: &ClassSet, new: &ClassSet) {
+/// Records what the change from the classes `old` to the `new` ones has done during a period. `topics` are
+/// the names of the topics of the workload.
+pub(crate) fn note_classes(
+    history: &History,
+    topics: &[String],
+    old: &ClassSet,
+    new: &ClassSet,
+    period: Period,
+) {
+    note_splits(history, old, new, period.until_us);
+    for (topic, name) in topics.iter().enumerate() {
+        let (from, to) = (old.partition_of(name), new.partition_of(name));
+        if new.lineage(to).any(|parent| parent.partition == from) {
+            history.facts.record(Fact::TopicInherited { topic, child: to.number() }, period);
+        } else if from != to {
+            history.facts.record(Fact::TopicMoved { topic, from: from.number(), to: to.number() }, period);
+        }
+    }
+}
+
+fn note_splits(history: &History, old: &ClassSet, new: &ClassSet, now_us: u64) {
     let mut switches = new.switches_since(old.version()).peekable();
     while let Some(switch) = switches.next() {
         let layout = switches.peek().map_or(new.layout(), |next| &next.before);
         if !switch.emptied.is_empty() {
-            world.history.note(Fact::TopicsBeganEmpty);
+            history.note(Fact::TopicsBeganEmpty);
         }
         let parent = |(id, seal): (&PartitionId, _)| {
             let is_child = |child: &PartitionId| {
@@ -75,26 +93,12 @@ fn note_splits(world: &World, old: &ClassSet, new: &ClassSet) {
             };
             let children: Vec<u32> = layout.partitions().filter(is_child).map(PartitionId::number).collect();
             for child in &children {
-                world.history.facts.inherit(id.number(), *child, world.time_us());
+                history.facts.inherit(id.number(), *child, now_us);
             }
             (id.number(), Parent { seal, children })
         };
         let parents = switch.seals.iter().map(|(id, seal)| parent((id, *seal))).collect();
-        world.history.splits.borrow_mut().all.push(Split { parents, layout: layout.clone() });
-    }
-}
-
-fn note_moved_topics(world: &World, old: &ClassSet, new: &ClassSet, period: Period) {
-    for (topic, name) in world.plan.workload.topics.iter().enumerate() {
-        let (from, to) = (old.partition_of(name), new.partition_of(name));
-        if new.lineage(to).any(|parent| parent.partition == from) {
-            world.history.facts.record(Fact::TopicInherited { topic, child: to.number() }, period);
-        } else if from != to {
-            world
-                .history
-                .facts
-                .record(Fact::TopicMoved { topic, from: from.number(), to: to.number() }, period);
-        }
+        history.splits.borrow_mut().all.push(Split { parents, layout: layout.clone() });
     }
 }
 

@@ -28,6 +28,9 @@ pub enum ClassChange {
     ToDisk,
     /// Doubles the partitions of the internal class that has the MQTT sessions and the progress of groups.
     MoreSessionPartitions,
+    /// Removes the class, if that leaves the retention of the topic as it is. That holds for each class that
+    /// another change has added.
+    Remove,
     /// Cancels the pending change.
     Cancel,
 }
@@ -54,10 +57,22 @@ impl ClassChange {
             Self::MoreSessionPartitions => {
                 classes.iter_mut().filter(|class| class.pattern.as_str() == OWN_PATTERN).for_each(double);
             }
+            Self::Remove => {
+                let receiver = classes[at + 1..].iter().find(|it| super::matches(it.pattern.as_str(), topic));
+                if receiver.is_some_and(|receiver| has_same_settings(receiver, &current)) {
+                    classes.remove(at);
+                }
+            }
             Self::Cancel => {}
         }
         Vec::new()
     }
+}
+
+/// Whether two classes differ at most in their topics, their partitions and their storage.
+fn has_same_settings(class: &Class, other: &Class) -> bool {
+    let Class { partitions, storage, .. } = *other;
+    Class { pattern: other.pattern.clone(), partitions, storage, ..class.clone() } == *other
 }
 
 fn double(class: &mut Class) {
@@ -83,4 +98,24 @@ fn keyed_pattern(present: &Pattern, topic: &str) -> Option<Pattern> {
 
 fn pattern(text: &str) -> Pattern {
     Pattern::new(text).unwrap_or_else(|error| unreachable!("{text}: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::plan::ClassPlan;
+
+    #[test]
+    fn class_is_removed_only_if_its_topics_keep_their_retention() {
+        let planned = [ClassPlan::new("b.>", 1, 5), ClassPlan::new(">", 1, 9)];
+        let first = crate::plan::classes::class_set(&planned).configured().to_vec();
+        let mut classes = first.clone();
+        ClassChange::Key.apply("a.1", &mut classes);
+        ClassChange::ToDisk.apply("a.1", &mut classes);
+        assert_eq!(classes.len(), 3);
+        for topic in ["a.1", "b.1", "c.1"] {
+            ClassChange::Remove.apply(topic, &mut classes);
+        }
+        assert_eq!(classes, first);
+    }
 }

@@ -5,6 +5,7 @@
 //! only up to the seal, because both partitions use the later offsets for different messages.
 
 use super::{ClassSet, Parent, PartitionId};
+use crate::mutations::{self, Mutation};
 use multibeam_wire::Position;
 
 impl ClassSet {
@@ -21,7 +22,7 @@ impl ClassSet {
     ) -> Option<Parent> {
         let (ancestor, position) =
             self.lineage(child).find_map(|ancestor| Some((ancestor, position_in(ancestor.partition)?)))?;
-        (position <= ancestor.seal).then_some(ancestor)
+        (position <= ancestor.seal && !mutations::on(Mutation::CursorNotInherited)).then_some(ancestor)
     }
 }
 

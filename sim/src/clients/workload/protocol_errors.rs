@@ -3,7 +3,8 @@
 
 use super::connector::host_of;
 use crate::clients::Shared;
-use crate::history::{Fact, Period, What};
+use crate::history::What;
+use crate::oracles::p16_growth;
 use multibeam_client::{Client, CloseClass, ConnectionError, State};
 use multibeam_wire::CloseCode;
 use std::rc::Rc;
@@ -21,8 +22,13 @@ pub(super) async fn watch(shared: Rc<Shared>, client: Client, index: usize) {
                 if is_protocol_error(error) {
                     shared.record(What::Blamed { client: index, error: error.to_string() });
                 }
-                if is_closed_by_split(&shared, error) {
-                    shared.fail("P16", format!("a change of the classes has disconnected client {index}"));
+                if let ConnectionError::Bye { number, .. } = error
+                    && p16_growth::is_forbidden_close(*number, shared.facts())
+                {
+                    shared.fail(
+                        p16_growth::ORACLE,
+                        format!("a change of the classes has disconnected client {index}"),
+                    );
                 }
             }
             (State::Connected | State::Stale, _) => {
@@ -36,15 +42,6 @@ pub(super) async fn watch(shared: Rc<Shared>, client: Client, index: usize) {
             (State::Waiting, None) | (State::Connecting, _) => {}
         }
     }
-}
-
-/// Only a change that does not carry the messages of some topics over may close connections (G9). A restore
-/// can take the classes back, which is such a change.
-fn is_closed_by_split(shared: &Shared, error: &ConnectionError) -> bool {
-    let loses_messages =
-        |fact| matches!(fact, Fact::TopicsBeganEmpty | Fact::DisksRestored | Fact::RecoveryRequested);
-    matches!(error, ConnectionError::Bye { number, .. } if *number == CloseCode::TopicsMoved as u16)
-        && !shared.facts().any(Period::since(0), loses_messages)
 }
 
 fn is_protocol_error(error: &ConnectionError) -> bool {

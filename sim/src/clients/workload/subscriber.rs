@@ -344,10 +344,13 @@ impl Subscriber {
         let has_topic_left = |topic| {
             Excuse::TopicLeft { topic, partition: Some(partition), period }.applies(self.shared.facts())
         };
+        let plan = &self.shared.plan;
+        let wanted = plan.wanted(&self.plan.target);
+        let names: Vec<&str> = wanted.iter().map(|topic| plan.workload.topics[*topic].as_str()).collect();
         // The children of a parent replace it. P3 checks that they continue where it has ended.
-        self.shared.splits().is_parent(partition)
+        self.shared.splits().has_passed_on(partition, &names)
             || Excuse::PartitionRemoved { partition, period }.applies(self.shared.facts())
-            || self.shared.plan.wanted(&self.plan.target).into_iter().any(has_topic_left)
+            || wanted.into_iter().any(has_topic_left)
     }
 
     /// The client drops duplicates and detects missing messages. If it ever had to, the node violated a

@@ -28,6 +28,8 @@ pub(in crate::oracles) struct Known<'a> {
     pub(in crate::oracles) facts: &'a Facts,
     /// The classes with which the run begins.
     classes: Arc<ClassSet>,
+    /// Whether the plan moves a class to disk.
+    moves_to_disk: bool,
     pub(in crate::oracles) by_position: BTreeMap<(u32, Position), MessageId>,
     pub(in crate::oracles) position_of: BTreeMap<MessageId, (u32, Position)>,
     /// Messages of HTTP requests that are stored in more than one generation, and those that an MQTT client
@@ -46,6 +48,7 @@ impl<'a> Known<'a> {
             plan,
             facts,
             classes: plan.node.class_set(),
+            moves_to_disk: plan.has_class_change(ClassChange::ToDisk),
             by_position: BTreeMap::new(),
             position_of: BTreeMap::new(),
             repeated: BTreeSet::new(),
@@ -53,7 +56,6 @@ impl<'a> Known<'a> {
             publishes: BTreeMap::new(),
             of_topic: BTreeMap::new(),
         };
-        let moves_to_disk = plan.has_class_change(ClassChange::ToDisk);
         let mut calls: BTreeMap<PublishId, (Vec<usize>, usize)> = BTreeMap::new();
         for (at, entry) in history.iter().enumerate() {
             match &entry.what {
@@ -69,7 +71,7 @@ impl<'a> Known<'a> {
                         ttl_ms: *ttl_ms,
                         bytes: *bytes,
                         repeats: 0,
-                        is_on_disk: moves_to_disk || topics.iter().any(|topic| plan.class(*topic).is_on_disk),
+                        is_on_disk: topics.iter().any(|topic| known.may_be_on_disk(*topic)),
                         ended: None,
                     };
                     known.publishes.insert(*publish, info);
@@ -115,6 +117,11 @@ impl<'a> Known<'a> {
             }
         }
         known
+    }
+
+    /// Whether a topic is on disk, or may move there.
+    pub(super) fn may_be_on_disk(&self, topic: usize) -> bool {
+        self.moves_to_disk || self.plan.class(topic).is_on_disk
     }
 
     /// The interface and the target of a subscription of the history.

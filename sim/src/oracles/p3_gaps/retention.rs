@@ -19,7 +19,7 @@ const OVERHEAD: usize = 64;
 
 impl Known<'_> {
     /// Whether the topic of a message still has it at that time.
-    pub(super) fn is_retained(&self, message: MessageId, now_us: u64) -> bool {
+    pub(in crate::oracles) fn is_retained(&self, message: MessageId, now_us: u64) -> bool {
         let Some(own) = self.publishes.get(&message.0) else { return false };
         if !self.is_within_limits(message, own, now_us) {
             return false;
@@ -34,7 +34,7 @@ impl Known<'_> {
     /// Whether the settings of its class keep a message at that time.
     fn is_within_limits(&self, message: MessageId, own: &PublishInfo, now_us: u64) -> bool {
         let class = self.plan.class(message.1);
-        let may_have_age = |age_ms| self.may_have_age(own, class.is_on_disk, age_ms, now_us);
+        let may_have_age = |age_ms| self.may_have_age(own, self.may_be_on_disk(message.1), age_ms, now_us);
         if class.age_ms.is_some_and(may_have_age) || self.is_spent(message, now_us) {
             return false;
         }
@@ -63,9 +63,9 @@ impl Known<'_> {
     pub(super) fn is_spent(&self, message: MessageId, now_us: u64) -> bool {
         let class = self.plan.class(message.1);
         let Some(own) = self.publishes.get(&message.0) else { return false };
-        let may_have_age = |age_ms| self.may_have_age(own, class.is_on_disk, age_ms, now_us);
+        let may_have_age = |age_ms| self.may_have_age(own, self.may_be_on_disk(message.1), age_ms, now_us);
         let may_have_expired = own.ttl_ms.is_some_and(may_have_age);
-        if class.is_on_disk {
+        if class.is_on_disk || (may_have_expired && self.may_be_on_disk(message.1)) {
             return may_have_expired;
         }
         let burst_ms = class.effective_burst_ms();
@@ -80,7 +80,7 @@ impl Known<'_> {
     /// they forget topics that have lost all their messages to the age limit.
     pub(super) fn is_remembered(&self, message: MessageId, now_us: u64) -> bool {
         let class = self.plan.class(message.1);
-        let may_be_forgotten = class.is_on_disk && class.age_ms.is_some();
+        let may_be_forgotten = self.may_be_on_disk(message.1) && class.age_ms.is_some();
         !may_be_forgotten && !self.has_moved(message, now_us)
     }
 

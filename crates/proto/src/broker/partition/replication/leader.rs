@@ -354,7 +354,9 @@ impl Leader {
     /// Whether appends wait for a seal.
     #[inline]
     pub(super) fn is_paused(&self) -> bool {
-        self.seal.as_ref().is_some_and(|seal| seal.is_paused())
+        self.seal
+            .as_ref()
+            .is_some_and(|seal| seal.is_paused() && !mutations::on(Mutation::SealedLeaderAppends))
     }
 
     /// Returns true once after each wait for a joining replica or a seal. The caller then has to append and
