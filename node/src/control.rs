@@ -189,7 +189,7 @@ impl<P: Platform> Cluster<P> {
             store: threads.store_id,
         };
         let fences = identity.fences.as_deref();
-        // The classes of a node without a section [cluster] are applied at each start.
+        // The classes of a node without a section [cluster] are applied when it starts.
         let classes = if settings.is_configured() { config.classes.clone() } else { Vec::new() };
         let awaited_classes = (!settings.is_configured()).then(|| config.classes.clone());
         let mut agent = Agent::new(own, config, fences, platform.now()).map_err(|error| {

@@ -230,6 +230,9 @@ pub async fn run<P: Platform>(
         cluster.end_wait_for_classes();
         tracing::info!(%node, address = %listening, %admin, "node started");
         ready(&Ready { listening, admin, links: own.address.to_string() }, &cluster);
+        if !config.cluster.is_configured() {
+            cluster.operator().record_configured_classes(config.shard.classes.configured()).await;
+        }
         Ok(())
     };
 

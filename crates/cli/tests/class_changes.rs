@@ -163,6 +163,20 @@ fn merge_is_refused_with_advice_unless_its_topics_are_empty() {
 }
 
 #[test]
+fn standalone_node_keeps_applied_classes_when_it_restarts_with_its_old_file() {
+    let node = NodeProcess::start(Command::new(PROGRAM), "");
+    apply(&node, ORDERS, &[]).good();
+    publish(&node, &["order.1", "paid"]);
+    let node = NodeProcess::start_in(Command::new(PROGRAM), "", node.kill());
+    assert_eq!(classes(&node, &["--json"]).stdout.matches("\"retired\"").count(), 0);
+    assert_eq!(history(&node, "order.1"), ["paid"]);
+
+    let doubled = ORDERS.replace("partitions = 4", "partitions = 8");
+    let node = NodeProcess::start_in(Command::new(PROGRAM), &doubled, node.kill());
+    assert_eq!(place(&node, "order.1")["of"], 8);
+}
+
+#[test]
 fn standalone_node_splits_at_its_start_and_refuses_a_loss() {
     let node = NodeProcess::start(Command::new(PROGRAM), ORDERS);
     publish(&node, &["order.1", "paid"]);

@@ -24,7 +24,7 @@ mod tickets;
 pub use crate::class::DropReason;
 pub use apply::{Batch, Op, Outcome, Refusal, RenewReason};
 pub use changes::RecentChanges;
-pub use classes::PlanState;
+pub use classes::{ConfiguredClasses, PlanState};
 pub use codec::{BATCH_BYTES_MAX, Undecodable};
 pub use recovery::{Backup, BadBackup, Recovery};
 pub use revocations::REVOKED_BYTES_MAX;
@@ -211,6 +211,8 @@ pub struct ClusterMetadata {
     /// `None` until the first controller has set them.
     classes: Option<Arc<ClassSet>>,
     dropped_plan: Option<(PlanId, DropReason)>,
+    /// The hash of the classes that a standalone node has last taken from its configuration.
+    configured_hash: Option<u64>,
     records: BTreeMap<PartitionId, PartitionRecord>,
     departed: BTreeMap<NodeId, Departed>,
     /// Whether the progress of groups was lost by a restore, or with their class. New partitions then count

@@ -177,6 +177,7 @@ fn may_propose(op: &Op, node: NodeId) -> bool {
     match op {
         Op::Change { proposer, .. } | Op::SetDiskState { node: proposer, .. } => *proposer == node,
         Op::SetClasses { .. }
+        | Op::RecordConfigured { .. }
         | Op::DropPlan { .. }
         | Op::Drain { .. }
         | Op::DeclareLost { .. }

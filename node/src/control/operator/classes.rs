@@ -6,7 +6,7 @@ use crate::peer::hex;
 use crate::platform::Platform;
 use multibeam_proto::NodeId;
 use multibeam_proto::class::{Assessment, ChangeOrigin, Class, ClassError, Pattern, Plan, PlanId, Preview};
-use multibeam_proto::cluster::metadata::{ClusterMetadata, DropReason, Op, PlanState};
+use multibeam_proto::cluster::metadata::{ClusterMetadata, ConfiguredClasses, DropReason, Op, PlanState};
 use multibeam_proto::stats::Stat;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -101,7 +101,8 @@ impl<P: Platform> Operator<P> {
     }
 
     /// As [`Operator::apply_classes`], for the configuration of a standalone node at its start. A pending
-    /// plan continues if it leads to these classes, and is dropped otherwise.
+    /// plan continues if it leads to these classes, and is dropped otherwise. Nothing changes if a command
+    /// has applied other classes since the configuration last changed.
     ///
     /// # Errors
     /// See [`ClassesError`].
@@ -111,10 +112,45 @@ impl<P: Platform> Operator<P> {
         discard: &[Pattern],
     ) -> Result<Option<PlanId>, ClassesError> {
         let metadata = self.base.metadata();
+        let node = self.base.id();
+        let verdict = metadata.judge_configured(&classes);
+        if verdict == ConfiguredClasses::Outdated {
+            tracing::warn!(
+                %node,
+                "keeping the topic classes of the last 'multibeam classes apply', because those in the \
+                 configuration are older; start the node with the file that was applied, or run 'multibeam \
+                 classes apply' with this configuration to go back to it"
+            );
+            return Ok(None);
+        }
         if metadata.classes().is_some_and(|present| present.intended() != classes) {
             self.cancel_class_change().await?;
         }
-        self.begin_change(classes, ChangeOrigin::Start, discard).await
+        let plan = self.begin_change(classes, ChangeOrigin::Start, discard).await?;
+        if verdict == ConfiguredClasses::Override {
+            tracing::warn!(
+                %node,
+                "the topic classes in the configuration have changed, and replace those of the last \
+                 'multibeam classes apply'; if that was not intended, apply that file again, and start the \
+                 node with it from now on"
+            );
+        }
+        Ok(plan)
+    }
+
+    /// Records the classes of the configuration once they are in force, so that the next start can tell
+    /// whether they have changed. A failure does not stop the node, which may only have a full disk.
+    pub async fn record_configured_classes(&self, classes: &[Class]) {
+        let missing = |metadata: &ClusterMetadata| {
+            Ok::<_, ClassesError>(Vec::from_iter(metadata.record_configured(classes)))
+        };
+        if !matches!(self.proposer.propose_until(self.base.now() + APPLIED_MAX, missing).await, Ok(true)) {
+            tracing::warn!(
+                node = %self.base.id(),
+                "could not record the topic classes of the configuration, so the next start applies them \
+                 again; after 'multibeam classes apply', start the node with the file that was applied"
+            );
+        }
     }
 
     /// Drops the pending plan, if there is one. The result says whether its switch has come first.

@@ -118,6 +118,8 @@ pub enum Op {
     AdvanceEpoch { to: u64 },
     /// A member reports the state of its disk.
     SetDiskState { node: NodeId, incarnation: Incarnation, state: DiskState },
+    /// The classes in the configuration of a standalone node, which have this hash, have come into force.
+    RecordConfigured { hash: u64 },
 }
 
 /// Why a partition begins a new generation (R3).
@@ -290,6 +292,7 @@ impl ClusterMetadata {
                 Ok(std::mem::replace(&mut member.disk_state, *state) != *state)
             }
             Op::SetClasses { classes, discard } => self.set_classes(classes, discard),
+            Op::RecordConfigured { hash } => Ok(self.configured_hash.replace(*hash) != Some(*hash)),
             Op::DropPlan { plan, reason } => Ok(self.drop_plan(*plan, *reason)),
             Op::RaiseFeatureLevel { to } => self.raise_feature_level(*to),
             Op::AddTicketKey(key) => Ok(self.add_ticket_key(key)),
