@@ -2,7 +2,7 @@
 
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::class::Class;
+use multibeam_proto::class::{Class, Pattern};
 use multibeam_proto::commands::ShardCommand;
 use multibeam_proto::shard::{Access, Routes, ShardConfig};
 use multibeam_proto::stats::Stat;
@@ -261,6 +261,28 @@ fn token_limits_the_publish_rate_and_the_partial_frames_of_its_subject() {
     let bytes = peer.raw.encode(&publish(6, "chat.1.a", &[7; 60_000]));
     peer.send_raw(&mut node, &bytes[..30_000]);
     assert_eq!(peer.bye(&mut node), Some(CloseCode::TokenLimit as u16));
+}
+
+#[test]
+fn token_limit_ends_no_subscription_that_gains_partitions() {
+    let mut node = node();
+    let limits = Limits { bytes: 100_000.try_into().ok(), ..Limits::default() };
+    let claims = Claims { limits, subscribe: vec!["t.>".to_owned()], exp: START_S + 60, ..claims("1") };
+    let mut peer = client(&mut node, &claims);
+    peer.send(&mut node, &subscribe(1, "t.>", Start::New));
+    peer.receive(&mut node);
+    let before = shard_config().classes;
+    let mut classes = before.configured().to_vec();
+    let pattern = Pattern::new("t.{id}").unwrap();
+    classes.insert(0, Class { pattern, partitions: 256, ..classes.last().unwrap().clone() });
+    node.split(&before, classes);
+    for mut peer in [peer, client(&mut node, &claims)] {
+        peer.send(&mut node, &subscribe(2, "t.*", Start::New));
+        node.advance(Duration::from_millis(100));
+        let frames = peer.receive(&mut node);
+        assert!(frames.iter().any(|frame| frame.starts_with("Subscribed")), "{frames:?}");
+        assert!(!frames.iter().any(|frame| frame.starts_with("Error") || frame.starts_with("Bye")));
+    }
 }
 
 #[test]

@@ -51,10 +51,11 @@ use crate::broker::clients::{
 };
 use crate::broker::services::groups::MemberKind;
 use crate::broker::services::{Services, is_without_presence};
+use crate::broker::subscription::Part;
 use crate::broker::subscription::outgoing::Outgoing;
 use crate::broker::trace::history::Event;
 use crate::broker::trace::latency::Tracing;
-use crate::class::{GroupOrder, is_internal};
+use crate::class::{CURSORS_GROWTH_MAX, GroupOrder, is_internal};
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_token::TokenError;
@@ -297,7 +298,7 @@ impl<'a> Broker<'a> {
             parts.and_then(|parts| {
                 self.services.clients().check_subscribe(id, subscription, topic)?;
                 let is_counted = admission == Admission::New && !id.is_internal();
-                if is_counted && !self.may_add_subscription(id, parts.len()) {
+                if is_counted && !self.may_add_subscription(id, &parts) {
                     return Err(ErrorCode::SubscriptionsMax);
                 }
                 self.services.subscriptions().add(id, subscription, Some(request), parts)
@@ -350,20 +351,27 @@ impl<'a> Broker<'a> {
         self.touch(id);
     }
 
-    /// Whether a client may have another subscription with this many partitions.
-    fn may_add_subscription(&self, id: ConnectionId, parts: usize) -> bool {
+    /// Whether a client may have another subscription with these parts.
+    fn may_add_subscription(&self, id: ConnectionId, parts: &[Part]) -> bool {
         let config = &self.services.turn.config;
         let cursors = &self.services.clients[id.slot].cursors;
         // The subscription of each cursor. The system subscription does not count against the limit.
         let subscriptions =
             || cursors.iter().map(|(_, sub)| sub.id).filter(|id| *id != SubscriptionId::SYSTEM);
-        let cursor_count = subscriptions().count() + parts;
+        let cursor_count = subscriptions().count() + parts.len();
         if cursor_count <= config.subscriptions_max {
             return true;
         }
         // A filter has a cursor in each of its partitions. There is an allowance for one filter over all
         // partitions, which might otherwise never fit.
-        cursor_count <= config.subscriptions_max + config.classes.partition_count()
+        let cursors_max = config.subscriptions_max + config.classes.partition_count();
+        // The cursors in children do not count, so that a client gets all its subscriptions again when it
+        // reconnects after a split (G9).
+        let own = cursors.iter().filter(|(_, sub)| sub.id != SubscriptionId::SYSTEM);
+        let partitions = own.map(|(_, sub)| self.services.logs[sub.log].partition);
+        let partitions = partitions.chain(parts.iter().map(Part::partition));
+        cursor_count <= CURSORS_GROWTH_MAX * cursors_max
+            && partitions.filter(|partition| !config.classes.is_child(*partition)).count() <= cursors_max
             && subscriptions().collect::<BTreeSet<_>>().len() < config.subscriptions_max
     }
 

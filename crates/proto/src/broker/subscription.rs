@@ -45,10 +45,9 @@ mod progress;
 mod start;
 
 pub(crate) use catch_up::Unavailable;
-pub(crate) use done::Done;
 pub(crate) use migration::Checked;
 pub use missed::Loss;
-pub(crate) use parts::partitions_of;
+pub(crate) use parts::{Part, partitions_of};
 
 use crate::broker::base::console::topic_for_log;
 use crate::broker::base::identity::UserId;
@@ -85,6 +84,16 @@ const SUBSCRIBER_BYTES: usize = 4 * size_of::<SubscriberRef>();
 /// shard. The user of the first subscriber pays it, and passes it on when that one leaves.
 fn shared_bytes(text: &str, is_filter: bool, partition: PartitionId, turn: &Turn) -> usize {
     log_bytes(text, is_filter, usize::from(partition.home(turn.setup.shards) != turn.setup.id))
+}
+
+/// The most that is charged for a cursor, without its log: its entries among the subscribers and in a table
+/// that is half full, and its part of an MQTT session.
+const CURSOR_BYTES_MAX: usize = SUBSCRIBER_BYTES + 2 * size_of::<Sub>() + 64;
+
+/// Whether the charges for a cursor are exempt from the limit in a token. A client has not asked for the
+/// cursors that splits have added to its filters, and must not lose its subscriptions to them (G9).
+fn is_exempt(is_filter: bool, partition: PartitionId, turn: &Turn) -> bool {
+    is_filter && turn.config.classes.is_child(partition)
 }
 
 /// The state that [`Subscriptions`] works on. The cursors themselves are in the rows of their clients.
@@ -472,6 +481,10 @@ impl Subscriptions<'_> {
         } else {
             0
         };
+        let is_exempt = is_exempt(log.filter, log.partition, self.turn);
+        if is_exempt {
+            self.clients.ledger.allow(id.slot, CURSOR_BYTES_MAX + shared, 0);
+        }
         let released = SUBSCRIBER_BYTES + shared + cursors_bytes_before + presence_bytes;
         self.clients.ledger.adjust(id.slot, released, cursors_bytes);
         // The last subscriber has moved to the free index, and takes over the charge if it is the first one
@@ -479,6 +492,9 @@ impl Subscriptions<'_> {
         if let Some(moved) = log.subscribers.get(sub.subscriber as usize) {
             self.clients[moved.client].cursors[moved.sub].subscriber = sub.subscriber;
             self.clients.ledger.force_charge(moved.client, shared);
+            if is_exempt {
+                self.clients.ledger.allow(moved.client, 0, shared);
+            }
         }
         // `SUBSCRIBER_BYTES` only covers a list that is a quarter full. Despite its name, `grow` also
         // shrinks.

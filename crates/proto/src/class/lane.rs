@@ -67,6 +67,31 @@ impl Lane {
         (0..self.count).map(move |index| Self { index, ..self })
     }
 
+    /// The lane of this [division](Lane::division) that has all messages of a topic, if there is one.
+    pub(crate) fn of_topic(self, topic: &str) -> Option<Self> {
+        let key = match self.spread {
+            _ if self.is_whole() => return Some(self),
+            Spread::Topic => topic,
+            Spread::Segment(at) => topic.split('.').nth(at.into()).unwrap_or(topic),
+            Spread::Offset => return None,
+        };
+        Some(Self { index: self.index_of(key.as_bytes()), ..self })
+    }
+
+    /// The first lane of its [division](Lane::division), which stands for that.
+    pub(crate) const fn first(self) -> Self {
+        Self { index: 0, ..self }
+    }
+
+    /// Whether a message can be in both lanes. Those with the same spread take remainders of the same hash,
+    /// which agree modulo each common divisor of their counts.
+    pub(crate) fn overlaps(self, other: Self) -> bool {
+        let divides_both =
+            |divisor: &u8| self.count.is_multiple_of(*divisor) && other.count.is_multiple_of(*divisor);
+        let mut divisors = (2..=self.count).filter(divides_both);
+        self.spread != other.spread || divisors.all(|divisor| self.index % divisor == other.index % divisor)
+    }
+
     /// The lane that has all messages of the topics of this one.
     pub(crate) fn with_all_offsets(self) -> Self {
         if self.spread == Spread::Offset { Self::WHOLE } else { self }
@@ -108,9 +133,13 @@ impl Lane {
         if self.spread == Spread::Offset { messages.div_ceil(self.count.max(1).into()) } else { messages }
     }
 
-    /// The lower half of the hash has chosen the partition, so it would leave lanes empty.
     fn has_hash_of(self, bytes: &[u8]) -> bool {
-        (stable_hash(bytes) >> 32) % u64::from(self.count) == u64::from(self.index)
+        self.index_of(bytes) == self.index
+    }
+
+    /// The lower half of the hash has chosen the partition, so it would leave lanes empty.
+    fn index_of(self, bytes: &[u8]) -> u8 {
+        ((stable_hash(bytes) >> 32) % u64::from(self.count)) as u8
     }
 
     /// A form of constant length for records.

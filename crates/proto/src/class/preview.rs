@@ -18,6 +18,11 @@ use std::sync::Arc;
 /// What a topic in memory takes beside its messages, roughly.
 const TOPIC_BYTES: u64 = 320;
 
+/// With the partitions that splits have added to its filters, a connection may subscribe to this many times
+/// the partitions that it could without them. Some of its requests visit all its cursors, which would
+/// otherwise hold up the other clients of its shard.
+pub(crate) const CURSORS_GROWTH_MAX: usize = 16;
+
 /// A change of the classes that has not been proposed yet.
 #[derive(Clone, Debug)]
 pub struct Preview {
@@ -142,13 +147,14 @@ impl Preview {
             let silent = findings.silent.join(", ");
             assessment.notes.push(format!("The numbers may be too low, because {silent} did not answer."));
         }
-        if findings.nodes.iter().any(|(_, node)| node.estimate.subscription_bytes > 0) {
-            assessment.notes.push(
-                "Some filters will read more partitions. Each of those counts against the limit on the \
-                 subscriptions of a connection, and against the memory limit in a token. A client that is \
-                 close to either may be refused or disconnected later."
-                    .to_owned(),
-            );
+        let is_large = |it: &Move| usize::from(it.to.partitions) > CURSORS_GROWTH_MAX;
+        if assessment.moves.iter().any(is_large)
+            && findings.nodes.iter().any(|(_, node)| node.estimate.subscription_bytes > 0)
+        {
+            assessment.notes.push(format!(
+                "Some filters will read many partitions. The filters of one connection can subscribe to \
+                 {CURSORS_GROWTH_MAX} times limits.subscriptions_max partitions in all."
+            ));
         }
         // A plan that is running has passed these checks, and its copies already use the capacity.
         if self.before.plan().is_some() {

@@ -245,6 +245,12 @@ impl ClassSet {
         self.switches.iter().rev().find_map(|switch| switch.seals.get(&partition).copied())
     }
 
+    /// Whether a split has added a present or former partition. No limit of a user counts those (G9).
+    #[must_use]
+    pub fn is_child(&self, partition: PartitionId) -> bool {
+        self.parent_of(partition).is_some()
+    }
+
     /// The parent of a present or former partition, unless that began empty.
     #[must_use]
     pub fn parent_of(&self, child: PartitionId) -> Option<Parent> {

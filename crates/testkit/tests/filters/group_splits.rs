@@ -127,6 +127,63 @@ fn quiet_lanes_cause_no_gap_for_what_a_busy_one_has_done() {
 }
 
 #[test]
+fn lane_that_was_behind_causes_no_gap_for_what_another_one_has_done() {
+    // With the smaller step, the filter is wide.
+    for scan_step in [4096, 8] {
+        let classes = vec![class("jobs.>", 1, Overflow::Gap, 10)];
+        let mut world = World::new(classes.clone(), scan_step);
+        let mut members = vec![join(&mut world, Start::Group("g"))];
+        let many = || (0..400).map(|at| format!("jobs.{at}"));
+        world.publish(many());
+        for _ in 0..3 {
+            read(&mut world, &mut members);
+            world.publish(["jobs.1"; 10]);
+        }
+        read(&mut world, &mut members);
+        // The other lanes stay before the evicted messages, because no member is there at the switch.
+        leave(&mut world, &members[0]);
+        world.publish(many());
+        split(&mut world, &example_class_set(classes), 4);
+        members.push(join(&mut world, Start::Group("g")));
+        (0..3).for_each(|_| read(&mut world, &mut members[1..]));
+        assert_each_once(&world, &members);
+    }
+}
+
+#[test]
+fn ordered_lanes_send_nothing_for_the_messages_of_other_lanes() {
+    let (mut world, _) = world(100);
+    let mut members = [join(&mut world, Start::Group("g"))];
+    read(&mut world, &mut members);
+    world.publish(["jobs.1"]);
+    members[0].read(&mut world.node);
+    let cursors = members[0].cursors.clone();
+    read(&mut world, &mut members);
+    assert_eq!(members[0].numbers(), [1]);
+    assert_eq!(members[0].cursors, cursors);
+}
+
+#[test]
+fn member_is_refused_if_the_records_of_its_new_lanes_never_fit() {
+    let (_, classes) = world(100);
+    let begin = |values_bytes_max| {
+        let config = ShardConfig { classes: Arc::new(classes.clone()), values_bytes_max, ..shard_config() };
+        let mut world = World::with(config);
+        let mut members = [join(&mut world, Start::Group("g"))];
+        read(&mut world, &mut members);
+        (world, members)
+    };
+    // Four times this budget has space for 144 records.
+    let used = begin(1 << 20).0.node.stat(Stat::ValueBytes) as usize;
+    let (mut world, mut members) = begin(12 * used);
+    split(&mut world, &classes, 192);
+    read(&mut world, &mut members);
+    assert_eq!(members[0].refusal, None);
+    (0..35).for_each(|_| read(&mut world, &mut members));
+    assert!(members[0].refusal.is_some());
+}
+
+#[test]
 fn group_goes_on_although_the_budget_has_no_space_for_its_new_records() {
     let (_, classes) = world(100);
     let begin = |values_bytes_max| {

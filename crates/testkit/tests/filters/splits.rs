@@ -171,3 +171,16 @@ fn limit_on_subscriptions_ends_none_that_gains_partitions() {
     subscriber.read(&mut world.node);
     assert_has_all(&subscriber, &published, 0);
 }
+
+#[test]
+fn client_at_its_limit_of_subscriptions_gets_them_all_again_after_a_split() {
+    let (mut world, classes) = world(ShardConfig { subscriptions_max: 8, ..shard_config() });
+    split(&mut world, &classes, 16);
+    let mut peer = world.node.client();
+    let mut is_refused = |id| {
+        peer.send(&mut world.node, &subscribe(id, "t.>", Start::New));
+        peer.receive(&mut world.node).iter().any(|frame| frame.starts_with("Error"))
+    };
+    assert!(!(1..=8).any(&mut is_refused));
+    assert!(is_refused(9));
+}

@@ -158,6 +158,9 @@ pub(crate) struct Ledger {
     /// The part of each account that is for large messages on their way to the user. Few accounts have an
     /// entry.
     delivery_bytes: BTreeMap<AccountId, usize>,
+    /// By how much each account may exceed the limit in a token, because splits have given its filters and
+    /// groups more partitions (G9).
+    allowances: BTreeMap<AccountId, usize>,
     /// What is charged for the unacknowledged deliveries of each member of groups.
     members: BTreeMap<ClientSlot, usize>,
     by_bytes: Ranking<AccountId>,
@@ -213,6 +216,7 @@ impl Ledger {
             group_bytes: 0,
             kept_bytes: 0,
             delivery_bytes: BTreeMap::new(),
+            allowances: BTreeMap::new(),
             members: BTreeMap::new(),
             by_bytes: Ranking::new(RANKED_BYTES_MIN),
             by_connections: Ranking::new(RANKED_CONNECTIONS_MIN),
@@ -373,6 +377,8 @@ impl Ledger {
             let hash = widen(self.account(id).hash);
             self.index.remove(hash, id.0, rehash(&self.accounts));
             self.accounts.remove(id.0);
+            // A cursor does not return its allowance if the classes have forgotten its switch meanwhile.
+            self.allowances.remove(&id);
         }
     }
 
@@ -408,6 +414,21 @@ impl Ledger {
             self.delivery_bytes.insert(account, bytes);
         }
         self.adjust(slot, released, charged);
+    }
+
+    /// Changes by how much an account may exceed the limit in a token. The budget of the shard still applies.
+    pub(crate) fn adjust_allowance(&mut self, id: AccountId, returned: usize, granted: usize) {
+        let bytes = (self.allowances.remove(&id).unwrap_or(0) + granted).saturating_sub(returned);
+        if bytes > 0 {
+            self.allowances.insert(id, bytes);
+        }
+    }
+
+    /// As [`Ledger::adjust_allowance`], for the user of a connection.
+    pub(crate) fn allow(&mut self, slot: ClientSlot, returned: usize, granted: usize) {
+        if let Some(account) = self.account_of(slot) {
+            self.adjust_allowance(account, returned, granted);
+        }
     }
 
     /// Charges the user of a closing connection for bytes that are in use already, and stay so after the
@@ -451,7 +472,8 @@ impl Ledger {
     ) -> Result<(), Exceeded> {
         let usage = self.usage(id).with(bytes);
         // The limit in a token does not cover large messages that others have published.
-        let caused = || usage.own - self.delivery_bytes.get(&id).copied().unwrap_or(0);
+        let part = |parts: &BTreeMap<AccountId, usize>| parts.get(&id).copied().unwrap_or(0);
+        let caused = || (usage.own - part(&self.delivery_bytes)).saturating_sub(part(&self.allowances));
         if token.and_then(|token| token.limits.bytes).is_some_and(|max| caused() as u64 > max.get()) {
             return Err(Exceeded::Token);
         }
@@ -613,6 +635,21 @@ impl ClientsState {
         Ok(())
     }
 
+    /// As [`ClientsState::charge`], for bytes that will get an [allowance](Ledger::adjust_allowance).
+    pub(crate) fn charge_allowed(
+        &mut self,
+        slot: ClientSlot,
+        bytes: usize,
+        config: &ShardConfig,
+    ) -> Result<(), Exceeded> {
+        let Some(id) = self.ledger.account_of(slot) else { return Ok(()) };
+        // A user that has reached the limit of its token can't begin a further subscription this way.
+        self.ledger.check(id, 0, self.rows[slot].authorization(), config)?;
+        self.ledger.check(id, bytes, None, config)?;
+        self.ledger.force_charge(slot, bytes);
+        Ok(())
+    }
+
     /// Whether a connection may keep buffers that were just charged to it. It may not if its user has
     /// exceeded the limit of its token, or is among the largest while the budget is short. The connection
     /// that grows is a better one to close than the newest.
@@ -635,16 +672,19 @@ impl ClientsState {
     }
 
     /// Charges for a group that a client opens on this shard. The group may outlive the client, so the charge
-    /// stays with the returned account.
+    /// stays with the returned account. That also gets an [allowance](Ledger::adjust_allowance) for a part of
+    /// the bytes.
     pub(crate) fn charge_group(
         &mut self,
         slot: ClientSlot,
         bytes: usize,
+        allowance: usize,
         config: &ShardConfig,
     ) -> Result<AccountId, Exceeded> {
         let ledger = &mut self.ledger;
         let id = ledger.account_of(slot).expect("a member of a group has an account");
-        ledger.check(id, bytes, self.rows[slot].authorization(), config)?;
+        ledger.check(id, bytes - allowance, self.rows[slot].authorization(), config)?;
+        ledger.check(id, bytes, None, config)?;
         let group_bytes_of = |id| ledger.account(id).group_bytes as usize;
         let largest = ledger.by_group_bytes.largest().map_or(0, group_bytes_of);
         let usage = Usage { own: group_bytes_of(id), total: ledger.group_bytes, largest }.with(bytes);
@@ -653,6 +693,7 @@ impl ClientsState {
             return Err(Exceeded::Groups);
         }
         ledger.book_group(id, 0, bytes);
+        ledger.adjust_allowance(id, 0, allowance);
         // If the budget for groups is short now, the user with the most loses a member, see `poll_displaced`.
         ledger.owed = budget.is_short(usage.total).then_some(Exceeded::Groups);
         Ok(id)

@@ -5,12 +5,29 @@
 //! its [`Baseline`] as lost.
 
 use crate::broker::log::topic_log::TopicLog;
+use crate::class::Lane;
 use multibeam_wire::{Offset, Position};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
+use std::collections::BTreeMap;
 
 /// Periods that a [`LossTracker`] keeps apart. Beyond that it merges the oldest two, which can only add gaps.
 const PERIODS_MAX: usize = 16;
+
+/// The most entries of [`Done`] that a lane has. It suffices for two splits during which a group is behind.
+pub(crate) const DONE_MAX: usize = 48;
+
+/// The ways of dividing a partition into lanes that a [`LossTracker`] follows. Ignoring a further one can
+/// only add gaps.
+const DIVISIONS_MAX: usize = 4;
+
+/// A group has acknowledged all messages of a former lane up to a position (G7). The lane that has these
+/// messages now skips them, and their eviction is no loss for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct Done {
+    pub(crate) lane: Lane,
+    pub(crate) to: Position,
+}
 
 /// Where matching messages may have been evicted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -139,6 +156,9 @@ pub(super) struct LossTracker {
     pub(super) unexamined: Option<SmolStr>,
     /// The losses between one baseline and the next, each with the number of its period.
     periods: Vec<(u64, Losses)>,
+    /// `all` once more for each division of former lanes that a request has named, by the first lane of that
+    /// division and then by lane.
+    by_division: BTreeMap<Lane, BTreeMap<Lane, Losses>>,
 }
 
 impl LossTracker {
@@ -148,7 +168,42 @@ impl LossTracker {
             all: Losses::default(),
             unexamined: Some(SmolStr::default()),
             periods: vec![(0, Losses::default())],
+            by_division: BTreeMap::new(),
         }
+    }
+
+    /// Tells the losses of these former lanes apart from now on. A new division makes the examination of the
+    /// topics begin again.
+    pub(super) fn divide(&mut self, done: impl Iterator<Item = Done>) {
+        // The losses of a topic do not say which of its offsets they had.
+        for Done { lane, .. } in done.filter(|done| done.lane.with_all_offsets() == done.lane) {
+            if self.by_division.len() < DIVISIONS_MAX && !self.by_division.contains_key(&lane.first()) {
+                self.by_division.insert(lane.first(), BTreeMap::new());
+                self.unexamined = Some(SmolStr::default());
+                // The topics that are examined again must not count twice.
+                self.all.messages_max = 0;
+            }
+        }
+    }
+
+    /// Adds the losses of a topic to those of its former lanes.
+    pub(super) fn record_by_lane(&mut self, topic: &str, losses: Losses) {
+        for (first, by_lane) in &mut self.by_division {
+            let sum = by_lane.entry(first.of_topic(topic).unwrap_or(*first)).or_default();
+            *sum = sum.including(losses);
+        }
+    }
+
+    /// The losses so far, without those of the former lanes that had passed all their evicted messages.
+    pub(super) fn all_but(&self, done: &[Done]) -> Losses {
+        let is_lost = |(lane, losses): &(&Lane, &Losses)| {
+            !done.iter().any(|done| done.lane == **lane && losses.to <= done.to.offset)
+        };
+        let of_division = |by_lane: &BTreeMap<Lane, Losses>| {
+            by_lane.iter().filter(is_lost).fold(Losses::default(), |sum, (_, losses)| sum.including(*losses))
+        };
+        let candidates = self.by_division.values().filter(|_| !done.is_empty()).map(of_division);
+        candidates.min_by_key(|losses| losses.to).unwrap_or(self.all)
     }
 
     /// A matching topic has just evicted messages.

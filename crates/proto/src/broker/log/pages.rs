@@ -12,7 +12,7 @@
 
 use super::Logs;
 use super::blocks::{Block, BlockIndex};
-use super::losses::{Baseline, LossTracker, Losses};
+use super::losses::{Baseline, DONE_MAX, Done, LossTracker, Losses};
 use super::matching::{Listing, candidates, list_matches, seek_in};
 use super::seek::{Seek, Sought};
 use super::values::ValuesRead;
@@ -41,6 +41,24 @@ pub struct PageRequest {
     pub(crate) name: TopicLogName,
     pub(crate) after: Position,
     pub(crate) replay: Option<Replay>,
+    /// The messages that do not count as lost. There are none, except for a lane after a split (G7).
+    pub(crate) done: Vec<Done>,
+}
+
+impl PageRequest {
+    pub(crate) const fn new(name: TopicLogName, after: Position, replay: Option<Replay>) -> Self {
+        Self { name, after, replay, done: Vec::new() }
+    }
+
+    /// Whether the requester needs none of the messages of a topic up to an offset.
+    pub(crate) fn has_done(&self, topic: &str, to: Offset) -> bool {
+        self.valid_done().any(|done| to <= done.to.offset && done.lane.of_topic(topic) == Some(done.lane))
+    }
+
+    /// The request may come from another node, which must not decide how much work it takes.
+    fn valid_done(&self) -> impl Iterator<Item = Done> {
+        self.done.iter().copied().take(DONE_MAX).filter(|done| done.to.generation == self.after.generation)
+    }
 }
 
 /// The part of a subscription that comes before its start: what the topics retained at that time.
@@ -282,7 +300,7 @@ impl Logs {
         step: u32,
         now: Time,
     ) -> Option<PageRead<(LogSlot, u64)>> {
-        let PageRequest { name, after, replay } = request;
+        let PageRequest { name, after, replay, .. } = request;
         let step = step as usize;
         // This also creates the entry of the partition, on which the functions below rely.
         let missed_to = self.partitions.entry(name.partition).or_default().topics.missed_to;
@@ -389,13 +407,17 @@ impl Logs {
         let missed_to = self.partitions[&name.partition].topics.missed_to;
         let uncertain = Losses::uncertain(evicted_to.max(missed_to));
         if let Some(topics) = topics {
-            let of_topics = topics.iter().map(|slot| Losses::of_topic(&self[*slot]));
+            let of_topics = topics.iter().filter_map(|slot| {
+                let log = &self[*slot];
+                Some(Losses::of_topic(log)).filter(|losses| !request.has_done(&log.text, losses.to))
+            });
             return TopicLosses::Found(of_topics.fold(uncertain, Losses::including));
         }
-        match self.examine_topics(name, step) {
+        let done: Vec<Done> = request.valid_done().collect();
+        match self.examine_topics(name, &done, step) {
             None => TopicLosses::NoFilterLog,
             Some(LossTracker { unexamined: Some(_), .. }) => TopicLosses::StillExamining,
-            Some(tracker) => TopicLosses::Found(tracker.all.including(uncertain)),
+            Some(tracker) => TopicLosses::Found(tracker.all_but(&done).including(uncertain)),
         }
     }
 
@@ -463,7 +485,7 @@ impl Logs {
         step: u32,
         now: Time,
     ) -> Option<PageRead> {
-        let PageRequest { name, after, replay } = request;
+        let PageRequest { name, after, replay, .. } = request;
         let to = replay.filter(|replay| replay.is_of_values())?.to.min(end);
         let ValuesRead { messages, to, examined } =
             self.values.read(&name.text, name.partition, after.offset, to, step as usize, now);
@@ -524,19 +546,23 @@ impl Logs {
 
     /// Examines the next topics of a filter for what they have lost before it was tracked. Returns `None` if
     /// the filter has no log here.
-    fn examine_topics(&mut self, name: &TopicLogName, step: usize) -> Option<&LossTracker> {
+    fn examine_topics(&mut self, name: &TopicLogName, done: &[Done], step: usize) -> Option<&LossTracker> {
         let slot = self.open_tracker(name)?;
-        if let Some(from) = self.trackers.get_mut(&slot)?.unexamined.take() {
+        let mut tracker = self.trackers.remove(&slot)?;
+        tracker.divide(done.iter().copied());
+        if let Some(from) = tracker.unexamined.take() {
             let mut candidates =
                 candidates(&self.partitions[&name.partition].topics.names, &name.text, &from);
             let selected = candidates.by_ref().take(step).filter(|(topic, _)| name.selects(topic));
             let topics = selected.map(|(_, slot)| &self[*slot]).filter(|topic| !self.has_moved(topic));
-            let losses = topics.map(Losses::of_topic).fold(Losses::default(), Losses::including);
-            let unexamined = candidates.next().map(|(topic, _)| topic.clone());
-            let tracker = self.trackers.get_mut(&slot)?;
-            tracker.all = tracker.all.including(losses);
-            tracker.unexamined = unexamined;
+            for topic in topics {
+                let losses = Losses::of_topic(topic);
+                tracker.all = tracker.all.including(losses);
+                tracker.record_by_lane(&topic.text, losses);
+            }
+            tracker.unexamined = candidates.next().map(|(topic, _)| topic.clone());
         }
+        self.trackers.insert(slot, tracker);
         self.trackers.get(&slot)
     }
 
@@ -551,7 +577,9 @@ impl Logs {
             if let Some(tracker) = self.trackers.get_mut(&filter)
                 && self.table.at(filter).is_some_and(|log| log.lane.has_topic(&topic.text))
             {
-                tracker.record(Losses::of_topic(topic));
+                let losses = Losses::of_topic(topic);
+                tracker.record(losses);
+                tracker.record_by_lane(&topic.text, losses);
             }
         }
     }

@@ -89,7 +89,7 @@ fn settle(logs: &mut Logs, now: Time) {
 /// The offsets in a page of all topics, and the offset up to which it reports losses.
 fn page(logs: &mut Logs, partition: PartitionId) -> (Vec<u64>, u64) {
     let name = TopicLogName::of_filter(">".into(), partition);
-    let request = PageRequest { name, after: Position::new(1, 0), replay: None };
+    let request = PageRequest::new(name, Position::new(1, 0), None);
     let page = logs.read_page(&request, SEAL.offset, 4096, Time(0)).unwrap().page;
     (page.messages.iter().map(|(offset, _)| offset.0).collect(), page.losses.to.0)
 }

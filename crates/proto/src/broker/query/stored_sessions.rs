@@ -108,7 +108,7 @@ impl Queries<'_> {
             counted = log.next_index() - log.index_after(counted_to);
             counted_to = end;
         } else if is_in_memory && counted_to < end {
-            let request = PageRequest { name, after: counted_to, replay: None };
+            let request = PageRequest::new(name, counted_to, None);
             // A filter with many topics has no pages while nobody reads it, so it gets only the upper bound.
             if let Some(PageRead { page, examined }) =
                 logs.read_page(&request, end.offset, turn.config.scan_step, turn.now)

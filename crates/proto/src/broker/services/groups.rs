@@ -54,7 +54,7 @@ use crate::broker::base::{ClientSlot, Turn, work};
 use crate::broker::clients::ledger::{AccountId, Exceeded};
 use crate::broker::clients::requests::Answer;
 use crate::broker::clients::{Client, ClientsState};
-use crate::class::{GroupOrder, LaneId, PartitionId};
+use crate::class::{ClassSet, GroupOrder, LaneId, PartitionId};
 use crate::ids::{ConnectionId, Replica, ShardId};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -161,6 +161,8 @@ struct Group {
     former: Option<FormerLanes>,
     /// They are not read again before this time.
     former_paused_until: Time,
+    /// The log has said since the last switch that its new lanes wait for capacity.
+    has_reported_wait: bool,
     /// It has had a native member on this shard.
     has_native_member: bool,
     /// Whether a member is known to have read a lane.
@@ -176,9 +178,16 @@ struct Group {
 struct Charge {
     account: AccountId,
     bytes: usize,
+    /// The part of `bytes` that does not count against the limit in a token.
+    allowance: usize,
 }
 
 impl Charge {
+    /// The members have not asked for the lanes in children (G9).
+    fn allowance_for(lanes: &BTreeSet<LaneKey>, classes: &ClassSet) -> usize {
+        LANE_BYTES * lanes.iter().filter(|lane| classes.is_child(lane.id.partition)).count()
+    }
+
     const fn bytes_for(lanes: usize) -> usize {
         GROUP_BYTES + lanes * LANE_BYTES
     }
@@ -267,6 +276,7 @@ impl Groups {
             lanes_watch: Some(lanes_watch),
             has_former_lanes: false,
             former: None,
+            has_reported_wait: false,
             former_paused_until: Time::default(),
             has_native_member: false,
             has_begun: false,
@@ -556,8 +566,9 @@ impl Services<'_> {
         }
         if existing.is_none() {
             let bytes = Charge::bytes_for(lanes.len());
-            let account = self.clients.charge_group(connection.slot, bytes, &self.turn.config);
-            let charge = Charge { account: account.map_err(Exceeded::error_code)?, bytes };
+            let allowance = Charge::allowance_for(&lanes, &self.turn.config.classes);
+            let account = self.clients.charge_group(connection.slot, bytes, allowance, &self.turn.config);
+            let charge = Charge { account: account.map_err(Exceeded::error_code)?, bytes, allowance };
             let payer = self.payer(connection);
             self.state.groups.open(&key, text, lanes, charge, payer, &mut self.state.topics);
         }
@@ -743,7 +754,8 @@ impl Services<'_> {
             groups.unwatch(watch, topics);
         }
         groups.unwatch(group.watch, topics);
-        let Charge { account, bytes } = group.charge;
+        let Charge { account, bytes, allowance } = group.charge;
+        self.clients.ledger.adjust_allowance(account, allowance, 0);
         self.clients.ledger.release_group(account, bytes);
     }
 

@@ -166,7 +166,7 @@ fn decode(messages: &PeerMessages) -> impl Iterator<Item = PeerMessage> {
 /// Reads all of the partition for a filter. Returns the offsets of the messages, and up to where others may
 /// be lost.
 fn read_page(shard: &mut Shard, filter: &str, end: u64) -> (Vec<u64>, u64) {
-    let request = PageRequest { name: name(filter, partition().0), after: Position::new(1, 0), replay: None };
+    let request = PageRequest::new(name(filter, partition().0), Position::new(1, 0), None);
     let page = shard.logs.read_page(&request, Offset(end), 4096, NOW).unwrap().page;
     (page.messages.iter().map(|(offset, _)| offset.0).collect(), page.losses.to.0)
 }

@@ -32,6 +32,10 @@ use tracing::debug;
 /// A filter is read by following the records of each topic if at most this many have messages for it.
 const FOLLOWED_TOPICS_MAX: usize = RANKED_MAX - 1;
 
+/// The most topics with swept messages that a page compares with what a group has done. With more, all of
+/// those messages count as lost.
+const SHORTENED_MAX: usize = 4096;
+
 /// The result of an attempt to answer a read topic by topic.
 enum Followed<T> {
     Found(T),
@@ -182,11 +186,11 @@ impl<S: Source> Reader<'_, S> {
                 counter.replay = ReplayStart::new(end, *baseline, self.rule);
             }
         }
-        let mut page = match self.follow_topics(name, after, to, &mut counter)? {
+        let mut page = match self.follow_topics(request, to, &mut counter)? {
             Followed::Found(Selection { offsets, to }) => {
                 self.fill_counting(Page { to, ..page }, offsets, &mut counter)?
             }
-            Followed::NeedsScan => self.scan_page(name, after, page, &mut counter)?,
+            Followed::NeedsScan => self.scan_page(request, page, &mut counter)?,
         };
         // This comes after the heads were read, so that it covers those that were evicted meanwhile.
         let (evicted_to, removed_ms) =
@@ -231,11 +235,12 @@ impl<S: Source> Reader<'_, S> {
     /// counts their losses, and leaves waypoints for the next pages.
     fn follow_topics(
         &mut self,
-        name: &TopicLogName,
-        after: Offset,
+        request: &PageRequest,
         mut to: Offset,
         counter: &mut LossCounter<'_>,
     ) -> Result<Followed<Selection>, S::Error> {
+        let name = &request.name;
+        let after = request.after.offset;
         let Followed::Found(heads) = self.few_heads(name, after)? else { return Ok(Followed::NeedsScan) };
         let mut offsets = Vec::new();
         for (topic, head) in heads {
@@ -254,6 +259,7 @@ impl<S: Source> Reader<'_, S> {
             self.source.with_log(|log| log.waypoints.record(&topic, &walk.records, page_bytes))?;
             match walk.end {
                 ChainEnd::Done => {}
+                ChainEnd::Removed(to) if request.has_done(&topic, to) => {}
                 ChainEnd::Removed(to) => {
                     let removed_ms = self.source.with_log(|log| log.header.sweeps.removed_ms())?;
                     counter.add(&head, to, removed_ms);
@@ -361,11 +367,12 @@ impl<S: Source> Reader<'_, S> {
     /// if the scan has used its budget.
     fn scan_page(
         &mut self,
-        name: &TopicLogName,
-        after: Offset,
+        request: &PageRequest,
         mut page: Page,
         counter: &mut LossCounter<'_>,
     ) -> Result<Page, S::Error> {
+        let name = &request.name;
+        let after = request.after.offset;
         let read = self.read;
         let partition = self.read.partition;
         let rule = self.rule;
@@ -389,6 +396,8 @@ impl<S: Source> Reader<'_, S> {
                     Scanned::Record(..) if bytes >= bytes_max => return Break(()),
                     // The message belongs to another lane of the consumer group.
                     Scanned::Record(record, _) if !name.lane.has_offset(record.offset) => {}
+                    // A former lane has delivered it, so it is neither needed nor lost.
+                    Scanned::Record(record, _) if request.has_done(record.topic, record.offset) => {}
                     Scanned::Record(record, _) if residents.is_discarded(record.topic) => {
                         // The topic has begun anew in another partition, so its messages here count as lost.
                         counter.add_uncertain(record.offset);
@@ -406,16 +415,36 @@ impl<S: Source> Reader<'_, S> {
         )?;
         // This comes after the scan, so that it covers what a sweep has removed meanwhile.
         if self.source.with_log(|log| log.header.sweeps.removed_to())? > after {
-            let mut shortened =
-                matches::ranking(self.source, self.residents, name, after)?.shortened.concat();
-            shortened.retain(|(start, _)| *start > after);
-            let heads = self.heads_of(&shortened)?;
+            let heads = self.shortened_heads(request)?;
             let removed_ms = self.source.with_log(|log| log.header.sweeps.removed_ms())?;
             for (_, head) in heads {
                 counter.add(&head, head.start, removed_ms);
             }
         }
         Ok(page)
+    }
+
+    /// The heads of the topics that decide up to where a request has lost messages by sweeps.
+    fn shortened_heads(&mut self, request: &PageRequest) -> Result<Vec<(SmolStr, Head)>, S::Error> {
+        let name = &request.name;
+        let after = request.after.offset;
+        let mut lists = matches::ranking(self.source, self.residents, name, after)?.shortened;
+        lists.iter_mut().for_each(|list| list.retain(|(start, _)| *start > after));
+        let mut listed = lists.concat();
+        let mut is_complete = lists.iter().all(|list| list.len() < RANKED_MAX);
+        // The topics in a full list may be done, while one that did not fit is not.
+        if !is_complete && !request.done.is_empty() {
+            let range = (after, Offset(u64::MAX));
+            let key = SortKey::LogStart;
+            let all = matches::sorted(self.source, self.residents, Some(name), key, range, SHORTENED_MAX)?;
+            is_complete = all.complete_to == range.1;
+            if is_complete {
+                listed = all.topics;
+            }
+        }
+        let mut heads = self.heads_of(&listed)?;
+        heads.retain(|(topic, head)| !(is_complete && request.has_done(topic, head.start)));
+        Ok(heads)
     }
 
     /// Continues the search for the start of a subscription, and returns how its replay goes on. A

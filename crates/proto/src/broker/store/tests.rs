@@ -14,10 +14,11 @@ use super::{
 use crate::broker::base::config::ShardConfig;
 use crate::broker::base::entry::{Entry, Properties};
 use crate::broker::base::identity::UserId;
+use crate::broker::log::losses::Done;
 use crate::broker::log::pages::{Replay, ReplayKind};
 use crate::broker::log::topic_log::Arrival;
 use crate::broker::log::{Logs, Page, PageRequest, TopicLogName};
-use crate::class::{Class, ClassSet, PartitionId, Retention, built_in};
+use crate::class::{Class, ClassSet, Lane, PartitionId, Retention, built_in};
 use crate::ids::ShardId;
 use crate::time::Time;
 use multibeam_wire::{Generation, Offset, Position, TopicFilter};
@@ -103,10 +104,7 @@ fn topic_name(topic: usize) -> String {
 }
 
 fn name_of(text: &str) -> TopicLogName {
-    TopicLogName::of_lane(
-        text.into(),
-        crate::class::LaneId { partition: PARTITION, lane: crate::class::Lane::WHOLE },
-    )
+    TopicLogName::of_lane(text.into(), crate::class::LaneId { partition: PARTITION, lane: Lane::WHOLE })
 }
 
 const fn position(offset: Offset) -> Position {
@@ -471,7 +469,7 @@ impl Case {
             Start::Recent(count) => Some(Replay::requested(multibeam_wire::Replay::Recent(count), to)),
         };
         let replay = replay.filter(|replay| replay.to > after);
-        PageRequest { name: name_of(self.filter), after: position(after), replay }
+        PageRequest::new(name_of(self.filter), position(after), replay)
     }
 
     fn run(&self) -> Result<(), TestCaseError> {
@@ -698,6 +696,27 @@ fn replay_since_a_time_reports_a_gap_for_an_evicted_topic() {
     case.run().unwrap();
 }
 
+/// The counts lead to following each topic, and to a scan with more swept topics than a ranking has.
+#[test]
+fn evicted_messages_that_a_group_has_done_are_no_loss() {
+    for count in [3, 40] {
+        let retention = Retention { messages: 1, bytes: 1 << 20, age: None, burst: Duration::ZERO };
+        let mut replicas = Replicas::new(retention, 4_000);
+        for topic in (0..count).chain(0..count) {
+            replicas.publish(topic, Properties::default(), vec![0; 500]);
+        }
+        replicas.apply(&[Event::Flush, Event::Sweep]);
+        let mut request = PageRequest::new(name_of(">"), position(Offset(0)), None);
+        replicas.memory.open_home(&request.name, ShardId(0), position(replicas.end()));
+        for (done_to, lost_to) in [(count - 1, count), (count, 0)] {
+            request.done = vec![Done { lane: Lane::WHOLE, to: position(Offset(done_to as u64)) }];
+            for read in [Replicas::read_memory, Replicas::read_disk] {
+                assert_eq!(read(&mut replicas, &request, 4096).losses.to, Offset(lost_to as u64), "{count}");
+            }
+        }
+    }
+}
+
 /// The longer backlogs exceed what one read follows. One of them is a burst, and the other is within the
 /// retention.
 #[test]
@@ -707,8 +726,7 @@ fn backlog_is_read_in_linear_time() {
         let mut replicas = Replicas::new(retention, 4_000);
         (0..count).for_each(|_| replicas.publish(0, Properties::default(), vec![0; 8_000]));
         replicas.disk.flush();
-        let mut request =
-            PageRequest { name: name_of(&topic_name(0)), after: position(Offset(0)), replay: None };
+        let mut request = PageRequest::new(name_of(&topic_name(0)), position(Offset(0)), None);
         let mut messages = 0;
         while request.after.offset < replicas.end() {
             let page = replicas.read_disk(&request, 4096);
@@ -730,7 +748,7 @@ fn filter_with_many_topics_is_read_in_linear_time() {
     replicas.apply(&[Event::Flush, Event::Sweep, Event::Archive, Event::Archive]);
     for replay in [None, Some(Replay::new(ReplayKind::Last, replicas.end()))] {
         replicas.disk.log.matches.visits = 0;
-        let mut request = PageRequest { name: name_of("a.*"), after: position(Offset(0)), replay };
+        let mut request = PageRequest::new(name_of("a.*"), position(Offset(0)), replay);
         let mut messages = 0;
         while request.after.offset < replicas.end() {
             let page = replicas.read_disk(&request, 1024);
@@ -850,7 +868,7 @@ fn messages_at_qos_0_displace_only_each_other() {
             replicas.publish(0, Properties { headers, ..Properties::default() }, Vec::new());
         }
         replicas.apply(&[Event::Flush, Event::Sweep]);
-        let request = PageRequest { name: name_of("b.*"), after: position(Offset(0)), replay: None };
+        let request = PageRequest::new(name_of("b.*"), position(Offset(0)), None);
         replicas.memory.open_home(&request.name, ShardId(0), position(replicas.end()));
         [Replicas::read_memory, Replicas::read_disk]
             .map(|read| read(&mut replicas, &request, 4096).messages[0].0)

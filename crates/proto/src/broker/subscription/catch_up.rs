@@ -542,8 +542,9 @@ impl Subscriptions<'_> {
         let after = Position { offset: sub.cursor.offset.max(open_gap.to), ..sub.cursor };
         catch_ups.last_request += 1;
         let new_number = catch_ups.last_request;
-        // A replay or an open gap belongs to one subscription, and changes what its page contains.
-        let is_joinable = replay.is_none() && after == sub.cursor;
+        let done = self.state.done.after(subscriber, after);
+        // A replay, an open gap and what a group has done belong to one subscription, and change its page.
+        let is_joinable = replay.is_none() && after == sub.cursor && done.is_empty();
         let number = if is_joinable {
             *catch_ups.joinable.entry((self.logs.id(sub.log), after)).or_insert(new_number)
         } else {
@@ -552,7 +553,7 @@ impl Subscriptions<'_> {
         catch_ups.set_phase(subscriber, Phase::Requested(number));
         if number == new_number {
             catch_ups.readers.begin(number, self.clients.ledger.user_key(subscriber.client));
-            let request = PageRequest { name: self.logs[sub.log].name(), after, replay };
+            let request = PageRequest { name: self.logs[sub.log].name(), after, replay, done: done.to_vec() };
             self.feeds().request_page(number, Box::new(request));
         }
     }

@@ -1,22 +1,16 @@
-//! [`Done`]: the messages that a member of a group skips, because a former lane has delivered them (G7).
+//! [`DoneByCursor`]: the messages that a member of a group skips, because a former lane had them (G7).
 //!
 //! After a change of the classes, a lane can have messages of several former lanes. It starts at the lowest
 //! progress among those, so it comes across messages that the others had passed already.
 
 use super::Subscriptions;
+use crate::broker::log::losses::Done;
 use crate::broker::log::topic_log::{SubscriberRef, TopicLog};
-use crate::class::{Lane, LaneId};
+use crate::class::LaneId;
 use crate::ids::ConnectionId;
 use multibeam_wire::{Position, SubscriptionId};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-
-/// The group has acknowledged all messages of a lane up to a position.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Done {
-    pub(crate) lane: Lane,
-    pub(crate) to: Position,
-}
 
 /// What each cursor skips, with the highest position first. The group pays for the memory.
 #[derive(Debug, Default)]

@@ -105,11 +105,7 @@ impl Subscriptions<'_> {
             let lane = self.logs[filter].lane;
             self.turn.work += u64::from(!lane.is_whole());
             // A filter's log that began after this message does not need it.
-            if offset <= last.offset {
-                continue;
-            }
-            if !lane.has_topic(&entry.topic) {
-                self.schedule_lane_progress(filter);
+            if offset <= last.offset || !lane.has_topic(&entry.topic) {
                 continue;
             }
             if mutations::on(Mutation::FilterMissesMessage) && offset.0.is_multiple_of(8) {

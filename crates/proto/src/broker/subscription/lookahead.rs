@@ -8,7 +8,8 @@
 //! A *lane* is the part of a partition that a group assigns to one member.
 
 use super::catch_up::HeldPage;
-use super::done::{Done, is_done};
+use super::done::is_done;
+use crate::broker::log::losses::Done;
 use crate::broker::log::topic_log::{NextStep, TopicLog};
 use crate::class::{Class, Overflow, PartitionId};
 use crate::mutations::{self, Mutation};

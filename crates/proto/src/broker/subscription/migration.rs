@@ -25,7 +25,7 @@ use crate::broker::base::{ClientSlot, LogSlot, SubIndex, work};
 use crate::broker::clients::cursors::{StartKind, Sub, SubState, Waiting};
 use crate::broker::log::TopicLogName;
 use crate::broker::log::topic_log::SubscriberRef;
-use crate::class::{ClassSet, PartitionId};
+use crate::class::{ClassSet, LaneId, PartitionId};
 use crate::ids::ConnectionId;
 use multibeam_wire::{CloseCode, Position, SubscriptionId};
 use smallvec::SmallVec;
@@ -316,7 +316,9 @@ impl Subscriptions<'_> {
             SubState::Waiting(waiting) => (waiting.start, self.state.waiting[&(sub.log, subscriber)].clone()),
             SubState::Active { reads_pages, reports_replay_end, .. } => {
                 let replay = if reads_pages { self.state.catch_ups.get(subscriber).replay } else { None };
-                let continuation = Continuation { replay, complete_to: self.complete_to(sub) };
+                let migration = self.state.migration.as_ref();
+                let received_to = migration.and_then(|it| it.received_to.get(&self.logs[sub.log].partition));
+                let continuation = Continuation { replay, complete_to: self.complete_to(sub, received_to) };
                 let continuation = Some(Box::new(continuation));
                 (StartKind::After, Beginning { requested: None, reports_replay_end, continuation })
             }
@@ -332,14 +334,27 @@ impl Subscriptions<'_> {
         part
     }
 
+    /// As [`Subscriptions::complete_to`], for a lane of a member that the switch is about to end. `None` if
+    /// it has not started.
+    pub(crate) fn lane_complete_to(
+        &self,
+        id: ConnectionId,
+        subscription: SubscriptionId,
+        lane: LaneId,
+    ) -> Option<Position> {
+        let mut cursors = self.clients[id.slot].cursors.with_id(subscription);
+        let (_, sub) = cursors.find(|(_, sub)| !sub.is_waiting() && self.logs[sub.log].lane_id() == lane)?;
+        let received_to = self.feeds.received_to(lane.partition, self.partitions);
+        Some(self.complete_to(sub, Some(&received_to)))
+    }
+
     /// The position up to which an active cursor had nothing more to get from its log at the switch.
+    /// `received_to` is the watermark of its partition at that time.
     ///
     /// The cursor of a quiet subscription is far behind the end of its partition. A child does not know the
     /// names of the topics that were evicted in between, and would report a gap for them.
-    fn complete_to(&self, sub: &Sub) -> Position {
+    fn complete_to(&self, sub: &Sub, received_to: Option<&Position>) -> Position {
         let log = &self.logs[sub.log];
-        let migration = self.state.migration.as_ref();
-        let received_to = migration.and_then(|migration| migration.received_to.get(&log.partition));
         let is_comparable = |to: &&Position| {
             to.generation == sub.cursor.generation && to.generation == log.generation() && !sub.reads_pages()
         };

@@ -57,6 +57,10 @@ pub(super) struct Continuation {
 }
 
 impl Part {
+    pub(crate) const fn partition(&self) -> PartitionId {
+        self.name.partition
+    }
+
     /// A part that resumes after `cursor`, or starts as `otherwise` says if there is none.
     pub(super) fn resuming(name: TopicLogName, cursor: Option<Position>, otherwise: StartKind) -> Self {
         Self {

@@ -6,8 +6,7 @@
 //! * It moves the cursors of a lane past the messages that went to the other lanes. A topic only knows the
 //!   offset up to which it has lost messages, and not which lanes they were in. A cursor that rested at the
 //!   last message of its own lane would therefore get a gap when the later messages are evicted, although it
-//!   has missed nothing. The same would happen to a lane that inherits from a quiet lane and a busy one after
-//!   a split (G7), so lanes with different topics pass each other's messages too.
+//!   has missed nothing.
 //! * It tells a client that reads several logs in one order that a quiet log has no earlier message on its
 //!   way.
 

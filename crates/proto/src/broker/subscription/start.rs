@@ -14,7 +14,7 @@
 use super::catch_up::{is_before_log, reads_of};
 use super::lookahead::Reads;
 use super::parts::{Beginning, Continuation, Part};
-use super::{SUBSCRIBER_BYTES, Subscriptions, shared_bytes};
+use super::{CURSOR_BYTES_MAX, SUBSCRIBER_BYTES, Subscriptions, is_exempt, shared_bytes};
 use crate::broker::base::console::topic_for_log;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
@@ -241,10 +241,16 @@ impl Subscriptions<'_> {
         waiting: Waiting,
     ) -> Result<SubIndex, ErrorCode> {
         let bytes = self.charge_for(&part);
-        if subscription == SubscriptionId::SYSTEM {
+        let charged = if subscription == SubscriptionId::SYSTEM {
             // It comes with the connection, and there is no request that could be refused.
             self.clients.ledger.force_charge(id.slot, bytes);
-        } else if let Err(limit) = self.clients.charge(id.slot, bytes, &self.turn.config) {
+            Ok(())
+        } else if is_exempt(part.name.filter, part.name.partition, self.turn) {
+            self.clients.charge_allowed(id.slot, bytes, &self.turn.config)
+        } else {
+            self.clients.charge(id.slot, bytes, &self.turn.config)
+        };
+        if let Err(limit) = charged {
             self.end(id, subscription);
             return Err(limit.error_code());
         }
@@ -293,6 +299,9 @@ impl Subscriptions<'_> {
             cursors_bytes_before + refund + released,
             cursors_bytes + charged,
         );
+        if is_exempt(part.name.filter, part.name.partition, self.turn) {
+            self.clients.ledger.allow(id.slot, 0, CURSOR_BYTES_MAX + shared - refund);
+        }
         // For a copy, this requests the state of the log that it follows if that is needed, and says how many
         // replies the cursor has to wait for.
         let replies_needed = self.feeds().follow(slot, unverified);

@@ -146,6 +146,6 @@ impl Scan {
         }
         self.awaits_page = true;
         let replay = Some(Replay::new(ReplayKind::AllValues, Offset(u64::MAX)));
-        PageRequest { name: TopicLogName::of_filter(RECORDS, partition), after: self.after, replay }
+        PageRequest::new(TopicLogName::of_filter(RECORDS, partition), self.after, replay)
     }
 }

@@ -11,9 +11,9 @@ use super::{GroupKey, HAND_OVER_EACH, Member, SAVE_EACH, progress_topic};
 use crate::broker::base::numbers::DeliveryNumber;
 use crate::broker::base::{Turn, work};
 use crate::broker::log::TopicLogName;
+use crate::broker::log::losses::Done;
 use crate::broker::services::Services;
 use crate::broker::services::records::{ClaimId, News, Records, Urgency, is_disk_fault};
-use crate::broker::subscription::Done;
 use crate::broker::subscription::outgoing::SentToMember;
 use crate::class::Retention;
 use crate::mutations::{self, Mutation};
@@ -21,7 +21,7 @@ use crate::time::Time;
 use multibeam_wire::{ErrorCode, Generation, Offset, Position};
 use std::collections::VecDeque;
 use std::time::Duration;
-use tracing::debug;
+use tracing::{debug, warn};
 
 /// Time for a member to acknowledge the messages of a revoked lane. Afterwards the next member gets them
 /// again.
@@ -33,6 +33,10 @@ const PATIENCE: u8 = 56;
 
 /// The pause after a claim or a write has failed for a reason that does not go away at once.
 const RETRY: Duration = Duration::from_millis(200);
+
+/// A lane that a split has added waits this long for the capacity for its record, before its member is
+/// refused. By then, the groups that have got all their new records have had their former ones deleted.
+const CAPACITY_WAIT_MAX: Duration = Duration::from_mins(1);
 
 /// Maximum number of unacknowledged sends that are tracked separately; later ones are merged. A member's
 /// window holds fewer messages, but gaps use no credit.
@@ -82,6 +86,8 @@ pub(super) struct ClaimedLane {
     paused_until: Time,
     /// The error for the member, because there is no capacity for the record.
     refusal: Option<ErrorCode>,
+    /// Since when it has waited for that capacity instead.
+    waits_since: Option<Time>,
     consumer: Option<Consumer>,
 }
 
@@ -131,6 +137,15 @@ impl ClaimedLane {
         let consumer = self.consumer.as_mut().filter(|consumer| consumer.revoked_until.is_none())?;
         consumer.revoked_until = Some(now + REVOKED_MAX);
         Some(consumer.member)
+    }
+
+    /// The lane has no message between the last one that was sent and `to`, so the progress may move there
+    /// once the consumer has acknowledged everything.
+    pub(super) fn pass_to(&mut self, to: Position) {
+        match self.consumer.as_mut().and_then(|consumer| consumer.sends.back_mut()) {
+            Some((_, last)) => *last = to.max(*last),
+            None => self.progress = self.progress.max(Some(to)),
+        }
     }
 
     /// The progress of the lane, while a member here reads it.
@@ -215,6 +230,7 @@ impl ClaimedLane {
             }
             News::Saved(version) => {
                 self.stored_version = version;
+                self.waits_since = None;
                 // Only a new lane waits for a save, see `acquire_lane`.
                 return self.is_new;
             }
@@ -352,10 +368,22 @@ impl Services<'_> {
         }
         // The members of a group that has begun wait for the disk, so that workers outlast its fault.
         let is_new = !group.has_begun && group.lanes_watch.is_none();
-        // They also wait for the records of the lanes that a change of the classes has given them (G9).
-        let is_inheriting = lane.version > 0 && claim.stored_version == 0;
-        if let Some(code) =
-            claim.refusal.take().filter(|code| is_new || !(is_inheriting || is_disk_fault(*code)))
+        let mut refusal = claim.refusal.take().filter(|code| is_new || !is_disk_fault(*code));
+        // For some time, they also wait for the records of the lanes that a split has given them (G9).
+        if let Some(code) = refusal.filter(|_| !is_new && lane.version > 0 && claim.stored_version == 0) {
+            if !std::mem::replace(&mut group.has_reported_wait, true) {
+                warn!(
+                    group = %key,
+                    ?code,
+                    wait = ?CAPACITY_WAIT_MAX,
+                    "no capacity for the progress of the lanes that a split has added to a group; they \
+                     deliver nothing, and its members are refused after the wait; raise \
+                     limits.values_bytes_max"
+                );
+            }
+            refusal.take_if(|_| now < *claim.waits_since.get_or_insert(now) + CAPACITY_WAIT_MAX);
+        }
+        if let Some(code) = refusal
             && let Some(member) = claim.consumer.as_ref().map(|consumer| consumer.member).or(next)
         {
             debug!(

@@ -35,6 +35,10 @@ impl Services<'_> {
         let bytes = Charge::bytes_for(lanes.len());
         self.clients.ledger.book_group(group.charge.account, group.charge.bytes, bytes);
         group.charge.bytes = bytes;
+        let allowance = Charge::allowance_for(&lanes, &self.turn.config.classes);
+        self.clients.ledger.adjust_allowance(group.charge.account, group.charge.allowance, allowance);
+        group.charge.allowance = allowance;
+        group.has_reported_wait = false;
         let former = group.claims.iter_mut().filter(|(lane, _)| !lanes.contains(lane));
         let revoked: Vec<_> = former.filter_map(|(lane, claim)| Some((*lane, claim.revoke(now)?))).collect();
         group.lanes = lanes;
@@ -44,6 +48,13 @@ impl Services<'_> {
         self.state.groups.end_former_lanes(key, &mut self.state.topics);
         self.state.groups.schedule(key, now);
         for (lane, Member { connection, subscription, .. }) in revoked {
+            // A quiet lane rests at its last message. The new lanes would start there, and could not tell
+            // whether the topics that were evicted as a whole since then had messages for them.
+            if let Some(to) = self.subscriptions().lane_complete_to(connection, subscription, lane.id)
+                && let Some(claim) = self.state.groups.group_mut(key).claims.get_mut(&lane)
+            {
+                claim.pass_to(to);
+            }
             self.subscriptions().end_lane(connection, subscription, lane.id);
         }
     }

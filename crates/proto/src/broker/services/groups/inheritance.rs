@@ -14,8 +14,8 @@
 mod tests;
 
 use super::lane_key::LaneKey;
-use super::progress::{DONE_MAX, LaneProgress};
-use crate::broker::subscription::Done;
+use super::progress::LaneProgress;
+use crate::broker::log::losses::{DONE_MAX, Done};
 use crate::class::{ClassSet, GroupOrder, Lane, LaneId};
 use multibeam_wire::Position;
 use std::cmp::Reverse;
@@ -35,8 +35,11 @@ impl Inheritance {
     pub(super) fn new(lane: Lane, predecessors: &[&LaneProgress], classes: &ClassSet) -> Self {
         let done_to = done_to(predecessors, classes);
         // A partition may have been divided in several ways, and each complete division gives a start.
-        let lowest_of_division = |any: &Lane| any.division().map(|lane| done_to.get(&lane)).min().flatten();
-        let start = done_to.keys().filter_map(lowest_of_division).chain(done_to.get(&lane)).max().copied();
+        let lowest_of_division = |any: &Lane| {
+            let sources = any.division().filter(|other| other.overlaps(lane));
+            sources.map(|source| done_to.get(&source)).min().flatten()
+        };
+        let start = done_to.keys().filter_map(lowest_of_division).max().copied();
         // The other lanes of its own division have none of its messages.
         let overlaps = |other: Lane| other == lane || !lane.division().any(|own| own == other);
         let mut done: Vec<_> = done_to

@@ -8,9 +8,10 @@ use super::{GroupKey, is_hold_topic, progress_topic};
 use crate::broker::base::Turn;
 use crate::broker::base::entry::Entry;
 use crate::broker::log::TopicLogName;
+use crate::broker::log::losses::Done;
 use crate::broker::services::census::StoredPosition;
 use crate::broker::services::records::{Content, Holder, Record};
-use crate::broker::subscription::{Done, partitions_of};
+use crate::broker::subscription::partitions_of;
 use crate::class::{ClassSet, GROUP_KEY_PREFIX, Lane, LaneId, PartitionId};
 use multibeam_wire::Position;
 use smol_str::SmolStr;
@@ -22,9 +23,6 @@ const HAS_NATIVE_MEMBER: u8 = 2;
 const HAS_FALLBACK: u8 = 4;
 const HAS_VERSION: u8 = 8;
 const HAS_DONE: u8 = 16;
-
-/// The most entries in [`LaneProgress::done`]. It suffices for two splits during which a group is behind.
-pub(super) const DONE_MAX: usize = 48;
 
 /// Its encoded length does not grow as the position moves, so that a full budget for values does not refuse
 /// later progress.

@@ -35,11 +35,7 @@ fn proxy_reads_pages_from_its_upstream_node() {
     nodes.set_replicas(1, 1, &[1, 3]);
     (1..=3).for_each(|number| nodes.publish(1, number));
     nodes.follow(2, 0, "a.*");
-    let request = Box::new(PageRequest {
-        name: name("a.*", nodes.partition),
-        after: Position::new(1, 1),
-        replay: None,
-    });
+    let request = Box::new(PageRequest::new(name("a.*", nodes.partition), Position::new(1, 1), None));
     nodes.held = Some((2, 1));
     nodes.command(2, READER, ShardCommand::ReadPage(7, request.clone()));
     nodes.run();

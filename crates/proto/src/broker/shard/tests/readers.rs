@@ -198,8 +198,7 @@ fn requests_for_pages_are_answered_while_the_disk_hangs() {
     while sent.iter().any(|(to, _)| *to == store_thread) {
         sent = run(vec![(store_thread, ShardCommand::FromStore(Box::new(StoreReply::Written)))], NOW);
     }
-    let request =
-        PageRequest { name: name(&topic(), partition().0), after: Position::new(1, 0), replay: None };
+    let request = PageRequest::new(name(&topic(), partition().0), Position::new(1, 0), None);
     let read = |number| (READER, ShardCommand::ReadPage(number, Box::new(request.clone())));
     let mut refused = |commands, ms| {
         let answers = run(commands, NOW + Duration::from_millis(ms)).into_iter();
