@@ -31,7 +31,9 @@ pub(crate) mod marks;
 pub(crate) mod matching;
 mod memory;
 mod outdated;
+mod overdraft;
 pub(crate) mod pages;
+pub(crate) mod removals;
 mod retention;
 pub(crate) mod seek;
 mod segment;
@@ -63,7 +65,9 @@ use memory::{Item, PoolKind, Pools};
 use multibeam_random::mix;
 use multibeam_wire::{ChannelId, Generation, Offset, Position};
 use outdated::OutdatedLogs;
+use overdraft::Overdraft;
 use pages::TopicIndex;
+use removals::Removals;
 use smol_str::SmolStr;
 use split::Split;
 use std::cell::Cell;
@@ -100,7 +104,7 @@ pub(crate) struct Logs {
     pub(crate) values: Values,
     /// The memory of messages, and the order in which they are evicted.
     pools: Pools,
-    /// The present limits, including what the shard has borrowed.
+    /// The present limits, including what the shard has borrowed or may overdraw.
     pub(crate) budgets: StoredBytes,
     /// What it could still borrow beyond those.
     pub(crate) borrowable: StoredBytes,
@@ -124,6 +128,8 @@ pub(crate) struct Logs {
     evictions: Evictions,
     split: Split,
     loan: Loan,
+    overdraft: Option<Overdraft>,
+    pub(crate) removals: Removals,
 }
 
 /// The logs of one partition on its home shard.
@@ -207,6 +213,8 @@ impl Logs {
             evictions: Evictions::default(),
             split: Split::new(&config.classes),
             loan: Loan::new(config.users_bytes_max),
+            overdraft: None,
+            removals: Removals::default(),
             classes: Arc::clone(&config.classes),
         }
     }
@@ -362,6 +370,11 @@ impl Logs {
 
     /// Records that a topic of the partition has no log although it had a message at `head`.
     pub(crate) fn note_evicted(&mut self, id: PartitionId, head: Position) {
+        self.removals.handle_unnamed(id, head.offset);
+        self.raise_evicted_to(id, head);
+    }
+
+    fn raise_evicted_to(&mut self, id: PartitionId, head: Position) {
         let evicted_to = &mut self.partitions.entry(id).or_default().evicted_to;
         *evicted_to = head.max(*evicted_to);
     }
@@ -458,6 +471,7 @@ impl Logs {
         self.messages -= topic_log.len();
         self.outdated.remove(topic_log.partition, slot);
         self.split.handle_removal(slot);
+        self.removals.handle_removal(&topic_log);
         // The copy of a log on another shard is in none of these lists, so its partition may have no entry.
         if let Some(partition) = self.partitions.get_mut(&topic_log.partition) {
             partition.stored.remove(&slot);
@@ -494,6 +508,7 @@ impl Logs {
         )
         .min(Wake::at(self.next_expiry()))
         .min(self.loan.wake())
+        .min(self.overdraft_wake())
     }
 
     /// Begins a new generation of a topic log, without messages.
@@ -571,7 +586,7 @@ impl Logs {
             return self.remove(slot);
         }
         let head = self[slot].head();
-        self.note_evicted(self[slot].partition, head);
+        self.raise_evicted_to(self[slot].partition, head);
         if self[slot].is_indexed && !self.trackers.is_empty() {
             // Loss trackers only learn of messages that leave an existing log, so the log is emptied before
             // it is removed.

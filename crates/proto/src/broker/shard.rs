@@ -483,6 +483,8 @@ impl Shard {
         self.clients.refresh_stats(&mut self.turn);
         self.partitions.refresh_stats(&mut self.turn);
         self.logs.refresh_stats(&mut self.turn.stats);
+        let (_, loan_bytes) = self.users_and_loan_bytes();
+        self.turn.stats.refresh([(Stat::LoanBytes, loan_bytes as u64)]);
         self.services.refresh_stats(&self.logs, &mut self.turn.stats);
         &mut self.turn.stats
     }
@@ -531,7 +533,7 @@ impl Shard {
         Memory {
             charged: self.clients.ledger.bytes()
                 + self.logs.topic_bytes()
-                + self.logs.loan_bytes()
+                + self.logs.unbudgeted_bytes()
                 + self.services.census_bytes()
                 + stored,
             in_transit: self.partitions.publish_bytes()
@@ -567,10 +569,9 @@ impl Shard {
     }
 
     /// Replaces its equal parts of those budgets. A limit must not be lowered below what is used.
-    /// What it could still borrow only matters for its metrics.
-    pub const fn set_stored_bytes_max(&mut self, limits: StoredBytes, borrowable: StoredBytes) {
-        self.logs.budgets = limits;
-        self.logs.borrowable = borrowable;
+    /// What it could still borrow matters for its metrics, and for the end of an overdraft.
+    pub fn set_stored_bytes_max(&mut self, limits: StoredBytes, borrowable: StoredBytes) {
+        self.logs.set_budgets(limits, borrowable);
     }
 
     /// Bytes allocated for the messages of the topic logs.

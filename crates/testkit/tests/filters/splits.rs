@@ -162,6 +162,23 @@ fn quiet_filter_with_unsent_messages_gets_no_gap_for_evicted_topics() {
 }
 
 #[test]
+fn filter_that_is_hundreds_of_messages_behind_gets_no_gap_for_earlier_evictions() {
+    let (mut world, before) = world(ShardConfig { topics_bytes_max: 64 << 10, ..shard_config() });
+    let mut subscriber = slow(&mut world, "t.quiet.*", Start::New);
+    let mut published = Vec::new();
+    let others: Vec<_> = (0..2000).map(|id| format!("t.{id}.c")).collect();
+    let unsent = ["a", "b", "d", "e"].iter().cycle().take(200).map(|last| format!("t.quiet.{last}"));
+    // The first messages fill its window.
+    for topics in [vec!["t.quiet.a".to_owned(); 4], others, unsent.collect()] {
+        world.publish(&topics);
+        published.extend(topics);
+    }
+    split(&mut world, &before, 1);
+    subscriber.read(&mut world.node);
+    assert_has_all(&subscriber, &published, 0);
+}
+
+#[test]
 fn limit_on_subscriptions_ends_none_that_gains_partitions() {
     let (mut world, before) = world(ShardConfig { subscriptions_max: 1, ..shard_config() });
     let mut subscriber = world.read("t.>", Start::New);

@@ -89,14 +89,15 @@ impl StoredBytes {
 
 impl Logs {
     pub(crate) fn refresh_stats(&self, stats: &mut Stats) {
+        // The overdraft is reported as part of the loan.
+        let overdrawn = self.overdrawn();
         stats.refresh(self.fullness());
         stats.refresh([
             (Stat::Topics, self.len() as u64),
-            (Stat::TopicBytes, self.topic_bytes() as u64),
+            (Stat::TopicBytes, (self.topic_bytes() - overdrawn.topics) as u64),
             (Stat::Messages, self.messages() as u64),
-            (Stat::MessageBytes, self.message_bytes() as u64),
+            (Stat::MessageBytes, (self.message_bytes() - overdrawn.messages) as u64),
             (Stat::OwedBytes, self.owed_bytes() as u64),
-            (Stat::LoanBytes, self.loan_bytes() as u64),
             (Stat::Values, self.values.len() as u64),
             (Stat::ValueBytes, self.values.bytes() as u64),
             (Stat::TopicsEvicted, self.evictions.topics),

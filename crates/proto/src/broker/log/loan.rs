@@ -7,7 +7,8 @@
 //!
 //! After the switch, the loan is *repaid*: the logs and values of the children move to their usual budgets. A
 //! parent is often on another shard, and drops its topics within a fraction of [`REPAID_AFTER`], so that time
-//! stands in for a message from there.
+//! stands in for a message from there. What those budgets can't hold becomes an
+//! [overdraft](super::overdraft), so a repayment evicts nothing.
 
 use super::Logs;
 use super::budgets::StoredBytes;
@@ -20,7 +21,7 @@ use std::time::Duration;
 use tracing::debug;
 
 /// The time from a switch to the repayment. A shard drops a million topics in about two seconds.
-const REPAID_AFTER: Duration = Duration::from_secs(5);
+pub(super) const REPAID_AFTER: Duration = Duration::from_secs(5);
 
 /// One part in this many of `users_bytes_max` is never lent. Clients are refused when only half of that is
 /// free, so a plan is dropped before any client is.
@@ -63,6 +64,11 @@ impl Loan {
         self.repayment = Repayment::DueAt(now + REPAID_AFTER);
     }
 
+    /// Whether the children of all switches count against the usual budgets.
+    pub(super) const fn is_repaid(&self) -> bool {
+        matches!(self.repayment, Repayment::NotDue)
+    }
+
     pub(super) const fn wake(&self) -> Wake {
         match self.repayment {
             Repayment::NotDue => Wake::Idle,
@@ -73,8 +79,14 @@ impl Loan {
 }
 
 impl Logs {
-    /// The memory of the messages, topics and last values that are on loan.
+    /// The memory of the messages, topics and last values that are on loan, including the overdraft.
     pub(crate) fn loan_bytes(&self) -> usize {
+        let overdrawn = self.overdrawn();
+        self.unbudgeted_bytes() + overdrawn.messages + overdrawn.topics
+    }
+
+    /// The part of the loan that no budget counts yet.
+    pub(crate) fn unbudgeted_bytes(&self) -> usize {
         self.pools.loan_bytes() + self.idle.loan_bytes() + self.values.loan_bytes()
     }
 
@@ -97,7 +109,7 @@ impl Logs {
     /// node for that much, so that it gets the memory that the parents give back.
     pub(crate) fn needed(&self) -> StoredBytes {
         let used = self.used();
-        if matches!(self.loan.repayment, Repayment::NotDue) {
+        if self.loan.is_repaid() {
             return used;
         }
         let [values, sessions, groups] = self.values.budgets_needed();
@@ -134,8 +146,7 @@ impl Logs {
         }
         let is_done = unvisited == 0 && self.values.repay_some() == 0;
         self.loan.repayment = if is_done { Repayment::NotDue } else { Repayment::Running(unvisited) };
-        self.evict_idle();
-        self.keep_within_budget();
+        self.cover_repayment();
     }
 
     fn repay_log(&mut self, slot: LogSlot) {

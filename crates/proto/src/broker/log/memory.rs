@@ -167,12 +167,6 @@ impl Pools {
         self.loan_bytes
     }
 
-    /// The caches of a partition set that have any bytes.
-    pub(super) fn caches_of(&self, class: ClassId) -> Vec<LogSlot> {
-        let pool = self.pools.get(&PoolId { kind: PoolKind::Cache, class });
-        pool.into_iter().flat_map(|pool| &pool.logs).map(|(.., slot)| *slot).collect()
-    }
-
     /// Records that the charge for the log in `slot` has changed. An item without bytes is not listed.
     #[inline]
     pub(super) fn update(&mut self, slot: LogSlot, before: Item, after: Item) {

@@ -10,6 +10,8 @@
 
 use super::Logs;
 use super::idle::Kept;
+use super::loan::REPAID_AFTER;
+use super::removals::Removals;
 use super::topic_log::{Arrival, Source, TopicLog};
 use crate::broker::base::LogSlot;
 use crate::class::{ClassId, ClassSet, PartitionId, PartitionSet, Residence};
@@ -22,9 +24,8 @@ use tracing::debug;
 /// The slots that the scan visits in one turn.
 const SCANNED_MAX: LogSlot = 512;
 
-/// The evicted messages of a filter whose positions are remembered. A subscriber that is further behind
-/// relies on pages alone, like any slow one.
-const REMEMBERED_MAX: usize = 64;
+/// The scan also ends its turn once it has evicted this many messages of filters.
+const EVICTED_MAX: usize = 16 << 10;
 
 /// See the module's documentation.
 #[derive(Debug)]
@@ -39,9 +40,18 @@ pub(super) struct Split {
     has_departed: bool,
     /// The last seal of each partition that has been split.
     seals: BTreeMap<PartitionId, Position>,
-    /// From a switch until all subscriptions are migrated: for the last messages that it has evicted from the
-    /// log of a filter, the range from the message before each to that one.
+    /// From a switch until all subscriptions are migrated: for each message that it has evicted from the log
+    /// of a filter with subscribers, the range from the message before it to that one. The ranges are sorted,
+    /// and take less memory than the messages did.
     evicted: Option<BTreeMap<LogSlot, Vec<Range<Position>>>>,
+    switched: Switched,
+}
+
+/// The partition sets of the switches after which the scan has not visited all logs yet.
+#[derive(Debug, Default)]
+struct Switched {
+    parents: BTreeSet<ClassId>,
+    added: Vec<PartitionSet>,
 }
 
 impl Split {
@@ -54,6 +64,7 @@ impl Split {
             has_departed: false,
             seals: seals.map(|(id, seal)| (*id, *seal)).collect(),
             evicted: None,
+            switched: Switched::default(),
         }
     }
 
@@ -87,64 +98,74 @@ impl Logs {
             "changing the classes of the topic logs"
         );
         let evicted = self.split.evicted.take();
-        self.split =
-            Split { unchecked: self.table.end(), has_departed: true, evicted, ..Split::new(&classes) };
+        let switched = std::mem::take(&mut self.split.switched);
+        let unchecked = self.table.end();
+        self.split = Split { unchecked, has_departed: true, evicted, switched, ..Split::new(&classes) };
+        let plan_of = |classes: &ClassSet| classes.plan().map(|plan| plan.id());
+        if plan_of(&classes) != plan_of(&before) {
+            self.removals = Removals::default();
+            self.delay_review(self.ages.now() + REPAID_AFTER);
+        }
         self.values.set_classes(&classes);
         self.ages.remove_unknown(&classes);
         if classes.version() != before.version() {
             self.loan.handle_switch(self.ages.now());
+            self.begin_overdraft();
             let parents = classes.switches_since(before.version()).flat_map(|switch| switch.seals.keys());
-            let sets: BTreeSet<ClassId> = parents.map(|parent| parent.class).collect();
+            self.split.switched.parents.extend(parents.map(|parent| parent.class));
             let is_added = |set: &&PartitionSet| {
                 classes.switches_since(before.version()).any(|switch| switch.added.contains(&set.id))
             };
-            let added: Vec<_> = classes.layout().sets().iter().filter(is_added).collect();
+            self.split.switched.added.extend(classes.layout().sets().iter().filter(is_added).cloned());
             self.split.evicted.get_or_insert_default();
-            sets.into_iter().for_each(|set| self.evict_sealed_from_filters(set, &added));
         }
     }
 
-    /// Evicts the messages up to the seal from the logs of filters in a set of parents, because subscribers
-    /// would get those of moved topics from the children again. These logs are caches, so a subscriber that
-    /// is behind reads pages, which have only the topics that stay. A filter that matches nothing in the
-    /// `added` sets keeps its messages.
+    /// Evicts the messages up to the seal if this is the log of a filter in a parent, because subscribers
+    /// would get those of moved topics from the children again. Returns their number. These logs are caches,
+    /// so a subscriber that is behind reads pages, which have only the topics that stay. A filter that
+    /// matches nothing in the added sets keeps its messages.
     ///
-    /// No subscriber may get another message first, so this is not spread over turns. It only visits the logs
-    /// that have messages, which the budget for caches limits.
-    fn evict_sealed_from_filters(&mut self, set: ClassId, added: &[&PartitionSet]) {
-        for slot in self.pools.caches_of(set) {
-            let log = &self[slot];
-            if let Some(&seal) = self.split.seals.get(&log.partition)
-                && log.filter
-                && added.iter().any(|set| set.scope.overlaps_filter(&log.text))
-            {
-                self.evict_up_to(slot, seal);
-            }
+    /// There may be a million filters, so the scan does this over several turns. A cursor that starts earlier
+    /// has to call it for its log. That includes every cursor that is migrated.
+    #[inline]
+    pub(crate) fn evict_sealed(&mut self, slot: LogSlot) -> usize {
+        let Switched { parents, added } = &self.split.switched;
+        if !parents.is_empty()
+            && let Some(log) =
+                self.at(slot).filter(|log| log.filter && parents.contains(&log.partition.class))
+            && let Some(&seal) = self.split.seals.get(&log.partition)
+            && log.first().is_some_and(|first| log.position(first.offset) <= seal)
+            && added.iter().any(|set| set.scope.overlaps_filter(&log.text))
+        {
+            self.evict_up_to(slot, seal)
+        } else {
+            0
         }
     }
 
-    /// Evicts messages from the log of a filter, and remembers where the last ones were.
+    /// Evicts messages from the log of a filter, and remembers where they were. Returns their number.
     #[cold]
-    fn evict_up_to(&mut self, slot: LogSlot, to: Position) {
+    fn evict_up_to(&mut self, slot: LogSlot, to: Position) -> usize {
         let log = self.table.at(slot).expect("the slot has a topic log");
         if let Some(evicted) = self.split.evicted.as_mut().filter(|_| !log.subscribers.is_empty()) {
             let range = |index| Some(log.position(log.prev(index)?)..log.position(log.offset(index)?));
             let indexes = log.next_index() - log.len() as u64..log.index_after(to);
-            let ranges = evicted.entry(slot).or_default();
-            ranges.splice(..0, indexes.rev().take(REMEMBERED_MAX).filter_map(range));
-            ranges.truncate(REMEMBERED_MAX);
+            evicted.entry(slot).or_default().extend(indexes.filter_map(range));
         }
         let is_due = |log: &TopicLog| log.first().is_some_and(|first| log.position(first.offset) <= to);
         self.change(slot, |log, _| {
-            log.evict_while(is_due);
+            let evicted = log.evict_while(is_due);
             log.tidy();
-        });
+            evicted
+        })
     }
 
     /// The position of the message that follows a cursor in the log of a filter, if a switch has evicted it.
     pub(crate) fn evicted_after(&self, slot: LogSlot, cursor: Position) -> Option<Position> {
         let ranges = self.split.evicted.as_ref()?.get(&slot)?;
-        ranges.iter().find(|range| range.contains(&cursor)).map(|range| range.end)
+        let range = ranges.get(ranges.partition_point(|range| range.end <= cursor))?;
+        range.contains(&cursor).then_some(range.end)
     }
 
     /// Called when no subscription needs [`Logs::evicted_after`] any more.
@@ -152,7 +173,7 @@ impl Logs {
         self.split.evicted = None;
     }
 
-    /// As [`Logs::evict_sealed_from_filters`], for a message that has just been appended to the log of a
+    /// As [`Logs::evict_sealed`], for a message that has just been appended to the log of a
     /// filter. It may have been on its way from a shard or node that had not switched yet.
     #[inline]
     pub(super) fn evict_if_moved(&mut self, slot: LogSlot, arrival: &Arrival<'_>) {
@@ -235,21 +256,27 @@ impl Logs {
         }
     }
 
-    /// Continues the scan for departed logs. Once all of them are gone, it also drops the indexes of the
-    /// partitions that no longer exist.
+    /// Continues the scan for departed logs, and for filters with messages from before a switch. Once all
+    /// departed logs are gone, it also drops the indexes of the partitions that no longer exist.
     pub(super) fn remove_departed(&mut self) {
         if !self.split.has_work() {
             return;
         }
-        let end = self.split.unchecked;
-        self.split.unchecked = end.saturating_sub(SCANNED_MAX);
-        for slot in self.split.unchecked..end {
+        let last = self.split.unchecked.saturating_sub(SCANNED_MAX);
+        let mut evicted = 0;
+        while self.split.unchecked > last && evicted < EVICTED_MAX {
+            self.split.unchecked -= 1;
+            let slot = self.split.unchecked;
+            evicted += self.evict_sealed(slot);
             let Some(log) = self.at(slot).filter(|log| self.has_departed(log)) else { continue };
             if matches!(log.kept, Kept::Idle(_)) && log.is_idle() {
                 self.evict_topic(slot);
             } else {
                 self.split.in_use.insert(slot);
             }
+        }
+        if self.split.unchecked == 0 {
+            self.split.switched = Switched::default();
         }
         if self.split.unchecked == 0 && self.split.in_use.is_empty() {
             debug!("all topic logs follow the present classes");

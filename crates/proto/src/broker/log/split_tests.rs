@@ -1,6 +1,7 @@
 //! Tests of a parent and its child on one shard, from the plan to the repayment of the loan.
 
 use super::budgets::StoredBytes;
+use super::removals::Removed;
 use super::topic_log::{Arrival, Source};
 use super::{Logs, PageRequest, TopicLogName, TopicLogState};
 use crate::broker::base::LogSlot;
@@ -147,6 +148,7 @@ fn copy_of_a_filter_keeps_no_message_of_a_moved_topic() {
     append(&mut logs, slot, 1, TOPICS[0]);
     append(&mut logs, slot, 2, TOPICS[1]);
     logs.set_classes(Arc::new(switched()));
+    settle(&mut logs, Time(0));
     assert_eq!((logs[slot].len(), logs[slot].last().offset.0), (0, 2));
     // These were on their way during the switch.
     append(&mut logs, slot, 3, TOPICS[2]);
@@ -194,4 +196,95 @@ fn dropped_plan_leaves_nothing_of_its_children() {
     assert_eq!((logs.len(), logs.values.len(), logs.loan_bytes()), (3, 3, 0));
     assert!(!logs.partitions.contains_key(&CHILD));
     assert_eq!(page(&mut logs, PARENT), (vec![1, 2, 3, 4], 0));
+}
+
+/// The shard of a child whose parent is elsewhere. Its budgets are full with topics of its own.
+fn full_shard_after_the_switch() -> (Logs, StoredBytes) {
+    let mut logs = Logs::new(1, &ShardConfig { classes: Arc::new(first()), ..ShardConfig::default() });
+    (1..=100).for_each(|offset| commit(&mut logs, PARENT, offset, &format!("stays.{offset}")));
+    let used = logs.used();
+    let granted = StoredBytes { messages: used.messages, topics: used.topics, ..logs.budgets };
+    logs.set_budgets(granted, StoredBytes::default());
+    logs.set_classes(Arc::new(planned()));
+    (101..=200).for_each(|offset| commit(&mut logs, CHILD, offset, &format!("moves.{offset}")));
+    logs.set_classes(Arc::new(planned().switched([(PARENT, Position::new(1, 200))].into())));
+    for second in 0..20 {
+        settle(&mut logs, Time(0) + Duration::from_secs(second));
+        logs.set_budgets(granted, StoredBytes::default());
+    }
+    (logs, granted)
+}
+
+#[test]
+fn repayment_on_a_full_shard_evicts_nothing_and_stays_on_loan_until_the_node_grants_it() {
+    let (mut logs, granted) = full_shard_after_the_switch();
+    assert_eq!((logs.messages(), logs.len(), logs.unbudgeted_bytes()), (200, 200, 0));
+    let used = logs.used();
+    assert_eq!(logs.loan_bytes(), used.messages - granted.messages + used.topics - granted.topics);
+
+    let granted = StoredBytes { messages: 2 * used.messages, topics: 2 * used.topics, ..granted };
+    logs.set_budgets(granted, StoredBytes::default());
+    settle(&mut logs, Time(0) + Duration::from_secs(21));
+    assert_eq!((logs.messages(), logs.loan_bytes(), logs.budgets), (200, 0, granted));
+    assert!(logs.overdraft.is_none());
+}
+
+#[test]
+fn overdraft_gives_way_to_clients() {
+    let (mut logs, granted) = full_shard_after_the_switch();
+    logs.set_loan_bytes_max(0);
+    for step in 0..1000 {
+        settle(&mut logs, Time(0) + Duration::from_millis(20_000 + 10 * step));
+    }
+    assert_eq!(logs.loan_bytes(), 0);
+    assert!(logs.used().is_within(granted) && logs.messages() > 50);
+}
+
+#[test]
+fn shard_of_a_parent_keeps_room_for_its_young_messages_when_its_grant_falls() {
+    let mut logs = before_plan();
+    logs.set_classes(Arc::new(planned()));
+    logs.set_classes(Arc::new(switched()));
+    settle(&mut logs, Time(0));
+    let used = logs.used();
+    logs.set_budgets(used, StoredBytes::default());
+    (5..8).for_each(|second| settle(&mut logs, Time(0) + Duration::from_secs(second)));
+    assert_eq!(logs.budgets.messages, 2 * used.messages);
+}
+
+/// Opens the copy of a filter, with a message of a topic that moves.
+fn filter_with_message(logs: &mut Logs, text: &str) -> LogSlot {
+    let slot = logs.open_copy(&TopicLogName::of_filter(text.into(), PARENT), ShardId(1), Source::HomeShard);
+    logs[slot].apply_state(TopicLogState { generation: Generation(1), ..TopicLogState::default() });
+    append(logs, slot, 1, "moves.a");
+    slot
+}
+
+#[test]
+fn filters_lose_their_sealed_messages_over_several_turns_or_when_a_cursor_starts() {
+    let mut logs = after_copy();
+    let slots: Vec<_> = (0..2000).map(|n| filter_with_message(&mut logs, &format!("*.{n}"))).collect();
+    let with_messages = |logs: &Logs| slots.iter().filter(|slot| logs[**slot].len() > 0).count();
+    logs.set_classes(Arc::new(switched()));
+    logs.expire(Time(0));
+    assert!((1000..2000).contains(&with_messages(&logs)));
+    assert_eq!(logs.evict_sealed(slots[0]), 1);
+    settle(&mut logs, Time(0));
+    assert_eq!(with_messages(&logs), 0);
+}
+
+#[test]
+fn parent_names_the_topics_that_it_evicts_ahead_of_its_copy() {
+    let mut logs = before_plan();
+    logs.set_classes(Arc::new(planned()));
+    let advance =
+        |logs: &mut Logs, from, to| logs.removals.advance(PARENT, Offset(from), Position::new(1, to));
+    assert_eq!(advance(&mut logs, 0, 1), Removed::default());
+    for topic in ["moves.a", "moves.b"] {
+        logs.evict_topic(logs.find_topic(topic).unwrap());
+    }
+    assert_eq!(advance(&mut logs, 1, 2), Removed::default());
+    assert_eq!(advance(&mut logs, 2, 3).named, [(Offset(3), "moves.b".into())]);
+    logs.note_evicted(PARENT, SEAL);
+    assert_eq!(advance(&mut logs, 3, 4), Removed { named: Vec::new(), unnamed_to: Offset(4) });
 }

@@ -55,6 +55,8 @@ pub(crate) struct Common {
     pub(crate) is_at_end: bool,
     /// The highest head, up to `to`, of the topics that the parent has evicted as a whole.
     pub(crate) evicted_to: Offset,
+    /// For children on disk: up to here, even a topic that they know may lack messages.
+    pub(crate) unnamed_to: Offset,
     /// The parent's own replica may have missed messages of any topic up to here.
     pub(crate) uncertain_to: Offset,
     /// Whether the chunk covers a damaged block whose messages no replica had.

@@ -136,6 +136,10 @@ pub struct SnapshotChunk<E = Arc<Entry>> {
     pub starts: Vec<TopicStart>,
     /// Highest head of the topics that were evicted as a whole.
     pub evicted_to: Offset,
+    /// The same for topics that a parent in memory had evicted before it was copied to the disk. No topic
+    /// that the store knows lacks a message for that reason. This holds only among the chunks of one replica,
+    /// so another node gets it as part of `evicted_to`.
+    pub inherited_to: Offset,
     /// Whether the chunk covers a damaged block on disk whose messages no replica had.
     pub is_incomplete: bool,
     /// Sequence numbers of producers, including those of evicted messages, sorted by offset.
@@ -252,6 +256,11 @@ impl SnapshotChunk {
 }
 
 impl<E> SnapshotChunk<E> {
+    /// Prepares the chunk for a receiver that may have topics from another replica, which has evicted others.
+    pub(crate) fn merge_inherited(&mut self) {
+        self.evicted_to = self.evicted_to.max(std::mem::take(&mut self.inherited_to));
+    }
+
     /// Converts each entry of the chunk with `entry`.
     pub(crate) fn with_entries<F>(self, mut entry: impl FnMut(E) -> F) -> SnapshotChunk<F> {
         let Self {
@@ -263,6 +272,7 @@ impl<E> SnapshotChunk<E> {
             emptied,
             starts,
             evicted_to,
+            inherited_to,
             is_incomplete,
             numbers,
             has_evicted_producers,
@@ -290,6 +300,7 @@ impl<E> SnapshotChunk<E> {
             emptied,
             starts,
             evicted_to,
+            inherited_to,
             is_incomplete,
             numbers,
             has_evicted_producers,

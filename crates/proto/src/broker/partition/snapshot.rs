@@ -151,7 +151,8 @@ impl Partitions<'_> {
 
         self.state.catch_up.is_chunk_made = true;
         let work_before = self.turn.work;
-        let chunk = self.build_chunk(id, from, from_disk, CONTINUED_MAX);
+        let mut chunk = self.build_chunk(id, from, from_disk, CONTINUED_MAX);
+        chunk.merge_inherited();
         let build_work = self.turn.work - work_before;
         // The disk reads the next chunk while this one is on its way.
         if is_on_disk && chunk.to < end && self.state.storage.may_read_ahead() {
@@ -224,9 +225,11 @@ impl Partitions<'_> {
 
         // The end is final now. What an earlier step has found beyond it is left to the next chunk.
         let ChunkStarts { starts, mut emptied } = self.read_starts(&found.starts, to);
+        let mut inherited_to = Offset(0);
         let mut is_incomplete = false;
         let mut trims = None;
         if let Some(from_disk) = from_disk {
+            inherited_to = from_disk.inherited_to.min(to);
             is_incomplete = from_disk.is_incomplete;
             trims = from_disk.trims;
             retained = from_disk.retained.into_iter().take_while(|retained| retained.offset <= to).collect();
@@ -251,6 +254,7 @@ impl Partitions<'_> {
             emptied,
             starts,
             evicted_to: evicted_to.min(to),
+            inherited_to,
             is_incomplete,
             numbers,
             has_evicted_producers: self.state.dedup.has_evicted(history),

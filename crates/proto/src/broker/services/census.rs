@@ -160,7 +160,7 @@ impl Census {
         let is_due = |bytes: fn(StoredBytes) -> usize| {
             (has_switched
                 || bytes(logs.added()) - bytes(self.added_before) > bytes(logs.budgets) / STORED_PART)
-                && bytes(logs.used()) > bytes(StoredBytes::part_of(&turn.config)) / USED_PART
+                && bytes(logs.needed()) > bytes(StoredBytes::part_of(&turn.config)) / USED_PART
         };
         is_due(|bytes| bytes.messages)
             || is_due(|bytes| bytes.topics)

@@ -99,7 +99,8 @@ impl<S: Source> Reader<'_, S> {
             listed_max,
         )?;
         // This comes after the heads were read, so that it covers those that were deleted meanwhile.
-        let evicted_to = self.source.with_log(|log| log.header.evicted_to)?;
+        let (evicted_to, inherited_to) =
+            self.source.with_log(|log| (log.header.evicted_to, log.header.inherited_to))?;
         if listed_to < end && is_repair {
             debug!(
                 partition = %self.read.partition,
@@ -125,6 +126,11 @@ impl<S: Source> Reader<'_, S> {
         chunk.retained.retain(is_retained);
         chunk.emptied = removed.into_iter().map(|(topic, to)| (topic.into(), to.min(chunk.to))).collect();
         chunk.evicted_to = chunk.evicted_to.max(evicted_to).min(chunk.to);
+        chunk.inherited_to = inherited_to.min(chunk.to);
+        // Only the shard knows whether a snapshot is for the children of this replica or for another node.
+        if !matches!(self.read.kind, ReadKind::Snapshot(_)) {
+            chunk.merge_inherited();
+        }
         Ok(())
     }
 }

@@ -153,7 +153,7 @@ impl<S: Source> Reader<'_, S> {
         let after = request.after.offset;
         let to = request.replay.map_or(self.end, |replay| replay.to.min(self.end)).max(after);
         let mut page = Page { to, messages: Vec::new(), losses: Losses::default(), replay: request.replay };
-        let mut counter = LossCounter::new(self.rule, self.source.with_log(|log| log.header.evicted_to)?);
+        let mut counter = LossCounter::new(self.rule, self.source.with_log(|log| log.header.unknown_to())?);
         // Messages that are gone before a replay begins are no loss, so its first page reports none.
         let mut is_first_page = false;
         match page.replay.as_mut().map(|replay| (replay.to, &mut replay.kind)) {
@@ -186,6 +186,7 @@ impl<S: Source> Reader<'_, S> {
                 counter.replay = ReplayStart::new(end, *baseline, self.rule);
             }
         }
+        let inherited_to = self.inherited_to(name, after)?;
         let mut page = match self.follow_topics(request, to, &mut counter)? {
             Followed::Found(Selection { offsets, to }) => {
                 self.fill_counting(Page { to, ..page }, offsets, &mut counter)?
@@ -198,7 +199,7 @@ impl<S: Source> Reader<'_, S> {
         // Topics without a head may have had matching messages up to `evicted_to`. That is no loss for a
         // replay if nothing was removed since it began.
         if !is_first_page && counter.replay.as_ref().is_none_or(|start| start.time_ms <= removed_ms) {
-            counter.add_uncertain(evicted_to);
+            counter.add_uncertain(evicted_to.max(inherited_to));
         }
         // Damage is reported even to a subscription that has just begun.
         page.losses =
@@ -207,6 +208,17 @@ impl<S: Source> Reader<'_, S> {
         // and are gone.
         page.end_with_opening_gap(after, counter.gone);
         Ok(page)
+    }
+
+    /// Up to where the topics of a name may have had messages that a parent in memory has evicted. It has to
+    /// come before the other heads are read, because the topic may get its head meanwhile.
+    fn inherited_to(&mut self, name: &TopicLogName, after: Offset) -> Result<Offset, S::Error> {
+        let inherited_to = self.source.with_log(|log| log.header.inherited_to)?;
+        // A head that was copied from the parent has its exact losses. A later one begins at that offset.
+        let is_exact = inherited_to > after
+            && name.has_one_topic()
+            && read_head(self.source, &name.text)?.is_some_and(|head| head.start != inherited_to);
+        Ok(if is_exact { Offset(0) } else { inherited_to })
     }
 
     /// The heads of the matching topics that have had messages after an offset, unless there are many.
@@ -477,7 +489,7 @@ impl<S: Source> Reader<'_, S> {
                 // This comes after the heads were read. An evicted topic has no head, but may have had later
                 // messages.
                 let has_nothing =
-                    has_only_older && self.source.with_log(|log| log.header.evicted_to)? <= after;
+                    has_only_older && self.source.with_log(|log| log.header.unknown_to())? <= after;
                 Ok(skip(if has_nothing { to } else { self.last_before(time_ms, after, to)? }))
             }
         }

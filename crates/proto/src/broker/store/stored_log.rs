@@ -294,7 +294,7 @@ impl StoredLog {
         }
         // The tail has no holes, so the head of the topic already names the message before this one.
         let missed_prev = Offset(0);
-        self.add_message(offset, missed_prev, &entry);
+        self.add_message(offset, missed_prev, self.header.unknown_to(), &entry);
         self.changes_mut().numbers.push(StoredNumber::of(&entry, offset));
         if entry.properties.is_last_value {
             self.set_value(offset, &entry);
@@ -319,6 +319,7 @@ impl StoredLog {
         if chunk.evicted_to > chunk.from {
             header.evicted_to = header.evicted_to.max(chunk.evicted_to);
         }
+        header.inherited_to = header.inherited_to.max(chunk.inherited_to.min(chunk.to));
         if chunk.is_incomplete {
             // The chunk gets blocks of its own, so that only its range is marked as incomplete below.
             header.incomplete_to = chunk.to;
@@ -331,7 +332,8 @@ impl StoredLog {
             }
         }
         for retained in &chunk.retained {
-            self.add_message(retained.offset, retained.prev, &retained.entry);
+            // `prev` says whether a parent had evicted earlier messages of this topic.
+            self.add_message(retained.offset, retained.prev, self.header.evicted_to, &retained.entry);
         }
         self.header.commit = chunk.to;
         self.header.is_copying = true;
@@ -356,10 +358,10 @@ impl StoredLog {
     }
 
     /// Adds a committed message. `prev` is the one before it in its topic, if this replica may have missed
-    /// that.
-    fn add_message(&mut self, offset: Offset, prev: Offset, entry: &Entry) {
+    /// that. A topic without a head may have had messages up to `evicted_to`.
+    fn add_message(&mut self, offset: Offset, prev: Offset, evicted_to: Offset, entry: &Entry) {
         // The topic may have been evicted, and its records may still be there.
-        let last = self.header.evicted_to.min(Offset(offset.0 - 1));
+        let last = evicted_to.min(Offset(offset.0 - 1));
         let mut head =
             self.heads.get(&entry.topic).cloned().unwrap_or(Head { last, start: last, ..Head::default() });
         // The leader no longer had the message before this one. A topic has no holes, so all that this

@@ -103,6 +103,8 @@ pub(super) struct ReplicaState {
     pub(super) last_entry: Option<EntryId>,
     /// Up to here, topics may have had messages of which no head tells.
     pub(super) evicted_to: Offset,
+    /// The same, but only for topics without a head, see [`SnapshotChunk::inherited_to`].
+    pub(super) inherited_to: Offset,
     /// The end of the last incomplete chunk of a snapshot. Up to here, a topic may lack a message and still
     /// retain earlier ones.
     pub(super) incomplete_to: Offset,
@@ -118,6 +120,13 @@ pub(super) struct ReplicaState {
     /// The number of topics that have a head, in memory or archived.
     pub(super) topics: u64,
     pub(super) last_head_block: HeadBlockId,
+}
+
+impl ReplicaState {
+    /// Up to here, a topic without a head may have had messages.
+    pub(super) fn unknown_to(&self) -> Offset {
+        self.evicted_to.max(self.inherited_to)
+    }
 }
 
 /// What sweeps have done, and what decides when the next one is due.

@@ -430,6 +430,7 @@ impl Subscriptions<'_> {
         let subscriber = SubscriberRef { client: id.slot, sub: index };
         let cursors = &mut self.clients[id.slot].cursors;
         let mut sub = cursors[index];
+        self.turn.work += self.logs.evict_sealed(sub.log) as u64;
         let log = &self.logs[sub.log];
         let Beginning { requested, reports_replay_end, continuation } =
             self.state.waiting.remove(&(sub.log, subscriber)).expect("a waiting cursor is listed");

@@ -195,7 +195,8 @@ impl Partitions<'_> {
             chunk.kept_values = Some(self.kept_values_of(id, kept, &chunk));
         }
         if self.state.partition(id).replication.is_on_disk() {
-            chunk.evicted_to = common.evicted_to;
+            chunk.evicted_to = common.unnamed_to;
+            chunk.inherited_to = common.evicted_to;
             chunk.is_incomplete = common.is_incomplete;
             chunk.trims.clone_from(&common.trims);
         } else {

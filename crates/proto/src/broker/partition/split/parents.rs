@@ -8,6 +8,7 @@ use super::divide::{Divided, NotEmpty, divide};
 use crate::broker::base::stats::{Stat, Stats};
 use crate::broker::base::wake::Wake;
 use crate::broker::base::work;
+use crate::broker::log::removals::Removed;
 use crate::broker::mail::pieces::{Common, CopyCommand, Piece, Pieces};
 use crate::broker::mail::replica_message::SnapshotChunk;
 use crate::broker::partition::Partitions;
@@ -299,9 +300,10 @@ impl Partitions<'_> {
         let Some(mut chunk) = self.read_own_chunk(id, Position { generation, offset: from }) else {
             return Ok(());
         };
+        let unnamed_to = self.name_evictions(id, &mut chunk);
         let chunk_bytes = chunk.bytes();
         let Divided { pieces, common_numbers } = self.divide_by_plan(id, &mut chunk)?;
-        let mut common = Common { numbers: common_numbers, ..self.common_part(id, chunk) };
+        let mut common = Common { numbers: common_numbers, unnamed_to, ..self.common_part(id, chunk) };
         let bytes = chunk_bytes + self.add_evictions(id, &mut common, chunk_bytes);
         let has_caught_up = common.to >= readable_end(self.state.partition(id));
         self.send_pieces(plan, id, common, pieces, bytes);
@@ -333,6 +335,32 @@ impl Partitions<'_> {
             self.state.storage.read_chunk(id, Position { offset: chunk.to, ..after }, end);
         }
         Some(chunk)
+    }
+
+    /// Lists as emptied the topics of children on disk that the parent has evicted during the copy. Returns
+    /// [`Common::unnamed_to`].
+    fn name_evictions(&mut self, id: PartitionId, chunk: &mut SnapshotChunk) -> Offset {
+        let classes = &self.turn.config.classes;
+        let plan = classes.plan().expect("only a plan has parents");
+        let partition = self.state.partition(id);
+        let children = &self.state.splits.parents.copies[&id].children;
+        if partition.replication.is_on_disk() || !children.iter().any(|child| classes.is_on_disk(child.class))
+        {
+            let unnamed_to = chunk.evicted_to;
+            chunk.merge_inherited();
+            return unnamed_to;
+        }
+        let to = Position { generation: partition.generation(), offset: chunk.to };
+        let Removed { named, unnamed_to } = self.logs.removals.advance(id, chunk.from, to);
+        self.turn.work += work::MATCH * named.len() as u64;
+        // A child in memory learns of them from `add_evictions`.
+        let goes_to_disk = |topic: &str| match plan.destination(topic) {
+            Destination::Child(child) => classes.is_on_disk(child.class),
+            Destination::Stays | Destination::Discarded | Destination::MustBeEmpty(_) => false,
+        };
+        let named = named.into_iter().filter(|(_, topic)| goes_to_disk(topic));
+        chunk.emptied.extend(named.map(|(head, topic)| (topic.into(), head)));
+        unnamed_to.max(partition.applied_snapshot.uncertain_to.min(chunk.to))
     }
 
     fn divide_by_plan(&mut self, id: PartitionId, chunk: &mut SnapshotChunk) -> Result<Divided, NotEmpty> {
@@ -367,6 +395,7 @@ impl Partitions<'_> {
             to,
             is_at_end: to == applied,
             evicted_to,
+            unnamed_to: evicted_to,
             uncertain_to: partition.applied_snapshot.uncertain_to.min(to),
             is_incomplete,
             intact_heads: None,

@@ -1,6 +1,7 @@
 //! Parents that are copied to their children, sealed and switched, on a node with two shards.
 
 use super::*;
+use crate::broker::base::identity::{ClientAddress, producer_of_key};
 use crate::broker::base::routes::{Proposal, SplitInfo, SplitStage};
 use crate::class::{Class, DropReason, Pattern, Retention, catch_all};
 use std::ops::Range;
@@ -26,9 +27,13 @@ fn catch_all_of(partitions: u16) -> Class {
 
 impl Node {
     fn new(partitions: u16) -> Self {
+        Self::with(partitions, &ShardConfig::default())
+    }
+
+    fn with(partitions: u16, config: &ShardConfig) -> Self {
         let classes = ClassSet::new(vec![catch_all_of(partitions)]).unwrap();
         let shard = |id| {
-            let config = ShardConfig { classes: classes.clone().into(), ..ShardConfig::default() };
+            let config = ShardConfig { classes: classes.clone().into(), ..config.clone() };
             let routes = Arc::new(Routes::new(replica(1), 0, Some(config.classes.clone()), BTreeMap::new()));
             Shard::new(config, ShardSetup { id: ShardId(id), shards: 2, seed: 1, routes })
         };
@@ -244,6 +249,41 @@ fn loan_of_a_long_plan_follows_the_evictions_of_the_parent() {
     node.run(Duration::from_secs(2));
     node.await_switch();
     assert!(node.all_messages(0..40).iter().zip(&before).all(|(child, parent)| child.ends_with(parent)));
+}
+
+#[test]
+fn metric_of_the_loan_includes_the_copies_of_keys() {
+    let mut node = Node::with(1, &ShardConfig { dedup_bytes_max: 64 << 10, ..ShardConfig::default() });
+    for key in 0..200u64 {
+        let producer = producer_of_key(Some("user"), ClientAddress::UNKNOWN, &key.to_be_bytes());
+        node.store(Entry { producer, ..entry("a.0", 1) });
+        node.run(Duration::from_millis(1));
+    }
+    // Without their messages, the keys go to every child.
+    let logs = &mut node.home(node.classes.partition_of("a.0")).logs;
+    logs.evict_topic(logs.find_topic("a.0").unwrap());
+    node.takes_near = false;
+    node.begin_plan(vec![catch_all_of(64)]);
+    node.run(Duration::from_millis(500));
+    let shard = &mut node.shards[0];
+    let loan_bytes = shard.refresh_stats().load(Stat::LoanBytes);
+    assert!(loan_bytes > shard.logs.loan_bytes() as u64);
+}
+
+#[test]
+fn children_on_a_full_shard_keep_all_messages_after_the_repayment() {
+    let mut node = Node::new(1);
+    (0..50).for_each(|_| node.publish(0..40));
+    // The other shard has no room at all.
+    for shard in &mut node.shards {
+        shard.set_stored_bytes_max(shard.stored_bytes(), StoredBytes::default());
+    }
+    let before = node.all_messages(0..40);
+    node.begin_plan(vec![catch_all_of(4)]);
+    node.await_switch();
+    node.run(Duration::from_secs(8));
+    assert!(node.shards.iter().all(|shard| shard.logs.unbudgeted_bytes() == 0));
+    assert_eq!(node.all_messages(0..40), before);
 }
 
 #[test]
