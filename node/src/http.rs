@@ -625,6 +625,7 @@ mod tests {
                 remaining,
                 missing_for,
                 isolated: false,
+                awaits_classes: false,
                 catching_up: 0,
                 draining: false,
                 cannot_write: false,
