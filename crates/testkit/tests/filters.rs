@@ -154,7 +154,7 @@ impl Subscriber {
                 }
                 Payload::Progress(progress) => _ = advance(progress.channel.0, progress.to),
                 Payload::Error(refusal) => self.refusal = Some(refusal.code),
-                Payload::Ack => {}
+                Payload::Ack | Payload::Heartbeat => {}
                 other => panic!("{other:?}"),
             }
         }

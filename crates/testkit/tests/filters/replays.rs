@@ -230,15 +230,17 @@ fn group_that_has_got_no_message_yet_gets_a_gap_for_evicted_ones() {
 
 #[test]
 fn group_gets_a_gap_for_messages_that_a_change_of_the_classes_has_discarded() {
-    let classes = vec![class("a.>", 1, Overflow::Gap, 1)];
+    let classes = vec![class("a.*.{id}", 2, Overflow::Gap, 1)];
     let mut world = World::new(classes.clone(), 4096);
     read_group(&mut world);
     world.publish(["a.1.1"]);
     let before = example_class_set(classes);
     let mut classes: Vec<Class> = before.iter().map(|(_, class)| class.clone()).collect();
-    classes.insert(0, class("a.1.*", 1, Overflow::Gap, 1));
+    // Another key would merge the partitions.
+    classes[0] = class("a.{id}.*", 2, Overflow::Gap, 1);
+    let discard = [classes[0].pattern.clone()];
     // The partition of the progress goes on in its generation.
-    world.node.set_classes(before.replaced_by(classes, &[]).unwrap().switched(Default::default()), 3);
+    world.node.set_classes(before.replaced_by(classes, &discard).unwrap().switched(Default::default()), 3);
     assert_eq!(read_group(&mut world).gaps, [(0, 0, GapReason::Generation)]);
 }
 

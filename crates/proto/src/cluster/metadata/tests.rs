@@ -1,7 +1,7 @@
 //! Tests of batches, by hand and against a model of processes and disks.
 
 use super::*;
-use crate::class::{Class, ClassId, Pattern, built_in};
+use crate::class::{Class, ClassId, Pattern, Storage, built_in};
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 
@@ -331,8 +331,14 @@ fn partitions_count_as_renewed_once_the_progress_of_groups_was_lost() {
     assert!(!creates_renewed(metadata.clone()));
     let backup = metadata.backup(multibeam_wire::link::ClusterId::new(1)).unwrap();
     assert!(creates_renewed(ClusterMetadata::restored(&backup).unwrap()));
-    classes.iter_mut().for_each(|class| class.partitions += u16::from(!class.on_connect));
-    assert_eq!(apply(&mut metadata, Op::SetClasses { classes, discard: Vec::new() }), None);
+    // The progress is lost when its class moves from disk to memory.
+    let mut on_disk = classes.clone();
+    on_disk.iter_mut().for_each(|class| class.storage = Storage::Disk);
+    classes.iter_mut().for_each(|class| class.storage = Storage::Memory);
+    let discard = classes.iter().map(|class| class.pattern.clone()).collect();
+    let mut metadata = ClusterMetadata::default();
+    assert_eq!(apply(&mut metadata, Op::SetClasses { classes: on_disk, discard: Vec::new() }), None);
+    assert_eq!(apply(&mut metadata, Op::SetClasses { classes, discard }), None);
     assert!(creates_renewed(metadata));
 }
 
@@ -357,7 +363,7 @@ fn configuration_overrides_a_command_only_if_it_has_changed_since() {
 }
 
 #[test]
-fn partitions_of_removed_classes_lose_their_records() {
+fn partitions_of_discarded_classes_lose_their_records() {
     let everything = built_in().pop().unwrap();
     let class = |pattern, partitions| Class {
         pattern: Pattern::new(pattern).unwrap(),
@@ -369,13 +375,15 @@ fn partitions_of_removed_classes_lose_their_records() {
     let set = |classes: &[Class]| Op::SetClasses { classes: classes.to_vec(), discard: Vec::new() };
     let mut metadata = ClusterMetadata::default();
     assert_eq!(apply(&mut metadata, join(1, 1, 11)), None);
-    assert_eq!(apply(&mut metadata, set(&[class("a.*", 2)])), Some(Refusal::BadClasses));
-    assert_eq!(apply(&mut metadata, set(&[class("a.*", 2), class(">", 1)])), None);
+    assert_eq!(apply(&mut metadata, set(&[class("a.*.{id}", 2)])), Some(Refusal::BadClasses));
+    assert_eq!(apply(&mut metadata, set(&[class("a.*.{id}", 2), class(">", 1)])), None);
     assert_eq!(apply(&mut metadata, create(partition(0, 2))), Some(Refusal::NoSuchPartition));
     for id in [partition(0, 0), partition(0, 1), partition(1, 0)] {
         assert_eq!(apply(&mut metadata, create(id)), None);
     }
-    assert_eq!(apply(&mut metadata, set(&[class("a.*", 1), class(">", 1)])), None);
+    let merged = vec![class("a.{id}.*", 2), class(">", 1)];
+    let discard = vec![merged[0].pattern.clone()];
+    assert_eq!(apply(&mut metadata, Op::SetClasses { classes: merged, discard }), None);
     assert_eq!(metadata.records.keys().copied().collect::<Vec<_>>(), [partition(1, 0)]);
     assert_eq!(apply(&mut metadata, create(partition(0, 0))), Some(Refusal::NoSuchPartition));
     assert_eq!(apply(&mut metadata, create(partition(2, 0))), None);
