@@ -11,6 +11,7 @@
 //! | `conditions` | refuses the node's own publishes if their topic has changed, and handles reservations |
 //! | `forward` | forwards them to the leader on another node, and handles the messages of other nodes |
 //! | `reroute` | takes them to the new partitions of their topics after a switch of the classes |
+//! | `backlog` | holds publishers back while a switch makes too many of them wait |
 //! | `snapshot` | builds the chunks of a snapshot for a replica that catches up |
 //! | `apply_snapshot` | applies those chunks at that replica |
 //! | `split` | copies a parent to its children in a change of the classes |
@@ -33,6 +34,7 @@
 
 mod append;
 mod apply_snapshot;
+mod backlog;
 mod commit;
 mod conditions;
 pub(crate) mod dedup;
@@ -114,6 +116,7 @@ pub(crate) struct PartitionsState {
     requests: PendingRequests,
     intake: intake::Intake,
     rerouting: reroute::Rerouting,
+    backlog: backlog::SwitchBacklog,
     /// Bytes of the publishes in partitions, which have no result yet.
     publish_bytes: usize,
     /// Partitions with entries that are not committed, or publishes that are not acknowledged. Also those
@@ -157,6 +160,7 @@ impl PartitionsState {
             requests: PendingRequests::new(turn.setup.threads()),
             intake: intake::Intake::default(),
             rerouting: reroute::Rerouting::new(turn),
+            backlog: backlog::SwitchBacklog::new(turn),
             publish_bytes: 0,
             commit_queue: VecDeque::new(),
             expected: Vec::new(),
@@ -227,6 +231,11 @@ impl PartitionsState {
         let partition = self.partition_mut(id);
         let was_proxy = partition.is_proxy;
         partition.update(id, turn.routes().partition(id), now);
+        // A child has forgotten sequence numbers from before the seal. A proxy has to know that its publishes
+        // are later, or their retries would be refused when the child moves to another leader.
+        if let Some(parent) = turn.config.classes.parent_of(id) {
+            partition.handle_receipt(parent.seal);
+        }
         if partition.is_proxy == was_proxy { Role::Unchanged } else { Role::Switched }
     }
 
@@ -349,6 +358,12 @@ impl PartitionsState {
         }
         // This includes the tail. An earlier leader may have delivered some of it, and the last turn may have
         // ended before it could commit all of that here.
+        Some(Position { generation: partition.generation(), offset: partition.replication.end() })
+    }
+
+    /// Where the log ends, including the tail, if this node has a replica that does not lead.
+    pub(crate) fn end_of_follower(&self, id: PartitionId) -> Option<Position> {
+        let partition = self.table.get(id).filter(|partition| !partition.is_proxy && !partition.leads())?;
         Some(Position { generation: partition.generation(), offset: partition.replication.end() })
     }
 

@@ -232,6 +232,7 @@ impl Shard {
         // turn.
         self.subscriptions().after_commits();
         self.feeds().remove_ended_nodes();
+        self.partitions().announce_commits();
         // Other nodes and the store get the appends and the commits of this turn together.
         self.unfinished.deliveries = self.peer_output().send(now);
         self.partitions().end_turn(now);

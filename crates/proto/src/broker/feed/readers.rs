@@ -134,6 +134,11 @@ impl Feeds<'_> {
         let newest = self.partitions.newest(name.partition, self.turn);
         let state = TopicLogState { start: start.offset, newest, ..log.state() };
         self.add_reader(slot, &follow, start, wants_latest);
+        if let Reader::Node(number) = follow.reader
+            && let Some(end) = self.partitions.end_of_follower(name.partition)
+        {
+            self.answer_node(number, name.partition, PeerMessage::ReplicaEnd(end));
+        }
         // The answer goes first, because a copy needs its state before its first message.
         self.answer(&follow, Ok(state));
         self.send_to(follow.reader);

@@ -489,13 +489,15 @@ impl Broker<'_> {
     }
 
     /// The window that a publish without keys is charged to. A small message in memory is cheap enough to
-    /// need none.
+    /// need none, unless it has to wait for a switch of the classes.
     #[inline]
     fn window_of_one(&self, publish: &Publish<'_>, target: Target) -> Option<Storage> {
         if self.services.turn.is_on_disk(target.partition.class) {
             Some(Storage::Disk)
         } else {
-            exceeds_frame(publish.headers.as_bytes(), publish.body).then_some(Storage::Memory)
+            let is_held_back = self.services.partitions.needs_window(target, self.services.turn);
+            (is_held_back || exceeds_frame(publish.headers.as_bytes(), publish.body))
+                .then_some(Storage::Memory)
         }
     }
 

@@ -74,6 +74,12 @@ pub(crate) enum PeerMessage<E = Arc<Entry>> {
     RequestProgress(TopicLogName),
     /// As the field of [`PeerMessage::Delivered`], without a message. It is sent shortly before a split.
     Watermark(Position),
+    /// From the leader of a parent to the other nodes: the partition has committed up to here. With
+    /// `is_answered`, the receiver has got the result of each of its publishes that is stored up to here.
+    Committed { to: Position, is_answered: bool },
+    /// Precedes the [`PeerMessage::Followed`] of a replica that does not lead: its log ends here, including
+    /// the entries that are not committed yet.
+    ReplicaEnd(Position),
 }
 
 /// A topic log that a node without a replica starts or stops following.
@@ -191,6 +197,8 @@ impl PeerMessage {
             PeerMessage::Progress { topic_log, to } => Self::Progress { topic_log, to },
             PeerMessage::RequestProgress(name) => Self::RequestProgress(name),
             PeerMessage::Watermark(to) => Self::Watermark(to),
+            PeerMessage::Committed { to, is_answered } => Self::Committed { to, is_answered },
+            PeerMessage::ReplicaEnd(end) => Self::ReplicaEnd(end),
             PeerMessage::ReadPage(number, request) => Self::ReadPage(number, request),
             PeerMessage::ReadRepair(damage, committed) => Self::ReadRepair(damage, committed),
             PeerMessage::Repair(damage, chunk) => {

@@ -110,7 +110,7 @@ impl Partitions<'_> {
     /// memory.
     #[inline]
     fn is_shed_for_memory(&self, id: PartitionId, publish: &Publish, now: Time) -> bool {
-        if !self.has_too_many_publishes() {
+        if !self.state.must_shed_publishes(self.turn) {
             return false;
         }
         let partition = self.state.partition(id);
@@ -131,7 +131,7 @@ impl Partitions<'_> {
     /// Called when the waiting publishes make no progress in this turn. Without a leader they may wait for
     /// seconds, so they give up their reply slots, which publishes to other partitions need.
     pub(crate) fn free_reply_slots_if_leaderless(&mut self, id: PartitionId) {
-        if !self.has_leader(id) {
+        if !self.has_leader(id) && !self.state.holds_publishers_back(self.turn) {
             for slot in self.state.partition_mut(id).take_newly_waiting_requests() {
                 self.free_reply_slot(slot);
             }

@@ -13,10 +13,13 @@ use crate::broker::trace::trace_event::TraceEvent;
 use crate::class::PartitionId;
 use crate::ids::Replica;
 use crate::time::Time;
-use multibeam_wire::ErrorCode;
 use multibeam_wire::link::NodeId;
+use multibeam_wire::{ErrorCode, Position};
 use std::sync::Arc;
 use tracing::debug;
+
+/// No commit is announced to a node while this many messages wait for its link. A later one replaces it.
+const QUEUED_FOR_LINK_MAX: usize = 4096;
 
 /// Whether a message of another node belongs to the partition that it names, by the classes of this node.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -204,6 +207,48 @@ impl Partitions<'_> {
                 let code = ErrorCode::from_number(code.into()).unwrap_or(ErrorCode::Offline);
                 self.finish(id, publish.into(), Err(PublishRefusal::of_attempt(code, may_be_stored)))
             }
+        }
+    }
+
+    /// Tells the other nodes how far the parents that this shard leads have committed. Called in
+    /// each turn after the commits.
+    ///
+    /// These nodes send their unanswered publishes again at the switch. A child with a crowded table of
+    /// producers only knows that such a retry is new if it was first sent after all that the table has
+    /// forgotten (G9). A node without a replica may otherwise know no recent offset.
+    #[inline]
+    pub(crate) fn announce_commits(&mut self) {
+        let Some(plan) = self.turn.config.classes.plan() else { return };
+        for id in plan.parents().iter().copied() {
+            let Some(partition) = self.state.table.get_mut(id).filter(|parent| parent.leads()) else {
+                continue;
+            };
+            let Some((to, is_answered)) = partition.take_announcement() else { continue };
+            let Some(record) = self.turn.routes().record(id) else { continue };
+            for at in 0..self.outbox.peers().len() {
+                let peer = self.outbox.peers()[at].replica();
+                // A replica learns of the commits anyway, and only needs the word about its publishes.
+                let is_needed = !record.in_sync.contains(&peer) || (is_answered && partition.is_switch_near);
+                if is_needed && self.outbox.queued_answers(peer.node) < QUEUED_FOR_LINK_MAX {
+                    self.outbox.answer(peer.node, id, PeerMessage::Committed { to, is_answered });
+                }
+            }
+        }
+    }
+
+    /// Handles what [`Partitions::announce_commits`] has sent on another node.
+    pub(crate) fn handle_announced_commit(
+        &mut self,
+        id: PartitionId,
+        from: NodeId,
+        to: Position,
+        is_answered: bool,
+    ) {
+        let partition = self.state.partition_mut(id);
+        partition.handle_receipt(to);
+        // Only the leader to which the publishes have gone can speak for their results.
+        if is_answered && partition.leader == Some(from) {
+            partition.handle_answered(to);
         }
     }
 

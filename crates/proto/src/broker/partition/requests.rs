@@ -374,12 +374,10 @@ impl Partitions<'_> {
         }
     }
 
-    /// Whether the publishes without a result exceed their memory.
+    /// Whether the publishes without a result exceed their memory, or approach it during a switch.
     pub(crate) fn has_too_many_publishes(&self) -> bool {
-        // The expensive publishes in the intake do not count, because the windows of their users bound them.
-        let bytes =
-            self.state.publish_bytes + self.state.intake.cheap_bytes() + self.state.rerouting.cheap_bytes();
-        self.turn.config.publishes_budget().is_short(bytes)
+        self.turn.config.publishes_budget().is_short(self.state.budgeted_bytes())
+            || self.state.holds_publishers_back(self.turn)
     }
 
     /// Frees the reply slots of requests that take longer than usual, whatever they wait for.

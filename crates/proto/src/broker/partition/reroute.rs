@@ -17,12 +17,14 @@
 //!
 //! Each held publish names its *source*, the partition that it was routed to. A child has a higher class id
 //! than its parent, so sorting by the source restores the order. That also holds if the next switch comes
-//! before the barrier is passed, in which case the barrier simply begins again.
+//! before the barrier is passed, in which case the barrier simply begins again. A set that begins empty takes
+//! publishes from unrelated sources, which [`merge`] puts in order.
 //!
 //! Publishes are only rerouted on the node of their client. A leader drops those that other nodes have
 //! forwarded to a parent, because those nodes send them again after their own switch.
 
 mod barrier;
+mod merge;
 mod predecessors;
 
 use super::append::LEADER_WAIT_MAX;
@@ -31,7 +33,7 @@ use super::state::Publish;
 use super::{Origin, Partitions, PartitionsState, Reply};
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{Turn, work};
-use crate::broker::mail::command::{PublishRefusal, PublishResult, ShardCommand};
+use crate::broker::mail::command::{Attempt, PublishRefusal, PublishResult, ShardCommand};
 use crate::broker::mail::switch::{Rerouted, ReroutedPublish, ReroutedResults, Ticket};
 use crate::class::{ClassSet, PartitionId};
 use crate::ids::ShardId;
@@ -273,10 +275,14 @@ impl Partitions<'_> {
             let source = entering.partition;
             let Publish { entry, attempt, .. } = &mut entering.publish;
             let target = classes.partition_of(&entry.topic);
-            // A set that begins empty merges partitions, so the publishes for it have no common order.
-            if target != source && classes.lineage(target).all(|parent| parent.partition != source) {
-                self.refuse_held(entering, ErrorCode::Offline);
-                continue;
+            // A set that begins empty has no sequence numbers of the source, and could not recognise a retry.
+            if attempt.is_resent_by_node && merge::is_merged(source, target, classes) {
+                let since = rerouting.barrier.closed_since().expect("the barrier is closed");
+                if merge::may_be_stored(*attempt, source, classes, since) {
+                    self.refuse_held(entering, ErrorCode::Offline);
+                    continue;
+                }
+                *attempt = Attempt { predecessor: attempt.predecessor, ..Attempt::default() };
             }
             // The parent would have refused it too. The child can't, because it does not learn of the other.
             let is_after_failure = attempt.predecessor.is_some_and(|predecessor| {
@@ -299,7 +305,12 @@ impl Partitions<'_> {
     fn release_held(&mut self, now: Time) {
         let held = self.state.rerouting.take_in_order();
         debug!(shard = self.turn.setup.id.0, held = held.len(), "all shards have switched");
-        for entering in held {
+        let classes = &self.turn.config.classes;
+        let (merged, others): (Vec<_>, Vec<_>) = held.into_iter().partition(|entering| {
+            merge::is_merged(entering.partition, classes.partition_of(&entering.publish.entry.topic), classes)
+        });
+        // The other publishes for the same partitions were routed to their set, and so are later.
+        for entering in merge::in_order(merged).into_iter().chain(others) {
             self.turn.work += work::MESSAGE;
             self.state.rerouting.uncount(&entering);
             let Entering { mut publish, is_expensive, .. } = entering;
@@ -318,7 +329,8 @@ impl Partitions<'_> {
     /// Refuses the publishes that can't wait any longer for a shard that is stuck or has stopped.
     fn refuse_overdue_held(&mut self, now: Time) {
         loop {
-            let wait_max = if self.has_too_many_publishes() { HOLD_WHILE_SHORT_MAX } else { LEADER_WAIT_MAX };
+            let is_short = self.state.must_shed_publishes(self.turn);
+            let wait_max = if is_short { HOLD_WHILE_SHORT_MAX } else { LEADER_WAIT_MAX };
             let is_overdue = |first: &mut Entering| now.since(first.publish.received_at) >= wait_max;
             let Some(entering) = self.state.rerouting.held.pop_front_if(is_overdue) else { return };
             self.refuse_held(entering, ErrorCode::Offline);

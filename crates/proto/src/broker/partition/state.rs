@@ -203,6 +203,11 @@ pub(super) struct Partition {
     pub(super) is_queued: bool,
     /// Nothing is forwarded before this time, because the leader did not know yet that it leads.
     pub(super) paused_until: Option<Time>,
+    /// Nothing is forwarded while the leader pauses for a seal, because it could not hold this node back.
+    pub(super) is_switch_near: bool,
+    /// The commit offset that this leader of a parent has last announced for the present record, and whether
+    /// it had answered all publishes then.
+    announced: Option<(Offset, bool)>,
     /// When the shard has to check it again.
     pub(super) timer: Option<Time>,
 }
@@ -232,6 +237,8 @@ impl Partition {
             resets: 0,
             is_queued: false,
             paused_until: None,
+            is_switch_near: false,
+            announced: None,
             timer: None,
         }
     }
@@ -262,6 +269,8 @@ impl Partition {
         self.is_proxy = is_proxy;
         self.is_offline = is_offline;
         self.leader = info.leader;
+        self.is_switch_near = info.split.is_some_and(|split| split.is_switch_near);
+        self.announced = None;
         // Offsets of another generation say nothing about this one.
         if self.confirmed.generation != info.generation {
             self.confirmed = Position { generation: info.generation, offset: Offset(0) };
@@ -339,10 +348,35 @@ impl Partition {
         self.replication.applied()
     }
 
-    /// Records the position of a publish that this node has forwarded.
+    /// Records a position that is known to be committed, such as that of a publish that this node has
+    /// forwarded.
     pub(super) fn handle_receipt(&mut self, position: Position) {
         if position.generation == self.confirmed.generation {
             self.confirmed = self.confirmed.max(position);
+        }
+    }
+
+    /// As leader, the commit position unless it was announced already, and whether every publish that may be
+    /// stored has its result.
+    pub(super) fn take_announcement(&mut self) -> Option<(Position, bool)> {
+        let offset = self.applied();
+        // Publishes are appended in order, so none was unless the first one may be stored.
+        let is_answered = self.publishes.front().is_none_or(|first| first.outcome() == Outcome::NotStored);
+        let present = Some((offset, is_answered));
+        let is_new = std::mem::replace(&mut self.announced, present) < present;
+        is_new.then_some((Position { generation: self.generation(), offset }, is_answered))
+    }
+
+    /// The leader has returned the results of all publishes that it has stored up to a position. Those that
+    /// still wait for the result of their first attempt can therefore only be stored after it.
+    pub(super) fn handle_answered(&mut self, to: Position) {
+        if to.generation != self.confirmed.generation {
+            return;
+        }
+        for Publish { attempt, .. } in self.publishes.iter_mut().take(self.in_progress) {
+            if attempt.retry_of.is_none() {
+                attempt.sent_after = attempt.sent_after.max(to.offset);
+            }
         }
     }
 
@@ -489,7 +523,7 @@ impl Partition {
     /// The next publish to send to the leader, unless forwarding has to wait.
     pub(super) fn next_to_forward(&self, now: Time) -> Option<&Publish> {
         let awaits_first_answer = !self.has_leader_answered && self.in_progress > 0;
-        let is_paused = self.paused_until.is_some_and(|until| now < until);
+        let is_paused = self.is_switch_near || self.paused_until.is_some_and(|until| now < until);
         if awaits_first_answer || is_paused { None } else { self.next_waiting() }
     }
 

@@ -228,6 +228,7 @@ impl Shard {
         self.services.handle_routes(&mut self.turn, &routes, now);
         self.protocols.mqtt.handle_routes(self.turn.routes(), &routes, now);
         self.turn.setup.routes = routes;
+        self.partitions.watch_pauses(&self.turn, now);
         if has_new_classes {
             // The store learns of classes only with a write, so this makes one due if any class is on disk.
             self.partitions.announce_classes(&self.turn);

@@ -184,6 +184,10 @@ impl Shard {
             PeerMessage::Lost { topic_log, to } => self.subscriptions().handle_lost(topic_log, to),
             PeerMessage::Progress { topic_log, to } => self.subscriptions().handle_progress(topic_log, to),
             PeerMessage::Watermark(to) => self.feeds.raise_watermark(partition, to),
+            PeerMessage::Committed { to, is_answered } => {
+                self.partitions().handle_announced_commit(partition, node, to, is_answered)
+            }
+            PeerMessage::ReplicaEnd(end) => self.feeds.handle_upstream_end(partition, end),
             PeerMessage::RequestProgress(name) => self.subscriptions().handle_progress_request(&name),
             PeerMessage::ReadPage(number, request) => {
                 self.feeds.queue_page_request(Requester::Node(node), number, request)

@@ -10,6 +10,7 @@ mod probe;
 mod proxy;
 mod readers;
 mod restarts;
+mod seals;
 mod snapshots;
 mod splits;
 mod switches;
@@ -256,6 +257,24 @@ impl Nodes {
     fn publish(&mut self, node: u64, number: u64) {
         self.store(node, entry(&topic(), number));
         self.run();
+    }
+
+    /// Admits the only client of a node.
+    fn connect(&mut self, node: u64) -> crate::ids::ConnectionId {
+        let id = crate::ids::ConnectionId { slot: 0, generation: 1 };
+        let credentials = crate::broker::clients::Credentials {
+            client_id: "",
+            token: "",
+            producer: ProducerId(1),
+            is_returning: false,
+            wants_receipts: false,
+            wants_nodes: false,
+        };
+        let now = self.now;
+        let shard = self.shard(node);
+        shard.opened(id, now);
+        assert!(shard.broker().connect(id, &credentials, multibeam_wire::SystemStart::None, now).is_ok());
+        id
     }
 
     /// Lets [`READER`] of a node follow a topic log.

@@ -688,6 +688,35 @@ impl Subscriptions<'_> {
         // The cursor of a topic that has moved may be past the end of its former partition.
         if let Some(newest) = state.newest.filter(|_| !self.has_moved(slot)) {
             self.refuse_ahead(slot, newest);
+        } else if self.logs.at(slot).is_some_and(TopicLog::is_proxied) {
+            self.ask_leader_if_ahead(slot);
+        }
+    }
+
+    /// Lets a proxy follow the leader if a subscription resumes past the log of the follower that it follows
+    /// now. The subscription would skip all messages up to its cursor, and only the leader may refuse it.
+    ///
+    /// A follower that is in sync has every delivered message, at least in its tail. So valid cursors do not
+    /// draw the proxies to the leader.
+    fn ask_leader_if_ahead(&mut self, slot: LogSlot) {
+        let partition = self.logs[slot].partition;
+        let Some(end) = self.feeds.upstream_end(partition) else { return };
+        let mut ahead = self.collect_waiting(slot);
+        ahead.retain(|subscriber| {
+            let is_verified = |beginning: &Beginning| beginning.continuation.is_some();
+            !self.state.waiting.get(&(slot, *subscriber)).is_some_and(is_verified)
+                && self.clients.sub(*subscriber).is_some_and(|sub| {
+                    sub.resumes_at() > Some(end)
+                        && sub.waiting().is_some_and(|waiting| waiting.replies_needed == 0)
+                })
+        });
+        if ahead.is_empty() || !self.feeds().follow_leader(partition) {
+            return;
+        }
+        for subscriber in ahead {
+            if let Some(waiting) = self.clients[subscriber.client].cursors[subscriber.sub].waiting_mut() {
+                waiting.replies_needed = 1;
+            }
         }
     }
 
