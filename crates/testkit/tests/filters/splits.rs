@@ -58,7 +58,7 @@ fn assert_has_all(subscriber: &Subscriber, published: &[String], skipped: usize)
     assert_eq!(subscriber.refusal, None, "{text}");
 }
 
-/// A subscriber whose window holds only a few messages.
+/// A subscriber whose window holds only one message.
 fn slow(world: &mut World, text: &str, start: Start<'_>) -> Subscriber {
     let mut subscriber = Subscriber::new(&mut world.node, text);
     subscriber.peer.raw.window = 4;
@@ -150,8 +150,8 @@ fn quiet_filter_with_unsent_messages_gets_no_gap_for_evicted_topics() {
         let mut subscriber = slow(&mut world, text, Start::New);
         let mut published = Vec::new();
         let others: Vec<_> = (0..2000).map(|id| format!("t.{id}.c")).collect();
-        // The first messages fill its window.
-        for topics in [vec![topic.to_owned(); 4], others, vec![topic.to_owned(); 2]] {
+        // The first message fills its window.
+        for topics in [vec![topic.to_owned()], others, vec![topic.to_owned(); 2]] {
             world.publish(&topics);
             published.extend(topics);
         }
@@ -168,8 +168,8 @@ fn filter_that_is_hundreds_of_messages_behind_gets_no_gap_for_earlier_evictions(
     let mut published = Vec::new();
     let others: Vec<_> = (0..2000).map(|id| format!("t.{id}.c")).collect();
     let unsent = ["a", "b", "d", "e"].iter().cycle().take(200).map(|last| format!("t.quiet.{last}"));
-    // The first messages fill its window.
-    for topics in [vec!["t.quiet.a".to_owned(); 4], others, unsent.collect()] {
+    // The first message fills its window.
+    for topics in [vec!["t.quiet.a".to_owned()], others, unsent.collect()] {
         world.publish(&topics);
         published.extend(topics);
     }
