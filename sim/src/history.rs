@@ -8,6 +8,7 @@
 //! every run.
 
 mod bodies;
+mod class_changes;
 mod devices;
 mod facts;
 mod splits;

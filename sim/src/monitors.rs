@@ -15,7 +15,7 @@ mod generations;
 mod leftovers;
 mod memory;
 mod node_connections;
-pub(crate) mod partitions;
+mod partitions;
 mod replicas;
 pub(crate) mod retention;
 pub(crate) mod work;

@@ -1,8 +1,8 @@
 //! [`Splits`]: the partitions that have given topics to children during a run.
 //!
-//! A message keeps its position when its partition splits, so it has a place in both the parent and the child.
-//! The oracles need one place for each message. They therefore get the history as it would be if the children
-//! had existed from the start, and check all their rules without any exception for a split (P16).
+//! A message keeps its position when its partition splits, so it has a place in both the parent and the
+//! child. The oracles need one place for each message. They therefore get the history as it would be if the
+//! children had existed from the start, and check all their rules without any exception for a split (P16).
 
 use super::{DeviceEvent, Entry, MqttEvent, Places, PublishId, What};
 use multibeam_testkit::core::Layout;
@@ -38,8 +38,8 @@ impl Splits {
         self.all.iter().fold(partition, |partition, split| split.follow(topic, partition, position))
     }
 
-    /// The partition that now has a topic which began in `partition`, unless the topic has lost its messages in
-    /// a change of the classes.
+    /// The partition that now has a topic which began in `partition`, unless the topic has lost its messages
+    /// in a change of the classes.
     #[must_use]
     pub fn follow_topic(&self, topic: &str, partition: u32) -> u32 {
         self.follow(topic, partition, Position::default())
@@ -206,8 +206,8 @@ impl<'a> Rewriter<'a> {
             }
             &mut What::Gap { subscription, partition, from, to, reason } => {
                 let children = self.unknown_children(index, subscription, partition, to);
-                // An HTTP client does not record when it learns of a child. If it goes on to read this range of
-                // the child, the gap was not meant for that.
+                // An HTTP client does not record when it learns of a child. If it goes on to read this range
+                // of the child, the gap was not meant for that.
                 let is_meant =
                     |child: &u32| self.beginning(subscription, *child).is_none_or(|it| it.after >= to);
                 let gap = |partition| What::Gap { subscription, partition, from, to, reason };
@@ -256,7 +256,8 @@ impl<'a> Rewriter<'a> {
         for (number, parent) in &self.split.parents {
             let Some(&position) = after.get(number) else { continue };
             for child in &parent.children {
-                // A cursor from after the switch says nothing of a child that its subscription has not reached.
+                // A cursor from after the switch says nothing of a child that its subscription has not
+                // reached.
                 let beginning = self.beginning(subscription, *child).filter(|_| position > parent.seal);
                 let limit = beginning.map_or(parent.seal, |it| it.after.min(parent.seal));
                 after.entry(*child).or_insert(position.min(limit));

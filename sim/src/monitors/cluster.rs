@@ -287,7 +287,8 @@ impl ClusterMonitor {
         disasters::check(&self.world, metadata, now_ms);
     }
 
-    /// P16: with the settings of production, a change of the classes fails only if a disk has no space for it.
+    /// P16: with the settings of production, a change of the classes fails only if a disk has no space for
+    /// it.
     fn check_class_change(&mut self, before: &ClusterMetadata, metadata: &ClusterMetadata) {
         if let Some((old, new)) = before.classes().zip(metadata.classes()) {
             for name in class_changes::reached(old, new, &self.world.history.facts, self.world.time_us()) {

@@ -2,10 +2,10 @@
 //!
 //! `generations` has checked that each loss has a cause, so these facts may excuse what clients notice of it.
 
-use crate::history::{Fact, History, Parent, Period, Split};
+use crate::history::{Fact, Period};
 use crate::platform::World;
+use multibeam_testkit::core::PartitionId;
 use multibeam_testkit::core::metadata::{ClusterMetadata, PartitionRecord};
-use multibeam_testkit::core::{ClassSet, PartitionId};
 
 pub(super) fn note_changes(world: &World, before: &ClusterMetadata, metadata: &ClusterMetadata) {
     let facts = &world.history.facts;
@@ -14,7 +14,7 @@ pub(super) fn note_changes(world: &World, before: &ClusterMetadata, metadata: &C
     let last_step = Period::new(now_us.saturating_sub(world.plan.network.tick_ms * 1000), now_us);
     let classes = before.classes().zip(metadata.classes());
     if let Some((old, new)) = classes {
-        note_classes(&world.history, &world.plan.workload.topics, old, new, last_step);
+        world.history.note_classes(&world.plan.workload.topics, old, new, last_step);
     }
     let has_parent = |id| metadata.classes().is_some_and(|classes| classes.parent_of(id).is_some());
     for (id, old) in before.records() {
@@ -56,49 +56,6 @@ pub(super) fn note_changes(world: &World, before: &ClusterMetadata, metadata: &C
         } else {
             facts.record(fact, Period::since(last_step.from_us));
         }
-    }
-}
-
-/// Records what the change from the classes `old` to the `new` ones has done during a period. `topics` are
-/// the names of the topics of the workload.
-pub(crate) fn note_classes(
-    history: &History,
-    topics: &[String],
-    old: &ClassSet,
-    new: &ClassSet,
-    period: Period,
-) {
-    note_splits(history, old, new, period.until_us);
-    for (topic, name) in topics.iter().enumerate() {
-        let (from, to) = (old.partition_of(name), new.partition_of(name));
-        if new.lineage(to).any(|parent| parent.partition == from) {
-            history.facts.record(Fact::TopicInherited { topic, child: to.number() }, period);
-        } else if from != to {
-            history.facts.record(Fact::TopicMoved { topic, from: from.number(), to: to.number() }, period);
-        }
-    }
-}
-
-fn note_splits(history: &History, old: &ClassSet, new: &ClassSet, now_us: u64) {
-    let mut switches = new.switches_since(old.version()).peekable();
-    while let Some(switch) = switches.next() {
-        let layout = switches.peek().map_or(new.layout(), |next| &next.before);
-        if !switch.emptied.is_empty() {
-            history.note(Fact::TopicsBeganEmpty);
-        }
-        let parent = |(id, seal): (&PartitionId, _)| {
-            let is_child = |child: &PartitionId| {
-                switch.added.contains(&child.class)
-                    && new.parent_of(*child).is_some_and(|it| it.partition == *id)
-            };
-            let children: Vec<u32> = layout.partitions().filter(is_child).map(PartitionId::number).collect();
-            for child in &children {
-                history.facts.inherit(id.number(), *child, now_us);
-            }
-            (id.number(), Parent { seal, children })
-        };
-        let parents = switch.seals.iter().map(|(id, seal)| parent((id, *seal))).collect();
-        history.splits.borrow_mut().all.push(Split { parents, layout: layout.clone() });
     }
 }
 

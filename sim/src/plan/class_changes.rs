@@ -1,6 +1,7 @@
 //! The changes that an operator makes to the classes during a run.
 //!
-//! None of them changes the retention of a topic, so the oracles can go by the classes with which a run begins.
+//! None of them changes the retention of a topic, so the oracles can go by the classes with which a run
+//! begins.
 
 use multibeam_testkit::core::OWN_PATTERN;
 use multibeam_testkit::core::{Class, Pattern, Storage};
@@ -17,8 +18,8 @@ const PARTITIONS_MAX: u16 = 256;
 pub enum ClassChange {
     /// Gives the topic a class of its own, or removes that class again.
     OwnClass,
-    /// Gives the class a key, or adds a class with a key for the topics with the same first segment. The cluster
-    /// refuses that if it would merge partitions.
+    /// Gives the class a key, or adds a class with a key for the topics with the same first segment. The
+    /// cluster refuses that if it would merge partitions.
     Key,
     /// As `Key`, but lets a merge discard the messages.
     KeyOrDiscard,

@@ -74,12 +74,8 @@ impl Plan {
         self.has_fault(|fault| matches!(fault, NodeFault::Classes { change, .. } if *change == wanted))
     }
 
-    /// Whether the operator changes the retention while nodes are down. Two changes of the classes at a time
-    /// could undo each other.
+    /// Whether the operator changes the retention while nodes are down.
     pub(crate) fn varies_retention(&self) -> bool {
-        self.may_vary_retention
-            && self.cluster.nodes > 1
-            && self.node.store.is_some()
-            && !self.has_fault(|fault| matches!(fault, NodeFault::Classes { .. }))
+        self.may_vary_retention && self.cluster.nodes > 1 && self.node.store.is_some()
     }
 }

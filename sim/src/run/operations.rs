@@ -65,8 +65,11 @@ pub(super) async fn vary_retention(world: Rc<World>, node: usize, cluster: Clust
         let is_due = up.first() == Some(&node) && up.len() < world.plan.cluster.nodes;
         let Some(classes) = cluster.metadata().classes().cloned().filter(|_| is_due) else { continue };
         let planned = world.plan.node.class_set();
-        let vary = |(id, class): (_, &Class)| {
-            let mut retain = planned.class(id).retain;
+        let vary = |class: &Class| {
+            // A class that was added during the run has the retention of the one whose topics it has taken.
+            let is_origin = |origin: &&Class| origin.pattern.scope().covers(class.pattern.scope());
+            let origin = planned.configured().iter().find(is_origin);
+            let mut retain = origin.map_or(class.retain, |origin| origin.retain);
             if class.retain == retain
                 && class.storage == Storage::Disk
                 && class.overflow != Overflow::Conflate
@@ -77,7 +80,8 @@ pub(super) async fn vary_retention(world: Rc<World>, node: usize, cluster: Clust
             Class { retain, ..class.clone() }
         };
         // It may fail because of other faults.
-        if cluster.operator().apply_classes(classes.iter().map(vary).collect(), &[]).await.is_ok() {
+        if cluster.operator().apply_classes(classes.intended().iter().map(vary).collect(), &[]).await.is_ok()
+        {
             world.log(world.time_us() / 1000, "the retention on disk has changed");
         }
         tokio::time::sleep(RETENTION_PAUSE).await;

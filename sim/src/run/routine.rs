@@ -81,7 +81,8 @@ pub(crate) enum Step {
     AwaitReady(usize),
     /// Waits until the cluster has recorded that the node is drained.
     AwaitDrained(usize),
-    /// Waits until [`Step::FollowDrain`] or [`Step::ApplyNewClasses`] has been told that the work is complete.
+    /// Waits until [`Step::FollowDrain`] or [`Step::ApplyNewClasses`] has been told that the work is
+    /// complete.
     AwaitReport,
     /// Waits until the node answers that it may be stopped.
     AwaitMayStop(usize),

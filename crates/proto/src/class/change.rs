@@ -112,8 +112,15 @@ fn set_for(class: &Class, piece: Piece<'_>, ids: &mut Ids) -> Result<PartitionSe
     // The children of several parents have to use their hash. So do retired sets, to keep their order.
     let keeps_key = parents > 1 || !is_main || class.pattern.key_segment().is_none();
     let key = if keeps_key { from.key } else { class.pattern.key_segment() };
-    // The setting is a minimum, because each parent needs the same number of children.
-    let partitions = if is_main { class.partitions.next_multiple_of(parents) } else { parents };
+    let partitions = if is_main {
+        // The setting is a minimum, because each parent needs the same number of children.
+        class.partitions.next_multiple_of(parents)
+    } else if scope == from.scope {
+        // A removed class keeps its set, even if its topics are in only one of the partitions.
+        from.settings.partitions
+    } else {
+        parents
+    };
     // Removing a class must not take its messages off the disk.
     let storage =
         if is_main || class.storage == Storage::Disk { class.storage } else { from.settings.storage };

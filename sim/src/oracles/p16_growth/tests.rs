@@ -9,7 +9,6 @@
 
 use super::*;
 use crate::history::{History, Places, What};
-use crate::monitors::partitions::note_classes;
 use crate::oracles::fixture::{self, PARTITION as PARENT, at, history, id};
 use crate::plan::{ClassChange, Settings, StartPlan, Target};
 use multibeam_testkit::core::ClassSet;
@@ -51,7 +50,7 @@ impl Run {
         let planned = self.classes.replaced_by(classes, &discard).unwrap();
         let parents = planned.plan().into_iter().flat_map(|plan| plan.parents());
         let next = planned.switched(parents.map(|parent| (*parent, at(seal))).collect());
-        note_classes(&self.history, &self.plan.workload.topics, &self.classes, &next, SWITCH);
+        self.history.note_classes(&self.plan.workload.topics, &self.classes, &next, SWITCH);
         self.classes = next;
         self.classes.partition_of("a").number()
     }

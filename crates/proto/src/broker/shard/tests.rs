@@ -313,6 +313,7 @@ impl Nodes {
                     self.read.entry(*node).or_default().push(command);
                 }
             }
+            while shard.poll_touched().is_some() {}
         }
         let is_busy = |shard: &Shard| shard.wake() == Wake::Now || shard.partitions.is_catching_up();
         if sent.is_empty() && !self.shards.values().any(is_busy) {
