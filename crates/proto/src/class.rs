@@ -249,6 +249,13 @@ impl Class {
             || burst < other.retain.burst
     }
 
+    /// Whether [`Class::adopt_settings`] covers all differences from another class.
+    fn differs_only_in_settings(&self, other: &Self) -> bool {
+        self.pattern == other.pattern
+            && (self.partitions, self.storage, self.on_connect)
+                == (other.partitions, other.storage, other.on_connect)
+    }
+
     /// Takes those settings of another class that do not depend on its partitions.
     fn adopt_settings(&mut self, other: &Self) {
         let Self { partitions, storage, on_connect, .. } = *self;

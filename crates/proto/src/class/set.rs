@@ -135,13 +135,14 @@ impl ClassSet {
         let layout = next_layout(layout_before, classes_before, &classes, &mut ids)?;
         check_layout(&layout)?;
         let moves_topics = ids.next != self.next;
-        // Removing the class that a plan adds would not stop the plan, but only retire its new set.
-        let has_same_patterns =
-            classes.iter().map(|class| &class.pattern).eq(classes_before.iter().map(|class| &class.pattern));
+        // Going back to the former classes would not stop a plan, although it would seem to. It would only
+        // retire the new set, or keep its partitions.
+        let changes_only_settings = classes.len() == classes_before.len()
+            && classes.iter().zip(classes_before).all(|(new, old)| new.differs_only_in_settings(old));
         let plan = match &self.plan {
             None if !moves_topics => return Ok(Self { classes, layout, ..self.clone() }),
             None => Plan::new(PlanId(self.next), &self.layout, classes, layout, discard),
-            Some(_) if moves_topics || !has_same_patterns => return Err(ClassError::PlanRunning),
+            Some(_) if moves_topics || !changes_only_settings => return Err(ClassError::PlanRunning),
             Some(plan) => plan.with_settings(classes, layout),
         };
         let mut next = Self { next: ids.next, ..self.clone() };

@@ -123,6 +123,14 @@ fn settings_apply_during_a_plan_unless_moving_topics_would_lose_messages() {
 }
 
 #[test]
+fn former_number_of_partitions_is_refused_while_a_plan_raises_it() {
+    let before = first(&[class("a.{k}", 2)]);
+    let planned = planned(&before, &[class("a.{k}", 4)]);
+    assert_eq!(planned.replaced_by(before.configured().to_vec(), &[]), Err(ClassError::PlanRunning));
+    assert_eq!(planned.replaced_by(planned.intended().to_vec(), &[]).as_ref(), Ok(&planned));
+}
+
+#[test]
 fn ids_of_a_dropped_plan_are_not_used_again() {
     let dropped = planned(&first(&[]), &[class("a.>", 1)]).without_plan();
     assert_eq!(sets(&switched(&dropped, &[class("a.>", 1)])), ["2: a.> x1 from 0 x1", "0: > x1"]);
