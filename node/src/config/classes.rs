@@ -222,6 +222,7 @@ fn locate(tables: &[ClassTable], error: &ClassError, source: Source<'_>) -> Conf
         | ClassError::TooManyChildren { .. }
         | ClassError::PlanRunning
         | ClassError::NotEverything
+        | ClassError::InvalidHistory
         | ClassError::IdsUsedUp => ("", "pattern"),
         ClassError::Twice(pattern) => (pattern.as_str(), "pattern"),
         ClassError::Range { pattern, what, .. } => (pattern.as_str(), *what),
@@ -236,6 +237,7 @@ fn locate(tables: &[ClassTable], error: &ClassError, source: Source<'_>) -> Conf
         | ClassError::TooManyChildren { .. }
         | ClassError::PlanRunning
         | ClassError::NotEverything
+        | ClassError::InvalidHistory
         | ClassError::IdsUsedUp => "",
         ClassError::OnConnect(_) => "; give it partitions = 1, or set on_connect = false",
     };

@@ -39,6 +39,8 @@ pub enum ClassError {
     OnConnect(String),
     #[error("no class matches all topics; the last pattern must be >")]
     NotEverything,
+    #[error("the partition sets in the backup are invalid; use another backup")]
+    InvalidHistory,
     #[error("all {} class ids have been used, so no class can be added; create a new cluster", u16::MAX)]
     IdsUsedUp,
     #[error(

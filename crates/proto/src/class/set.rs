@@ -106,8 +106,14 @@ impl ClassSet {
         for layout in switches.iter().map(|switch| &switch.before).chain([&layout]) {
             check_layout(layout)?;
             if !layout.is_well_formed(next) {
-                return Err(ClassError::NotEverything);
+                return Err(ClassError::InvalidHistory);
             }
+        }
+        // Other methods compute the version before a switch, and the one after the last.
+        let has_valid_versions = switches.iter().all(|switch| (1..u32::MAX).contains(&switch.version))
+            && switches.is_sorted_by(|earlier, later| earlier.version < later.version);
+        if !has_valid_versions {
+            return Err(ClassError::InvalidHistory);
         }
         Ok(Self { classes, layout, plan: None, switches, next })
     }

@@ -136,6 +136,19 @@ fn ids_of_a_dropped_plan_are_not_used_again() {
     assert_eq!(sets(&switched(&dropped, &[class("a.>", 1)])), ["2: a.> x1 from 0 x1", "0: > x1"]);
 }
 
+#[test]
+fn backup_with_an_impossible_version_of_a_switch_is_refused() {
+    let classes = switched(&first(&[]), &[class("a.>", 1)]);
+    let restored = |version: u32| {
+        let mut history = serde_json::to_value(classes.history()).unwrap();
+        history["switches"][0]["version"] = version.into();
+        ClassSet::restored(classes.configured().to_vec(), serde_json::from_value(history).unwrap())
+    };
+    assert_eq!(restored(1).as_ref(), Ok(&classes));
+    assert_eq!(restored(0), Err(ClassError::InvalidHistory));
+    assert_eq!(restored(u32::MAX), Err(ClassError::InvalidHistory));
+}
+
 fn any_classes() -> impl Strategy<Value = Vec<Class>> {
     let one = ("(a|b|\\*|\\{k\\})(\\.(a|\\*|\\{k\\}))?(\\.>)?", 1..5u16, any::<bool>());
     let valid = one.prop_filter_map("one key", |(pattern, partitions, is_on_disk)| {
