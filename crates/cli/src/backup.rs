@@ -30,7 +30,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 const RETRY_FOR: Duration = Duration::from_secs(15);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-/// A backup to a file begins this often before it gives way to a series of changes of the classes.
+/// A backup to a file fails after this many attempts if the classes change during each of them.
 const ATTEMPTS_MAX: usize = 3;
 
 /// A change of the classes has moved topics to partitions that the manifest of the backup does not list.

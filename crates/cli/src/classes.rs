@@ -12,7 +12,8 @@ use anyhow::Result;
 use clap::{Args, Subcommand};
 use multibeam_node::config::{NodeConfig, Overrides, overflow_word};
 use multibeam_node::http::types::{
-    ClassesRequest, PartitionSetInfo, PartitionSetState, PartitionSetsRequest, TopicPlace, TopicPlaceRequest,
+    ClassesRequest, PartitionSetInfo, PartitionSetState, PartitionSetsRequest, TopicLocation,
+    TopicLocationRequest,
 };
 use multibeam_proto::class::{Class, ClassSet, built_in_with_disk};
 use serde::Serialize;
@@ -76,21 +77,23 @@ pub(super) fn classes(args: &ClassesArgs) -> Result<()> {
 
 fn of_file(args: &ClassesArgs) -> Result<String> {
     let classes = load(args.config.as_deref())?;
-    let places: Vec<TopicPlace> = args.topics.iter().map(|topic| TopicPlace::of(&classes, topic)).collect();
-    Ok(match (places.is_empty(), args.json) {
+    let locations: Vec<TopicLocation> =
+        args.topics.iter().map(|topic| TopicLocation::of(&classes, topic)).collect();
+    Ok(match (locations.is_empty(), args.json) {
         (true, false) => class_table(classes.configured(), "the file"),
         (true, true) => lines(classes.configured().iter().map(ClassLine::from)),
-        (false, false) => topic_table(places),
-        (false, true) => lines(places.iter()),
+        (false, false) => topic_table(locations),
+        (false, true) => lines(locations.iter()),
     })
 }
 
 /// The partitions of a cluster depend on the classes that it has had before, so no file tells them.
 fn of_cluster(args: &ClassesArgs) -> Result<String> {
     if !args.topics.is_empty() {
-        let place = |topic: &String| ask(&args.admin, &TopicPlaceRequest { topic: topic.clone() })?.decode();
-        let places = args.topics.iter().map(place).collect::<Result<Vec<TopicPlace>>>()?;
-        return Ok(if args.json { lines(places.iter()) } else { topic_table(places) });
+        let location =
+            |topic: &String| ask(&args.admin, &TopicLocationRequest { topic: topic.clone() })?.decode();
+        let locations = args.topics.iter().map(location).collect::<Result<Vec<TopicLocation>>>()?;
+        return Ok(if args.json { lines(locations.iter()) } else { topic_table(locations) });
     }
     let classes = ask(&args.admin, &ClassesRequest {})?.decode()?;
     let sets = ask(&args.admin, &PartitionSetsRequest {})?.decode()?;
@@ -211,11 +214,11 @@ struct ClassWithSets<'a> {
     sets: Vec<&'a PartitionSetInfo>,
 }
 
-fn topic_table(places: Vec<TopicPlace>) -> String {
+fn topic_table(locations: Vec<TopicLocation>) -> String {
     let mut rows = vec![["topic", "class", "key", "partition", "of"].map(str::to_owned)];
     let row =
-        |TopicPlace { topic, class, key, partition, of }| [topic, class, key, partition, of.to_string()];
-    rows.extend(places.into_iter().map(row));
+        |TopicLocation { topic, class, key, partition, of }| [topic, class, key, partition, of.to_string()];
+    rows.extend(locations.into_iter().map(row));
     table(&rows)
 }
 

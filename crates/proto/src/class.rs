@@ -47,7 +47,7 @@ pub use limits::ClassError;
 pub use pattern::{Pattern, PatternError};
 pub use plan::{Destination, DropReason, Parent, Plan, PlanId, Switch};
 pub(crate) use preview::CURSORS_GROWTH_MAX;
-pub use preview::{ChangeOrigin, Findings, Preview};
+pub use preview::{ChangeOrigin, ClusterEstimate, Preview};
 pub use scope::Scope;
 pub use set::{ClassSet, Residence, SetHistory};
 pub use suggestion::Suggestion;

@@ -6,7 +6,7 @@ use crate::control::queries::Queries;
 use crate::control::requests;
 use crate::peer::hex;
 use crate::platform::Platform;
-use multibeam_proto::class::{Class, Findings, NodeEstimate, Preview};
+use multibeam_proto::class::{Class, ClusterEstimate, NodeEstimate, Preview};
 use multibeam_proto::query::{Query, QueryResult};
 use multibeam_proto::shard::loan_room;
 use multibeam_proto::stats::Stat;
@@ -32,16 +32,16 @@ impl<P: Platform> Estimates<P> {
     }
 
     /// The answers of all members. No node is asked if the change concerns nothing that is stored.
-    pub(super) async fn of_members(&self, preview: &Preview) -> Findings {
+    pub(super) async fn of_members(&self, preview: &Preview) -> ClusterEstimate {
         if preview.survey().is_none() {
-            return Findings::default();
+            return ClusterEstimate::default();
         }
         let request = requests::encode(&preview.classes());
         let own = self.own(preview);
         let answers = self.queries.ask_members_within(ESTIMATE_MAX, requests::ESTIMATE, request, own);
         let (answers, groups) = tokio::join!(biased; answers, self.topics_of_groups(preview));
         let metadata = self.base.metadata();
-        let mut findings = Findings { groups, ..Findings::default() };
+        let mut cluster = ClusterEstimate { groups, ..ClusterEstimate::default() };
         for (node, answer) in answers {
             let name = match metadata.members().get(&node) {
                 _ if !self.base.settings.is_configured() => "this node".to_owned(),
@@ -49,11 +49,11 @@ impl<P: Platform> Estimates<P> {
                 None => format!("node {}", hex(node.0)),
             };
             match answer {
-                Some(estimate) => findings.nodes.push((name, estimate)),
-                None => findings.silent.push(name),
+                Some(estimate) => cluster.nodes.push((name, estimate)),
+                None => cluster.silent.push(name),
             }
         }
-        findings
+        cluster
     }
 
     /// Answers another member. `None` if the classes cannot follow those that this node has.

@@ -5,7 +5,8 @@ use super::api::query;
 use super::change::respond;
 use super::problem::Problem;
 use super::types::{
-    AppliedClasses, ApplyClassesRequest, ClassChangeRequest, PartitionSetInfo, TopicPlace, TopicPlaceRequest,
+    AppliedClasses, ApplyClassesRequest, ClassChangeRequest, PartitionSetInfo, TopicLocation,
+    TopicLocationRequest,
 };
 use super::{Admin, failed, json, ok, read_json};
 use crate::control::{ClassesError, Request};
@@ -47,11 +48,11 @@ pub(super) async fn sets(State(admin): State<Admin>) -> Result<Response, Problem
 /// `GET /classes/topic`: answers with the class and the partition of a topic.
 pub(super) async fn topic(
     State(admin): State<Admin>,
-    parameters: Result<Query<TopicPlaceRequest>, QueryRejection>,
+    parameters: Result<Query<TopicLocationRequest>, QueryRejection>,
 ) -> Result<Response, Problem> {
-    let TopicPlaceRequest { topic } = query(parameters)?;
+    let TopicLocationRequest { topic } = query(parameters)?;
     TopicName::check(&topic).map_err(|error| Problem::malformed(format!("invalid topic: {error}")))?;
-    Ok(ok(&TopicPlace::of(&*present(&admin)?, &topic)))
+    Ok(ok(&TopicLocation::of(&*present(&admin)?, &topic)))
 }
 
 /// `POST /classes/plan`: answers with what a change would do. The status is 200 also if it would be refused.

@@ -87,7 +87,7 @@ endpoints! {
     Get "/cluster/may-stop": MayStopRequest => MayStop;
     Get "/classes": ClassesRequest => Vec<Class>;
     Get "/classes/sets": PartitionSetsRequest => Vec<PartitionSetInfo>;
-    Get "/classes/topic": TopicPlaceRequest => TopicPlace;
+    Get "/classes/topic": TopicLocationRequest => TopicLocation;
     Get "/classes/change": ClassChangeRequest => ClassChange;
     Get "/why": WhyRequest => DeliveryReport;
     Get "/why/message": TraceRequest => MessageTrace;

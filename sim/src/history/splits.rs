@@ -207,21 +207,21 @@ impl<'a> Rewriter<'a> {
             &mut What::Gap { subscription, partition, from, to, reason } => {
                 let children = self.unknown_children(index, subscription, partition, to);
                 // An HTTP client does not record when it learns of a child. If it goes on to read this range
-                // of the child, the gap was not meant for that.
-                let is_meant =
+                // of the child, the gap does not concern that child.
+                let shares_gap =
                     |child: &u32| self.beginning(subscription, *child).is_none_or(|it| it.after >= to);
                 let gap = |partition| What::Gap { subscription, partition, from, to, reason };
-                inherited.extend(children.into_iter().filter(is_meant).map(gap));
+                inherited.extend(children.into_iter().filter(shares_gap).map(gap));
             }
             &mut What::Mqtt(MqttEvent::Gap { subscription, partition, from, to, reason }) => {
-                let is_meant = |child: &&u32| {
+                let shares_gap = |child: &&u32| {
                     let mut received = self.received.range(..=(subscription, **child, to));
                     received.next_back().is_none_or(|last| *last <= (subscription, **child, from))
                 };
                 let gap =
                     |partition| What::Mqtt(MqttEvent::Gap { subscription, partition, from, to, reason });
                 let children = self.split.children_with(partition, to).iter();
-                inherited.extend(children.filter(is_meant).copied().map(gap));
+                inherited.extend(children.filter(shares_gap).copied().map(gap));
             }
             What::Device(DeviceEvent::Sent(message)) => {
                 message.partition = self.split.follow(&message.topic, message.partition, Position::default());

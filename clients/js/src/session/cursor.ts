@@ -1,7 +1,7 @@
 // Cursors: the position of a subscription. The text form is that of the Rust SDK.
 //
 //   1:42                 topic: after offset 42 of generation 1
-//   0/3=1:42,0/4=1:7     filter: the same for each partition, as class/index=generation:offset
+//   0/3=1:42,0/4=1:7     filter: the same for each partition, as set/index=generation:offset
 
 import type { Start } from "../wire/client-frames.js";
 import { PARTITIONS_MAX } from "../wire/limits.js";

@@ -25,7 +25,7 @@ export class Position {
   }
 }
 
-/** The name that applications see for the number of a partition: `CLASS/INDEX`. */
+/** The name that applications see for the number of a partition: `SET/INDEX`. */
 export function partitionName(number: number): string {
   return `${number >>> 16}/${number & 0xffff}`;
 }

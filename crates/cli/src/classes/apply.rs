@@ -131,8 +131,8 @@ impl Report {
         let mut text = format!("{}\n{}", self.changes.join("\n"), self.assessment);
         if !self.assessment.moves.is_empty() {
             text += "\nTopics that move keep their messages, last values and cursors, and no client is \
-                     disconnected.\nPartitions never merge, so an order between topics that ends now cannot \
-                     be restored.\n";
+                     disconnected.\nPartitions never merge, so topics that are separated now cannot be \
+                     ordered with each other again.\n";
         }
         text
     }

@@ -54,7 +54,7 @@ impl Lane {
     /// The only lane of a partition that is not divided.
     pub const WHOLE: Self = Self { index: 0, count: 1, spread: Spread::Topic };
 
-    /// It sorts before all lanes, and so begins a range of them.
+    /// A value that sorts before all lanes, for the start of a range of them.
     pub(crate) const LOWEST: Self = Self { count: 0, ..Self::WHOLE };
 
     #[inline]
@@ -78,7 +78,7 @@ impl Lane {
         Some(Self { index: self.index_of(key.as_bytes()), ..self })
     }
 
-    /// The first lane of its [division](Lane::division), which stands for that.
+    /// The first lane of its [division](Lane::division), which identifies the division.
     pub(crate) const fn first(self) -> Self {
         Self { index: 0, ..self }
     }

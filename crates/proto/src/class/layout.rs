@@ -16,7 +16,7 @@ use std::ops::Range;
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PartitionSet {
     pub id: ClassId,
-    /// It has those of these topics that no earlier set has.
+    /// The set has the topics of this scope that no earlier set has.
     pub scope: Scope,
     /// The index of the segment that chooses the partition. Without one, the whole name does.
     pub key: Option<u8>,

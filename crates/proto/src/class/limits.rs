@@ -9,18 +9,21 @@ use super::{
 /// Why a list of classes is invalid, or cannot replace the present one.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClassError {
-    #[error("there are more than {CLASSES_MAX} topic classes; remove or merge some")]
+    #[error("there are more than {CLASSES_MAX} topic classes; remove some of them")]
     TooMany,
     #[error(
         "the classes would have more than {SETS_MAX} partition sets, including those of removed classes; \
-         'multibeam classes --admin' lists them"
+         add fewer classes, and see 'multibeam classes --admin IP:PORT' for the present sets"
     )]
     TooManySets,
-    #[error("the classes have {0} partitions in total; the maximum is {ALL_PARTITIONS_MAX}")]
+    #[error(
+        "the classes have {0} partitions in total; the maximum is {ALL_PARTITIONS_MAX}, so ask for fewer \
+         partitions"
+    )]
     TooManyPartitions(usize),
     #[error(
         "class {pattern} would get {count} partitions, because that is the next multiple of those that its \
-         topics are in now; the maximum is {PARTITIONS_MAX}"
+         topics are in now; the maximum is {PARTITIONS_MAX}, so ask for fewer partitions"
     )]
     TooManyChildren { pattern: String, count: u16 },
     #[error("duplicate class pattern {0}")]
@@ -41,7 +44,11 @@ pub enum ClassError {
     NotEverything,
     #[error("the partition sets in the backup are invalid; use another backup")]
     InvalidHistory,
-    #[error("all {} class ids have been used, so no class can be added; create a new cluster", u16::MAX)]
+    #[error(
+        "all {} ids of partition sets have been used, so no topic can get other partitions; create a new \
+         cluster",
+        u16::MAX
+    )]
     IdsUsedUp,
     #[error(
         "an earlier change of the classes is still copying messages; wait for it, or end it with 'multibeam \

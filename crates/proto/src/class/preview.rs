@@ -43,7 +43,7 @@ pub enum ChangeOrigin {
 
 /// What the members have answered to a [`Survey`].
 #[derive(Clone, Debug, Default)]
-pub struct Findings {
+pub struct ClusterEstimate {
     /// Each node that has answered, with the name by which the operator knows it.
     pub nodes: Vec<(String, NodeEstimate)>,
     /// The names of those that have not.
@@ -109,7 +109,7 @@ impl Preview {
         self.begun.plan().map(Plan::id)
     }
 
-    /// Whether a set begins empty, so that [`Findings::groups`] is needed.
+    /// Whether a set begins empty, so that [`ClusterEstimate::groups`] is needed.
     #[must_use]
     pub fn empties_topics(&self) -> bool {
         self.transfers().any(Transfer::is_emptied)
@@ -131,10 +131,10 @@ impl Preview {
 
     /// Judges the change by what the nodes have found. `discard` has the classes that may lose stored data.
     #[must_use]
-    pub fn assess(&self, findings: &Findings, origin: ChangeOrigin, discard: &[Pattern]) -> Assessment {
+    pub fn assess(&self, cluster: &ClusterEstimate, origin: ChangeOrigin, discard: &[Pattern]) -> Assessment {
         // All replicas of a partition have the same data, and the one that is furthest counts.
         let mut stored = BTreeMap::<_, Amounts>::new();
-        for (key, amounts) in findings.nodes.iter().flat_map(|(_, node)| &node.estimate.stored) {
+        for (key, amounts) in cluster.nodes.iter().flat_map(|(_, node)| &node.estimate.stored) {
             stored.entry(*key).or_default().raise_to(*amounts);
         }
         let copied = self.transfers().filter(|transfer| transfer.is_copied());
@@ -143,13 +143,13 @@ impl Preview {
             notes: self.notes_on_partitions(),
             ..Assessment::default()
         };
-        if !findings.silent.is_empty() {
-            let silent = findings.silent.join(", ");
+        if !cluster.silent.is_empty() {
+            let silent = cluster.silent.join(", ");
             assessment.notes.push(format!("The numbers may be too low, because {silent} did not answer."));
         }
         let is_large = |it: &Move| usize::from(it.to.partitions) > CURSORS_GROWTH_MAX;
         if assessment.moves.iter().any(is_large)
-            && findings.nodes.iter().any(|(_, node)| node.estimate.subscription_bytes > 0)
+            && cluster.nodes.iter().any(|(_, node)| node.estimate.subscription_bytes > 0)
         {
             assessment.notes.push(format!(
                 "Some filters will read many partitions. The filters of one connection can subscribe to \
@@ -160,8 +160,8 @@ impl Preview {
         if self.before.plan().is_some() {
             return assessment;
         }
-        let mut losses = self.losses_of_empty_sets(&stored, findings);
-        losses.extend(self.losses_by_retention(&stored, findings, origin, &mut assessment.notes));
+        let mut losses = self.losses_of_empty_sets(&stored, cluster);
+        losses.extend(self.losses_by_retention(&stored, cluster, origin, &mut assessment.notes));
         for pattern in discard.iter().filter(|it| losses.iter().all(|(loss, _)| loss.class != it.as_str())) {
             assessment.notes.push(format!("--discard '{pattern}' is not needed for what is stored now."));
         }
@@ -173,7 +173,7 @@ impl Preview {
                 assessment.refusals.push(format!("{loss}; {advice}, or allow that with --discard '{class}'"));
             }
         }
-        assessment.refusals.extend(findings.nodes.iter().flat_map(|(name, node)| self.shortages(name, node)));
+        assessment.refusals.extend(cluster.nodes.iter().flat_map(|(name, node)| self.shortages(name, node)));
         assessment
     }
 
@@ -256,14 +256,14 @@ impl Preview {
     fn losses_of_empty_sets(
         &self,
         stored: &BTreeMap<(PartitionId, ClassId), Amounts>,
-        findings: &Findings,
+        cluster: &ClusterEstimate,
     ) -> Vec<(Loss, String)> {
         let emptied: Vec<Transfer<'_>> = self.transfers().filter(|transfer| transfer.is_emptied()).collect();
         let loss_of = |transfers: &[Transfer<'_>]| {
             let set = transfers[0].to;
             let mut lost = Amounts::default();
             transfers.iter().for_each(|transfer| lost.add(transfer.sum(stored)));
-            let sessions = findings.nodes.iter().filter_map(|(_, node)| node.estimate.sessions.get(&set.id));
+            let sessions = cluster.nodes.iter().filter_map(|(_, node)| node.estimate.sessions.get(&set.id));
             // The name of a group's topic may come from another node.
             let reads_set = |text: &&SmolStr| {
                 TopicFilter::check(text).is_ok()
@@ -276,7 +276,7 @@ impl Preview {
                 messages: lost.messages,
                 values: lost.values,
                 sessions: sessions.copied().fold(0, u64::saturating_add),
-                groups: findings.groups.iter().filter(reads_set).count() as u64,
+                groups: cluster.groups.iter().filter(reads_set).count() as u64,
             };
             (lost.messages > 0 || lost.values > 0).then_some((loss, advice))
         };
@@ -288,7 +288,7 @@ impl Preview {
     fn losses_by_retention(
         &self,
         stored: &BTreeMap<(PartitionId, ClassId), Amounts>,
-        findings: &Findings,
+        cluster: &ClusterEstimate,
         origin: ChangeOrigin,
         notes: &mut Vec<String>,
     ) -> Vec<(Loss, String)> {
@@ -299,7 +299,7 @@ impl Preview {
             let is_removed = !self.classes().iter().any(|class| class.pattern.is_equivalent(pattern));
             let needs_discard = *storage == Storage::Disk && (is_removed || origin == ChangeOrigin::Start);
             // No seal checks this loss later, so a node that has not answered counts as having messages.
-            if needs_discard && (excess > 0 || !findings.silent.is_empty()) {
+            if needs_discard && (excess > 0 || !cluster.silent.is_empty()) {
                 let sum = excess_by_class.entry(pattern).or_default();
                 *sum = sum.saturating_add(excess);
             } else if excess > 0 {
@@ -314,7 +314,7 @@ impl Preview {
             let cause = LossCause::LowerRetention;
             let loss =
                 Loss { class: pattern.to_string(), cause, messages, values: 0, sessions: 0, groups: 0 };
-            let advice = if findings.silent.is_empty() {
+            let advice = if cluster.silent.is_empty() {
                 "keep the class with its present limits"
             } else {
                 "there may be more on the nodes that did not answer, so try again"

@@ -77,12 +77,6 @@ impl Suggestion {
         suggestions.sort_by_key(|suggestion| std::cmp::Reverse(suggestion.percent));
         suggestions
     }
-
-    /// Whether it takes all topics of the busy class, and so has to stand in its place.
-    #[must_use]
-    pub fn replaces_class(&self) -> bool {
-        replaces(&self.pattern, &self.busy_class)
-    }
 }
 
 /// A full sentence, with patterns and settings in backticks.
@@ -90,7 +84,7 @@ impl fmt::Display for Suggestion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { busy_class, pattern, partitions, percent } = self;
         let settings = format!("`pattern = \"{pattern}\"` and `partitions = {partitions}`");
-        if self.replaces_class() {
+        if replaces(pattern, busy_class) {
             write!(f, "Give the class `{busy_class}` the settings {settings}")?;
         } else if busy_class.is_everything() {
             write!(f, "Add a last `[[class]]` with {settings}")?;
@@ -101,6 +95,7 @@ impl fmt::Display for Suggestion {
     }
 }
 
+/// Whether a pattern takes all topics of the busy class, so that its class has to replace that one.
 fn replaces(pattern: &Pattern, busy_class: &Pattern) -> bool {
     !busy_class.is_everything() && pattern.scope().covers(busy_class.scope())
 }

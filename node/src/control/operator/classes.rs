@@ -14,7 +14,7 @@ use std::time::Duration;
 /// Interval at which a node that waits for a switch looks at the metadata.
 const SWITCH_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Interval at which it logs how far its copy has come.
+/// Interval at which such a node logs the progress of its copy.
 const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Why the topic classes were not changed.
@@ -34,10 +34,10 @@ pub enum ClassesError {
     NotAgreed,
     #[error("another command changed the classes at the same time: check them, and apply your change again")]
     ChangedMeanwhile,
-    /// It has [`Assessment::refusals`].
+    /// The assessment has found these reasons against the change, see [`Assessment::refusals`].
     #[error("the topic classes were not changed: {}", .0.join("; also, "))]
     Refused(Vec<String>),
-    /// It has [`ClassChange::reason`].
+    /// The plan has ended without its switch, for this [reason](ClassChange::reason).
     #[error("the change of the classes has ended, and no topic has moved: {0}")]
     Dropped(String),
 }
@@ -87,8 +87,8 @@ impl<P: Platform> Operator<P> {
         Ok(preview.assess(&self.estimates.of_members(&preview).await, ChangeOrigin::Command, discard))
     }
 
-    /// Replaces the topic classes on all nodes, and works at each of them. If topics have to move, it returns
-    /// the plan for that as soon as it has begun. `discard` has the classes that may lose stored data.
+    /// Replaces the topic classes on all nodes. Any node can do that. If topics have to move, it returns the
+    /// plan for that as soon as it has begun. `discard` has the classes that may lose stored data.
     ///
     /// # Errors
     /// See [`ClassesError`]. With [`ClassesError::NotAgreed`] the change may still follow.
@@ -314,6 +314,6 @@ fn explain(metadata: &ClusterMetadata, reason: Option<DropReason>) -> String {
                                           to see which, and allow the loss with --discard if it is intended"
                 .to_owned()
         }
-        None => "the log of the nodes says why".to_owned(),
+        None => "the logs of the nodes say why; apply the classes again to retry".to_owned(),
     }
 }

@@ -95,13 +95,13 @@ impl PartitionSetInfo {
 /// `GET /classes/topic`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct TopicPlaceRequest {
+pub struct TopicLocationRequest {
     pub topic: String,
 }
 
 /// The class and the partition of a topic.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct TopicPlace {
+pub struct TopicLocation {
     pub topic: String,
     pub class: String,
     pub key: String,
@@ -111,7 +111,7 @@ pub struct TopicPlace {
     pub of: u16,
 }
 
-impl TopicPlace {
+impl TopicLocation {
     /// The name of the topic must be valid.
     #[must_use]
     pub fn of(classes: &ClassSet, topic: &str) -> Self {

@@ -1,6 +1,6 @@
 //! What became of messages: the reports of `multibeam why`.
 //!
-//! A partition is written as `CLASS/INDEX`, and a position as `GENERATION:OFFSET`.
+//! A partition is written as `SET/INDEX`, and a position as `GENERATION:OFFSET`.
 
 use super::ClientIdentity;
 use multibeam_proto::Time;

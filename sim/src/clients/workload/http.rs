@@ -136,7 +136,7 @@ pub fn get(path: &str, query: &[(&str, &str)]) -> Builder {
     Request::get(format!("{path}?{}", pairs.join("&").replace('>', "%3E")))
 }
 
-/// Parses `class/index`.
+/// Parses `set/index`.
 pub(super) fn partition(json: &Value) -> Option<u32> {
     let (class, index) = json.as_str()?.split_once('/')?;
     Some(class.parse::<u32>().ok()? << 16 | index.parse::<u32>().ok()?)

@@ -20,7 +20,7 @@ fn preview(before: &[Class], after: &[Class]) -> Preview {
 }
 
 /// Three replicas of these topics, each with its number of messages of 100 bytes.
-fn findings(preview: &Preview, topics: &[(&str, u64)]) -> Findings {
+fn cluster(preview: &Preview, topics: &[(&str, u64)]) -> ClusterEstimate {
     let mut node = NodeEstimate { free_memory_bytes: 1 << 20, ..NodeEstimate::default() };
     for (topic, messages) in topics.iter().copied() {
         let partition = preview.before.partition_of(topic);
@@ -30,11 +30,11 @@ fn findings(preview: &Preview, topics: &[(&str, u64)]) -> Findings {
         }
     }
     let nodes = ["node a", "node b", "node c"].map(|name| (name.to_owned(), node.clone())).into();
-    Findings { nodes, ..Findings::default() }
+    ClusterEstimate { nodes, ..ClusterEstimate::default() }
 }
 
 fn assess(preview: &Preview, topics: &[(&str, u64)]) -> Assessment {
-    preview.assess(&findings(preview, topics), ChangeOrigin::Command, &[])
+    preview.assess(&cluster(preview, topics), ChangeOrigin::Command, &[])
 }
 
 #[test]
@@ -73,16 +73,16 @@ fn merge_is_refused_only_if_its_topics_have_stored_data() {
     let preview = preview(std::slice::from_ref(&inboxes), &[users.clone(), inboxes.clone()]);
     assert_eq!(assess(&preview, &[("chat.1", 5)]).refusals, [""; 0]);
 
-    let mut findings = findings(&preview, &[("user.1.msg", 5), ("user.1.state", 2)]);
-    findings.groups = ["user.*.msg", "chat.>", "not..valid"].map(SmolStr::new).into();
-    let refusals = preview.assess(&findings, ChangeOrigin::Command, &[inboxes.pattern]).refusals;
+    let mut cluster = cluster(&preview, &[("user.1.msg", 5), ("user.1.state", 2)]);
+    cluster.groups = ["user.*.msg", "chat.>", "not..valid"].map(SmolStr::new).into();
+    let refusals = preview.assess(&cluster, ChangeOrigin::Command, &[inboxes.pattern]).refusals;
     assert_eq!(
         refusals,
         ["class user.{id}.> would merge partitions, which deletes 7 messages and 0 last values, and \
           affects 0 MQTT sessions and 1 consumer group; list the class user.{id}.msg before it, omit its \
           key, or allow that with --discard 'user.{id}.>'"]
     );
-    let allowed = preview.assess(&findings, ChangeOrigin::Command, &[users.pattern]);
+    let allowed = preview.assess(&cluster, ChangeOrigin::Command, &[users.pattern]);
     assert_eq!((allowed.refusals.len(), allowed.losses[0].messages), (0, 7));
 }
 
@@ -100,7 +100,7 @@ fn removed_class_on_disk_needs_discard_only_for_messages_beyond_the_new_limits()
     assert!(within.notes[0].contains("stay in their 1 partition on disk"), "{within:?}");
     assert!(assess(&preview, &[("a.1", 1200)]).refusals[0].contains("up to 200 messages"));
 
-    let unanswered = Findings { silent: vec!["node a".to_owned()], ..Findings::default() };
+    let unanswered = ClusterEstimate { silent: vec!["node a".to_owned()], ..ClusterEstimate::default() };
     assert_eq!(preview.assess(&unanswered, ChangeOrigin::Command, &[]).refusals.len(), 1);
 }
 
@@ -108,22 +108,22 @@ fn removed_class_on_disk_needs_discard_only_for_messages_beyond_the_new_limits()
 fn lower_retention_on_disk_needs_discard_at_a_start_but_not_in_a_command() {
     let orders = on_disk(class("order.*", 1));
     let preview = preview(std::slice::from_ref(&orders), &[retaining(1, orders.clone())]);
-    let findings = findings(&preview, &[("order.1", 3)]);
-    let by_command = preview.assess(&findings, ChangeOrigin::Command, &[]);
+    let cluster = cluster(&preview, &[("order.1", 3)]);
+    let by_command = preview.assess(&cluster, ChangeOrigin::Command, &[]);
     assert_eq!(by_command.notes, ["The topics order.* retain less, which deletes up to 2 messages."]);
     assert_eq!(by_command.refusals, [""; 0]);
-    assert_eq!(preview.assess(&findings, ChangeOrigin::Start, &[]).refusals.len(), 1);
-    assert_eq!(preview.assess(&findings, ChangeOrigin::Start, &[orders.pattern]).refusals, [""; 0]);
+    assert_eq!(preview.assess(&cluster, ChangeOrigin::Start, &[]).refusals.len(), 1);
+    assert_eq!(preview.assess(&cluster, ChangeOrigin::Start, &[orders.pattern]).refusals, [""; 0]);
 }
 
 #[test]
 fn node_without_capacity_for_the_copies_refuses_the_change_with_figures() {
     let refusals = |class: Class, free_memory_bytes, free_disk_bytes| {
         let preview = preview(&[], &[class]);
-        let mut findings = findings(&preview, &[("a.1", 1000)]);
-        findings.nodes[1].1.free_memory_bytes = free_memory_bytes;
-        findings.nodes[1].1.free_disk_bytes = free_disk_bytes;
-        preview.assess(&findings, ChangeOrigin::Command, &[]).refusals.concat()
+        let mut cluster = cluster(&preview, &[("a.1", 1000)]);
+        cluster.nodes[1].1.free_memory_bytes = free_memory_bytes;
+        cluster.nodes[1].1.free_disk_bytes = free_disk_bytes;
+        preview.assess(&cluster, ChangeOrigin::Command, &[]).refusals.concat()
     };
     assert!(refusals(class("a.>", 1), 1024, None).starts_with("node b needs 98.0 KiB of memory"));
     assert!(refusals(on_disk(class("a.>", 1)), 0, Some(1024)).starts_with("node b needs 97.7 KiB of disk"));
