@@ -14,6 +14,9 @@ use crate::broker::base::stats::{Stat, Stats, percent};
 /// A shard keeps at least this much free beyond what it uses, unless its part is small. One turn stores less.
 const HEADROOM_BYTES: usize = 16 << 20;
 
+/// A shard that uses more keeps one part in this many of that free.
+pub(super) const HEADROOM_PART: usize = 4;
+
 /// Loans change in steps of this size, unless the part is small.
 const STEP_BYTES: usize = 1 << 20;
 
@@ -58,6 +61,16 @@ impl StoredBytes {
         }
     }
 
+    /// Applies a function to both numbers of each budget.
+    pub(super) fn combined(self, other: Self, combine: impl Fn(usize, usize) -> usize) -> Self {
+        Self {
+            messages: combine(self.messages, other.messages),
+            topics: combine(self.topics, other.topics),
+            values: combine(self.values, other.values),
+            sessions: combine(self.sessions, other.sessions),
+        }
+    }
+
     pub(crate) const fn is_within(self, limits: Self) -> bool {
         self.messages <= limits.messages
             && self.topics <= limits.topics
@@ -76,7 +89,7 @@ impl StoredBytes {
     #[inline]
     pub fn wanted_loan(part: usize, used: usize, loan: usize) -> usize {
         // A budget refuses its largest user before it is full, so the headroom has to grow with it.
-        let headroom = (used / 4).max((part / 4).min(HEADROOM_BYTES));
+        let headroom = (used / HEADROOM_PART).max((part / 4).min(HEADROOM_BYTES));
         let owned = part - Self::lent(part);
         let needed = (used + headroom).saturating_sub(owned);
         let step = (part / 8).clamp(1, STEP_BYTES);
@@ -99,7 +112,7 @@ impl Logs {
             (Stat::MessageBytes, (self.message_bytes() - overdrawn.messages) as u64),
             (Stat::OwedBytes, self.owed_bytes() as u64),
             (Stat::Values, self.values.len() as u64),
-            (Stat::ValueBytes, self.values.bytes() as u64),
+            (Stat::ValueBytes, (self.values.bytes() - overdrawn.values) as u64),
             (Stat::TopicsEvicted, self.evictions.topics),
             (Stat::EvictedWithTopics, self.evictions.with_topics),
             (Stat::YoungEvictedWithTopics, self.evictions.young_with_topics),

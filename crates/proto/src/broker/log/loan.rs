@@ -82,7 +82,7 @@ impl Logs {
     /// The memory of the messages, topics and last values that are on loan, including the overdraft.
     pub(crate) fn loan_bytes(&self) -> usize {
         let overdrawn = self.overdrawn();
-        self.unbudgeted_bytes() + overdrawn.messages + overdrawn.topics
+        self.unbudgeted_bytes() + overdrawn.messages + overdrawn.topics + overdrawn.values
     }
 
     /// The part of the loan that no budget counts yet.

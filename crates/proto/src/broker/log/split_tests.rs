@@ -240,6 +240,57 @@ fn overdraft_gives_way_to_clients() {
     assert!(logs.used().is_within(granted) && logs.messages() > 50);
 }
 
+/// The shard of a child whose parent is elsewhere. It can take a few more values, but not those of the child.
+fn shard_with_few_free_values_after_the_switch() -> (Logs, StoredBytes) {
+    let mut logs = Logs::new(1, &ShardConfig { classes: Arc::new(first()), ..ShardConfig::default() });
+    (100..200).for_each(|offset| commit(&mut logs, PARENT, offset, &format!("stays.{offset}")));
+    let granted = StoredBytes { values: logs.used().values / 4 * 5, ..logs.budgets };
+    logs.set_budgets(granted, StoredBytes::default());
+    logs.set_classes(Arc::new(planned()));
+    (200..300).for_each(|offset| commit(&mut logs, CHILD, offset, &format!("moves.{offset}")));
+    logs.set_classes(Arc::new(planned().switched([(PARENT, Position::new(1, 299))].into())));
+    (0..20).for_each(|second| settle(&mut logs, Time(0) + Duration::from_secs(second)));
+    (logs, granted)
+}
+
+fn accepts_new_value(logs: &Logs) -> bool {
+    logs.values.has_capacity(CHILD, &value("moves.new"), logs.budgets, true)
+}
+
+#[test]
+fn child_accepts_new_values_beyond_the_grant_of_its_shard() {
+    let (mut logs, granted) = shard_with_few_free_values_after_the_switch();
+    let used = logs.used().values;
+    assert!(used > granted.values && accepts_new_value(&logs));
+    assert_eq!(logs.loan_bytes(), used - granted.values);
+
+    let granted = StoredBytes { values: 2 * used, ..granted };
+    logs.set_budgets(granted, StoredBytes::default());
+    settle(&mut logs, Time(0) + Duration::from_secs(21));
+    assert!(logs.overdraft.is_none());
+    assert_eq!(logs.budgets, granted);
+}
+
+#[test]
+fn overdraft_of_values_stops_growing_when_clients_need_the_memory() {
+    let (mut logs, _) = shard_with_few_free_values_after_the_switch();
+    logs.set_loan_bytes_max(0);
+    settle(&mut logs, Time(0) + Duration::from_secs(20));
+    assert!(!accepts_new_value(&logs));
+    assert_eq!(logs.values.len(), 200);
+}
+
+#[test]
+fn split_on_one_shard_does_not_raise_its_budget_for_values() {
+    let mut logs = before_plan();
+    let granted = StoredBytes { values: logs.used().values, ..logs.budgets };
+    logs.set_budgets(granted, StoredBytes::default());
+    copy(&mut logs);
+    logs.set_classes(Arc::new(switched()));
+    (0..8).for_each(|second| settle(&mut logs, Time(0) + Duration::from_secs(second)));
+    assert_eq!(logs.budgets, granted);
+}
+
 #[test]
 fn shard_of_a_parent_keeps_room_for_its_young_messages_when_its_grant_falls() {
     let mut logs = before_plan();

@@ -115,6 +115,12 @@ impl Values {
         self.loan_bytes.iter().sum()
     }
 
+    /// The memory by which the values of all kinds exceed these limits.
+    pub(in crate::broker::log) fn bytes_beyond(&self, limits: StoredBytes) -> usize {
+        let excess = |kind: Kind| self.bytes[kind as usize].total().saturating_sub(kind.bytes_max(limits));
+        excess(Kind::OfClient) + excess(Kind::Session) + excess(Kind::GroupProgress)
+    }
+
     /// As [`Values::budgets_used`], including the values that are on loan.
     pub(in crate::broker::log) fn budgets_needed(&self) -> [usize; 3] {
         let [values, sessions, groups] = self.budgets_used();
