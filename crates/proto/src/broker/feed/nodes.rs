@@ -10,7 +10,6 @@
 use super::readers::Follow;
 use super::scans::Task;
 use super::shared_entries::copy_entry;
-use super::watermarks::QUEUED_FOR_LINK_MAX;
 use super::{Feeds, FeedsState};
 use crate::broker::base::console::topic_for_log;
 use crate::broker::base::fair_queue::UserKey;
@@ -267,7 +266,7 @@ impl Feeds<'_> {
     /// their last message.
     pub(super) fn send_watermark_to_nodes(&mut self, partition: PartitionId, to: Position) {
         for reader in self.state.nodes.linked.iter().filter(|reader| !reader.has_waiting(partition)) {
-            if self.outbox.queued_answers(reader.node) < QUEUED_FOR_LINK_MAX {
+            if !self.outbox.is_link_congested(reader.node) {
                 self.outbox.answer(reader.node, partition, PeerMessage::Watermark(to));
             }
         }

@@ -31,10 +31,6 @@ use multibeam_wire::{Offset, Position};
 use std::collections::{BTreeMap, BTreeSet};
 use tracing::debug;
 
-/// Requests for progress and announced watermarks are dropped while this many messages wait for the link.
-/// Nothing depends on a single one of them.
-pub(super) const QUEUED_FOR_LINK_MAX: usize = 4096;
-
 #[derive(Debug, Default)]
 pub(super) struct Watermarks {
     /// The watermarks that other shards and nodes have sent.
@@ -169,8 +165,8 @@ impl Feeds<'_> {
         self.state.watermarks.parents = parents.collect();
     }
 
-    /// Owes the watermarks of the parents to all other shards and to the nodes that follow logs here, as far
-    /// as they have moved.
+    /// Queues each watermark of a parent that has moved, for all other shards and for the nodes that follow
+    /// logs here.
     fn announce_watermarks(&mut self) {
         let mut parents = std::mem::take(&mut self.state.watermarks.parents);
         for (partition, announcement) in parents.iter_mut().filter(|(_, announcement)| announcement.is_due) {
@@ -180,7 +176,7 @@ impl Feeds<'_> {
                 continue;
             }
             announcement.to = to;
-            for shard in (0..self.turn.setup.shards).map(ShardId).filter(|id| *id != self.turn.setup.id) {
+            for shard in self.turn.setup.other_shards() {
                 self.state.watermarks.owe(shard, *partition, Position::default());
             }
             if self.partitions.end_of_replica(*partition).is_some() {
@@ -211,7 +207,7 @@ impl Feeds<'_> {
         let log = &self.logs[slot];
         if log.is_proxied() {
             if let Some(node) = self.state.upstream_node(log.partition)
-                && self.outbox.queued_answers(node) < QUEUED_FOR_LINK_MAX
+                && !self.outbox.is_link_congested(node)
             {
                 self.outbox.answer(node, log.partition, PeerMessage::RequestProgress(log.name()));
             } else {

@@ -16,6 +16,9 @@ const BUFFERS_IN_FLIGHT_MAX: usize = 2;
 /// A buffer gets no further message beyond this length.
 pub(crate) const BUFFER_BYTES: usize = 256 << 10;
 
+/// A link is congested while this many answers wait for it.
+const CONGESTED_ANSWERS: usize = 4096;
+
 /// Buffers kept for reuse.
 const SPARES_MAX: usize = 8;
 
@@ -132,9 +135,10 @@ impl Outbox {
         self.send_to_links(LinksCommand::MalformedFromPeer(messages));
     }
 
-    /// The number of answers that wait for the link to a node.
-    pub(crate) fn queued_answers(&self, node: NodeId) -> usize {
-        self.peers.iter().find(|peer| peer.replica.node == node).map_or(0, |peer| peer.answers.len())
+    /// Whether so many answers wait for the link to a node that optional messages have to be left out. Those
+    /// are requests for progress, and announcements that a later one replaces.
+    pub(crate) fn is_link_congested(&self, node: NodeId) -> bool {
+        self.peers.iter().any(|peer| peer.replica.node == node && peer.answers.len() >= CONGESTED_ANSWERS)
     }
 
     /// Queues an answer for a node. It is dropped if there is no link.

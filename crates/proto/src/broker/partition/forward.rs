@@ -18,9 +18,6 @@ use multibeam_wire::{ErrorCode, Position};
 use std::sync::Arc;
 use tracing::debug;
 
-/// No commit is announced to a node while this many messages wait for its link. A later one replaces it.
-const QUEUED_FOR_LINK_MAX: usize = 4096;
-
 /// Whether a message of another node belongs to the partition that it names, by the classes of this node.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Routing {
@@ -227,9 +224,10 @@ impl Partitions<'_> {
             let Some(record) = self.turn.routes().record(id) else { continue };
             for at in 0..self.outbox.peers().len() {
                 let peer = self.outbox.peers()[at].replica();
-                // A replica learns of the commits anyway, and only needs the word about its publishes.
+                // A replica learns of the commits anyway, and only needs to know that its publishes are
+                // answered.
                 let is_needed = !record.in_sync.contains(&peer) || (is_answered && partition.is_switch_near);
-                if is_needed && self.outbox.queued_answers(peer.node) < QUEUED_FOR_LINK_MAX {
+                if is_needed && !self.outbox.is_link_congested(peer.node) {
                     self.outbox.answer(peer.node, id, PeerMessage::Committed { to, is_answered });
                 }
             }
