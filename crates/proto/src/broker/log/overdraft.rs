@@ -61,8 +61,8 @@ impl ValuesFloor {
         Self { bytes, limit_before: limit, used_before: used }
     }
 
-    /// Lowers the floor to what the shard needs now. A shard that has dropped as much as it has gained returns
-    /// to its former limit, so a split on one shard does not raise the configured budget.
+    /// Lowers the floor to what the shard needs now. A shard that has dropped as much as it has gained
+    /// returns to its former limit, so a split on one shard does not raise the configured budget.
     fn follow(&mut self, used: usize) {
         let wanted = with_headroom(used);
         let earned = self.limit_before.saturating_add(wanted).saturating_sub(with_headroom(self.used_before));

@@ -3,8 +3,9 @@
 //! A read hides them as soon as the shard that asks has switched. A topic that a child has taken over leaves
 //! no gap, because the subscriber gets its messages from there.
 //!
-//! A sweep drops them, but only on the word of the replica's home shard (G5). The store may learn of a switch
-//! from another shard first, and until the home shard has switched too, its readers need the moved topics.
+//! A sweep drops them, but only once the replica's home shard has asked for that (G5). The store may learn of
+//! a switch from another shard first, and the readers on the home shard need the moved topics until it has
+//! switched too.
 
 use super::block::Record;
 use super::stored_log::StoredLog;
@@ -38,7 +39,7 @@ impl Residents {
         Self { partition, classes: classes.has_lost_topics_since(partition, 0).then(|| Arc::clone(classes)) }
     }
 
-    /// Values with the same version give the same answers.
+    /// Two [`Residents`] of a partition with the same version give the same answers.
     pub(super) fn version(&self) -> u32 {
         self.classes.as_ref().map_or(0, |classes| classes.version())
     }

@@ -481,8 +481,8 @@ impl Subscriptions<'_> {
 
         self.turn.stats.add(Stat::Resumed, u64::from(sub.resumes_at().is_some() && continuation.is_none()));
         let next_index = log.index_after(cursor);
-        // This log can't vouch for offsets in which the former one is known to have had nothing for the
-        // client.
+        // The former log had nothing for the client up to `complete_to`. This log may begin later, and would
+        // report a gap for those offsets.
         let passes_to = continuation
             .map(|continuation| continuation.complete_to)
             .filter(|to| cursor < *to && is_before_log(log, cursor, next_index, self.turn.now));

@@ -24,7 +24,7 @@ pub(super) struct Children {
     /// Pieces that have still to be given to their children, in the order of their arrival.
     arrived: VecDeque<Arrived>,
     /// Pieces that their children have still to apply or to sync, in the same order.
-    given: Vec<Receipt>,
+    given: Vec<Confirmation>,
     /// Whether a child of the plan has been opened here.
     has_any: bool,
     has_any_on_disk: bool,
@@ -33,12 +33,12 @@ pub(super) struct Children {
 #[derive(Debug)]
 struct Arrived {
     pieces: Pieces,
-    receipt: Receipt,
+    confirmation: Confirmation,
 }
 
 /// What is needed to confirm the pieces of one chunk.
 #[derive(Debug)]
-struct Receipt {
+struct Confirmation {
     sender: ShardId,
     parent: PartitionId,
     serial: u64,
@@ -49,14 +49,14 @@ struct Receipt {
 
 impl Children {
     pub(super) fn push(&mut self, sender: ShardId, pieces: Pieces) {
-        let receipt = Receipt {
+        let confirmation = Confirmation {
             sender,
             parent: pieces.parent,
             serial: pieces.serial,
             end: pieces.common.end(),
             awaited: pieces.children.iter().map(|(child, _)| *child).collect(),
         };
-        self.arrived.push_back(Arrived { pieces, receipt });
+        self.arrived.push_back(Arrived { pieces, confirmation });
     }
 
     /// Forgets the plan. The pieces of the next one may have arrived already.
@@ -98,13 +98,13 @@ impl Partitions<'_> {
     /// Confirms the chunks that all their children on this shard have stored.
     pub(super) fn confirm_pieces(&mut self) {
         let state = &mut *self.state;
-        for mut receipt in std::mem::take(&mut state.splits.children.given) {
-            let end = receipt.end;
-            receipt.awaited.retain(|child| !has_stored(&state.partition(*child).replication, end));
-            if receipt.awaited.is_empty() {
-                state.splits.send(receipt.sender, CopyCommand::Stored { serial: receipt.serial });
+        for mut confirmation in std::mem::take(&mut state.splits.children.given) {
+            let end = confirmation.end;
+            confirmation.awaited.retain(|child| !has_stored(&state.partition(*child).replication, end));
+            if confirmation.awaited.is_empty() {
+                state.splits.send(confirmation.sender, CopyCommand::Stored { serial: confirmation.serial });
             } else {
-                state.splits.children.given.push(receipt);
+                state.splits.children.given.push(confirmation);
             }
         }
     }
@@ -146,16 +146,17 @@ impl Partitions<'_> {
     /// Begins to wait for the children of the first chunk, which all have got their pieces.
     fn finish_giving(&mut self) {
         let splits = &mut self.state.splits;
-        let Arrived { pieces, receipt } = splits.children.arrived.pop_front().expect("pieces have arrived");
+        let Arrived { pieces, confirmation } =
+            splits.children.arrived.pop_front().expect("pieces have arrived");
         if pieces.common.is_first() {
             // The children have discarded the earlier chunks. Their sender only needs the memory back.
-            let is_discarded = |earlier: &mut Receipt| earlier.parent == receipt.parent;
-            let discarded: Vec<Receipt> = splits.children.given.extract_if(.., is_discarded).collect();
-            for Receipt { sender, serial, .. } in discarded {
+            let is_discarded = |earlier: &mut Confirmation| earlier.parent == confirmation.parent;
+            let discarded: Vec<Confirmation> = splits.children.given.extract_if(.., is_discarded).collect();
+            for Confirmation { sender, serial, .. } in discarded {
                 splits.send(sender, CopyCommand::Stored { serial });
             }
         }
-        splits.children.given.push(receipt);
+        splits.children.given.push(confirmation);
     }
 
     /// Opens a child, and lets it begin the generation of its parent with an empty log.
@@ -253,8 +254,8 @@ impl Partitions<'_> {
             // As after a restart, the topic logs begin after the messages that are on disk.
             self.logs.note_evicted(id, common.end());
         } else if common.is_at_end {
-            // A log that is opened afterwards may lack messages up to there. Any earlier, that would also
-            // apply to the intact topics in later chunks.
+            // A log that is opened afterwards may lack messages up to there. Before the last chunk, that
+            // would also apply to the intact topics in later ones.
             self.logs.note_evicted(id, Position { offset: common.evicted_to, ..common.end() });
         }
     }

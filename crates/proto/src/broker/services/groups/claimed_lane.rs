@@ -249,7 +249,8 @@ impl ClaimedLane {
             News::Refused(code) => {
                 // The last save is not stored, so it has to be repeated after the pause.
                 self.saving = None;
-                // These have made the record grow. Without them, only a later owner repeats messages.
+                // The entries of `done` have made the record grow. Leaving them out only makes a later
+                // owner repeat messages.
                 records.change_holder(id, |held| held.progress.done.clear());
                 self.paused_until = turn.now + RETRY;
                 self.refusal = Some(code);
