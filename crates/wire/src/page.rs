@@ -186,10 +186,11 @@ impl<T: Copy + Ord, M, R: Reason> Page<T, M, R> {
     pub fn add_gap(&mut self, partition: PartitionId, gap: Gap<R>) {
         let is_forwards = self.direction == Direction::Forwards;
         let Some(Partition { end, items }) = self.reach(partition, gap.to) else { return };
-        // The partition has begun a new generation since the page began. The page goes on to its start, so
-        // that there is only one gap.
-        if gap.to.generation > end.generation && is_forwards {
-            *end = gap.to;
+        // A gap into a new generation ends after the messages that this has kept from the earlier one. That
+        // is past the end of the page if the generation has begun since, or if the node is still catching up.
+        // The page goes on to there, so that there is only one gap and no message comes twice.
+        if gap.to.generation > gap.from.generation && is_forwards {
+            *end = gap.to.max(*end);
         }
         let to = gap.to.min(*end);
         let is_third = items.iter().rev().take_while(|item| item.is_gap()).count() == 2;
@@ -290,5 +291,21 @@ impl<T: Copy + Ord, M, R: Reason> Page<T, M, R> {
                 partition.items.shrink_to(2 * partition.items.len());
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gap_into_a_new_generation_is_not_cut_at_the_head_of_a_lagging_node() {
+        let partition = PartitionId(0);
+        let (from, head, kept) = (Position::new(1, 43), Position::new(2, 21), Position::new(2, 23));
+        let limits = Limits { since: 0, messages_max: 10, bytes_max: 100 };
+        let source = Source::new(partition, from, head);
+        let mut page = Page::<u64, (), _>::new(Direction::Forwards, limits, &[source]);
+        page.add_gap(partition, Gap { from, to: kept, reason: GapReason::Generation });
+        assert_eq!(page.finish().next[&partition], kept);
     }
 }

@@ -57,6 +57,8 @@ pub(super) fn is_destroyed_by(world: &World, fault: NodeFault) -> bool {
     let survivors: Vec<Replica> = others()
         .filter(|(index, node)| is_staying(node) && !(is_exit_pending && is_disturbed(*index)))
         .filter_map(|(_, node)| node.process())
+        // A leader may already have proposed to drop a node that is no member from the in-sync replicas.
+        .filter(|replica| metadata.is_current(replica))
         .collect();
     let addresses: Vec<String> = others().map(|(index, _)| world.link_address(index)).collect();
     metadata.records().iter().filter(|(id, _)| !is_transient(&metadata, **id)).any(|(id, record)| {
