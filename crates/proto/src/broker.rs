@@ -65,7 +65,7 @@ pub use clients::{Denial, RESERVE_PART, Stall};
 pub use footprint::{Footprint, footprint};
 pub use interface::socket::{Needs, Received};
 pub use log::budgets::StoredBytes;
-pub use log::loan::loan_room;
+pub use log::loan::loan_capacity;
 pub use log::{Page, PageRequest, TopicLogName, TopicLogState};
 pub use mail::call::{
     CALL_MAX, Call, CallMessage, CallRequest, CallResult, CallSender, HISTORY_BYTES_MAX, HistoryRange,

@@ -39,7 +39,7 @@ pub use defaults::{
     built_in, built_in_with, built_in_with_disk, catch_all, default_burst, default_partitions,
 };
 pub(crate) use estimate::TopicSize;
-pub use estimate::{Amounts, Estimate, NodeEstimate, Survey};
+pub use estimate::{Amounts, Estimate, EstimateRequest, NodeEstimate};
 pub use hash::stable_hash;
 pub use lane::{GroupOrder, Lane, LaneId};
 pub use layout::{Layout, PartitionSet, SetOrigin};

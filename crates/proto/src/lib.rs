@@ -65,7 +65,7 @@ pub mod shard {
     pub use crate::broker::{
         Access, DeliveryNumber, Denial, Footprint, FrameRange, HISTORY_ENTRY_BYTES, Loss, Memory, Needs,
         Output, RESERVE_PART, Received, Routes, SESSION_SAVE_DELAY, Shard, ShardConfig, ShardSetup, Staged,
-        Stall, StoredBytes, StreamRules, UnprotectedBacklogs, Wake, footprint, loan_room,
+        Stall, StoredBytes, StreamRules, UnprotectedBacklogs, Wake, footprint, loan_capacity,
     };
 }
 

@@ -8,6 +8,7 @@
 //! file beyond that. The *context* is what the shards send with each request: the topic classes and the
 //! clock.
 
+mod estimate;
 mod export;
 mod heads;
 mod horizon;
@@ -16,7 +17,6 @@ mod open;
 mod salvage;
 mod source;
 mod state;
-mod survey;
 
 pub use export::ExportError;
 pub(crate) use horizon::StoredHorizon;

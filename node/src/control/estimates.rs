@@ -8,7 +8,7 @@ use crate::peer::hex;
 use crate::platform::Platform;
 use multibeam_proto::class::{Class, ClusterEstimate, NodeEstimate, Preview};
 use multibeam_proto::query::{Query, QueryResult};
-use multibeam_proto::shard::loan_room;
+use multibeam_proto::shard::loan_capacity;
 use multibeam_proto::stats::Stat;
 use multibeam_proto::store::HeadScan;
 use multibeam_store::MessageStore;
@@ -33,7 +33,7 @@ impl<P: Platform> Estimates<P> {
 
     /// The answers of all members. No node is asked if the change concerns nothing that is stored.
     pub(super) async fn of_members(&self, preview: &Preview) -> ClusterEstimate {
-        if preview.survey().is_none() {
+        if preview.estimate_request().is_none() {
             return ClusterEstimate::default();
         }
         let request = requests::encode(&preview.classes());
@@ -64,18 +64,18 @@ impl<P: Platform> Estimates<P> {
 
     /// `None` if the shards or the store do not answer in time.
     async fn own(&self, preview: &Preview) -> Option<NodeEstimate> {
-        let survey = preview.survey()?;
+        let request = preview.estimate_request()?;
         let counted = async {
-            let query = Query::Estimate(Box::new(survey.clone()));
+            let query = Query::Estimate(Box::new(request.clone()));
             let QueryResult::Estimate(mut estimate) = self.base.control.ask(query).await? else {
                 return None;
             };
-            for partition in survey.partitions().filter(|id| preview.before().is_on_disk(id.class)) {
+            for partition in request.partitions().filter(|id| preview.before().is_on_disk(id.class)) {
                 let mut scan = HeadScan::new(partition);
                 let of_replica = loop {
                     // This thread also sends the heartbeats.
                     tokio::task::yield_now().await;
-                    if let Some(result) = self.messages.upgrade()?.survey(&mut scan, &survey) {
+                    if let Some(result) = self.messages.upgrade()?.estimate(&mut scan, &request) {
                         break result;
                     }
                 };
@@ -87,7 +87,7 @@ impl<P: Platform> Estimates<P> {
         let total = |stat| self.base.total(stat) as usize;
         Some(NodeEstimate {
             estimate,
-            free_memory_bytes: loan_room(
+            free_memory_bytes: loan_capacity(
                 total(Stat::UsersBytesMax),
                 total(Stat::UsersBytes),
                 total(Stat::LoanBytes),

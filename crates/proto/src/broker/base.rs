@@ -192,7 +192,7 @@ impl Turn {
     }
 
     /// Whether the topics of a partition may have had messages before its present generation, because that
-    /// has replaced another one, or because its class has taken topics from another class.
+    /// has replaced another one, or because its set began empty in a change of the classes.
     pub(crate) fn has_predecessor(&self, partition: PartitionId) -> bool {
         self.routes().record(partition).is_some_and(|record| record.is_renewed)
             || self.config.classes.has_predecessor(partition.class)

@@ -231,8 +231,8 @@ impl Queries<'_> {
                 let is_complete = self.count_unread(cursors, open);
                 Worked::complete_if(is_complete, || QueryResult::Unread(take(&mut open.unread)))
             }
-            Query::Estimate(survey) => {
-                let is_complete = self.estimate(survey, open);
+            Query::Estimate(request) => {
+                let is_complete = self.estimate(request, open);
                 Worked::complete_if(is_complete, || QueryResult::Estimate(take(&mut open.estimate.estimate)))
             }
             Query::TopicSample { partition } => {

@@ -32,13 +32,14 @@
 //! | `pace` | makes the flushes of a slow disk smaller |
 //! | `headroom` | decides whether the disk is nearly full |
 //! | `archive` | moves idle heads to the file, and finds them there |
-//! | `survey` | estimates what a change of the classes would move |
+//! | `estimate` | estimates what a change of the classes would move |
 //! | `salvage` | copies what is left of a replica in a damaged file |
 
 mod aging;
 mod archive;
 mod block;
 mod copies;
+mod estimate;
 mod expiry;
 mod headroom;
 mod matches;
@@ -52,7 +53,6 @@ mod rule;
 mod salvage;
 mod stored_log;
 mod summary;
-mod survey;
 mod sweep;
 #[cfg(test)]
 mod tests;
@@ -67,6 +67,7 @@ pub use crate::broker::mail::store::{
 };
 pub use archive::{FetchedHeads, HeadBlock, HeadBlockId, MissingHeads, archive_heads};
 pub use block::Block;
+pub use estimate::HeadScan;
 pub use headroom::Headroom;
 pub use pace::FlushPace;
 pub use reader::{Source, read};
@@ -74,5 +75,4 @@ pub use repair::repair;
 pub use salvage::SalvagedLog;
 pub use stored_log::{Flush, StoredLog};
 pub use summary::Summary;
-pub use survey::HeadScan;
 pub use sweep::{Rewrite, SweepLimits, sweep};

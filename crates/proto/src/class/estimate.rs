@@ -1,5 +1,5 @@
-//! [`Survey`] and [`Estimate`]: which stored data a change of the classes concerns, and how much of it a node
-//! has.
+//! [`EstimateRequest`] and [`Estimate`]: which stored data a change of the classes concerns, and how much of
+//! it a node has.
 //!
 //! The numbers serve the operator's decision, and need not be exact. A plan checks for itself that its copies
 //! fit (G10), and that the topics of a set that begins empty have nothing stored.
@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// Tells the shards and the store of a node what to count.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Survey {
+pub struct EstimateRequest {
     pub(crate) before: Layout,
     pub(crate) after: Layout,
     /// The present sets that give topics away, or whose topics will retain less.
@@ -46,7 +46,7 @@ pub(crate) struct TopicSize {
     pub(crate) is_young: bool,
 }
 
-/// The result of a [`Survey`] on one shard or node.
+/// The result of an [`EstimateRequest`] on one shard or node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Estimate {
     /// By the present partition of the topics, and by their set after the change.
@@ -67,13 +67,13 @@ pub struct NodeEstimate {
     pub free_disk_bytes: Option<u64>,
 }
 
-impl Survey {
+impl EstimateRequest {
     /// The present partitions whose data has to be counted, in ascending order.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> {
         self.sets.iter().filter_map(|id| self.before.set(*id)).flat_map(|set| set.partitions())
     }
 
-    /// The set of a topic after the change, and what the topic has stored. `None` if the survey does not
+    /// The set of a topic after the change, and what the topic has stored. `None` if the request does not
     /// concern the partition, or if the topic has left it in an earlier change.
     pub(crate) fn measure(
         &self,

@@ -1,14 +1,14 @@
 //! [`Preview`]: decides whether a change of the classes may begin, and explains it to the operator.
 //!
 //! ```text
-//!  Preview ─► Survey ─► shards and store of each node ─► NodeEstimate ─► Preview::assess ─► Assessment
+//!  Preview ─► EstimateRequest ─► shards and stores ─► NodeEstimate ─► Preview::assess ─► Assessment
 //! ```
 
 use super::assessment::{SetSummary, counted, size};
 use super::plan::sources;
 use super::{
-    Amounts, Assessment, Class, ClassError, ClassId, ClassSet, Layout, Loss, LossCause, Move, NodeEstimate,
-    PartitionId, PartitionSet, Pattern, Plan, PlanId, SetOrigin, Storage, Survey,
+    Amounts, Assessment, Class, ClassError, ClassId, ClassSet, EstimateRequest, Layout, Loss, LossCause,
+    Move, NodeEstimate, PartitionId, PartitionSet, Pattern, Plan, PlanId, SetOrigin, Storage,
 };
 use multibeam_wire::TopicFilter;
 use smol_str::SmolStr;
@@ -41,7 +41,7 @@ pub enum ChangeOrigin {
     Start,
 }
 
-/// What the members have answered to a [`Survey`].
+/// What the members have answered to an [`EstimateRequest`].
 #[derive(Clone, Debug, Default)]
 pub struct ClusterEstimate {
     /// Each node that has answered, with the name by which the operator knows it.
@@ -117,10 +117,10 @@ impl Preview {
 
     /// What the nodes have to count. `None` if the change concerns nothing that is stored.
     #[must_use]
-    pub fn survey(&self) -> Option<Survey> {
+    pub fn estimate_request(&self) -> Option<EstimateRequest> {
         let concerned = self.transfers().filter(|transfer| !transfer.stays() || transfer.retains_less());
         let sets: BTreeSet<ClassId> = concerned.map(|transfer| transfer.from.id).collect();
-        (!sets.is_empty()).then(|| Survey {
+        (!sets.is_empty()).then(|| EstimateRequest {
             before: self.before.layout().clone(),
             after: self.after().clone(),
             sets,

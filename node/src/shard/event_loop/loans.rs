@@ -4,7 +4,7 @@
 
 use super::Loop;
 use crate::shard::kernel::Kernel;
-use multibeam_proto::shard::{ShardConfig, StoredBytes, loan_room};
+use multibeam_proto::shard::{ShardConfig, StoredBytes, loan_capacity};
 use multibeam_rings::Reserve;
 use std::sync::Arc;
 
@@ -38,7 +38,7 @@ impl Reserves {
             topics: reserve(part.topics),
             values: reserve(part.values),
             sessions: reserve(part.sessions),
-            users: Arc::new(Reserve::new(loan_room(shards * config.users_bytes_max, 0, 0))),
+            users: Arc::new(Reserve::new(loan_capacity(shards * config.users_bytes_max, 0, 0))),
             users_step: (config.users_bytes_max / USERS_STEP_PART).max(1),
         }
     }

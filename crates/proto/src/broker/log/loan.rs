@@ -34,7 +34,7 @@ const REPAID_BYTES_MAX: usize = 1 << 20;
 /// How much more the children of a split may take on a node, in bytes. The arguments are the sums over its
 /// shards.
 #[must_use]
-pub const fn loan_room(users_bytes_max: usize, users_bytes: usize, loan_bytes: usize) -> usize {
+pub const fn loan_capacity(users_bytes_max: usize, users_bytes: usize, loan_bytes: usize) -> usize {
     (users_bytes_max - users_bytes_max / UNLENT_PART).saturating_sub(users_bytes + loan_bytes)
 }
 
@@ -57,7 +57,7 @@ enum Repayment {
 
 impl Loan {
     pub(super) const fn new(users_bytes_max: usize) -> Self {
-        Self { bytes_max: loan_room(users_bytes_max, 0, 0), repayment: Repayment::NotDue }
+        Self { bytes_max: loan_capacity(users_bytes_max, 0, 0), repayment: Repayment::NotDue }
     }
 
     pub(super) fn handle_switch(&mut self, now: Time) {

@@ -8,7 +8,7 @@ use crate::broker::base::identity::{ClientId, ClientInfo, ClientName, User};
 use crate::broker::trace::latency::LatencyReport;
 use crate::broker::trace::trace_event::MessageReport;
 use crate::broker::trace::why::{Report, SESSIONS_MAX};
-use crate::class::{Estimate, PartitionId, Survey};
+use crate::class::{Estimate, EstimateRequest, PartitionId};
 use crate::ids::Replica;
 use multibeam_wire::Position;
 use multibeam_wire::link::NodeId;
@@ -84,9 +84,9 @@ pub enum Query {
     Commits,
     /// Whether groups or sessions may have progress that is not stored yet.
     Saves,
-    /// What a change of the classes would move. Each node works out the survey for itself, because shards
+    /// What a change of the classes would move. Each node works out the request for itself, because shards
     /// trust its partition sets.
-    Estimate(Box<Survey>),
+    Estimate(Box<EstimateRequest>),
     /// The topics of some recent messages of a set's only partition.
     TopicSample {
         partition: PartitionId,

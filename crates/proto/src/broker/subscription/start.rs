@@ -148,7 +148,7 @@ fn is_undecided(log: &TopicLog, sub: &Sub) -> bool {
 /// began its generation.
 ///
 /// A generation is the time at which it began. The messages before it are lost if it has replaced another
-/// one, or if its class has taken topics from another class.
+/// one, or if its set began empty in a change of the classes.
 fn may_be_in_lost_generation(time_ms: u64, log: &TopicLog, turn: &Turn) -> bool {
     let routes = turn.routes();
     let has_predecessor = turn.has_predecessor(log.partition);

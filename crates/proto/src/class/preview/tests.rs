@@ -25,7 +25,9 @@ fn cluster(preview: &Preview, topics: &[(&str, u64)]) -> ClusterEstimate {
     for (topic, messages) in topics.iter().copied() {
         let partition = preview.before.partition_of(topic);
         let size = TopicSize { messages, bytes: 100 * messages, is_young: false };
-        if let Some((set, amounts)) = preview.survey().and_then(|it| it.measure(partition, topic, size)) {
+        if let Some((set, amounts)) =
+            preview.estimate_request().and_then(|it| it.measure(partition, topic, size))
+        {
             node.estimate.add_stored(partition, set, amounts);
         }
     }
@@ -52,9 +54,9 @@ fn new_key_counts_only_the_topics_that_move_and_each_replica_once() {
 }
 
 #[test]
-fn higher_retention_needs_no_survey() {
+fn higher_retention_needs_no_estimate() {
     let preview = preview(&[class("a.>", 1)], &[retaining(5000, class("a.>", 1))]);
-    assert_eq!((preview.survey(), preview.plan()), (None, None));
+    assert_eq!((preview.estimate_request(), preview.plan()), (None, None));
     assert_eq!(assess(&preview, &[]), Assessment::default());
 }
 

@@ -3,7 +3,7 @@
 //! It reads nothing from the file. A block of archived heads counts for the set of its first name.
 
 use super::stored_log::StoredLog;
-use crate::class::{Amounts, ClassId, Estimate, PartitionId, Survey, TopicSize};
+use crate::class::{Amounts, ClassId, Estimate, EstimateRequest, PartitionId, TopicSize};
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -32,7 +32,7 @@ impl HeadScan {
     }
 
     /// Counts some more topics, and returns the result after the last ones.
-    pub fn step(&mut self, log: &StoredLog, survey: &Survey) -> Option<Estimate> {
+    pub fn step(&mut self, log: &StoredLog, request: &EstimateRequest) -> Option<Estimate> {
         // After a crash, the tail has messages that were acknowledged (D20).
         let mut uncommitted = BTreeMap::<&str, TopicSize>::new();
         for entry in log.header.tail.iter().filter(|entry| !entry.is_only_trim()) {
@@ -52,32 +52,32 @@ impl HeadScan {
                 size.bytes += head.totals.bytes / head.totals.messages.max(1) * messages;
                 size.is_young |= head.last > rule.trims.present.burst_to;
             }
-            self.count(survey, topic, size);
+            self.count(request, topic, size);
             self.counted_to = topic.clone();
         }
         if heads.next().is_some() {
             return None;
         }
         for (topic, size) in uncommitted.into_iter().filter(|(topic, _)| !log.heads.contains_key(*topic)) {
-            self.count(survey, topic, size);
+            self.count(request, topic, size);
         }
-        self.count_archived(log, survey);
+        self.count_archived(log, request);
         Some(self.result(log))
     }
 
-    fn count(&mut self, survey: &Survey, topic: &str, size: TopicSize) {
-        if let Some((set, amounts)) = survey.measure(self.partition, topic, size) {
+    fn count(&mut self, request: &EstimateRequest, topic: &str, size: TopicSize) {
+        if let Some((set, amounts)) = request.measure(self.partition, topic, size) {
             self.by_set.entry(set).or_default().add(amounts);
         }
     }
 
     /// The directory has no totals, so each archived topic counts as one message of the average size of a
     /// topic. Any lower retention may delete it.
-    fn count_archived(&mut self, log: &StoredLog, survey: &Survey) {
+    fn count_archived(&mut self, log: &StoredLog, request: &EstimateRequest) {
         let bytes = log.bytes() / log.topics().max(1);
         for (first, topics) in log.archive.base_blocks() {
-            let (from, _) = survey.before.set_of(first);
-            let (to, _) = survey.after.set_of(first);
+            let (from, _) = request.before.set_of(first);
+            let (to, _) = request.after.set_of(first);
             let excess_messages = if to.settings.retains_less_than(&from.settings) { topics } else { 0 };
             let amounts = Amounts {
                 topics,

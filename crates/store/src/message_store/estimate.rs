@@ -3,15 +3,15 @@
 
 use super::state::RESERVE_PART;
 use super::{MessageStore, lock};
-use multibeam_proto::class::{Estimate, Survey};
+use multibeam_proto::class::{Estimate, EstimateRequest};
 use multibeam_proto::store::HeadScan;
 
 impl MessageStore {
     /// Continues a scan by one short step, which does not wait for the disk. Returns the result after the
     /// last one. It is empty if the store has no replica of the partition.
-    pub fn survey(&self, scan: &mut HeadScan, survey: &Survey) -> Option<Estimate> {
+    pub fn estimate(&self, scan: &mut HeadScan, request: &EstimateRequest) -> Option<Estimate> {
         match lock(&self.state).replicas.get(&scan.partition()) {
-            Some(replica) => scan.step(&replica.log, survey),
+            Some(replica) => scan.step(&replica.log, request),
             None => Some(Estimate::default()),
         }
     }
