@@ -80,7 +80,7 @@ fn of_file(args: &ClassesArgs) -> Result<String> {
     let locations: Vec<TopicLocation> =
         args.topics.iter().map(|topic| TopicLocation::of(&classes, topic)).collect();
     Ok(match (locations.is_empty(), args.json) {
-        (true, false) => class_table(classes.configured(), "the file"),
+        (true, false) => class_table(classes.configured(), &[], "the file"),
         (true, true) => lines(classes.configured().iter().map(ClassLine::from)),
         (false, false) => topic_table(locations),
         (false, true) => lines(locations.iter()),
@@ -98,7 +98,7 @@ fn of_cluster(args: &ClassesArgs) -> Result<String> {
     let classes = ask(&args.admin, &ClassesRequest {})?.decode()?;
     let sets = ask(&args.admin, &PartitionSetsRequest {})?.decode()?;
     if !args.json {
-        return Ok(format!("{}\n{}", class_table(&classes, "the cluster"), set_table(&sets)));
+        return Ok(format!("{}\n{}", class_table(&classes, &sets, "the cluster"), set_table(&sets)));
     }
     Ok(lines(classes.iter().map(|class| ClassWithSets {
         class: class.into(),
@@ -128,8 +128,27 @@ fn set_table(sets: &[PartitionSetInfo]) -> String {
     table(&rows)
 }
 
+/// The partitions that a class has in its active sets, or else those that it is configured with.
+fn partitions_of(class: &Class, sets: &[PartitionSetInfo]) -> u32 {
+    let own = sets
+        .iter()
+        .filter(|set| set.class == class.pattern.as_str() && set.state == PartitionSetState::Active);
+    own.map(|set| u32::from(set.partitions))
+        .reduce(u32::saturating_add)
+        .unwrap_or_else(|| class.partitions.into())
+}
+
+/// A number of partitions of a class, followed by its setting if that differs.
+fn partitions_text(partitions: u32, class: &Class) -> String {
+    if partitions == u32::from(class.partitions) {
+        partitions.to_string()
+    } else {
+        format!("{partitions} (configured {})", class.partitions)
+    }
+}
+
 /// `source` names where the classes are from that are not built in.
-fn class_table(classes: &[Class], source: &str) -> String {
+fn class_table(classes: &[Class], sets: &[PartitionSetInfo], source: &str) -> String {
     let head = [
         "class",
         "partitions",
@@ -150,7 +169,7 @@ fn class_table(classes: &[Class], source: &str) -> String {
     for class in classes {
         rows.push([
             class.pattern.to_string(),
-            class.partitions.to_string(),
+            partitions_text(partitions_of(class, sets), class),
             class.storage.label().to_owned(),
             overflow_word(class.overflow).to_owned(),
             class.retain.messages.to_string(),

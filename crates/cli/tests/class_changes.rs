@@ -94,6 +94,17 @@ fn new_key_keeps_history_values_cursors_and_subscribers() {
 }
 
 #[test]
+fn table_and_plan_show_the_real_partitions_after_the_setting_was_lowered() {
+    let devices = |partitions: u16| format!("{DEVICES}partitions = {partitions}\n");
+    let node = NodeProcess::start(Command::new(PROGRAM), &devices(8));
+    apply(&node, &devices(2), &[]).good();
+    let table = classes(&node, &[]).stdout;
+    assert!(table.contains("8 (configured 2)"), "{table}");
+    let plan = apply(&node, &devices(12), &["--dry-run"]).good().stdout;
+    assert!(plan.contains("partitions 8 (configured 2) -> 16 (configured 12)"), "{plan}");
+}
+
+#[test]
 fn absent_group_continues_after_a_new_key() {
     let node = node();
     let work = |count| receive(&node, count, &["device.*.job", "--group", "workers"]).bodies();
@@ -158,6 +169,10 @@ fn merge_is_refused_with_advice_unless_its_topics_are_empty() {
     let node = node();
     publish(&node, &["user.1.msg", "hello"]);
     assert_refused(&apply(&node, USERS, &[]), &["would merge", "list the class user.{id}.msg before it"]);
+    let refused = apply(&node, USERS, &["--json"]);
+    assert_refused(&refused, &["would merge"]);
+    let report: Value = serde_json::from_str(&refused.stdout).unwrap();
+    assert!(report["applied"] == false && report["refusals"][0].is_string(), "{report}");
     apply(&node, &format!("[[class]]\npattern = 'user.{{id}}.msg'\n{USERS}"), &[]).good();
     assert_eq!(history(&node, "user.1.msg"), ["hello"]);
 }

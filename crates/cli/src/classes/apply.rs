@@ -1,16 +1,19 @@
 //! `multibeam classes apply`: shows what the classes of a file would change in the cluster, applies them, and
 //! waits until they are in force.
 
-use super::change::await_switch;
-use super::{ClassLine, load};
-use crate::admin_client::{AdminArgs, ask};
+use super::change::{await_switch, lost_contact};
+use super::{ClassLine, load, partitions_of, partitions_text};
+use crate::admin_client::{AdminArgs, ask, block_on};
 use crate::output::print;
 use crate::values;
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
 use multibeam_node::control::ClassesError;
-use multibeam_node::http::types::{ApplyClassesRequest, AssessClassesRequest, ClassesRequest, sorted_json};
-use multibeam_proto::class::{Assessment, Class, Pattern};
+use multibeam_node::http::types::{
+    AppliedClasses, ApplyClassesRequest, AssessClassesRequest, ClassesRequest, PartitionSetInfo,
+    PartitionSetsRequest, sorted_json,
+};
+use multibeam_proto::class::{Assessment, Class, Move, Pattern};
 use serde::Serialize;
 use std::io::{BufRead, IsTerminal, Write};
 use std::path::PathBuf;
@@ -60,7 +63,7 @@ struct Report {
     changes: Vec<String>,
     #[serde(flatten)]
     assessment: Assessment,
-    /// False after a dry run, and if the cluster had these classes already.
+    /// False after a dry run or a refusal, and if the cluster had these classes already.
     applied: bool,
 }
 
@@ -70,7 +73,7 @@ pub(super) fn apply(args: &ApplyArgs) -> Result<()> {
     let mut report = Report::of(&args.admin, &request)?;
     if !args.json {
         print(&report.text());
-    } else if args.dry_run {
+    } else if args.dry_run || !report.assessment.refusals.is_empty() {
         print(&format!("{}\n", sorted_json(&report)));
     }
     report.check()?;
@@ -85,7 +88,9 @@ pub(super) fn apply(args: &ApplyArgs) -> Result<()> {
             }
             confirm()?;
         }
-        if let Some(plan) = ask(&args.admin, &request)?.decode()?.plan {
+        // The node has answered before, so the usual advice to check its address would mislead.
+        let answer = block_on(args.admin.request(&request)).map_err(|_| lost_contact(&args.admin))?;
+        if let Some(plan) = answer.json::<AppliedClasses>(args.admin.address())?.plan {
             await_switch(&args.admin, plan, args.within, args.json)?;
         }
         report.applied = true;
@@ -111,9 +116,11 @@ pub(crate) fn confirm_change(admin: &AdminArgs, wanted: &[Class]) -> Result<()> 
 
 impl Report {
     fn of(admin: &AdminArgs, request: &ApplyClassesRequest) -> Result<Self> {
-        let changes = changes(&classes_of_cluster(admin)?, &request.classes);
+        let present = classes_of_cluster(admin)?;
+        let sets = ask(admin, &PartitionSetsRequest {})?.decode()?;
         // The node is asked also if nothing differs, because a running change may lead to other classes.
         let assessment = ask(admin, &AssessClassesRequest(request.clone()))?.decode()?;
+        let changes = changes(&present, &request.classes, &sets, &assessment.moves);
         Ok(Self { changes, assessment, applied: false })
     }
 
@@ -131,8 +138,11 @@ impl Report {
         let mut text = format!("{}\n{}", self.changes.join("\n"), self.assessment);
         if !self.assessment.moves.is_empty() {
             text += "\nTopics that move keep their messages, last values and cursors, and no client is \
-                     disconnected.\nPartitions never merge, so topics that are separated now cannot be \
-                     ordered with each other again.\n";
+                     disconnected.\n";
+        }
+        if self.assessment.moves.iter().any(|moved| moved.separates_topics) {
+            text += "Partitions never merge, so topics that are separated now cannot be ordered with each \
+                     other again.\n";
         }
         text
     }
@@ -160,13 +170,13 @@ fn confirm() -> Result<()> {
 }
 
 /// One line for each class that is added, changed or removed, and one if the others change their order.
-fn changes(present: &[Class], wanted: &[Class]) -> Vec<String> {
+fn changes(present: &[Class], wanted: &[Class], sets: &[PartitionSetInfo], moves: &[Move]) -> Vec<String> {
     let mut changes = Vec::new();
     for class in wanted {
         match present.iter().find(|existing| existing.pattern == class.pattern) {
             None => changes.push(format!("+ {}", class.pattern)),
             Some(existing) if existing != class => {
-                changes.push(format!("~ {}: {}", class.pattern, settings(existing, class)));
+                changes.push(format!("~ {}: {}", class.pattern, settings(existing, class, sets, moves)));
             }
             Some(_) => {}
         }
@@ -184,13 +194,33 @@ fn changes(present: &[Class], wanted: &[Class]) -> Vec<String> {
 }
 
 /// The settings that differ, as `name before -> after`.
-fn settings(before: &Class, after: &Class) -> String {
+fn settings(before: &Class, after: &Class, sets: &[PartitionSetInfo], moves: &[Move]) -> String {
+    let partitions = partitions_change(before, after, sets, moves);
     let fields =
         |class: &Class| sorted_json(&ClassLine::from(class)).as_object().cloned().unwrap_or_default();
     let before = fields(before);
     let after = fields(after);
     let changed = after.iter().filter(|(name, value)| before[*name] != **value);
-    changed.map(|(name, value)| format!("{name} {} -> {value}", before[name])).collect::<Vec<_>>().join(", ")
+    let describe = |(name, value): (&String, &serde_json::Value)| match name.as_str() {
+        "partitions" => format!("{name} {partitions}"),
+        _ => format!("{name} {} -> {value}", before[name]),
+    };
+    changed.map(describe).collect::<Vec<_>>().join(", ")
+}
+
+/// The partitions that a class really has before and after the change. Its setting is only a minimum.
+fn partitions_change(before: &Class, after: &Class, sets: &[PartitionSetInfo], moves: &[Move]) -> String {
+    let present = partitions_of(before, sets);
+    let pattern = after.pattern.as_str();
+    let within = moves.iter().filter(|moved| moved.from.class == pattern && moved.to.class == pattern);
+    let added = within.map(|moved| u32::from(moved.to.partitions.saturating_sub(moved.from.partitions)));
+    let future = match added.reduce(u32::saturating_add) {
+        Some(added) => present.saturating_add(added),
+        // Another storage without a move means that the class begins empty.
+        None if before.storage != after.storage => after.partitions.into(),
+        None => present.max(after.partitions.into()),
+    };
+    format!("{} -> {}", partitions_text(present, before), partitions_text(future, after))
 }
 
 #[cfg(test)]
@@ -200,6 +230,7 @@ mod tests {
 
     #[test]
     fn changes_name_added_changed_removed_and_reordered_classes() {
+        let changes = |present: &[Class], wanted: &[Class]| changes(present, wanted, &[], &[]);
         let present = built_in();
         assert_eq!(changes(&present, &present), [""; 0]);
         let mut wanted = present.clone();
@@ -210,7 +241,7 @@ mod tests {
         wanted.insert(0, chat);
         let expected = [
             "+ chat.>",
-            "~ user.{id}.msg: partitions 128 -> 7",
+            "~ user.{id}.msg: partitions 128 -> 128 (configured 7)",
             "~ $notice.>: retain_messages 1000 -> 5",
             "- $presence.>",
         ];

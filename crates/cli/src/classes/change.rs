@@ -72,14 +72,25 @@ pub(crate) fn await_switch(
     })
 }
 
+/// The error for a node that stops answering once it has been asked for a change.
+pub(super) fn lost_contact(admin: &AdminArgs) -> anyhow::Error {
+    anyhow!(
+        "{} has stopped answering, but a change that has begun continues; with --admin IP:PORT of a running \
+         node, {HOW_TO_CONTINUE}",
+        admin.address()
+    )
+}
+
 async fn follow(admin: &AdminArgs, plan: PlanId, is_quiet: bool) -> Result<()> {
     let mut since_answer = Stopwatch::start();
     let mut since_report = Stopwatch::start();
     let mut last_line = String::new();
     loop {
-        let answer =
-            admin.ask(&ClassChangeRequest { plan: Some(plan) }).await.and_then(|reply| reply.decode());
-        let trouble = match answer {
+        let answer = admin.request(&ClassChangeRequest { plan: Some(plan) }).await;
+        if answer.is_err() && since_answer.elapsed() >= SILENCE_MAX {
+            return Err(lost_contact(admin));
+        }
+        let trouble = match answer.and_then(|answer| answer.json::<ClassChange>(admin.address())) {
             Ok(change) => match change.state {
                 ClassChangeState::Switched => return Ok(()),
                 ClassChangeState::Dropped => bail!(ClassesError::Dropped(change.reason.unwrap_or_default())),

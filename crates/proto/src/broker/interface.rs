@@ -568,7 +568,18 @@ impl<'a> Broker<'a> {
 
     /// Tells the log that a request was refused, unless that has happened to this client before.
     pub(crate) fn report_refusal(&mut self, id: ConnectionId, code: ErrorCode) {
-        self.services.clients().report_once(id, code, || code.sentence().to_owned());
+        self.report_refusal_with(id, code, || code.sentence().to_owned());
+    }
+
+    /// As [`Self::report_refusal`], for a cause that the sentence of the code does not name. It takes the
+    /// place of any later report.
+    pub(crate) fn report_refusal_with(
+        &mut self,
+        id: ConnectionId,
+        code: ErrorCode,
+        detail: impl FnOnce() -> String,
+    ) {
+        self.services.clients().report_once(id, code, detail);
     }
 
     fn stall(&mut self, id: ConnectionId, stall: Stall) -> Halted {

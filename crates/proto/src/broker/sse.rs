@@ -24,6 +24,8 @@ mod output;
 mod request;
 mod response;
 
+pub(crate) use id::ID_PARTITIONS_MAX;
+
 use crate::broker::base::columns::Column;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{ClientSlot, Turn, work};

@@ -27,6 +27,8 @@ pub struct Move {
     pub stored: Amounts,
     /// What changes for the order of their messages, as full sentences.
     pub order: String,
+    /// Whether topics that share a partition now will be in different ones.
+    pub separates_topics: bool,
 }
 
 /// Where the topics of a [`Move`] are.
@@ -95,7 +97,7 @@ impl fmt::Display for Loss {
 /// The moves, the losses and the notes, each on lines of its own. The refusals are left to the caller.
 impl fmt::Display for Assessment {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for Move { filters, from, to, stored, order } in &self.moves {
+        for Move { filters, from, to, stored, order, .. } in &self.moves {
             writeln!(f, "\nMove {}", filters.join(" and "))?;
             writeln!(f, "  from   {from}")?;
             writeln!(f, "  to     {to}")?;

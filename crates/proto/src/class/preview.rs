@@ -10,6 +10,7 @@ use super::{
     Amounts, Assessment, Class, ClassError, ClassId, ClassSet, EstimateRequest, Layout, Loss, LossCause,
     Move, NodeEstimate, PartitionId, PartitionSet, Pattern, Plan, PlanId, SetOrigin, Storage,
 };
+use crate::broker::{ID_PARTITIONS_MAX, SUBSCRIPTIONS_MAX, filters_per_session};
 use multibeam_wire::TopicFilter;
 use smol_str::SmolStr;
 use std::collections::{BTreeMap, BTreeSet};
@@ -147,15 +148,7 @@ impl Preview {
             let silent = cluster.silent.join(", ");
             assessment.notes.push(format!("The numbers may be too low, because {silent} did not answer."));
         }
-        let is_large = |it: &Move| usize::from(it.to.partitions) > CURSORS_GROWTH_MAX;
-        if assessment.moves.iter().any(is_large)
-            && cluster.nodes.iter().any(|(_, node)| node.estimate.subscription_bytes > 0)
-        {
-            assessment.notes.push(format!(
-                "Some filters will read many partitions. The filters of one connection can subscribe to \
-                 {CURSORS_GROWTH_MAX} times limits.subscriptions_max partitions in all."
-            ));
-        }
+        assessment.notes.extend(self.classes().iter().filter_map(|class| self.note_on_filters(class)));
         // A plan that is running has passed these checks, and its copies already use the capacity.
         if self.before.plan().is_some() {
             return assessment;
@@ -203,10 +196,11 @@ impl Preview {
             _ if to.settings.partitions == parents => {
                 "These topics keep their order among each other.".into()
             }
-            Some(at) => format!("Topics stay in one order only if their segment {} is the same.", at + 1),
+            Some(at) => format!("Topics stay in one order only if they have the same {}.", key_name(to, at)),
             None => "Each topic keeps its own order, but different topics are not ordered.".to_owned(),
         };
-        if self.transfers().any(|other| other.from.id == from.id && other.to.id != to.id) {
+        let leaves_others = self.transfers().any(|other| other.from.id == from.id && other.to.id != to.id);
+        if leaves_others {
             order +=
                 &format!(" They are no longer ordered with the other topics of {}.", from.settings.pattern);
         }
@@ -215,8 +209,14 @@ impl Preview {
             partitions,
             storage: set.settings.storage,
         };
-        let filters = to.scope.filters();
-        Move { filters, from: place(from, parents), to: place(to, to.settings.partitions), stored, order }
+        Move {
+            filters: to.scope.filters(),
+            from: place(from, parents),
+            to: place(to, to.settings.partitions),
+            stored,
+            order,
+            separates_topics: leaves_others || to.settings.partitions != parents,
+        }
     }
 
     /// Says where the partitions will differ from what the classes state.
@@ -250,6 +250,35 @@ impl Preview {
             }
         }
         notes
+    }
+
+    /// Says which limits a client meets with filters that cover all partitions of a class. `None` if the
+    /// class gets no new partitions, or has too few for that to matter.
+    fn note_on_filters(&self, class: &Class) -> Option<String> {
+        let sets = || self.after().sets().iter().filter(|set| set.settings.pattern == class.pattern);
+        let set = sets().find(|set| self.before.layout().set(set.id).is_none())?;
+        let partitions: usize = sets().map(|set| usize::from(set.settings.partitions)).sum();
+        if partitions <= CURSORS_GROWTH_MAX {
+            return None;
+        }
+        let in_place_of_key =
+            set.key.map_or(String::new(), |at| format!(" in place of {}", key_name(set, at)));
+        let growth = if set.origin == SetOrigin::Empty { 1 } else { CURSORS_GROWTH_MAX };
+        let mut note = format!(
+            "A filter with a wildcard{in_place_of_key} will read all {partitions} partitions of {}. A \
+             persistent MQTT session can hold about {} of this kind with QoS 1 or 2, and any connection \
+             about {}.",
+            set.settings.pattern,
+            counted(filters_per_session(partitions) as u64, "filter"),
+            growth * SUBSCRIPTIONS_MAX / partitions,
+        );
+        if partitions > ID_PARTITIONS_MAX {
+            note += &format!(
+                " A stream of server-sent events resumes exactly only up to about {ID_PARTITIONS_MAX} \
+                 partitions. With such a filter, it may get gaps and repeated messages."
+            );
+        }
+        Some(note)
     }
 
     /// The losses of the sets that begin empty, each with advice on how to avoid it.
@@ -360,6 +389,15 @@ impl Preview {
             ));
         }
         shortages
+    }
+}
+
+/// The key of a set as its pattern names it, such as `{id}`. A set that has the key of its parent may have no
+/// name for it.
+fn key_name(set: &PartitionSet, at: u8) -> String {
+    match set.settings.pattern.as_str().split('.').nth(at.into()) {
+        Some(segment) if segment.starts_with('{') => segment.to_owned(),
+        _ => format!("segment {}", usize::from(at) + 1),
     }
 }
 

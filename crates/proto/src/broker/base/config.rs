@@ -8,6 +8,9 @@ use smol_str::SmolStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// The subscriptions that one connection may have. No setting of a node changes it.
+pub(crate) const SUBSCRIPTIONS_MAX: usize = 4096;
+
 /// A publish rate of this value or more cannot be reached, so publishes are not counted for it.
 pub(crate) const RATE_UNLIMITED: u32 = 1_000_000_000;
 
@@ -165,7 +168,7 @@ impl Default for ShardConfig {
             goaway_spread: Duration::from_secs(5),
             publish_window_bytes: 64 * 1024,
             requests_in_flight_max: multibeam_wire::limits::REQUESTS_IN_FLIGHT_MAX,
-            subscriptions_max: 4096,
+            subscriptions_max: SUBSCRIPTIONS_MAX,
             topics_bytes_max: 320 << 20,
             dedup_bytes_max: 64 << 20,
             idempotency_window: Duration::from_mins(2),

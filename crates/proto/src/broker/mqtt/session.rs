@@ -143,6 +143,12 @@ pub(super) const fn weight_of(filter: &str, cursors: usize) -> usize {
     SUBSCRIPTION_WEIGHT + filter.len() + cursors * CURSOR_WEIGHT
 }
 
+/// How many tracked filters of a typical length fit into a persistent session, if each has this many cursors.
+pub(crate) const fn filters_per_session(cursors: usize) -> usize {
+    const FILTER_BYTES: usize = 30;
+    WEIGHT_MAX / (weight_of("", cursors) + FILTER_BYTES)
+}
+
 impl Subscription {
     /// The native name of its group, if it is shared.
     pub(super) fn group(&self) -> Option<String> {

@@ -157,6 +157,14 @@ impl Mqtt<'_> {
         // A split may have taken the session beyond the limit, which must end none of its subscriptions (G9).
         let is_growing = connection.is_acknowledged && weight > subscription.weight as usize;
         if is_persistent && is_growing && session_weight > WEIGHT_MAX {
+            self.broker.report_refusal_with(id, ErrorCode::SubscriptionsMax, || {
+                format!(
+                    "The subscriptions of a persistent MQTT session may take {WEIGHT_MAX} bytes, and would \
+                     take {session_weight}. This filter needs {weight} bytes, because it covers {cursors} \
+                     partitions. Use fewer filters, put the key in place of the wildcard, subscribe with QoS \
+                     0, or use a clean session."
+                )
+            });
             return Err(ErrorCode::SubscriptionsMax);
         }
         session.configure(index, options, weight);

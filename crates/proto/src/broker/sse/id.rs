@@ -24,6 +24,9 @@ const TOPIC_BYTES: usize = 1 + 13 + 41;
 const _: () = assert!(ShortCursor::ENTRY_BYTES_MAX <= 41);
 const _: () = assert!(TOKEN_TOPICS_MAX * TOPIC_BYTES < ID_BYTES_MAX / 2);
 
+/// About how many partitions fit into an id, at four bytes for each.
+pub(crate) const ID_PARTITIONS_MAX: usize = ID_BYTES_MAX / 4;
+
 /// A hash of 48 bits, which is written as 12 hexadecimal digits.
 fn tag(topic: &str) -> u64 {
     stable_hash(topic.as_bytes()) >> 16

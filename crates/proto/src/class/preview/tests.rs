@@ -48,7 +48,7 @@ fn new_key_counts_only_the_topics_that_move_and_each_replica_once() {
         assessment.to_string(),
         "\nMove device.>\n  from   > (1 partition in memory)\n  to     device.{id}.> (16 partitions in \
          memory)\n  copy   about 100.0 KiB on each replica: 1024 messages in 2 topics, and 0 last values\n  \
-         order  Topics stay in one order only if their segment 2 is the same. They are no longer ordered \
+         order  Topics stay in one order only if they have the same {id}. They are no longer ordered \
          with the other topics of >.\n"
     );
 }
@@ -65,7 +65,27 @@ fn partitions_that_differ_from_the_file_are_explained() {
     let notes = |count| assess(&preview(&[class("a.{k}", 16)], &[class("a.{k}", count)]), &[]).notes;
     assert!(notes(24)[0].starts_with("Class a.{k} has 32 partitions instead of 24"));
     assert!(notes(8)[0].starts_with("Class a.{k} has 16 partitions instead of 8"));
-    assert_eq!(notes(32), [""; 0]);
+    assert!(notes(32).iter().all(|note| !note.contains("instead of")));
+}
+
+#[test]
+fn many_partitions_are_explained_by_the_limits_of_filters() {
+    let notes = |count| assess(&preview(&[], &[class("device.{id}.>", count)]), &[]).notes;
+    assert_eq!(notes(16), [""; 0]);
+    assert_eq!(
+        notes(64),
+        ["A filter with a wildcard in place of {id} will read all 64 partitions of device.{id}.>. A \
+          persistent MQTT session can hold about 17 filters of this kind with QoS 1 or 2, and any connection \
+          about 1024."]
+    );
+    assert!(!notes(256)[0].contains("server-sent events"));
+}
+
+#[test]
+fn move_to_disk_separates_no_topics() {
+    let separates = |after| assess(&preview(&[class("a.{k}", 4)], &[after]), &[]).moves[0].separates_topics;
+    assert!(!separates(on_disk(class("a.{k}", 4))));
+    assert!(separates(class("a.{k}", 8)));
 }
 
 #[test]
