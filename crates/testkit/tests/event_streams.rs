@@ -183,13 +183,25 @@ fn stream_resumes_after_any_of_its_events() {
 }
 
 #[test]
-fn ids_stay_short_and_lose_nothing_with_thousands_of_partitions() {
+fn stream_on_two_filters_of_1024_partitions_resumes_without_gaps_or_repeats() {
     let classes = classes_with("user.{id}.msg", |class| class.partitions = 1024);
     let mut node = node_with(ShardConfig { classes, subscriptions_max: 4096, ..shard_config() });
-    let query = "topic=*.*.msg&topic=user.>&topic=user.*.msg&topic=zone";
+    let query = "topic=*.*.msg&topic=user.*.msg";
     let (mut publisher, mut stream) = (Publisher::new(&mut node), Stream::open(&mut node, query, ""));
-    assert_eq!(stream.summary(&mut node), ["subscribed"; 4]);
-    assert!(stream.last_id.len() <= 2048, "{}", stream.last_id.len());
+    assert_eq!(stream.summary(&mut node), ["subscribed"; 2]);
+    (0..20).for_each(|user| publisher.publish(&mut node, &format!("user.{user}.msg"), "read"));
+    stream.summary(&mut node);
+    assert_eq!(stream.resume(&mut node, query).summary(&mut node), ["subscribed"; 2]);
+}
+
+#[test]
+fn ids_stay_short_and_lose_nothing_with_thousands_of_partitions() {
+    let classes = classes_with("user.{id}.msg", |class| class.partitions = 1024);
+    let mut node = node_with(ShardConfig { classes, subscriptions_max: 8192, ..shard_config() });
+    let query = "topic=*.*.msg&topic=user.>&topic=user.*.msg&topic=user.*.*&topic=zone";
+    let (mut publisher, mut stream) = (Publisher::new(&mut node), Stream::open(&mut node, query, ""));
+    assert_eq!(stream.summary(&mut node), ["subscribed"; 5]);
+    assert!(stream.last_id.len() <= 4096, "{}", stream.last_id.len());
     let topics: BTreeSet<_> =
         (0..20).map(|user| format!("user.{user}.msg")).chain(["zone".to_owned()]).collect();
     topics.iter().for_each(|topic| publisher.publish(&mut node, topic, topic));

@@ -119,58 +119,91 @@ impl FromStr for SavedCursor {
 /// After `~`, each partition has a number: twice its offset, plus one if two more numbers follow. These say
 /// how far its partition is from the one after the previous entry, and its generation from that of the
 /// previous entry. Both are zigzag-encoded.
+///
+/// The [relative](ShortCursor::relative) variant begins with `~~`. It has the zigzag-encoded difference from
+/// the previous offset in place of an offset. It also expects the next partition at the same distance as that
+/// between the previous two.
 #[derive(Debug, Default)]
 pub struct ShortCursor {
     /// What the next entry has, unless it says otherwise.
     partition: u32,
     generation: u64,
+    /// The previous entry, which only the relative variant uses.
+    previous: (u32, Offset),
+    is_relative: bool,
     has_begun: bool,
 }
 
 impl ShortCursor {
     /// The longest text that [`ShortCursor::push`] appends.
-    pub const ENTRY_BYTES_MAX: usize = 1 + 13 + 7 + 13;
+    pub const ENTRY_BYTES_MAX: usize = 2 + 13 + 7 + 13;
+
+    /// The variant for many partitions. It is shorter if consecutive entries have similar offsets.
+    #[must_use]
+    pub fn relative() -> Self {
+        Self { is_relative: true, ..Self::default() }
+    }
 
     /// Appends the position in one more partition.
     pub fn push(&mut self, partition: PartitionId, position: Position, out: &mut Vec<u8>) {
         if !std::mem::replace(&mut self.has_begun, true) {
-            out.push(b'~');
+            out.extend_from_slice(if self.is_relative { b"~~" } else { b"~" });
         }
         let steps = [
             i64::from(partition.0) - i64::from(self.partition),
             position.generation.0.wrapping_sub(self.generation).cast_signed(),
         ];
         let has_steps = steps != [0, 0];
-        put_digits(u128::from(position.offset.0) << 1 | u128::from(has_steps), out);
-        for step in steps.into_iter().filter(|_| has_steps) {
-            put_digits((step << 1 ^ step >> 63).cast_unsigned().into(), out);
+        let mut offset = position.offset.0;
+        if self.is_relative {
+            offset = zigzag(offset.wrapping_sub(self.previous.1.0).cast_signed());
         }
-        self.partition = partition.0.wrapping_add(1);
+        put_digits(u128::from(offset) << 1 | u128::from(has_steps), out);
+        for step in steps.into_iter().filter(|_| has_steps) {
+            put_digits(zigzag(step).into(), out);
+        }
+        self.pass(partition, position);
+    }
+
+    /// Derives from an entry what is expected of the next one.
+    const fn pass(&mut self, partition: PartitionId, position: Position) {
+        let distance = if self.is_relative { partition.0.wrapping_sub(self.previous.0) } else { 1 };
+        self.partition = partition.0.wrapping_add(distance);
         self.generation = position.generation.0;
+        self.previous = (partition.0, position.offset);
     }
 
     fn read(text: &str) -> Option<Vec<(PartitionId, Position)>> {
-        let mut digits = text.as_bytes();
-        let mut next = Self::default();
+        let (mut next, mut digits) = match text.strip_prefix('~') {
+            Some(rest) => (Self::relative(), rest.as_bytes()),
+            None => (Self::default(), text.as_bytes()),
+        };
         let mut parts = Vec::new();
         while !digits.is_empty() && parts.len() <= PARTITIONS_MAX {
             let first = take_digits(&mut digits)?;
             if first & 1 == 1 {
-                let mut step = || {
-                    let zigzag = u64::try_from(take_digits(&mut digits)?).ok()?;
-                    Some((zigzag >> 1).cast_signed() ^ -(zigzag & 1).cast_signed())
-                };
+                let mut step = || u64::try_from(take_digits(&mut digits)?).ok().map(from_zigzag);
                 next.partition = i64::from(next.partition).checked_add(step()?)?.try_into().ok()?;
                 next.generation = next.generation.wrapping_add_signed(step()?);
             }
-            parts.push((
-                PartitionId(next.partition),
-                Position::new(next.generation, (first >> 1).try_into().ok()?),
-            ));
-            next.partition = next.partition.wrapping_add(1);
+            let mut offset = u64::try_from(first >> 1).ok()?;
+            if next.is_relative {
+                offset = next.previous.1.0.wrapping_add_signed(from_zigzag(offset));
+            }
+            let (partition, position) = (PartitionId(next.partition), Position::new(next.generation, offset));
+            parts.push((partition, position));
+            next.pass(partition, position);
         }
         Some(parts)
     }
+}
+
+const fn zigzag(number: i64) -> u64 {
+    (number << 1 ^ number >> 63).cast_unsigned()
+}
+
+const fn from_zigzag(number: u64) -> i64 {
+    (number >> 1).cast_signed() ^ -(number & 1).cast_signed()
 }
 
 fn put_digits(mut number: u128, out: &mut Vec<u8>) {
@@ -217,8 +250,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn short(parts: &BTreeMap<PartitionId, Position>) -> String {
-        let mut cursor = ShortCursor::default();
+    fn short(mut cursor: ShortCursor, parts: &BTreeMap<PartitionId, Position>) -> String {
         let mut text = Vec::new();
         for (partition, position) in parts {
             let before = text.len();
@@ -243,11 +275,13 @@ mod tests {
                 1..8,
             ),
         ) {
-            prop_assert_eq!(short(&parts).parse(), Ok(SavedCursor::Filter(parts)));
+            for cursor in [ShortCursor::default(), ShortCursor::relative()] {
+                prop_assert_eq!(short(cursor, &parts).parse(), Ok(SavedCursor::Filter(parts.clone())));
+            }
         }
 
         #[test]
-        fn any_short_text_is_read_without_a_panic(text in "~[A-Za-z0-9_-]{0,60}") {
+        fn any_short_text_is_read_without_a_panic(text in "~~?[A-Za-z0-9_-]{0,60}") {
             let _ = text.parse::<SavedCursor>();
         }
     }

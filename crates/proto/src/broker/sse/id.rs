@@ -9,14 +9,17 @@ use super::Stream;
 use super::response::StreamError;
 use crate::broker::base::{SubIndex, work};
 use crate::broker::subscription::outgoing::{CursorView, Outgoing};
-use crate::class::stable_hash;
+use crate::class::{self, ClassSet, stable_hash};
 use crate::http::put;
 use multibeam_wire::limits::TOKEN_TOPICS_MAX;
 use multibeam_wire::{PartitionId, Position, SavedCursor, ShortCursor, SubscriptionId};
 
-/// A quarter of what nginx allows for a line of a request. It holds 400 partitions with millions of messages
-/// each.
-const ID_BYTES_MAX: usize = 2048;
+/// Half of what nginx and Apache allow for a line of a request. It holds a class of 1,024 partitions whose
+/// offsets differ by 10,000, however high they are.
+const ID_BYTES_MAX: usize = 4096;
+
+/// A stream with more cursors uses the relative variant of the short form.
+const ABSOLUTE_CURSORS_MAX: usize = 128;
 
 /// Kept free for each further topic: separator, tag, and one position in either form.
 const TOPIC_BYTES: usize = 1 + 13 + 41;
@@ -87,25 +90,40 @@ fn write_cursors(
         Some(if parents == Parents::Omitted && is_inheritable() { Position::default() } else { position })
     };
     let entry = |cursor| Some((cursor, with_position(cursor)?));
+    let classes = &from.turn().config.classes;
+    let is_large = from.client().cursor_slots() > ABSOLUTE_CURSORS_MAX;
+    let form = if is_large { ShortCursor::relative } else { ShortCursor::default };
+    if is_large && classes.version() > 0 {
+        let mut entries: Vec<_> = from.cursors().filter_map(entry).collect();
+        entries.sort_by_cached_key(|(cursor, _)| (cursor.subscription, rank(cursor.log.partition, classes)));
+        return write_entries(stream, entries.into_iter(), form, out);
+    }
     // The cursors of a subscription are consecutive, unless a split has added some.
     if from.cursors().is_sorted_by_key(|cursor| cursor.subscription) {
-        return write_entries(stream, from.cursors().filter_map(entry), out);
+        return write_entries(stream, from.cursors().filter_map(entry), form, out);
     }
     let cursors = (0..stream.topics.into()).flat_map(|number| from.cursors_of(SubscriptionId(number)));
-    write_entries(stream, cursors.filter_map(entry), out)
+    write_entries(stream, cursors.filter_map(entry), form, out)
+}
+
+/// Orders partitions so that those with a common ancestor follow each other. They have begun with the same
+/// generation and similar offsets, and their numbers are evenly spaced, so each takes few bytes.
+fn rank(partition: class::PartitionId, classes: &ClassSet) -> impl Ord + use<> {
+    (partition.class, classes.lineage(partition).last().map(|root| root.partition), partition.index)
 }
 
 /// Writes the line for these cursors and their positions, which are ordered by subscription.
 fn write_entries<'a>(
     stream: &Stream,
     entries: impl Iterator<Item = (CursorView<'a>, Position)>,
+    form: fn() -> ShortCursor,
     out: &mut Vec<u8>,
 ) -> Fit {
     let mut fit = Fit::All;
     let mut start = out.len();
     // The subscription whose cursors are being written.
     let mut current = None;
-    let mut short = ShortCursor::default();
+    let mut short = form();
     for (cursor, position) in entries {
         let later_topics = usize::from(stream.topics) - 1 - cursor.subscription.0 as usize;
         let is_full =
@@ -122,7 +140,7 @@ fn write_entries<'a>(
             if stream.is_tagged {
                 put(out, format_args!("{:012x}@", tag(&log.text)));
             }
-            short = ShortCursor::default();
+            short = form();
         } else if is_full {
             // The remaining partitions of this filter are left out.
             fit = Fit::Partly;
@@ -159,4 +177,37 @@ pub(super) fn cursor_of(topic: &str, id: &str, is_tagged: bool) -> Result<Option
         text = entries.into_iter().find_map(|(tag, cursor)| (tag == own).then_some(cursor));
     }
     text.map(|text| text.parse().map_err(StreamError::malformed)).transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::class::{Class, Pattern, catch_all};
+
+    #[test]
+    fn id_holds_all_children_of_a_class_that_has_grown_to_1024_partitions() {
+        let classes = |partitions| {
+            let pattern = Pattern::new("device.{id}.>").unwrap();
+            vec![Class { pattern, partitions, ..catch_all() }, catch_all()]
+        };
+        let planned = ClassSet::complete(classes(16)).unwrap().replaced_by(classes(1024), &[]).unwrap();
+        // The parents have neither their generations nor their offsets in common.
+        let seal = |index: u64| Position::new((1 << 40) + index * 1_000_000, (index + 1) * 1_000_000_000);
+        let parents = planned.plan().unwrap().parents().iter();
+        let grown = planned.switched(parents.map(|parent| (*parent, seal(parent.index.into()))).collect());
+        let mut children: Vec<_> = grown.partitions_of_filter("device.*.t").collect();
+        assert_eq!(children.len(), 1024);
+        children.sort_by_key(|child| rank(*child, &grown));
+        for (spread, bytes_max) in [(1, 1500), (10_000, ID_BYTES_MAX - ShortCursor::ENTRY_BYTES_MAX)] {
+            let entries = children.iter().map(|child| {
+                let seal = grown.parent_of(*child).unwrap().seal;
+                let added = stable_hash(&child.index.to_le_bytes()) % spread;
+                (PartitionId(child.number()), Position::new(seal.generation.0, seal.offset.0 + added))
+            });
+            let (mut short, mut id) = (ShortCursor::relative(), Vec::new());
+            entries.clone().for_each(|(partition, position)| short.push(partition, position, &mut id));
+            assert!(id.len() <= bytes_max, "{}", id.len());
+            assert_eq!(String::from_utf8(id).unwrap().parse(), SavedCursor::of_filter(entries));
+        }
+    }
 }
