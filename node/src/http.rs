@@ -583,8 +583,9 @@ async fn metrics(State(admin): State<Admin>, headers: HeaderMap) -> Response {
     // One node reports the groups of the whole cluster.
     let is_controller = cluster.as_ref().is_some_and(|cluster| cluster.is_controller);
     let groups = if is_controller { groups::for_metrics(&admin).await } else { None };
+    let classes = admin.control.classes();
     let text =
-        admin.exposition.text(cluster, latencies.zip(admin.control.classes()), groups, is_open_metrics);
+        admin.exposition.text(cluster, latencies.zip(classes.clone()), groups.zip(classes), is_open_metrics);
     ([(header::CONTENT_TYPE, if is_open_metrics { OPENMETRICS } else { PROMETHEUS })], text).into_response()
 }
 

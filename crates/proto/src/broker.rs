@@ -77,7 +77,8 @@ pub use mail::command::{
     Predecessor, PublishRefusal, PublishRequest, Redirect, RuntimeCommand, ShardCommand, SpareCapacity,
     StoreCommand, Stored,
 };
-pub use mail::groups::{GroupList, GroupName, GroupRow, Lag, MemberRow};
+pub use mail::groups::{GroupList, GroupName, GroupRow, MemberRow};
+pub use mail::lag::{Lag, PartLag};
 pub use mail::login::{Login, LoginResult};
 pub use mail::query::{
     ConnectionFilter, ConnectionList, ConnectionRow, Probed, Query, QueryResult, SocketId, Subscriber,

@@ -54,7 +54,7 @@ pub mod identity {
 pub mod query {
     pub use crate::broker::{
         ConnectionFilter, ConnectionList, ConnectionRow, GroupList, GroupName, GroupRow, LISTED_MAX, Lag,
-        MemberRow, PROBE_MAX, Probed, Query, QueryResult, SessionList, SocketId, StoredCursor,
+        MemberRow, PROBE_MAX, PartLag, Probed, Query, QueryResult, SessionList, SocketId, StoredCursor,
         StoredSessionRow, StoredSubscription, Subscriber, SubscriptionsRow, TOPICS_LISTED_MAX, TopicList,
         TopicOrder, TopicRow, UserRow,
     };

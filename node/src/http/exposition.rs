@@ -36,7 +36,7 @@ impl Exposition {
         &self,
         cluster: Option<ClusterMetrics>,
         latencies: Option<(LatencyReport, Arc<ClassSet>)>,
-        groups: Option<GroupList>,
+        groups: Option<(GroupList, Arc<ClassSet>)>,
         is_open_metrics: bool,
     ) -> String {
         let mut out = Writer { is_open_metrics, ..Writer::default() };
@@ -79,8 +79,8 @@ impl Exposition {
         if let Some((report, classes)) = &latencies {
             write_latencies(&mut out, report, classes);
         }
-        if let Some(groups) = &groups {
-            write_groups(&mut out, groups);
+        if let Some((groups, classes)) = &groups {
+            write_groups(&mut out, groups, classes);
         }
         if let Some(metrics) = &cluster {
             if let Some(certificates) = &metrics.certificates {
@@ -180,7 +180,7 @@ fn labels_of(group: &GroupName) -> [(&str, &str); 3] {
     [("group", &group.name), ("topic", &group.topic), ("unordered", unordered)]
 }
 
-fn write_groups(out: &mut Writer, list: &GroupList) {
+fn write_groups(out: &mut Writer, list: &GroupList, classes: &ClassSet) {
     out.family(
         "group_members",
         GAUGE,
@@ -196,7 +196,7 @@ fn write_groups(out: &mut Writer, list: &GroupList) {
          metric.",
     );
     for (group, row) in &list.groups {
-        out.series("", &labels_of(group), &list.lag(row).messages);
+        out.series("", &labels_of(group), &list.lag(row, Some(classes)).messages);
     }
 }
 

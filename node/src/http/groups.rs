@@ -76,8 +76,9 @@ pub(super) async fn list(
         node: hex(node.node),
         lanes: *lanes,
     };
+    let classes = admin.control.classes();
     let group = |(GroupName { name, topic, order }, row): (&GroupName, &GroupRow)| {
-        let lag = list.lag(row);
+        let lag = list.lag(row, classes.as_deref());
         Group {
             group: name.clone(),
             topic: topic.clone(),

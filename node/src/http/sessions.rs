@@ -15,13 +15,16 @@ use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
 use multibeam_proto::NodeId;
-use multibeam_proto::query::{Lag, QueryResult, SessionList, StoredSessionRow, StoredSubscription};
+use multibeam_proto::class::ClassSet;
+use multibeam_proto::query::{Lag, PartLag, QueryResult, SessionList, StoredSessionRow, StoredSubscription};
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// The counts for the cursors of a list, which are taken in the order of the list.
 struct Unread {
-    by_cursor: BTreeMap<u32, Lag>,
+    by_cursor: BTreeMap<u32, PartLag>,
+    classes: Option<Arc<ClassSet>>,
     next: u32,
 }
 
@@ -125,7 +128,9 @@ impl Unread {
         let subscriptions = list.rows.iter().flat_map(|row| &row.subscriptions);
         let cursors = subscriptions.flat_map(|subscription| subscription.cursors.iter().cloned()).collect();
         match ask(admin, multibeam_proto::query::Query::Unread { cursors }).await?.result {
-            Some(QueryResult::Unread(by_cursor)) => Ok(Self { by_cursor, next: 0 }),
+            Some(QueryResult::Unread(by_cursor)) => {
+                Ok(Self { by_cursor, classes: admin.control.classes(), next: 0 })
+            }
             Some(_) | None => Err(Problem::no_node_answered()),
         }
     }
@@ -134,6 +139,7 @@ impl Unread {
     fn take(&mut self, subscription: &StoredSubscription) -> Option<Lag> {
         let first = self.next;
         self.next += subscription.cursors.len() as u32;
-        sum((first..self.next).map(|index| self.by_cursor.get(&index).copied()))
+        let parts: Option<_> = (first..self.next).map(|index| self.by_cursor.get(&index).copied()).collect();
+        Some(subscription.lag(parts?, self.classes.as_deref()))
     }
 }

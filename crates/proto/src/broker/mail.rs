@@ -8,6 +8,7 @@ pub(crate) mod call;
 pub(crate) mod command;
 pub(crate) mod groups;
 pub(crate) mod json_page;
+pub(crate) mod lag;
 pub(crate) mod login;
 pub(crate) mod peer_message;
 mod peers;

@@ -22,7 +22,7 @@ use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, LogSlot, work};
 use crate::broker::log::TopicLogName;
 use crate::broker::mail::command::RuntimeCommand;
-use crate::broker::mail::groups::Lag;
+use crate::broker::mail::lag::PartLag;
 use crate::broker::mail::query::{
     ConnectionList, Query, QueryResult, SocketId, Subscriber, SubscriptionsRow, UserRow,
 };
@@ -70,7 +70,7 @@ struct OpenQuery {
     topics: TopicList,
     subscriptions: Vec<SubscriptionsRow>,
     sessions: SessionSearch,
-    unread: BTreeMap<u32, Lag>,
+    unread: BTreeMap<u32, PartLag>,
     estimate: estimate::EstimateScan,
 }
 

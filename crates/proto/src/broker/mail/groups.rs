@@ -5,8 +5,9 @@
 //!
 //! A *lane* is the part of a partition's messages that a group assigns to one member at a time.
 
+use super::lag::{Lag, PartLag};
 use crate::broker::base::identity::ClientInfo;
-use crate::class::{GroupOrder, LaneId, PartitionId};
+use crate::class::{ClassSet, GroupOrder, LaneId, PartitionId};
 use crate::ids::Replica;
 use multibeam_wire::Position;
 use serde::{Deserialize, Serialize};
@@ -48,7 +49,7 @@ impl GroupName {
 pub struct GroupRow {
     pub members: Vec<MemberRow>,
     /// For the lanes that a member reads.
-    pub(crate) lags: BTreeMap<LaneId, LaneLag>,
+    pub(crate) lags: BTreeMap<LaneId, PartLag>,
     /// The progress that is stored.
     pub(crate) progress: BTreeMap<LaneId, Position>,
 }
@@ -59,33 +60,6 @@ pub struct MemberRow {
     pub node: Replica,
     /// Number of lanes that are assigned to it.
     pub lanes: usize,
-}
-
-/// Messages that a group has not acknowledged.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Lag {
-    pub messages: u64,
-    /// The number may include messages of other topics in the same partitions.
-    pub is_upper_bound: bool,
-}
-
-/// What a group has not acknowledged in one lane.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(crate) struct LaneLag {
-    /// The messages in the log of the lane.
-    pub(crate) in_log: u64,
-    /// The offsets before these. They may belong to other topics or lanes.
-    pub(crate) offsets_before: u64,
-}
-
-/// The number of offsets of a partition after one position, up to another.
-pub(crate) fn offsets_between(from: Position, to: Position) -> u64 {
-    if from >= to {
-        return 0;
-    }
-    // A position from an earlier generation says nothing about the present one, so all of its offsets count.
-    let passed = if from.generation == to.generation { from.offset.0 } else { 0 };
-    to.offset.0 - passed
 }
 
 impl GroupList {
@@ -121,22 +95,12 @@ impl GroupList {
     /// The lag of a group of this list over all its lanes. It is only an upper bound if some of it had to be
     /// estimated from offsets.
     #[must_use]
-    pub fn lag(&self, group: &GroupRow) -> Lag {
+    pub fn lag(&self, group: &GroupRow, classes: Option<&ClassSet>) -> Lag {
         // For a lane that no member reads, only its stored progress and the end of its partition are known.
         let unread = group.progress.iter().filter(|(lane, _)| !group.lags.contains_key(lane));
         let unread = unread.filter_map(|(lane, progress)| {
-            let offsets_before = offsets_between(*progress, *self.ends.get(&lane.partition)?);
-            Some((*lane, LaneLag { in_log: 0, offsets_before }))
+            Some((lane.partition, PartLag::new(0, *progress, *self.ends.get(&lane.partition)?)))
         });
-        let mut counted: u64 = 0;
-        // The lanes of a partition share its offsets, so the one that is furthest behind bounds all of them.
-        let mut estimated = BTreeMap::<PartitionId, u64>::new();
-        for (lane, lag) in unread.chain(group.lags.iter().map(|(lane, lag)| (*lane, *lag))) {
-            counted = counted.saturating_add(lag.in_log);
-            let most = estimated.entry(lane.partition).or_default();
-            *most = lag.offsets_before.max(*most);
-        }
-        let estimated = estimated.into_values().fold(0, u64::saturating_add);
-        Lag { messages: counted.saturating_add(estimated), is_upper_bound: estimated > 0 }
+        Lag::of_parts(unread.chain(group.lags.iter().map(|(lane, lag)| (lane.partition, *lag))), classes)
     }
 }

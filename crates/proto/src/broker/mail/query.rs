@@ -1,7 +1,8 @@
 //! Queries of the runtime thread about the clients and messages of a shard, and their results. `query/`
 //! answers them.
 
-use super::groups::{GroupList, Lag};
+use super::groups::GroupList;
+use super::lag::PartLag;
 use super::sessions::{SessionList, StoredCursor};
 use super::topics::{TopicList, TopicOrder};
 use crate::broker::base::identity::{ClientId, ClientInfo, ClientName, User};
@@ -117,7 +118,7 @@ pub enum QueryResult {
     Subscriptions(Vec<SubscriptionsRow>),
     StoredSessions(SessionList),
     /// By the index of the cursor. A partition without a leader has no entry.
-    Unread(BTreeMap<u32, Lag>),
+    Unread(BTreeMap<u32, PartLag>),
     Commits(BTreeMap<PartitionId, Position>),
     Saves {
         /// An MQTT client has connected since the start. Its session may wait for

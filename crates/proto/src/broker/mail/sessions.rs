@@ -5,7 +5,8 @@
 
 use super::call::CallMessage;
 use super::groups::NAMED_ENTRIES;
-use crate::class::PartitionId;
+use super::lag::{Lag, PartLag};
+use crate::class::{ClassSet, PartitionId};
 use multibeam_wire::Position;
 use multibeam_wire::link::NodeId;
 use serde::{Deserialize, Serialize};
@@ -67,6 +68,14 @@ pub struct StoredCursor {
     pub(crate) text: SmolStr,
     pub(crate) partition: PartitionId,
     pub(crate) position: Position,
+}
+
+impl StoredSubscription {
+    /// Adds up the lags of its cursors, which `parts` has in the same order.
+    #[must_use]
+    pub fn lag(&self, parts: Vec<PartLag>, classes: Option<&ClassSet>) -> Lag {
+        Lag::of_parts(self.cursors.iter().map(|cursor| cursor.partition).zip(parts), classes)
+    }
 }
 
 impl SessionList {

@@ -7,7 +7,7 @@ use crate::broker::base::work;
 use crate::broker::log::pages::PageRead;
 use crate::broker::log::values::Value;
 use crate::broker::log::{PageRequest, TopicLogName};
-use crate::broker::mail::groups::{Lag, offsets_between};
+use crate::broker::mail::lag::PartLag;
 use crate::broker::mail::sessions::{SessionList, StoredCursor, StoredSessionRow};
 use crate::broker::services::Services;
 use crate::class::{Lane, PartitionId};
@@ -84,7 +84,7 @@ impl Queries<'_> {
     /// The number of messages of a topic or filter after a stored cursor. `None` unless this shard leads the
     /// partition and the cursor is valid. The result is an upper bound if the messages are on disk, or take
     /// long to find.
-    fn unread_after(&mut self, StoredCursor { text, partition, position }: &StoredCursor) -> Option<Lag> {
+    fn unread_after(&mut self, StoredCursor { text, partition, position }: &StoredCursor) -> Option<PartLag> {
         let Services { logs, turn, partitions, .. } = &mut self.shard;
         let leads = turn.routes().leader(*partition) == Some(turn.routes().own.node);
         // The cursor may come from another node.
@@ -119,7 +119,6 @@ impl Queries<'_> {
             }
         }
         // Each offset that was not examined may be a message for the cursor.
-        let rest = offsets_between(counted_to, end);
-        Some(Lag { messages: counted + rest, is_upper_bound: rest > 0 })
+        Some(PartLag::new(counted, counted_to, end))
     }
 }

@@ -5,7 +5,8 @@ use super::names::{is_hold_topic, key_in, name_of, order_of};
 use super::progress::LaneProgress;
 use crate::broker::base::work;
 use crate::broker::log::TopicLogName;
-use crate::broker::mail::groups::{GroupList, GroupName, LaneLag, MemberRow, NAMED_ENTRIES, offsets_between};
+use crate::broker::mail::groups::{GroupList, GroupName, MemberRow, NAMED_ENTRIES};
+use crate::broker::mail::lag::PartLag;
 use crate::broker::services::Services;
 use crate::class::GROUP_KEY_PREFIX;
 use crate::class::{LaneId, PartitionId};
@@ -80,7 +81,7 @@ impl Services<'_> {
     /// The messages of a lane after a position.
     ///
     /// `None` if this shard has no log for the lane whose state is known.
-    fn lag_after(&self, text: &SmolStr, lane: LaneId, progress: Position) -> Option<LaneLag> {
+    fn lag_after(&self, text: &SmolStr, lane: LaneId, progress: Position) -> Option<PartLag> {
         let name = TopicLogName::of_lane(text.clone(), lane);
         let log = self.logs.find_both(&name).map(|slot| &self.logs[slot]).find(|log| log.has_state())?;
         let in_log = log.next_index().saturating_sub(log.index_after(progress));
@@ -88,6 +89,6 @@ impl Services<'_> {
         // cannot tell which of them are messages of this lane. Trims at their end are no messages, and are
         // left out.
         let before_log = self.partitions.without_trims(lane.partition, log.first_prev());
-        Some(LaneLag { in_log, offsets_before: offsets_between(progress, before_log) })
+        Some(PartLag::new(in_log, progress, before_log))
     }
 }
