@@ -86,13 +86,6 @@ impl Node {
         series.map(|line| line.rsplit_once(' ').unwrap().1.parse().unwrap()).collect()
     }
 
-    /// Generation of its partitions. In a cluster of one, they all began with the start of the node.
-    fn generation(&self) -> Generation {
-        let (_, text) = self.get("/metrics");
-        let epoch = text.lines().find_map(|line| line.strip_prefix("multibeam_cluster_epoch "));
-        Generation(epoch.unwrap().parse().unwrap())
-    }
-
     fn stop(mut self) {
         self.stop.stop();
         self.thread.take().unwrap().join().unwrap().unwrap();
@@ -161,9 +154,7 @@ fn resuming_after_a_restart_reports_a_new_generation() {
     let mut before = Generation(0);
     for incarnation in 1..=3 {
         let node = Node::start(dir.path(), 2);
-        let generation = node.generation();
-        assert!(generation > before, "{generation:?} after {before:?}");
-        block_on(async {
+        let position = block_on(async {
             let client = node.client();
             let cursor = Position::new(before.0, 1);
             let start = if incarnation == 1 { Start::New } else { Start::from(cursor) };
@@ -177,9 +168,11 @@ fn resuming_after_a_restart_reports_a_new_generation() {
                 }
             }
             client.publish("some.news", "x").await.unwrap();
-            assert_eq!(message(news.next().await).0, Position::new(generation.0, 1));
+            message(news.next().await).0
         });
-        before = generation;
+        assert!(position.generation > before, "{position:?} after {before:?}");
+        assert_eq!(position.offset.0, 1);
+        before = position.generation;
         node.stop();
     }
 }
@@ -220,8 +213,8 @@ fn one_message_reaches_a_thousand_connections() {
             news.push(subscribed(client, "alarm.news", Start::New).await);
         }
         assert_eq!(node.metric("multibeam_sessions").iter().sum::<u64>(), CONNECTIONS);
-        clients[0].publish("alarm.news", "hello").await.unwrap();
-        let position = Position::new(node.generation().0, 1);
+        let published = clients[0].publish("alarm.news", "hello").await.unwrap();
+        let position = published.receipt().unwrap().position;
         for subscription in &mut news {
             assert_eq!(message(subscription.next().await), (position, b"hello".to_vec()));
         }

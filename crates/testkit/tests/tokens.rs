@@ -2,7 +2,7 @@
 
 use crate::support::{Node, Peer, publish, subscribe};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::class::{Class, Pattern};
+use multibeam_proto::class::Class;
 use multibeam_proto::commands::ShardCommand;
 use multibeam_proto::shard::{Access, Routes, ShardConfig};
 use multibeam_proto::stats::Stat;
@@ -273,8 +273,7 @@ fn token_limit_ends_no_subscription_that_gains_partitions() {
     peer.receive(&mut node);
     let before = shard_config().classes;
     let mut classes = before.configured().to_vec();
-    let pattern = Pattern::new("t.{id}").unwrap();
-    classes.insert(0, Class { pattern, partitions: 256, ..classes.last().unwrap().clone() });
+    classes.last_mut().unwrap().partitions = 256;
     node.split(&before, classes);
     for mut peer in [peer, client(&mut node, &claims)] {
         peer.send(&mut node, &subscribe(2, "t.*", Start::New));

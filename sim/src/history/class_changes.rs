@@ -4,8 +4,8 @@ use super::{Fact, History, Parent, Period, Split};
 use multibeam_testkit::core::{ClassSet, PartitionId};
 
 impl History {
-    /// Records what the change from the classes `old` to the `new` ones has done during a period. `topics` are
-    /// the names of the topics of the workload.
+    /// Records what the change from the classes `old` to the `new` ones has done during a period. `topics`
+    /// are the names of the topics of the workload.
     pub(crate) fn note_classes(&self, topics: &[String], old: &ClassSet, new: &ClassSet, period: Period) {
         self.note_splits(old, new, period.until_us);
         for (topic, name) in topics.iter().enumerate() {

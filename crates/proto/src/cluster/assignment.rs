@@ -319,7 +319,10 @@ pub(super) mod tests {
     impl Cluster {
         fn of(nodes: &[u64], replicas: u8) -> Self {
             let class = |class: Class| Class { replicas, min_in_sync: replicas.min(2), ..class };
-            let classes = built_in().into_iter().map(class).collect();
+            Self::with_classes(nodes, built_in().into_iter().map(class).collect())
+        }
+
+        fn with_classes(nodes: &[u64], classes: Vec<Class>) -> Self {
             let assignment = Assignment::default();
             let mut cluster = Self { metadata: ClusterMetadata::default(), assignment, now: Time(1_000_000) };
             cluster.apply(
@@ -393,8 +396,7 @@ pub(super) mod tests {
 
     #[test]
     fn disk_that_is_full_or_hangs_gets_replicas_only_if_no_other_one_can() {
-        let mut cluster = Cluster::of(&[1, 2, 3, 4], 3);
-        cluster.apply([Op::SetClasses { classes: crate::class::built_in_with_disk(), discard: Vec::new() }]);
+        let mut cluster = Cluster::with_classes(&[1, 2, 3, 4], crate::class::built_in_with_disk());
         let on_disk_at_one = |cluster: &Cluster| {
             let mut placed = cluster.placed();
             assert!(placed.values().all(|nodes| nodes.len() == 3));
@@ -423,8 +425,7 @@ pub(super) mod tests {
 
     #[test]
     fn full_disk_is_not_replaced_by_a_nearly_full_one_and_its_replacement_outlasts_its_stop() {
-        let mut cluster = Cluster::of(&[1, 2, 3, 4], 3);
-        cluster.apply([Op::SetClasses { classes: crate::class::built_in_with_disk(), discard: Vec::new() }]);
+        let mut cluster = Cluster::with_classes(&[1, 2, 3, 4], crate::class::built_in_with_disk());
         let mut placed = cluster.placed();
         placed.retain(|id, nodes| cluster.metadata.is_on_disk(*id) && !nodes.contains(&4));
         let [early, late] = [(); 2].map(|()| placed.pop_first().unwrap().0);
@@ -476,12 +477,11 @@ pub(super) mod tests {
 
     #[test]
     fn replicas_on_disk_wait_for_a_node_that_is_away_for_a_quarter_of_an_hour() {
-        let mut cluster = Cluster::of(&[1, 2, 3, 4, 5], 3);
         let classes = built_in()
             .into_iter()
             .map(|class| Class { storage: crate::class::Storage::Disk, ..class })
             .collect();
-        cluster.apply([Op::SetClasses { classes, discard: Vec::new() }]);
+        let mut cluster = Cluster::with_classes(&[1, 2, 3, 4, 5], classes);
         cluster.apply([remove(2)]);
         cluster.wait(14 * REPLACE_AFTER);
         assert!(cluster.placed().values().any(|placed| placed.len() == 2));

@@ -55,7 +55,8 @@ impl Lag {
             {
                 let inherited_to = to.min(parent.seal.offset.0);
                 ranges.push(((partition, generation), inherited_to, to));
-                (partition, to) = (parent.partition, inherited_to);
+                partition = parent.partition;
+                to = inherited_to;
             }
             ranges.push(((partition, generation), from, to));
         }

@@ -133,6 +133,7 @@ fn turn(
 ) -> Vec<(ShardId, Command)> {
     shard.turn_started(now);
     [READER, RUNTIME, LINKS].into_iter().for_each(|thread| shard.set_quota(thread, free));
+    shard.advance_sweeps(usize::MAX);
     commands.into_iter().for_each(|(from, command)| shard.command(from, command, now));
     shard.tick(now);
     shard.commit_publishes(true, now);
@@ -294,7 +295,8 @@ impl Nodes {
 
     /// Runs all nodes until none has anything to say.
     fn run(&mut self) {
-        while self.turn() {}
+        const TURNS_MAX: usize = 1_000_000;
+        assert!((0..TURNS_MAX).any(|_| !self.turn()), "a shard never runs out of work");
     }
 
     /// Runs one turn of all nodes. Returns whether more has to follow.
