@@ -96,6 +96,11 @@ export interface SubscribeOptions extends ReadOptions, TokenOptions {
    */
   after?: string | null | undefined;
   /**
+   * If false, the subscription does not make the user present in the topic. Use that to count the unread messages of a
+   * room that the user has not opened. The default is true.
+   */
+  presence?: boolean | undefined;
+  /**
    * Joins the consumer group with this name, whose members share the messages. The cluster stores the progress of the
    * group, so you can't use `start` or `after`, and the subscription has no cursor.
    */
@@ -218,6 +223,7 @@ export class Client extends EventTarget {
       options.token,
     );
     stream.isUnordered = !!options.unordered;
+    stream.hasPresence = options.presence ?? true;
     return new Subscription(this.#owner, stream, options);
   }
 

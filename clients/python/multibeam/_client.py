@@ -121,6 +121,7 @@ class Client:
         manual_acks: bool = False,
         progress: bool = False,
         no_echo: bool = False,
+        presence: bool = True,
         token: Token | None = None,
     ) -> Subscription:
         """Subscribes to a topic, or to a filter such as `alarm.*` or `alarm.>`.
@@ -136,9 +137,12 @@ class Client:
         With `no_echo`, the subscription leaves out the messages that this client publishes from now on, except those
         with an idempotency key. To recognize them, the client gives its messages the header "multibeam-origin".
 
+        With `presence=False`, the subscription does not make the user present in the topic. Use that to count the
+        unread messages of a room that the user has not opened.
+
         Raises SubscribeError if the topic is invalid. If the node refuses the subscription, reading it raises instead.
         """
-        stream = self._inner.subscribe(topic, _place(start, after), manual_acks, progress, no_echo, token)
+        stream = self._inner.subscribe(topic, _place(start, after), manual_acks, progress, no_echo, presence, token)
         return Subscription(self._dispatcher, stream, topic)
 
     def subscribe_group(

@@ -55,7 +55,14 @@ class Client:
         timeout: float,
     ) -> Operation: ...
     def subscribe(
-        self, topic: str, start: _Place, manual_acks: bool, progress: bool, no_echo: bool, token: Token | None
+        self,
+        topic: str,
+        start: _Place,
+        manual_acks: bool,
+        progress: bool,
+        no_echo: bool,
+        presence: bool,
+        token: Token | None,
     ) -> Stream: ...
     def subscribe_group(
         self, topic: str, group: str, unordered: bool, manual_acks: bool, token: Token | None

@@ -219,6 +219,7 @@ class Client:
         manual_acks: bool = False,
         progress: bool = False,
         no_echo: bool = False,
+        presence: bool = True,
         token: Token | None = None,
     ) -> Subscription:
         subscription = self._client.subscribe(
@@ -228,6 +229,7 @@ class Client:
             manual_acks=manual_acks,
             progress=progress,
             no_echo=no_echo,
+            presence=presence,
             token=_in_thread(token),
         )
         return Subscription(self._thread, subscription)

@@ -140,6 +140,22 @@ async def test_api_errors_have_the_status_and_the_reason(node: Node) -> None:
     assert error.value.status is None
 
 
+async def test_subscription_without_presence_gets_messages_and_is_not_listed(node: Node) -> None:
+    async with (
+        Client(node.address, token=BACK_END) as back_end,
+        Client(node.address, token=sign_token(SECRET, "ann", subscribe=["room.unread"])) as ann,
+        Client(node.address, token=sign_token(SECRET, "bob", subscribe=["room.unread"])) as bob,
+    ):
+        presence = back_end.presence("room.unread")
+        assert await presence.next() == PresenceEvent("ready", None)
+        unread = await begun(ann.subscribe("room.unread", presence=False))
+        await back_end.publish("room.unread", "x")
+        assert await texts(unread, 1) == ["x"]
+        # Ann has subscribed first, so she would join first.
+        async with bob.subscribe("room.unread"):
+            assert await presence.next() == PresenceEvent("joined", Member("bob", None, None))
+
+
 async def test_presence_lists_each_user_once(node: Node) -> None:
     ann, bob = Member("ann", None, {"name": "Ann"}), Member("bob", None, None)
     ann_token = sign_token(SECRET, "ann", subscribe=["room.presence"], info=ann.info)

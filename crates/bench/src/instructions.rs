@@ -256,6 +256,7 @@ impl Client {
                 subscription: SubscriptionId(1),
                 topic: &topic,
                 start: Start::New,
+                presence: true,
             }));
         }
     }

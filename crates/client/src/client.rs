@@ -28,6 +28,8 @@ pub struct Client {
     handle: Arc<Handle>,
     /// The source of a token for each subscription that is made through this value.
     subscription_token: Option<TokenSource>,
+    /// Whether those subscriptions make the user present.
+    presence: bool,
 }
 
 #[derive(Debug)]
@@ -53,7 +55,7 @@ impl Client {
         let token_timeout = config.token_timeout;
         let shared = Arc::new(Shared::new(Session::new(config)));
         tokio::spawn(driver::run(Arc::clone(&shared), connector, token, token_timeout));
-        Self { handle: Arc::new(Handle { shared }), subscription_token: None }
+        Self { handle: Arc::new(Handle { shared }), subscription_token: None, presence: true }
     }
 
     /// Returns a clone whose subscriptions, groups, history and presence each get a token of their own from
@@ -76,7 +78,22 @@ impl Client {
     /// ```
     #[must_use]
     pub fn with_subscription_token(&self, source: TokenSource) -> Self {
-        Self { handle: Arc::clone(&self.handle), subscription_token: Some(source) }
+        Self { handle: Arc::clone(&self.handle), subscription_token: Some(source), presence: self.presence }
+    }
+
+    /// Returns a clone whose subscriptions do not make the user [present](Self::presence) in their topics.
+    /// Use it to count the unread messages of a room that the user has not opened. The topics of the token
+    /// ([`Self::token_subscriptions`]) are not affected.
+    ///
+    /// ```no_run
+    /// # fn example(client: multibeam_client::Client) -> Result<(), multibeam_client::SubscribeError> {
+    /// let unread = client.without_presence().subscribe("chat.7.messages", multibeam_client::Start::New)?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn without_presence(&self) -> Self {
+        Self { presence: false, ..self.clone() }
     }
 
     /// Gets a new token from the function in [`Config::token`] now, for example after a login or a change of
@@ -114,7 +131,11 @@ impl Client {
     }
 
     fn subscriber(&self) -> Subscriber {
-        Subscriber { shared: Arc::clone(&self.handle.shared), token: self.subscription_token.clone() }
+        Subscriber {
+            shared: Arc::clone(&self.handle.shared),
+            token: self.subscription_token.clone(),
+            presence: self.presence,
+        }
     }
 
     /// Publishes `body` to `topic` with default options; see [`Self::publish_with`].
@@ -262,7 +283,7 @@ impl Client {
         range: HistoryRange,
         limit: usize,
     ) -> Result<HistoryPage, HistoryError> {
-        history::read(&self.subscriber(), topic, range, limit).await
+        history::read(&self.without_presence().subscriber(), topic, range, limit).await
     }
 
     /// Returns the cursor after the newest message of a topic or filter. A subscription that begins there
@@ -275,7 +296,7 @@ impl Client {
     /// # Errors
     /// As for [`Self::history`].
     pub async fn current_cursor(&self, topic: &str) -> Result<Cursor, HistoryError> {
-        history::current_cursor(&self.subscriber(), topic).await
+        history::current_cursor(&self.without_presence().subscriber(), topic).await
     }
 
     /// Subscribes to the system messages of the connected node (topics `$notice.>`), from now on. Some nodes

@@ -32,6 +32,7 @@ pub struct Subscription {
 pub(crate) struct Subscriber {
     pub(crate) shared: Arc<Shared>,
     pub(crate) token: Option<TokenSource>,
+    pub(crate) presence: bool,
 }
 
 impl Subscriber {
@@ -42,6 +43,9 @@ impl Subscriber {
     ) -> Result<Subscription, SubscribeError> {
         let id = self.shared.with(|locked, _| {
             let id = add(&mut locked.session)?;
+            if !self.presence {
+                locked.session.disable_presence(id);
+            }
             if let Some(source) = self.token.clone() {
                 locked.session.set_subscription_token(id, source);
             }

@@ -237,6 +237,9 @@ impl Runner {
         };
         assert_eq!(id.is_none(), line.flag_or("invalid", false));
         let Some(id) = id else { return };
+        if !line.flag_or("presence", true) {
+            session.disable_presence(id);
+        }
         if line.flag_or("manual", false) {
             session.set_manual_acks(id);
         }

@@ -148,6 +148,9 @@ mutations! {
     ClaimsIgnored "claims-ignored",
     /// Presence keeps the users that have left. It tests the oracle for the lists of presence.
     LeaveOmitted "leave-omitted",
+    /// A subscription without presence makes its user present. It tests the oracle that such a user is never
+    /// listed.
+    UnlistedListed "unlisted-listed",
     /// The subscriptions of an MQTT client take turns, so that the messages of a partition overtake each
     /// other. It tests the oracle for the order of deliveries to an MQTT client.
     SubscriptionsNotMerged "subscriptions-not-merged",

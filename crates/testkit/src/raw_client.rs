@@ -105,5 +105,5 @@ pub const fn publish<'a>(number: u64, topic: &'a str, body: &'a [u8]) -> Payload
 
 #[must_use]
 pub const fn subscribe<'a>(subscription: u32, topic: &'a str, start: Start<'a>) -> Payload<'a> {
-    Payload::Subscribe(Subscribe { subscription: SubscriptionId(subscription), topic, start })
+    Payload::Subscribe(Subscribe { subscription: SubscriptionId(subscription), topic, start, presence: true })
 }

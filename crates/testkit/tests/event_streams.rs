@@ -1,7 +1,7 @@
 //! Server-sent events in the event loop.
 
 use crate::support::{Node, Peer, publish};
-use crate::{tokens, why};
+use crate::{presence, tokens, why};
 use multibeam_node::config::LoopLimits;
 use multibeam_proto::class::{Class, ClassSet, Overflow};
 use multibeam_proto::commands::{Redirect, ShardCommand};
@@ -152,6 +152,18 @@ fn stream_with_a_cursor_in_a_later_class_is_told_to_retry() {
     let text = Stream::open(&mut node, "topic=%3E", &header).read(&mut node).to_owned();
     assert!(text.contains("OFFLINE"), "{text}");
     assert!(!text.contains("id: "), "{text}");
+}
+
+#[test]
+fn stream_with_presence_false_gets_messages_and_is_not_listed() {
+    let mut node = node();
+    let mut stream = Stream::open(&mut node, "topic=a&presence=false", "");
+    Publisher::new(&mut node).publish(&mut node, "a", "1");
+    assert_eq!(stream.summary(&mut node), ["subscribed", "1"]);
+    assert_eq!(presence::listed(&mut node, "a").len(), 0);
+    let _others = ["topic=a&presence=true", "topic=a"].map(|query| Stream::open(&mut node, query, ""));
+    assert_eq!(presence::listed(&mut node, "a").len(), 2);
+    assert_eq!(Stream::open(&mut node, "topic=a&presence=no", "").refusal(&mut node).0, 400);
 }
 
 #[test]

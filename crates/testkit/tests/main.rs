@@ -24,6 +24,7 @@ mod mqtt;
 mod mutations;
 mod out_of_reach;
 mod pings;
+mod presence;
 mod replicas;
 mod rooms;
 mod scripts;

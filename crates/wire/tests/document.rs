@@ -92,7 +92,7 @@ fn gap_reasons_match() {
 
 fn encoded(start: Start<'_>) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let subscribe = Subscribe { subscription: SubscriptionId(1), topic: "", start };
+    let subscribe = Subscribe { subscription: SubscriptionId(1), topic: "", start, presence: true };
     Payload::Subscribe(subscribe).encode(Seq(0), Seq(0), 0, &mut bytes);
     // After the subscription id and the length of the empty topic.
     bytes.split_off(HEADER_BYTES + 2)

@@ -45,7 +45,12 @@ fn subscribes_after_each(partitions: &[u32]) -> bool {
     let cursor = |partition: &u32| Cursor { partition: *partition, position: POSITION, replay_to: None };
     let cursors: Vec<_> = partitions.iter().map(cursor).collect();
     let start = Start::AfterEach(Cursors::new(&cursors));
-    encodes(Payload::Subscribe(Subscribe { subscription: SubscriptionId(1), topic: ">", start }))
+    encodes(Payload::Subscribe(Subscribe {
+        subscription: SubscriptionId(1),
+        topic: ">",
+        start,
+        presence: true,
+    }))
 }
 
 fn begins(partitions: &[u32]) -> bool {
@@ -165,7 +170,12 @@ fn headers_of_a_publish_are_checked_against_each_rule() {
 fn count_of_recent_messages_is_limited() {
     let subscribes = |count| {
         let start = Start::Replay(Replay::Recent(count), Cursors::new(&[]));
-        encodes(Payload::Subscribe(Subscribe { subscription: SubscriptionId(1), topic: "a", start }))
+        encodes(Payload::Subscribe(Subscribe {
+            subscription: SubscriptionId(1),
+            topic: "a",
+            start,
+            presence: true,
+        }))
     };
     assert!(subscribes(1));
     assert!(subscribes(RECENT_MAX));

@@ -335,7 +335,8 @@ impl<'a> Bytes<'a> {
                 Start::AfterEach(Cursors::new(&cursors))
             }
         };
-        each(&Payload::Subscribe(Subscribe { subscription, topic, start }));
+        let presence = self.byte().is_multiple_of(2);
+        each(&Payload::Subscribe(Subscribe { subscription, topic, start, presence }));
     }
 
     fn replay(&mut self) -> Replay {

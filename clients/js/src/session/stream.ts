@@ -41,6 +41,8 @@ export class Stream {
   channels = new Set<number>();
   /** Its group keeps no order. */
   isUnordered = false;
+  /** It makes the user present in its topic. */
+  hasPresence = true;
   readonly isFilter: boolean;
   readonly #context: Context;
   #from: From;

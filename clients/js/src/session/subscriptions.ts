@@ -161,6 +161,7 @@ export class Subscriptions {
         subscription: stream.id,
         topic: stream.topic,
         start: stream.start,
+        presence: stream.hasPresence,
       }
     );
   }

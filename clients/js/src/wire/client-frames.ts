@@ -13,6 +13,8 @@ const AFTER_EACH = 4;
 const GROUP = 5;
 const REPLAY = 6;
 const UNORDERED_GROUP = 7;
+/** A flag that is added to any of these. */
+const NO_PRESENCE = 16;
 
 /** A bundler inlines an enum. */
 export enum ReplayKind {
@@ -63,7 +65,7 @@ export interface PublishFrame {
 export type ClientFrame =
   | Hello
   | PublishFrame
-  | { type: FrameType.SUBSCRIBE; subscription: number; topic: string; start: Start }
+  | { type: FrameType.SUBSCRIBE; subscription: number; topic: string; start: Start; presence: boolean }
   | { type: FrameType.UNSUBSCRIBE; subscription: number }
   | { type: FrameType.CURSORS; cursors: PartCursor[] }
   | { type: FrameType.TOKEN; token: string }
@@ -108,14 +110,8 @@ function fieldsOf(frame: ClientFrame): Field[] {
       ];
     }
     case FrameType.SUBSCRIBE: {
-      const { subscription, topic, start } = frame;
-      if (typeof start === "string") return [subscription, topic, STARTS.indexOf(start)];
-      if ("group" in start)
-        return [subscription, topic, start.unordered ? UNORDERED_GROUP : GROUP, start.group];
-      if ("replay" in start)
-        return [subscription, topic, REPLAY, ...start.replay, cursorFields(start.cursors)];
-      if (start instanceof Position) return [subscription, topic, AFTER, start];
-      return [subscription, topic, AFTER_EACH, cursorFields(start)];
+      const [kind, ...rest] = startFields(frame.start);
+      return [frame.subscription, frame.topic, frame.presence ? kind : kind | NO_PRESENCE, ...rest];
     }
     case FrameType.UNSUBSCRIBE:
       return [frame.subscription];
@@ -132,6 +128,14 @@ function fieldsOf(frame: ClientFrame): Field[] {
     default:
       return [];
   }
+}
+
+function startFields(start: Start): [kind: number, ...Field[]] {
+  if (typeof start === "string") return [STARTS.indexOf(start)];
+  if ("group" in start) return [start.unordered ? UNORDERED_GROUP : GROUP, start.group];
+  if ("replay" in start) return [REPLAY, ...start.replay, cursorFields(start.cursors)];
+  if (start instanceof Position) return [AFTER, start];
+  return [AFTER_EACH, cursorFields(start)];
 }
 
 function cursorFields(cursors: PartCursor[]): Field[][] {

@@ -280,8 +280,10 @@ function readClientFrame(type: FrameType, reader: Reader): ClientFrame {
         body: reader.body(0),
       };
     }
-    case FrameType.SUBSCRIBE:
-      return { type, subscription: reader.number(), topic: string(), start: readStart(reader) };
+    case FrameType.SUBSCRIBE: {
+      const [subscription, topic, kind] = [reader.number(), string(), reader.number(16 + 7)];
+      return { type, subscription, topic, start: readStart(reader, kind % 16), presence: kind < 16 };
+    }
     case FrameType.CURSORS:
       return { type, cursors: readCursors(reader) };
     case FrameType.UNSUBSCRIBE:
@@ -308,8 +310,7 @@ export function describeHeaders(headers: Pairs = []): string[] {
   return headers.map((pair) => pair.join(":"));
 }
 
-function readStart(reader: Reader): Start {
-  const kind = reader.number(7);
+function readStart(reader: Reader, kind: number): Start {
   if (kind === 6) {
     const replay: ReplayKind = reader.number(2);
     return {
@@ -353,20 +354,20 @@ export function describe({ type, seq, ack, window }: Header, frame: ClientFrame)
     }
     case FrameType.SUBSCRIBE: {
       const { subscription, topic, start } = frame;
+      const head = { subscription, topic, presence: frame.presence ? undefined : "no" };
       if (typeof start === "object" && "group" in start)
         return line({
-          subscription,
-          topic,
+          ...head,
           start: start.unordered ? "unordered_group" : "group",
           group: start.group,
         });
       if (typeof start === "object" && "replay" in start) {
         const [kind, ...argument] = start.replay;
         const replay = [ReplayKind[kind].toLowerCase(), ...argument].join(" ");
-        return line({ subscription, topic, start: replay, cursor: start.cursors.map(describeCursor) });
+        return line({ ...head, start: replay, cursor: start.cursors.map(describeCursor) });
       }
-      if (!Array.isArray(start)) return line({ subscription, topic, start: after(start) });
-      return line({ subscription, topic, start: "after each", cursor: start.map(describeCursor) });
+      if (!Array.isArray(start)) return line({ ...head, start: after(start) });
+      return line({ ...head, start: "after each", cursor: start.map(describeCursor) });
     }
     case FrameType.CURSORS:
       return line({ cursor: frame.cursors.map(describeCursor) });

@@ -213,6 +213,7 @@ export class Runner {
           parseToken(line),
         );
     stream.isUnordered = line.flag("unordered");
+    stream.hasPresence = line.flag("presence", true);
     const inbox = stream.inbox!;
     inbox.manualAcks = line.flag("manual");
     this.#subscriptions.set(name, { stream, inbox, entries: new Map() });

@@ -111,6 +111,7 @@ impl Client {
         }))
     }
 
+    #[allow(clippy::too_many_arguments, reason = "they are the keyword arguments of the method in Python")]
     fn subscribe(
         &self,
         topic: &str,
@@ -118,6 +119,7 @@ impl Client {
         manual_acks: bool,
         progress: bool,
         no_echo: bool,
+        presence: bool,
         token: Token<'_>,
     ) -> PyResult<Stream> {
         let start = match start {
@@ -131,7 +133,9 @@ impl Client {
             Place::Since(seconds) => Start::Since(time(seconds)?),
             Place::After { after } => Start::After(cursor(&after)?),
         };
-        let subscription = self.with_token(token).subscribe(topic, start).map_err(errors::subscribe)?;
+        let client = self.with_token(token);
+        let client = if presence { client } else { client.without_presence() };
+        let subscription = client.subscribe(topic, start).map_err(errors::subscribe)?;
         let subscription = if no_echo { subscription.without_echo() } else { subscription };
         Ok(self.stream(if progress { subscription.with_progress() } else { subscription }, manual_acks))
     }

@@ -239,7 +239,8 @@ impl Client {
         self.put(&Payload::Hello(hello), context);
         if let Some(topic) = self.topic {
             let topic = context.traffic.topic_name(topic);
-            let subscribe = Subscribe { subscription: SUBSCRIPTION, topic: &topic, start: Start::New };
+            let subscribe =
+                Subscribe { subscription: SUBSCRIPTION, topic: &topic, start: Start::New, presence: true };
             self.sent = self.sent.next();
             self.put(&Payload::Subscribe(subscribe), context);
         }

@@ -119,6 +119,11 @@ impl Session {
         self.state.subscriptions.set_manual_acks(id);
     }
 
+    /// Keeps a subscription from making the user present. Call it before the session sends its next output.
+    pub fn disable_presence(&mut self, id: SubscriptionId) {
+        self.state.subscriptions.disable_presence(id);
+    }
+
     /// Lets a subscription return [`crate::Event::Progress`].
     pub fn report_progress(&mut self, id: SubscriptionId) {
         self.state.subscriptions.report_progress(id);

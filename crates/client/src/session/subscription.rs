@@ -44,6 +44,8 @@ pub(super) struct Subscription {
     pub(super) is_muted: bool,
     /// The application wants [`Event::Progress`]. Otherwise these events only move its cursors.
     pub(super) reports_progress: bool,
+    /// It makes the user present in its topic.
+    pub(super) has_presence: bool,
     /// Number of the SUBSCRIBE frame on the current connection.
     pub(super) requested: Option<Seq>,
     /// It is not requested until it has a token.
@@ -84,6 +86,7 @@ impl Subscription {
             former: BTreeMap::new(),
             is_muted: false,
             reports_progress: false,
+            has_presence: true,
             requested: None,
             is_held: false,
             has_retried: false,

@@ -117,6 +117,12 @@ impl Subscriptions {
         Ok(id)
     }
 
+    pub(super) fn disable_presence(&mut self, id: SubscriptionId) {
+        if let Some(subscription) = self.subscriptions.get_mut(&id) {
+            subscription.has_presence = false;
+        }
+    }
+
     /// Queues system messages from now on.
     pub(super) fn add_system(&mut self) -> Result<SubscriptionId, SubscribeError> {
         if self.closed {

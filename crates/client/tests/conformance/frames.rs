@@ -250,6 +250,7 @@ fn describe(Frame { header, payload }: &Frame<'_>) -> Line {
             .with("body", String::from_utf8_lossy(publish.body)),
         Payload::Subscribe(subscribe) => {
             let line = line.with("subscription", subscribe.subscription.0).with("topic", subscribe.topic);
+            let line = if subscribe.presence { line } else { line.with("presence", "no") };
             match subscribe.start {
                 Start::New => line.with("start", "new"),
                 Start::Last => line.with("start", "last"),

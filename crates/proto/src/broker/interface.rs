@@ -258,7 +258,7 @@ impl<'a> Broker<'a> {
         kind: MemberKind,
         admission: Admission,
     ) -> RequestNumber {
-        let Subscribe { subscription, topic, start } = *subscribe;
+        let Subscribe { subscription, topic, start, .. } = *subscribe;
         let request = self.services.clients[id.slot].requests.open_without_deadline();
         debug!(
             client = ?id,

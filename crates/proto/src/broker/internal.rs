@@ -340,8 +340,11 @@ impl Internal<'_> {
             Task::Subscribe(subscription) => {
                 // The service may have ended the watch while the task was queued.
                 if let Some((topic, start)) = self.services.state.topics_mut().watched(subscription) {
-                    let request =
-                        self.broker().subscribe(id, &Subscribe { subscription, topic: &topic, start }, &[]);
+                    let request = self.broker().subscribe(
+                        id,
+                        &Subscribe { subscription, topic: &topic, start, presence: false },
+                        &[],
+                    );
                     self.state.subscriptions.insert(subscription, request);
                 }
             }

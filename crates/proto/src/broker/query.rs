@@ -11,16 +11,17 @@ mod estimate;
 mod message;
 mod sessions;
 mod stored_sessions;
+mod subscribers;
 mod subscriptions;
 mod topics;
 mod users;
 
 use crate::broker::base::columns::Column;
-use crate::broker::base::identity::ClientInfo;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::wake::Wake;
-use crate::broker::base::{ClientSlot, LogSlot, work};
+use crate::broker::base::{ClientSlot, LogSlot};
 use crate::broker::log::TopicLogName;
+use crate::broker::log::topic_log::SubscriberRef;
 use crate::broker::mail::command::RuntimeCommand;
 use crate::broker::mail::lag::PartLag;
 use crate::broker::mail::query::{
@@ -61,7 +62,8 @@ pub(crate) struct QueriesState {
 struct OpenQuery {
     id: u64,
     query: Arc<Query>,
-    /// The search among the clients, the accounts or the topic logs has not looked at the slots below this.
+    /// The search among the clients, accounts, topic logs or subscribers has not looked at the slots below
+    /// this.
     unchecked: u32,
     /// The connections of the client that the query names.
     found: Vec<ConnectionId>,
@@ -69,6 +71,8 @@ struct OpenQuery {
     users: Vec<UserRow>,
     topics: TopicList,
     subscriptions: Vec<SubscriptionsRow>,
+    /// A map, because the search may meet a subscriber twice.
+    subscribers: BTreeMap<SubscriberRef, Subscriber>,
     sessions: SessionSearch,
     unread: BTreeMap<u32, PartLag>,
     estimate: estimate::EstimateScan,
@@ -134,6 +138,8 @@ impl Queries<'_> {
             self.shard.logs.end()
         } else if let Query::Unread { cursors } = &*query {
             cursors.len() as u32
+        } else if matches!(*query, Query::Presence { .. }) {
+            u32::MAX
         } else {
             self.shard.clients.slots()
         };
@@ -146,6 +152,7 @@ impl Queries<'_> {
             users: Vec::new(),
             topics: TopicList::default(),
             subscriptions: Vec::new(),
+            subscribers: BTreeMap::new(),
             sessions: SessionSearch::default(),
             unread: BTreeMap::new(),
             estimate: estimate::EstimateScan::default(),
@@ -183,7 +190,7 @@ impl Queries<'_> {
                 Some(probed) => Worked::Complete(QueryResult::Probe(probed)),
                 None => Worked::Probing,
             },
-            Query::Presence { topic, listed } => Worked::Complete(self.find_subscribers(topic, *listed)),
+            Query::Presence { topic, listed } => self.find_subscribers(topic, *listed, open),
             Query::Why { client, topic, last } => {
                 let is_complete = self.find_sessions(client, open);
                 Worked::complete_if(is_complete, || {
@@ -257,26 +264,5 @@ impl Queries<'_> {
     fn logs_of(&self, topic: &SmolStr) -> impl Iterator<Item = LogSlot> + use<> {
         let partition = self.shard.turn.config.classes.partition_of(topic);
         self.shard.logs.find_both(&TopicLogName::of_topic(topic.clone(), partition))
-    }
-
-    /// Counts the subscribers of a topic on this shard, and describes at most `listed` of them. Subscriptions
-    /// to filters are not included.
-    fn find_subscribers(&mut self, topic: &SmolStr, listed: usize) -> QueryResult {
-        let Services { turn, logs, clients, .. } = &self.shard;
-        let count = self.logs_of(topic).map(|slot| logs[slot].subscribers.len() as u64).sum();
-        let listed = self
-            .logs_of(topic)
-            .flat_map(|slot| &logs[slot].subscribers)
-            .take(listed.min(LISTED_MAX))
-            .map(|listed| {
-                let client = &clients[listed.client];
-                let id = turn.subscription_number(clients.id(listed.client), client.cursors[listed.sub].id);
-                let info = client.authorization().and_then(|token| token.info.as_deref()).map(SmolStr::new);
-                let ClientInfo { id: client, subject, .. } = client.info();
-                (turn.routes().own, Subscriber { id, client, subject, info })
-            });
-        let subscribers: Vec<_> = listed.collect();
-        self.shard.turn.work += work::MATCH * subscribers.len() as u64;
-        QueryResult::Presence { count, subscribers }
     }
 }

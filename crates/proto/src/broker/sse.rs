@@ -367,7 +367,12 @@ impl Sse<'_> {
             self.broker.turn().work += work::FRAME + work::SUBSCRIPTION * cursors.len() as u64;
             self.broker.subscribe(
                 id,
-                &Subscribe { subscription: SubscriptionId(number), topic, start },
+                &Subscribe {
+                    subscription: SubscriptionId(number),
+                    topic,
+                    start,
+                    presence: parameters.presence,
+                },
                 &cursors,
             );
         }

@@ -24,6 +24,7 @@
 //! | `merge` | the same loop for a client that gets each partition in one order across subscriptions |
 //! | `order_waits` | wakes such a client when no earlier message can be on its way any more |
 //! | `missed` | counts the messages that subscribers miss, and reports them |
+//! | `unlisted` | the cursors that do not make their users present |
 //! | `prefetch` | loads what the next messages need into the processor's cache |
 
 mod broadcasts;
@@ -43,6 +44,7 @@ mod parts;
 pub(crate) mod prefetch;
 mod progress;
 mod start;
+mod unlisted;
 
 pub(crate) use catch_up::Unavailable;
 pub(crate) use migration::Checked;
@@ -76,6 +78,7 @@ use outgoing::SentToMember;
 use progress::ProgressQueue;
 use std::collections::{BTreeMap, VecDeque};
 use tracing::debug;
+use unlisted::Unlisted;
 
 /// The charge for an entry among the subscribers of a topic log, whose list is at least a quarter full.
 const SUBSCRIBER_BYTES: usize = 4 * size_of::<SubscriberRef>();
@@ -128,6 +131,7 @@ pub(crate) struct SubscriptionsState {
     sent_to_member: Vec<SentToMember>,
     done: done::DoneByCursor,
     missed: missed::Missed,
+    unlisted: Unlisted,
     /// Set while subscriptions or topic logs may still belong to the former classes.
     migration: Option<migration::Migration>,
 }
@@ -211,6 +215,10 @@ impl SubscriptionsState {
         self.catch_ups.held_bytes()
     }
 
+    pub(crate) const fn unlisted(&self) -> &Unlisted {
+        &self.unlisted
+    }
+
     pub(crate) const fn is_migrating(&self) -> bool {
         self.migration.is_some()
     }
@@ -290,6 +298,7 @@ impl SubscriptionsState {
         }
         self.broadcasts.invariants(logs);
         self.order_waits.invariants();
+        self.unlisted.invariants(|subscriber| clients.sub(subscriber).map(|sub| sub.log));
         self.catch_ups.invariants(reading_pages);
         assert_eq!(count, turn.stats.load(Stat::Subscriptions), "subscriptions are miscounted");
     }
@@ -420,7 +429,7 @@ impl Subscriptions<'_> {
             let client = &self.clients[id.slot];
             let Some(sub) = client.cursors.at(index) else { continue };
             let log = &self.logs[sub.log];
-            let is_subscribed = true;
+            let is_subscribed = !self.state.unlisted.contains(SubscriberRef { client: id.slot, sub: index });
             let (released, charged) =
                 self.observer.handle_presence(self.turn, log, id, client, sub.id, is_subscribed);
             self.clients.ledger.adjust(id.slot, released, charged);
@@ -448,6 +457,7 @@ impl Subscriptions<'_> {
         let cursors_bytes_before = client.cursors.memory();
         let sub = client.cursors.remove(index);
         self.state.done.remove(subscriber);
+        let unlisted_bytes = self.state.unlisted.remove(subscriber, sub.log);
         let cursors_bytes = client.cursors.memory();
         self.end_deliveries(id, index, &sub, cause);
         let client = &self.clients[id.slot];
@@ -485,7 +495,7 @@ impl Subscriptions<'_> {
         if is_exempt {
             self.clients.ledger.allow(id.slot, CURSOR_BYTES_MAX + shared, 0);
         }
-        let released = SUBSCRIBER_BYTES + shared + cursors_bytes_before + presence_bytes;
+        let released = SUBSCRIBER_BYTES + shared + cursors_bytes_before + presence_bytes + unlisted_bytes;
         self.clients.ledger.adjust(id.slot, released, cursors_bytes);
         // The last subscriber has moved to the free index, and takes over the charge if it is the first one
         // now.

@@ -131,7 +131,12 @@ impl Client {
         let rotation = again.len().min(rotation);
         again.rotate_left(rotation);
         for (subscription, topic, start) in again {
-            self.send(&Payload::Subscribe(Subscribe { subscription, topic: TOPICS[topic], start }));
+            self.send(&Payload::Subscribe(Subscribe {
+                subscription,
+                topic: TOPICS[topic],
+                start,
+                presence: true,
+            }));
         }
     }
 
@@ -163,7 +168,12 @@ impl Client {
         let subscription = SubscriptionId(self.subscriptions.len() as u32);
         let known = Subscription { topic, start, cursor: None, live: false, received: BTreeSet::new() };
         self.subscriptions.insert(subscription, known);
-        self.send(&Payload::Subscribe(Subscribe { subscription, topic: TOPICS[topic], start }));
+        self.send(&Payload::Subscribe(Subscribe {
+            subscription,
+            topic: TOPICS[topic],
+            start,
+            presence: true,
+        }));
     }
 
     /// Queues a publish; it is sent when the node's window allows.

@@ -16,6 +16,8 @@ const START_AFTER_EACH: u64 = 4;
 const START_GROUP: u64 = 5;
 const START_REPLAY: u64 = 6;
 const START_UNORDERED_GROUP: u64 = 7;
+/// A flag that is added to any of these.
+const START_NO_PRESENCE: u64 = 16;
 const REPLAY_VALUES: u64 = 0;
 const REPLAY_SINCE: u64 = 1;
 const REPLAY_RECENT: u64 = 2;
@@ -158,34 +160,37 @@ pub struct Subscribe<'a> {
     /// Topic name or filter. Not validated.
     pub topic: &'a str,
     pub start: Start<'a>,
+    /// Whether a subscription to a single topic makes its user present there.
+    pub presence: bool,
 }
 
 impl<'a> Subscribe<'a> {
     pub(super) fn put<S: Sink>(&self, sink: &mut S) {
         sink.varint(u64::from(self.subscription.0));
         sink.str(self.topic, TOPIC_BYTES_MAX);
+        let flags = if self.presence { 0 } else { START_NO_PRESENCE };
         match self.start {
-            Start::New => sink.varint(START_NEW),
-            Start::Last => sink.varint(START_LAST),
-            Start::First => sink.varint(START_FIRST),
+            Start::New => sink.varint(START_NEW | flags),
+            Start::Last => sink.varint(START_LAST | flags),
+            Start::First => sink.varint(START_FIRST | flags),
             Start::After(position) => {
-                sink.varint(START_AFTER);
+                sink.varint(START_AFTER | flags);
                 put_position(sink, position);
             }
             Start::AfterEach(cursors) => {
-                sink.varint(START_AFTER_EACH);
+                sink.varint(START_AFTER_EACH | flags);
                 cursors.put(sink);
             }
             Start::Group(name) => {
-                sink.varint(START_GROUP);
+                sink.varint(START_GROUP | flags);
                 sink.str(name, GROUP_BYTES_MAX);
             }
             Start::UnorderedGroup(name) => {
-                sink.varint(START_UNORDERED_GROUP);
+                sink.varint(START_UNORDERED_GROUP | flags);
                 sink.str(name, GROUP_BYTES_MAX);
             }
             Start::Replay(replay, cursors) => {
-                sink.varint(START_REPLAY);
+                sink.varint(START_REPLAY | flags);
                 replay.put(sink);
                 cursors.put(sink);
             }
@@ -193,22 +198,21 @@ impl<'a> Subscribe<'a> {
     }
 
     pub(super) fn decode(reader: &mut Reader<'a>) -> Result<Self, Unreadable> {
-        Ok(Self {
-            subscription: subscription_id(reader)?,
-            topic: reader.str("topic", TOPIC_BYTES_MAX)?,
-            start: match reader
-                .choice("start", |number| (number <= START_UNORDERED_GROUP).then_some(number))?
-            {
-                START_NEW => Start::New,
-                START_LAST => Start::Last,
-                START_FIRST => Start::First,
-                START_AFTER => Start::After(position(reader, "position")?),
-                START_AFTER_EACH => Start::AfterEach(Cursors::decode(reader)?),
-                START_GROUP => Start::Group(reader.str("group", GROUP_BYTES_MAX)?),
-                START_UNORDERED_GROUP => Start::UnorderedGroup(reader.str("group", GROUP_BYTES_MAX)?),
-                _ => Start::Replay(Replay::decode(reader)?, Cursors::decode(reader)?),
-            },
-        })
+        let subscription = subscription_id(reader)?;
+        let topic = reader.str("topic", TOPIC_BYTES_MAX)?;
+        let is_known = |number: &u64| number & !START_NO_PRESENCE <= START_UNORDERED_GROUP;
+        let number = reader.choice("start", |number| Some(number).filter(is_known))?;
+        let start = match number & !START_NO_PRESENCE {
+            START_NEW => Start::New,
+            START_LAST => Start::Last,
+            START_FIRST => Start::First,
+            START_AFTER => Start::After(position(reader, "position")?),
+            START_AFTER_EACH => Start::AfterEach(Cursors::decode(reader)?),
+            START_GROUP => Start::Group(reader.str("group", GROUP_BYTES_MAX)?),
+            START_UNORDERED_GROUP => Start::UnorderedGroup(reader.str("group", GROUP_BYTES_MAX)?),
+            _ => Start::Replay(Replay::decode(reader)?, Cursors::decode(reader)?),
+        };
+        Ok(Self { subscription, topic, start, presence: number & START_NO_PRESENCE == 0 })
     }
 }
 

@@ -437,9 +437,9 @@ fn subscribe() -> BoxedStrategy<Drawn> {
         Just(Start::UnorderedGroup("")),
         replay.prop_map(|replay| Start::Replay(replay, Cursors::new(&[]))),
     ];
-    (number_u32(), text(TOPIC_BYTES_MAX), start, cursors(), text(GROUP_BYTES_MAX))
-        .prop_map(|(id, text, start, cursors, group)| {
-            let subscribe = Subscribe { subscription: SubscriptionId(id), topic: "", start };
+    (number_u32(), text(TOPIC_BYTES_MAX), start, cursors(), text(GROUP_BYTES_MAX), any::<bool>())
+        .prop_map(|(id, text, start, cursors, group, presence)| {
+            let subscribe = Subscribe { subscription: SubscriptionId(id), topic: "", start, presence };
             Drawn { text, cursors, texts: vec![group], ..Payload::Subscribe(subscribe).into() }
         })
         .boxed()

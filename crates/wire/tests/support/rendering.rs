@@ -108,6 +108,9 @@ pub(crate) fn frame(frame: &Frame<'_>) -> String {
         Payload::Subscribe(subscribe) => {
             line.plain("subscription", subscribe.subscription.0);
             line.text("topic", subscribe.topic);
+            if !subscribe.presence {
+                line.plain("presence", "no");
+            }
             match subscribe.start {
                 Start::New => line.plain("start", "new"),
                 Start::Last => line.plain("start", "last"),

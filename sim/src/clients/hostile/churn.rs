@@ -19,9 +19,10 @@ pub(super) async fn act(raw: &mut Raw, random: &mut Random) {
         let topic = random.pick(TOPICS);
         let subscription = SubscriptionId(round as u32);
         raw.topics.insert(subscription, topic);
-        bytes.extend(
-            raw.frame(&Payload::Subscribe(Subscribe { subscription, topic, start: Start::New }), WIDE),
-        );
+        bytes.extend(raw.frame(
+            &Payload::Subscribe(Subscribe { subscription, topic, start: Start::New, presence: true }),
+            WIDE,
+        ));
         for _ in 0..random.range(0..=3) {
             number += 1;
             let publish = Publish::new(number, topic, topic.as_bytes());

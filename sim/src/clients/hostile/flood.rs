@@ -39,7 +39,8 @@ pub(super) async fn filters(raw: &mut Raw, random: &mut Random) {
     let mut bytes = raw.hello(random.number(), WIDE);
     for (subscription, topic) in (1..).zip(FILTERS) {
         let start = random.pick(&[Start::New, Start::First]);
-        let subscribe = Subscribe { subscription: SubscriptionId(subscription), topic, start };
+        let subscribe =
+            Subscribe { subscription: SubscriptionId(subscription), topic, start, presence: true };
         bytes.extend(raw.frame(&Payload::Subscribe(subscribe), WIDE));
     }
     for number in 1..=random.range(10..=100) {

@@ -138,7 +138,12 @@ async fn never_reads(raw: &mut Raw, random: &mut Random) {
         bytes.extend(raw.subscribe(random.length(0..=9), WIDE));
     } else {
         // Its own messages fill its receive buffer.
-        let subscribe = Subscribe { subscription: SubscriptionId(1), topic: "hostile.1", start: Start::New };
+        let subscribe = Subscribe {
+            subscription: SubscriptionId(1),
+            topic: "hostile.1",
+            start: Start::New,
+            presence: true,
+        };
         bytes.extend(raw.frame(&Payload::Subscribe(subscribe), WIDE));
         for number in 1..=30 {
             let publish = Publish::new(number, "hostile.1", &[b'x'; 600]);

@@ -7,6 +7,7 @@
 //! - A subscription has no duplicate and no silent gap, however often it is renewed or resumed.
 //! - In the end the users who stay get new messages, and presence and its summary list exactly them, each
 //!   with its `info`.
+//! - A user who only subscribes without presence gets new messages too, and is never listed.
 //! - In the scenario, closing one of two tabs is no leave, and the connection events add up to the
 //!   connections that are open.
 
@@ -22,7 +23,7 @@ use multibeam_client::{Client, Event, Presence, PresenceEvent, Publish, Start, T
 use multibeam_node::config::NodeConfig;
 use multibeam_token::Claims;
 use serde_json::{Value, json};
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::rc::Rc;
@@ -37,10 +38,13 @@ pub(super) const ORACLE: &str = "rooms";
 const ROOM: &str = "room.1";
 const USERS: usize = 4;
 /// The connections that its clients may have at one node.
-pub(crate) const CONNECTIONS: usize = 4 * USERS + 1;
+pub(crate) const CONNECTIONS: usize = 4 * USERS + 2;
 
 /// The first users stay in the end, and the others leave.
 const STAYING: usize = 2;
+
+/// The user who counts unread messages, and never opens the room.
+const COUNTER: usize = USERS + 3;
 
 /// Lifetime of a subscription token.
 const LIFETIME_S: u64 = 3;
@@ -88,6 +92,8 @@ pub(super) struct Run {
     left: Rc<RefCell<BTreeSet<String>>>,
     /// The last summary of the presence.
     summary: Rc<RefCell<Value>>,
+    /// The publish time of the newest message that [`COUNTER`] has got.
+    counted_ms: Rc<Cell<u64>>,
 }
 
 /// Runs until the faults are over, and the room has settled. The plan's recovery waits for that.
@@ -98,6 +104,7 @@ pub(super) async fn run(stage: Rc<Stage>) -> Run {
         lists: Rc::default(),
         left: Rc::default(),
         summary: Rc::default(),
+        counted_ms: Rc::default(),
     };
     for user in 0..USERS {
         spawn_local(run.clone().visit(user));
@@ -107,6 +114,7 @@ pub(super) async fn run(stage: Rc<Stage>) -> Run {
         spawn_local(run.clone().watch(watcher));
     }
     spawn_local(run.clone().follow_summary());
+    spawn_local(run.clone().count_unread());
     spawn_local(run.clone().publish());
     run.moderate().await;
     let since_ms = wall_ms();
@@ -229,7 +237,10 @@ impl Run {
         });
         let client = self.client(move || sign(&claims_of(user, 3600))).with_subscription_token(room_token);
         while user < STAYING || !self.is_over() {
-            let Ok(mut room) = client.subscribe(ROOM, Start::New) else { return };
+            // The users who stay have to be present in the end, whichever visit is their last one.
+            let has_presence = user < STAYING || self.stage.draw(0..=2) > 0;
+            let tab = if has_presence { client.clone() } else { client.without_presence() };
+            let Ok(mut room) = tab.subscribe(ROOM, Start::New) else { return };
             let leaves_at = Instant::now() + Duration::from_millis(self.stage.draw(200..=8_000));
             let mut last = None;
             while if self.is_over() { user < STAYING } else { Instant::now() < leaves_at } {
@@ -242,10 +253,7 @@ impl Run {
                                 .shared
                                 .fail(ORACLE, format!("{message:?} is a duplicate, or follows a silent gap"));
                         }
-                        self.check_delivery(
-                            user,
-                            message.body.first_chunk().copied().map_or(0, u64::from_be_bytes),
-                        );
+                        self.check_delivery(user, publish_time_ms(&message.body));
                     }
                     Ok(None) => break,
                     Ok(Some(_)) | Err(_) => {}
@@ -276,6 +284,19 @@ impl Run {
         }
     }
 
+    async fn count_unread(self) {
+        let claims = || Claims { subscribe: vec![ROOM.to_owned()], ..claims_of(COUNTER, 3600) };
+        let client = self.client(move || sign(&claims())).without_presence();
+        while let Ok(mut room) = client.subscribe(ROOM, Start::New) {
+            while let Some(event) = room.next().await {
+                if let Event::Message(message) = event {
+                    self.counted_ms.set(publish_time_ms(&message.body));
+                }
+            }
+            self.stage.pause(500..=500).await;
+        }
+    }
+
     async fn publish(self) {
         let client =
             self.client(|| sign(&Claims { publish: vec![ROOM.to_owned()], ..claims_of(USERS + 1, 3600) }));
@@ -296,7 +317,13 @@ impl Run {
                 if let PresenceEvent::Left(member) = event {
                     self.left.borrow_mut().extend(member.sub);
                 }
-                self.lists.borrow_mut()[watcher] = list_of(&presence);
+                let list = list_of(&presence);
+                if list.contains_key(&subject(COUNTER)) {
+                    self.stage
+                        .shared
+                        .fail(ORACLE, "a user who subscribes without presence is listed".to_owned());
+                }
+                self.lists.borrow_mut()[watcher] = list;
             }
             self.stage.pause(500..=500).await;
         }
@@ -364,6 +391,9 @@ impl Run {
         {
             return Err(format!("user {user} gets no new message of the room"));
         }
+        if self.counted_ms.get() < since_ms {
+            return Err("the subscription without presence gets no new message of the room".to_owned());
+        }
         let expected: BTreeMap<String, Value> =
             (0..STAYING).map(|user| (subject(user), json!(user))).collect();
         let summary = self.summary.borrow();
@@ -379,6 +409,10 @@ impl Run {
             .find(|list| **list != expected)
             .map_or(Ok(()), |list| Err(format!("presence lists {list:?}")))
     }
+}
+
+fn publish_time_ms(body: &[u8]) -> u64 {
+    body.first_chunk().copied().map_or(0, u64::from_be_bytes)
 }
 
 fn list_of(presence: &Presence) -> BTreeMap<String, Value> {

@@ -66,6 +66,7 @@ fn node_with_members_of_a_group_is_killed() {
 fn users_of_a_room_come_and_go() {
     assert_passes(calm(Story::Rooms));
     assert_detects(calm(Story::Rooms), Mutation::LeaveOmitted);
+    assert_detects(calm(Story::Rooms), Mutation::UnlistedListed);
 }
 
 fn node_with_users_of_a_room_is_killed() {

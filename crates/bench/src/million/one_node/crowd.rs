@@ -86,7 +86,7 @@ impl Client {
         let features = Features::NONE;
         let producer = ProducerId(client.stream.local_addr()?.port().into());
         let hello = Hello { features, window_unit_log2: 10, producer, agent: "bench", system, token: "" };
-        let subscribe = Subscribe { subscription: SUBSCRIPTION, topic, start: Start::New };
+        let subscribe = Subscribe { subscription: SUBSCRIPTION, topic, start: Start::New, presence: true };
         client.send(&[Payload::Hello(hello), Payload::Subscribe(subscribe)])?;
         Ok(client)
     }

@@ -523,7 +523,8 @@ impl Exchange {
             let mut parts = Vec::new();
             let topic = subscription.selector.as_str();
             let (earlier, start) = subscription.resume_start(&mut parts);
-            let payload = Payload::Subscribe(Subscribe { subscription: id, topic, start });
+            let presence = subscription.has_presence;
+            let payload = Payload::Subscribe(Subscribe { subscription: id, topic, start, presence });
             let is_early = self.established.is_none();
             let used = self.early_bytes;
             if is_early && !earlier.is_empty() {

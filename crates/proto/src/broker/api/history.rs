@@ -195,6 +195,6 @@ fn subscribe(broker: &mut Broker<'_>, id: ConnectionId, request: &HistoryRequest
         HistoryRange::After(SavedCursor::Filter(_)) => Start::AfterEach(Cursors::new(&[])),
     };
     broker.turn().work += cursors.len() as u64;
-    broker.subscribe(id, &Subscribe { subscription: SUBSCRIPTION, topic, start }, &cursors);
+    broker.subscribe(id, &Subscribe { subscription: SUBSCRIPTION, topic, start, presence: false }, &cursors);
     Ok(())
 }

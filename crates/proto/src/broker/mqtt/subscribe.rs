@@ -347,7 +347,12 @@ impl Mqtt<'_> {
         if is_new {
             let start = if wants_retained { VALUES } else { Start::New };
             for (source, text) in &sources {
-                self.subscribe(id, index, &Subscribe { subscription: *source, topic: text, start }, &[]);
+                self.subscribe(
+                    id,
+                    index,
+                    &Subscribe { subscription: *source, topic: text, start, presence: true },
+                    &[],
+                );
             }
         }
         if self.client(id).accepts_input() { Ok(()) } else { Err(Halted) }
@@ -536,7 +541,12 @@ impl Mqtt<'_> {
                 return;
             }
             let start = group.as_deref().map_or(Start::New, Start::UnorderedGroup);
-            self.subscribe(id, index, &Subscribe { subscription: source, topic: &text, start }, &[]);
+            self.subscribe(
+                id,
+                index,
+                &Subscribe { subscription: source, topic: &text, start, presence: true },
+                &[],
+            );
         }
     }
 
@@ -581,7 +591,7 @@ impl Mqtt<'_> {
             self.subscribe(
                 id,
                 index,
-                &Subscribe { subscription: source, topic: &text, start: VALUES },
+                &Subscribe { subscription: source, topic: &text, start: VALUES, presence: true },
                 &cursors,
             );
         }

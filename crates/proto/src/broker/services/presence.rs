@@ -142,10 +142,10 @@ impl Presence {
         true
     }
 
-    /// The subscription `id` of a client to `log` begins or ends, as `is_subscribed` says. It may be called
-    /// again for a subscription that stays. Only the subscription of a socket to a single topic with
-    /// presence, or to its summary, counts. Returns the bytes that the caller has to release and those that
-    /// it has to charge.
+    /// The subscription `id` of a client to `log` begins or ends, as `is_subscribed` says. One without
+    /// presence never begins here. It may be called again for a subscription that stays. Only the
+    /// subscription of a socket to a single topic with presence, or to its summary, counts. Returns the bytes
+    /// that the caller has to release and those that it has to charge.
     pub(super) fn handle_subscription(
         &mut self,
         turn: &mut Turn,

@@ -33,6 +33,8 @@ pub(super) struct Parameters {
     pub(super) start: Start<'static>,
     /// The id of the last event that the client has.
     pub(super) after: Option<String>,
+    /// Whether the stream makes its user present in its topics.
+    pub(super) presence: bool,
 }
 
 impl<'a> Head<'a> {
@@ -87,6 +89,7 @@ impl Parameters {
         let mut since = None;
         let mut after = None;
         let mut last_event_id = None;
+        let mut presence = true;
         for (name, value) in form_urlencoded::parse(head.query.as_bytes()) {
             match (&*name, &*value) {
                 ("topic", _) if topics.len() == TOKEN_TOPICS_MAX => {
@@ -114,6 +117,11 @@ impl Parameters {
                         "the parameter start must be new, last, first or values",
                     ));
                 }
+                ("presence", "true") => presence = true,
+                ("presence", "false") => presence = false,
+                ("presence", _) => {
+                    return Err(StreamError::malformed("the parameter presence must be true or false"));
+                }
                 ("token" | "access_token" | "authorization", _) => {
                     return Err(StreamError::malformed(
                         "tokens are not accepted in the URL, because proxies log URLs; send the token in \
@@ -130,7 +138,7 @@ impl Parameters {
         // `EventSource` reconnects with the same URL, so the header is the newer one.
         let after =
             head.last_event_id.map(|id| String::from_utf8_lossy(id).into_owned()).or(last_event_id).or(after);
-        Ok(Self { topics, start: start.or(since).unwrap_or(Start::New), after })
+        Ok(Self { topics, start: start.or(since).unwrap_or(Start::New), after, presence })
     }
 }
 
@@ -169,7 +177,12 @@ mod tests {
             b"GET /v1/subscribe?topic=a.%3E&after=1:1&start=last HTTP/1.1\r\nLast-Event-ID: 1:2\r\n\r\n";
         assert_eq!(
             Parameters::parse(&Head::parse(request, true).unwrap()).unwrap(),
-            Parameters { topics: vec!["a.>".to_owned()], start: Start::Last, after: Some("1:2".to_owned()) }
+            Parameters {
+                topics: vec!["a.>".to_owned()],
+                start: Start::Last,
+                after: Some("1:2".to_owned()),
+                presence: true
+            }
         );
     }
 }

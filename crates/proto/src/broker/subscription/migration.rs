@@ -323,7 +323,8 @@ impl Subscriptions<'_> {
                 (StartKind::After, Beginning { requested: None, reports_replay_end, continuation })
             }
         };
-        let mut part = Part { name, start, cursor: sub.cursor, beginning };
+        let has_presence = !self.state.unlisted.contains(subscriber);
+        let mut part = Part { name, start, cursor: sub.cursor, beginning, has_presence };
         // The cursor of a topic names no partition. If it is past the seal, it comes from the child already.
         if let Some(seal) = seal.filter(|_| part.name.filter) {
             part.limit_to(seal);

@@ -25,6 +25,8 @@ pub(crate) struct Part {
     pub(super) start: StartKind,
     pub(super) cursor: Position,
     pub(super) beginning: Beginning,
+    /// It makes its user present, if it reads a single topic.
+    pub(super) has_presence: bool,
 }
 
 /// What a waiting cursor needs for its start, beside what is in the row of its client.
@@ -68,6 +70,7 @@ impl Part {
             start: if cursor.is_some() { StartKind::After } else { otherwise },
             cursor: cursor.unwrap_or_default(),
             beginning: Beginning::default(),
+            has_presence: true,
         }
     }
 
@@ -162,6 +165,7 @@ impl Subscriptions<'_> {
             if inherited.is_some() {
                 part.start = StartKind::Inherited;
             }
+            part.has_presence = subscribe.presence;
             Ok(part)
         };
         partitions.into_iter().map(part).collect()

@@ -214,7 +214,8 @@ impl Subscriptions<'_> {
     ) {
         // Starting it looks at all cursors of the client.
         self.turn.work += u64::from(self.clients[id.slot].cursors.end());
-        let part = Part::resuming(name, cursor, StartKind::Oldest);
+        // Lanes come and go, so they would say nothing about who is there.
+        let part = Part { has_presence: false, ..Part::resuming(name, cursor, StartKind::Oldest) };
         // The member does not learn of the lane before it has started.
         let waiting = Waiting {
             start: part.start,
@@ -290,14 +291,16 @@ impl Subscriptions<'_> {
         let unverified = sub.resumes_at().filter(|_| part.beginning.continuation.is_none());
         self.state.waiting.insert((slot, subscriber), part.beginning);
         self.turn.stats.add(Stat::Subscriptions, u64::from(!id.is_internal()));
-        let is_subscribed = true;
+        let unlisted_bytes =
+            if part.has_presence { 0 } else { self.state.unlisted.add(subscriber, slot, log) };
+        let is_subscribed = !self.state.unlisted.contains(subscriber);
         let (released, charged) =
             self.observer.handle_presence(self.turn, log, id, client, subscription, is_subscribed);
         let cursors_bytes = client.cursors.memory();
         self.clients.ledger.adjust(
             id.slot,
             cursors_bytes_before + refund + released,
-            cursors_bytes + charged,
+            cursors_bytes + charged + unlisted_bytes,
         );
         if is_exempt(part.name.filter, part.name.partition, self.turn) {
             self.clients.ledger.allow(id.slot, 0, CURSOR_BYTES_MAX + shared - refund);
@@ -835,6 +838,7 @@ impl Subscriptions<'_> {
             let id = self.clients.id(subscriber.client);
             let log = &mut self.logs[to];
             let sub = &mut self.clients[subscriber.client].cursors[subscriber.sub];
+            self.state.unlisted.handle_move(subscriber, from, to);
             sub.log = to;
             sub.subscriber = log.subscribers.len() as u32;
             log.subscribers.push(subscriber);

@@ -413,7 +413,8 @@ fn proxy_of_a_follower_lets_the_leader_refuse_a_cursor_that_is_ahead() {
     // Returns the number of subscriptions that the client has then, and the upstream node.
     let mut resume_at = |offset: u8| {
         let start = Start::After(Position::new(1, offset.into()));
-        let subscribe = Subscribe { subscription: SubscriptionId(offset.into()), topic: &topic(), start };
+        let subscribe =
+            Subscribe { subscription: SubscriptionId(offset.into()), topic: &topic(), start, presence: true };
         nodes.shard(3).broker().subscribe(client, &subscribe, &[]);
         nodes.run();
         let shard = nodes.shard(3);

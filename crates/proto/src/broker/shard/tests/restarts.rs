@@ -68,7 +68,7 @@ fn subscription_to_new_messages_starts_after_the_restored_tail() {
     assert!(shard.broker().connect(id, &credentials, SystemStart::None, now).is_ok());
     shard.broker().subscribe(
         id,
-        &Subscribe { subscription: SubscriptionId(1), topic: &topic(), start: Start::New },
+        &Subscribe { subscription: SubscriptionId(1), topic: &topic(), start: Start::New, presence: true },
         &[],
     );
     sync_write(&mut nodes);
