@@ -3,7 +3,8 @@
 //! Owns the header, the payload of each frame type, limits, close codes, error codes and the ids on the wire.
 //! Node, client, simulator and fuzzer all use it; [`link`] has the frames between nodes, and [`mqtt`] the
 //! packets of MQTT. It does no I/O and reads no clock. Decoding never allocates: a decoded frame borrows from
-//! the input. Encoding only allocates when the caller's vector has to grow.
+//! the input. Encoding only allocates when the caller's vector has to grow. The module `centrifuge` has
+//! the records of Centrifugo's SDKs, most of which own their fields.
 //!
 //! ```text
 //!  0        2     3     4          8          12       14       16
@@ -16,6 +17,8 @@
 
 #![forbid(unsafe_code)]
 
+#[cfg(feature = "centrifuge")]
+pub mod centrifuge;
 mod close;
 mod codec;
 mod compact;
