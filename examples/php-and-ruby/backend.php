@@ -1,0 +1,10 @@
+<?php
+
+require __DIR__ . '/multibeam.php';
+
+$push = new Multibeam(getenv('PUSH_URL') ?: 'http://127.0.0.1:7480', trim(file_get_contents('secret.key')));
+$user = $argv[1];
+
+$topic = 'user.' . Multibeam::topicSegment($user) . '.msg';
+$push->publish($topic, 'Order 17 has been shipped.', key: 'order-17-shipped');
+echo $push->token($user, ['subscribe' => ['user.${sub}.msg']]);
