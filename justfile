@@ -36,6 +36,11 @@ test-browser:
     cargo build
     cd clients/js && npm ci && npm run test:browser
 
+# Run Centrifugo's SDKs against real nodes; takes `--newest`, and needs Node.js and Python with venv
+test-centrifuge *flags:
+    cargo build
+    .ci/centrifuge {{flags}}
+
 # Run the Autobahn cases against the WebSocket layer; needs Python with venv
 autobahn:
     cargo build --workspace --example echo

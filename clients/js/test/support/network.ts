@@ -51,17 +51,28 @@ export async function network(t: TestContext): Promise<Network> {
 export async function balancer(t: TestContext, nodes: Node[]) {
   /** The node of each connection so far. */
   const targets: Node[] = [];
+  const relays: Socket[][] = [];
   let nextIndex = 0;
   const server = createServer((client) => {
     const target = nodes[nextIndex++ % nodes.length]!;
     targets.push(target);
     const node = connect(Number(target.clients.split(":")[1]), "127.0.0.1");
+    relays.push([client, node]);
     pipeline(client, node, client, () => [client, node].forEach((socket) => socket.destroy()));
   });
-  t.after(() => server.close());
+  t.after(() => {
+    server.close();
+    for (const socket of relays.flat()) socket.destroy();
+  });
   await once(server.listen(0, "127.0.0.1"), "listening");
   const address = `127.0.0.1:${(server.address() as AddressInfo).port}`;
-  return { address, targets, sendNextTo: (node: Node) => (nextIndex = nodes.indexOf(node)) };
+  return {
+    address,
+    targets,
+    sendNextTo: (node: Node) => (nextIndex = nodes.indexOf(node)),
+    /** The present connections pass no more bytes but stay open, as after a change of the network. */
+    silence: () => relays.flat().forEach((socket) => socket.unpipe()),
+  };
 }
 
 /**

@@ -1,6 +1,6 @@
 // Real nodes for tests: the binary named by the variable MULTIBEAM, or the debug build.
 
-import { spawn } from "node:child_process";
+import { type ChildProcessByStdio, spawn } from "node:child_process";
 import { randomInt } from "node:crypto";
 import { once } from "node:events";
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
@@ -8,6 +8,7 @@ import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { createInterface } from "node:readline";
+import type { Readable } from "node:stream";
 import type { TestContext } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { pathOf } from "./files.js";
@@ -16,6 +17,8 @@ export const BINARY = process.env.MULTIBEAM ?? pathOf("target/debug/multibeam");
 
 /** Only ends a test that hangs. */
 export const OPTIONS = { timeout: 180_000 };
+
+type Child = ChildProcessByStdio<null, Readable, Readable>;
 
 export interface Node {
   clients: string;
@@ -28,14 +31,29 @@ export interface SingleNode extends Node {
   exited: Promise<unknown>;
   /** Resolves with the first line of the log, past or future, that contains `text`. */
   logged(text: string): Promise<string>;
+  /** Starts the node again once it has exited, with the same data. Its addresses and its `pid` change. */
+  restart(): Promise<void>;
 }
 
 /** Starts a single node, until the end of the test. */
 export async function serve(t: TestContext, ...options: string[]): Promise<SingleNode> {
   const args = ["serve", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--log-level", "warn"];
-  const { output, ...rest } = await start(t, [...args, ...options], /^\s*admin /);
-  const clients = /^\s*clients +(\S+)/m.exec(output)![1]!;
-  return { clients, admin: /http:\/\/([\d.:]+)/.exec(output)![1]!, ...rest };
+  const start = starter(t, [...args, ...options], /^\s*admin /);
+  const run = async () => {
+    const { output, ...rest } = await start();
+    const clients = /^\s*clients +(\S+)/m.exec(output)![1]!;
+    return { clients, admin: /http:\/\/([\d.:]+)/.exec(output)![1]!, ...rest };
+  };
+  const restart = async () => {
+    await node.exited;
+    Object.assign(node, await run());
+  };
+  const node: SingleNode = { ...(await run()), restart };
+  return node;
+}
+
+export async function untilReady(node: Node): Promise<void> {
+  while (!(await fetch(`http://${node.admin}/readyz`)).ok) await sleep(100);
 }
 
 /** As `serve`, for a node whose topics evict their messages also during a burst. */
@@ -50,11 +68,8 @@ export async function serveWithoutBursts(t: TestContext): Promise<SingleNode> {
 
 /** Starts a cluster of three nodes, until the end of the test. */
 export async function cluster(t: TestContext): Promise<(Node & { name: string; pid: number })[]> {
-  const { output } = await start(
-    t,
-    ["dev", "--nodes", "3", "--base-port", String(await freeBasePort())],
-    /^Ctrl-C/,
-  );
+  const args = ["dev", "--nodes", "3", "--base-port", String(await freeBasePort())];
+  const { output } = await starter(t, args, /^Ctrl-C/)();
   const rows = [...output.matchAll(/^(\S+) +(\S+) +(\S+) +(\d+) +node-\d$/gm)];
   return rows.map(([, name, clients, admin, pid]) => ({
     name: name!,
@@ -79,7 +94,7 @@ export async function configuredCluster(t: TestContext, ...options: string[]): P
   const request = { method: "POST", headers: { "content-type": "application/json" }, body: "{}" };
   while ((await fetch(`http://${nodes[0]!.admin}/cluster/bootstrap`, request)).status !== 200)
     await sleep(100);
-  for (const { admin } of nodes) while (!(await fetch(`http://${admin}/readyz`)).ok) await sleep(100);
+  for (const node of nodes) await untilReady(node);
   return nodes;
 }
 
@@ -87,14 +102,30 @@ export async function configuredCluster(t: TestContext, ...options: string[]): P
 export function temporaryFile(t: TestContext, name: string, text: string): string {
   const folder = mkdtempSync(join(tmpdir(), "multibeam-js-"));
   t.after(() => rmSync(folder, { recursive: true }));
-  writeFileSync(join(folder, name), text);
+  writeFileSync(join(folder, name), text, { mode: 0o600 });
   return join(folder, name);
 }
 
-/** The result has the output up to the line that matches `ready`. */
-async function start(t: TestContext, args: string[], ready: RegExp) {
+/** Returns a function that starts the binary, each time with the same data directory. */
+function starter(t: TestContext, args: string[], ready: RegExp) {
   const dataDir = mkdtempSync(join(tmpdir(), "multibeam-js-"));
-  const child = spawn(BINARY, [...args, "--data-dir", dataDir], { stdio: ["ignore", "pipe", "pipe"] });
+  let child: Child;
+  let exited: Promise<unknown>;
+  t.after(async () => {
+    // A node of a cluster would drain first, but `dev` has to stop its own nodes.
+    child.kill(args[0] === "dev" ? "SIGTERM" : "SIGKILL");
+    await exited;
+    rmSync(dataDir, { recursive: true });
+  });
+  return async () => {
+    child = spawn(BINARY, [...args, "--data-dir", dataDir], { stdio: ["ignore", "pipe", "pipe"] });
+    exited = new Promise((resolve) => child.on("close", resolve));
+    return { ...(await watch(child, ready)), dataDir, exited, pid: child.pid! };
+  };
+}
+
+/** The result has the output up to the line that matches `ready`. */
+async function watch(child: Child, ready: RegExp) {
   const [log, lines] = [createInterface(child.stderr), new Array<string>()];
   log.on("line", (line) => {
     lines.push(line);
@@ -104,13 +135,6 @@ async function start(t: TestContext, args: string[], ready: RegExp) {
     while (!lines.some((line) => line.includes(text))) await once(log, "line");
     return lines.find((line) => line.includes(text))!;
   };
-  const exited = new Promise((resolve) => child.on("close", resolve));
-  t.after(async () => {
-    // A node of a cluster would drain first, but `dev` has to stop its own nodes.
-    child.kill(args[0] === "dev" ? "SIGTERM" : "SIGKILL");
-    await exited;
-    rmSync(dataDir, { recursive: true });
-  });
   await once(child, "spawn").catch((cause) => {
     throw new Error(`${BINARY} did not start; run \`cargo build\`, or set MULTIBEAM`, { cause });
   });
@@ -119,9 +143,9 @@ async function start(t: TestContext, args: string[], ready: RegExp) {
     output += `${line}\n`;
     if (!ready.test(line)) continue;
     child.stdout.resume();
-    return { output, dataDir, logged, exited, pid: child.pid! };
+    return { output, logged };
   }
-  throw new Error(`multibeam ${args[0]} exited before it was ready:\n${output}`);
+  throw new Error(`multibeam ${child.spawnargs[1]} exited before it was ready:\n${output}`);
 }
 
 /** `dev` needs fixed ports. They are below those that the system assigns to outgoing connections. */
