@@ -5,7 +5,7 @@ import { test, type TestContext } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Centrifuge as JsonClient, type DisconnectedContext } from "centrifuge";
 import { WebSocket } from "ws";
-import { sdkClient, urlOf } from "../support/centrifuge.js";
+import { sdkClient, shown, urlOf } from "../support/centrifuge.js";
 import { nodeWithTokens, tokenOf } from "../support/deployment.js";
 import { CONNECTION, follow, openPhone, openPythonPhone, type Sdk, SDKS } from "../support/phones.js";
 import { OPTIONS } from "../support/processes.js";
@@ -121,6 +121,25 @@ test("features", { ...OPTIONS, concurrency: true }, async (t) => {
     SDKS.map((sdk) => t.test(`${sdk} ${name}`, (t) => check(t, sdk, deployment))),
   );
   await Promise.all(checks);
+});
+
+test("options of subscriptions, and sizes of publishes", OPTIONS, async (t) => {
+  const { node } = await nodeWithTokens(t);
+  const { client, events, subscribe } = sdkClient(t, urlOf(node.clients), { token: tokenOf("ann") });
+  client.connect();
+
+  // A node that ignored the filter would deliver messages that the application has excluded.
+  subscribe("filtered.1", { tagsFilter: { key: "kind", cmp: "eq", val: "alarm" } });
+  await events.expect("unsubscribed filtered.1 108");
+
+  // Delta compression only saves bytes, so the SDK can do without it.
+  subscribe("sizes.1", { delta: "fossil" });
+  await events.expect("subscribed sizes.1");
+  await assert.rejects(client.publish("sizes.1", Buffer.alloc(2 << 20)), { code: 106 });
+  for (const body of [Buffer.alloc(0), Buffer.alloc(1 << 20, "large "), Buffer.from("small")]) {
+    await client.publish("sizes.1", body);
+    await events.expect(`message sizes.1 ${shown(body)}`);
+  }
 });
 
 test("client that uses JSON gives up, and is told to choose Protobuf", OPTIONS, async (t) => {

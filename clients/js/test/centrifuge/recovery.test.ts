@@ -5,7 +5,7 @@ import { randomBytes } from "node:crypto";
 import { test, type TestContext } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Receipt } from "multibeam";
-import { shown } from "../support/centrifuge.js";
+import { sdkClient, shown, urlOf, watchedSockets } from "../support/centrifuge.js";
 import {
   backEnd,
   clusterWithTokens,
@@ -177,4 +177,54 @@ test("real gaps are reported as failed recoveries", OPTIONS, async (t) => {
     await publish("short.1", "6");
     await each(phones, ({ events }) => events.expect("message short.1 6"));
   });
+});
+
+test("connected client that reads too slowly is told of each gap", OPTIONS, async (t) => {
+  const { node, publish } = await nodeWithTokens(t);
+  const { sockets, websocket } = watchedSockets();
+  const { client, events, subscribe } = sdkClient(t, urlOf(node.clients), {
+    token: tokenOf("ann"),
+    websocket,
+  });
+  subscribe("short.1");
+  client.connect();
+  await events.expect("subscribed short.1");
+
+  // The buffers of a socket can't take that many.
+  const count = 24;
+  sockets[0]!.pause();
+  for (let n = 1; n <= count; n++) await publish("short.1", Buffer.alloc(LARGE_BYTES, `${n} `));
+  sockets[0]!.resume();
+
+  let received = 0;
+  let last = 0;
+  let isGapReported = false;
+  while (last < count) {
+    const [type, , word] = (await events.next()).split(" ");
+    if (type === "gap") isGapReported = true;
+    if (type === "gap" || type === "recovered") continue;
+    const number = Number(word);
+    assert.ok(isGapReported ? number > last + 1 : number === last + 1, `${type} ${number} follows ${last}`);
+    received++;
+    last = number;
+    isGapReported = false;
+  }
+  assert.ok(received < count, "messages were evicted");
+});
+
+test("topics of the token resume, and report a gap, without a subscribe", OPTIONS, async (t) => {
+  const { node, publish } = await nodeWithTokens(t);
+  const token = tokenOf("ann", { topics: ["user.${sub}.msg", "short.1"] });
+  const { client, events } = sdkClient(t, urlOf(node.clients), { token });
+  client.connect();
+  await events.expectUnordered("subscribed user.ann.msg", "subscribed short.1");
+  await publish("user.ann.msg", "live");
+  await events.expect("message user.ann.msg live");
+
+  client.disconnect();
+  await publish("user.ann.msg", "missed");
+  await publish("short.1", "1", "2", "3");
+  client.connect();
+  await events.expectUnordered("recovered user.ann.msg", "gap short.1");
+  await events.expectUnordered("message user.ann.msg missed", "message short.1 2", "message short.1 3");
 });

@@ -6,22 +6,10 @@ import { once } from "node:events";
 import { test, type TestContext } from "node:test";
 import type { Options, StreamPosition } from "centrifuge/build/protobuf";
 import { WebSocket } from "ws";
-import { sdkClient, urlOf } from "../support/centrifuge.js";
+import { sdkClient, urlOf, watchedSockets } from "../support/centrifuge.js";
 import { nodeWithTokens, tokenOf, untilSubscribers } from "../support/deployment.js";
 import { balancer } from "../support/network.js";
 import { OPTIONS } from "../support/processes.js";
-
-/** A WebSocket class for an SDK, and the sockets that the SDK has opened with it. */
-function watchedSockets() {
-  const sockets: WebSocket[] = [];
-  class Watched extends WebSocket {
-    constructor(url: string, protocol: string) {
-      super(url, protocol);
-      sockets.push(this);
-    }
-  }
-  return { sockets, websocket: Watched };
-}
 
 /** Resolves with the next such event of an SDK. Unlike `once`, it is not ended by the errors that an SDK reports. */
 function next(emitter: object, name: string): Promise<any> {

@@ -4,7 +4,13 @@ import assert from "node:assert/strict";
 import { createHash } from "node:crypto";
 import { EventEmitter, once } from "node:events";
 import type { TestContext } from "node:test";
-import { Centrifuge, type Options, type SubscriptionOptions } from "centrifuge/build/protobuf";
+import {
+  Centrifuge,
+  type Options,
+  type PublicationContext,
+  type SubscribedContext,
+  type SubscriptionOptions,
+} from "centrifuge/build/protobuf";
 import { WebSocket } from "ws";
 
 /** Only ends a test that hangs. Unlike the test's own limit, it tells which line did not come. */
@@ -84,15 +90,16 @@ export function sdkClient(t: TestContext, url: string, options: Partial<Options>
   const events = new Transcript();
   // In both events, the code 0 follows a call of the application.
   client.on("disconnected", ({ code }) => code !== 0 && events.add(`disconnected ${code}`));
+  const onSubscribed = ({ channel, wasRecovering, recovered }: SubscribedContext) =>
+    events.add(`${recovered ? "recovered" : wasRecovering ? "gap" : "subscribed"} ${channel}`);
+  const onPublication = ({ channel, data }: PublicationContext) =>
+    events.add(`message ${channel} ${shown(Buffer.from(data))}`);
+  // The client itself has these events for the topics in its token's claim `topics`.
+  client.on("subscribed", onSubscribed).on("publication", onPublication);
 
   const subscribe = (channel: string, options: SubscriptionOptions = {}) => {
     const subscription = client.newSubscription(channel, { minResubscribeDelay: 100, ...options });
-    subscription.on("subscribed", ({ wasRecovering, recovered }) =>
-      events.add(`${recovered ? "recovered" : wasRecovering ? "gap" : "subscribed"} ${channel}`),
-    );
-    subscription.on("publication", ({ data }) =>
-      events.add(`message ${channel} ${shown(Buffer.from(data))}`),
-    );
+    subscription.on("subscribed", onSubscribed).on("publication", onPublication);
     subscription.on("join", ({ info }) => events.add(`join ${channel} ${info.user}`));
     subscription.on("leave", ({ info }) => events.add(`leave ${channel} ${info.user}`));
     subscription.on(
@@ -103,4 +110,16 @@ export function sdkClient(t: TestContext, url: string, options: Partial<Options>
     return subscription;
   };
   return { client, events, subscribe };
+}
+
+/** A WebSocket class for an SDK, and the sockets that the SDK has opened with it. */
+export function watchedSockets() {
+  const sockets: WebSocket[] = [];
+  class Watched extends WebSocket {
+    constructor(url: string, protocol: string) {
+      super(url, protocol);
+      sockets.push(this);
+    }
+  }
+  return { sockets, websocket: Watched };
 }
