@@ -20,6 +20,7 @@ from ._values import (
     Start,
     Status,
     Subscribed,
+    SubscriptionState,
     Unreachable,
 )
 
@@ -48,6 +49,7 @@ __all__ = [
     "SubscribeError",
     "Subscribed",
     "Subscription",
+    "SubscriptionState",
     "Token",
     "Unreachable",
     "blocking",

@@ -126,8 +126,15 @@ class HttpApi:
         return await self._request(f"{path}?{urlencode(query or {})}", None)
 
     async def post(self, path: str, fields: Mapping[str, Any]) -> Any:
-        """Sends any POST request, such as `post("/v1/purge", {"topic": "a"})`, and returns its JSON."""
+        """Sends any POST request, such as `post("/v1/publish", {"messages": messages})`, and returns its JSON."""
         return await self._request(path, json.dumps(dict(fields)).encode())
+
+    async def purge(self, topic: str) -> Receipt:
+        """Removes the retained messages and the last value of a topic, and returns the receipt of the purge's marker.
+
+        The token needs the right `admin` in its claim `manage`, or `backend` and the right to publish to the topic.
+        """
+        return _receipt_of(await self.post("/v1/purge", {"topic": topic}))
 
     async def unsubscribe(self, sub: str | int, topic: str, *, issued_up_to: float | None = None) -> Removal:
         """Removes the user `sub` from a topic or filter on all nodes. The user needs a new token to subscribe again.

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
+from collections.abc import AsyncIterator
 from typing import Any, Generic, Self, TypeVar
 
 from . import _native
 from ._dispatcher import Dispatcher
 from ._errors import SubscribeError
-from ._values import Event, Member, PresenceEvent, event_of, member_of
+from ._values import Event, Member, PresenceEvent, SubscriptionState, event_of, member_of
 
 T = TypeVar("T")
 
@@ -19,6 +20,19 @@ class Stream(ABC, Generic[T]):
         self._dispatcher = dispatcher
         self._native = native
         self._is_reading = False
+
+    @property
+    def state(self) -> SubscriptionState:
+        """Whether the subscription is being served. The states have the same names in all SDKs:
+
+        - "loading": the subscription has not started yet.
+        - "live": the node serves it.
+        - "interrupted": new messages may not arrive at the moment. The client has no working connection, waits for a
+          new token, or its node cannot reach a partition. The subscription resumes by itself where it stopped.
+        - "failed": the node has refused or ended it.
+        - "closed": it has ended without an error, for example because its client was closed.
+        """
+        return self._native.state()
 
     async def next(self, timeout: float | None = None) -> T:
         """Waits for the next event, and returns it.
@@ -90,6 +104,17 @@ class Subscription(Stream[Event]):
     def acked_cursor(self) -> str | None:
         """The cursor up to which all events are acknowledged. A subscription that resumes there misses nothing."""
         return self._native.cursors()[1]
+
+    async def state_changes(self) -> AsyncIterator[SubscriptionState]:
+        """Yields the current state and then each change, until the subscription ends. Brief states may be skipped.
+
+        Read it in another task than the events.
+        """
+        state = self.state
+        yield state
+        while state not in ("failed", "closed"):
+            state = await self._dispatcher.run(self._native.state_after(state))
+            yield state
 
     def _convert(self, raw: dict[str, Any]) -> Event:
         return event_of(self.topic, raw)

@@ -13,6 +13,8 @@ from ._errors import ConnectError
 
 Start = Literal["new", "last", "first", "values"] | datetime
 
+SubscriptionState = Literal["loading", "live", "interrupted", "failed", "closed"]
+
 
 def _time_of(milliseconds: int) -> datetime:
     return datetime.fromtimestamp(milliseconds / 1000, UTC)

@@ -12,7 +12,7 @@ from . import _api, _streams
 from ._api import Removal
 from ._client import Client as AsyncClient
 from ._dispatcher import check_process
-from ._values import Event, Member, HistoryPage, PresenceEvent, Receipt, Start, Status
+from ._values import Event, Member, HistoryPage, PresenceEvent, Receipt, Start, Status, SubscriptionState
 
 __all__ = ["Client", "HttpApi", "Presence", "Subscription", "Token"]
 
@@ -65,6 +65,10 @@ class _Stream(Generic[T]):
         self._thread = thread
         self._stream = stream
 
+    @property
+    def state(self) -> SubscriptionState:
+        return self._stream.state
+
     def next(self, timeout: float | None = None) -> T:
         return self._thread.run(self._stream.next(timeout))
 
@@ -103,6 +107,15 @@ class Subscription(_Stream[Event]):
     @property
     def acked_cursor(self) -> str | None:
         return self._stream.acked_cursor
+
+    def state_changes(self) -> Iterator[SubscriptionState]:
+        changes = self._stream.state_changes()
+
+        async def next_change() -> SubscriptionState | None:
+            return await anext(changes, None)
+
+        while state := self._thread.run(next_change()):
+            yield state
 
 
 class Presence(_Stream[PresenceEvent]):
@@ -363,6 +376,9 @@ class HttpApi:
 
     def post(self, path: str, fields: Mapping[str, Any]) -> Any:
         return _run(self._api.post(path, fields))
+
+    def purge(self, topic: str) -> Receipt:
+        return _run(self._api.purge(topic))
 
     def unsubscribe(self, sub: str | int, topic: str, *, issued_up_to: float | None = None) -> Removal:
         return _run(self._api.unsubscribe(sub, topic, issued_up_to=issued_up_to))

@@ -79,6 +79,32 @@ async def test_tokens_are_renewed_before_they_expire(node: Node) -> None:
         assert await texts(subscription, 1) == ["x"]
 
 
+async def test_subscription_is_interrupted_while_its_token_cannot_be_renewed(node: Node) -> None:
+    now = int(time.time())
+    tokens = [sign_token(SECRET, "lapsed", subscription="room.lapsed", issued_at=now)]
+    async with Client(node.address, token=sign_token(SECRET, "lapsed")) as client:
+        subscription = await begun(client.subscribe("room.lapsed", token=lambda: tokens[0]))
+        states = subscription.state_changes()
+        assert await anext(states) == "live"
+        tokens.clear()
+        await HttpApi(node.api, token=BACK_END).unsubscribe("lapsed", "room.lapsed", issued_up_to=now)
+        assert (await anext(states), client.status.state) == ("interrupted", "connected")
+        tokens.append(sign_token(SECRET, "lapsed", subscription="room.lapsed", issued_at=now + 1))
+        assert await anext(states) == "live"
+        subscription.close()
+        assert [state async for state in states] == ["closed"]
+
+
+async def test_purge_leaves_only_its_marker(node: Node) -> None:
+    token = sign_token(SECRET, "moderator", publish=["room.purged"], subscribe=["room.purged"], manage=["backend"])
+    api = HttpApi(node.api, token=token)
+    await api.publish("room.purged", "abuse")
+    receipt = await api.purge("room.purged")
+    async with Client(node.address, token=token) as client:
+        (marker,) = (await client.history("room.purged")).messages
+    assert (marker.position, marker.body, list(marker.headers)) == (receipt.position, b"", ["$purged"])
+
+
 async def test_new_rights_apply_after_a_refresh_or_a_refused_subscription(node: Node) -> None:
     rooms = list[str]()
     async with Client(node.address, token=lambda: sign_token(SECRET, "new", publish=rooms, subscribe=rooms)) as client:

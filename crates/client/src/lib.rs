@@ -38,7 +38,7 @@
 //!
 //! A [`Subscription`] follows one topic or a filter. After a reconnect it resumes after the last message
 //! received, so no message is lost or repeated. Messages that the cluster no longer has are reported as
-//! [`Event::Gap`].
+//! [`Event::Gap`]. [`Subscription::state`] tells whether new messages can arrive at the moment.
 //!
 //! To resume after a restart of the process, keep a [`Cursor`]:
 //!
@@ -153,7 +153,7 @@ pub use publish::{Publish, Published, QueueFull};
 pub use publishing::Publishing;
 pub use receipt::Receipt;
 pub use session::Session;
-pub use status::{ClientStats, State, Status};
+pub use status::{ClientStats, State, Status, SubscriptionState};
 pub use store::file::FileCursorStore;
 pub use store::memory::MemoryCursorStore;
 pub use store::{CursorStore, SavedCursor};

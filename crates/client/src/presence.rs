@@ -8,6 +8,7 @@ use crate::cursor::Start;
 use crate::error::{RefusalError, SubscribeError};
 use crate::event::{Event, Message};
 use crate::ids::PartitionId;
+use crate::status::SubscriptionState;
 use crate::subscription::{Subscriber, Subscription};
 use multibeam_wire::{PRESENCE_PREFIX, Position, TopicName};
 use serde_json::Value;
@@ -75,6 +76,20 @@ impl Presence {
     /// The members as of the last event, each once.
     pub fn members(&self) -> impl Iterator<Item = &Member> {
         self.members.iter().flat_map(BTreeMap::values)
+    }
+
+    /// Whether the list is kept up to date. It is not live while the members are being read.
+    #[must_use]
+    pub fn state(&self) -> SubscriptionState {
+        let state = self.subscription.state();
+        let is_complete = self.replay.as_ref().is_some_and(BTreeMap::is_empty);
+        if state.is_final() || state == SubscriptionState::Live && is_complete {
+            state
+        } else if self.members.is_some() {
+            SubscriptionState::Interrupted
+        } else {
+            SubscriptionState::Loading
+        }
     }
 
     /// Waits for the next change. Returns `None` after [`PresenceEvent::Ended`], and when the client is

@@ -42,6 +42,8 @@ pub(crate) struct Shared {
     pub(crate) work: Notify,
     /// Notifies tasks that wait for a change of the status.
     pub(crate) status: Notify,
+    /// Notifies tasks that wait for a change of the state of a subscription.
+    pub(crate) subscription_states: Notify,
     /// Notifies the part of the driver that calls the token function.
     pub(crate) token_fetch: Notify,
     /// The same for the token functions of subscriptions.
@@ -59,6 +61,7 @@ impl Shared {
             started: Instant::now(),
             work: Notify::new(),
             status: Notify::new(),
+            subscription_states: Notify::new(),
             token_fetch: Notify::new(),
             subscription_token_fetch: Notify::new(),
             token_topics: Notify::new(),
@@ -72,9 +75,12 @@ impl Shared {
         let mut status_changed = false;
         let mut fetch_changed = false;
         let mut topics_changed = false;
+        let states_changed;
         let (returned, wake_driver) = {
             let mut locked = self.locked.lock().unwrap_or_else(PoisonError::into_inner);
+            let states_version = locked.session.states_version();
             let returned = call(&mut locked, now_ms);
+            states_changed = locked.session.states_version() != states_version;
             while let Some(notice) = locked.session.poll_notice() {
                 status_changed |= matches!(notice, Notice::Status | Notice::TokenFetched);
                 fetch_changed |= notice == Notice::TokenFetch;
@@ -86,6 +92,9 @@ impl Shared {
         wakers.into_iter().for_each(Waker::wake);
         if status_changed {
             self.status.notify_waiters();
+        }
+        if states_changed {
+            self.subscription_states.notify_waiters();
         }
         if fetch_changed {
             self.token_fetch.notify_one();

@@ -1,4 +1,4 @@
-//! Connection state and counters of a client.
+//! The states of a client and of its subscriptions, and its counters.
 
 use crate::error::ConnectionError;
 
@@ -36,6 +36,43 @@ pub struct Status {
     pub failures_in_row: u32,
     /// Why the last attempt failed or the last connection ended. Kept after a reconnect.
     pub last_error: Option<ConnectionError>,
+}
+
+/// Whether a subscription is being served. The states have the same names in all SDKs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SubscriptionState {
+    /// The subscription has not started yet.
+    Loading,
+    /// The node serves it.
+    Live,
+    /// New messages may not arrive at the moment. The client has no working connection, waits for a new
+    /// token, or its node cannot reach a partition. The subscription resumes by itself where it stopped.
+    /// [`Status::last_error`] tells whether the connection or a token function has failed.
+    Interrupted,
+    /// The node has refused or ended it; [`Event::Ended`](crate::Event::Ended) has the reason.
+    Failed,
+    /// It has ended without an error, for example because its client was closed.
+    Closed,
+}
+
+impl SubscriptionState {
+    /// The name in lower case, as the other SDKs have it.
+    #[must_use]
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::Loading => "loading",
+            Self::Live => "live",
+            Self::Interrupted => "interrupted",
+            Self::Failed => "failed",
+            Self::Closed => "closed",
+        }
+    }
+
+    /// Whether the subscription has ended, so that no other state follows.
+    #[must_use]
+    pub const fn is_final(self) -> bool {
+        matches!(self, Self::Failed | Self::Closed)
+    }
 }
 
 /// Counters of a client since it was created.

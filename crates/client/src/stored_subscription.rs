@@ -12,6 +12,7 @@ use crate::cursor::Cursor;
 use crate::error::CursorStoreError;
 use crate::event::Event;
 use crate::shared::Shared;
+use crate::status::SubscriptionState;
 use crate::store::{CursorStore, SavedCursor};
 use crate::subscription::Subscription;
 use futures_core::Stream;
@@ -79,6 +80,26 @@ impl StoredSubscription {
     /// again. Until a save succeeds, a restart would repeat the events since the last saved cursor.
     pub async fn next(&mut self) -> Result<Option<Event>, CursorStoreError> {
         std::future::poll_fn(|context| self.poll_event(context)).await
+    }
+
+    /// Like [`Subscription::state`].
+    #[must_use]
+    pub fn state(&self) -> SubscriptionState {
+        self.subscription.as_ref().map_or(SubscriptionState::Closed, Subscription::state)
+    }
+
+    /// Like [`Subscription::state_after`].
+    pub fn state_after(
+        &self,
+        known: SubscriptionState,
+    ) -> impl Future<Output = SubscriptionState> + Send + use<> {
+        let change = self.subscription.as_ref().map(|subscription| subscription.state_after(known));
+        async move {
+            match change {
+                Some(change) => change.await,
+                None => SubscriptionState::Closed,
+            }
+        }
     }
 
     /// Like [`Subscription::acked_cursor`]: the cursor that is or will be saved.

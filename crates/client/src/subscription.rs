@@ -6,6 +6,7 @@ use crate::error::SubscribeError;
 use crate::event::Event;
 use crate::session::{NextEvent, Session};
 use crate::shared::Shared;
+use crate::status::SubscriptionState;
 use crate::token::TokenSource;
 use futures_core::Stream;
 use multibeam_wire::SubscriptionId;
@@ -98,6 +99,34 @@ impl Subscription {
     /// Cancel-safe.
     pub async fn next(&mut self) -> Option<Event> {
         std::future::poll_fn(|context| self.poll_event(context)).await
+    }
+
+    /// Whether the subscription is being served. Events that are already queued can be read in any state.
+    #[must_use]
+    pub fn state(&self) -> SubscriptionState {
+        self.shared.with(|locked, _| locked.session.subscription_state(self.id))
+    }
+
+    /// Waits until the state differs from `known` or is final, and returns it. Brief states may be skipped.
+    ///
+    /// The future does not borrow the subscription, so it can wait beside [`Self::next`].
+    pub fn state_after(
+        &self,
+        known: SubscriptionState,
+    ) -> impl Future<Output = SubscriptionState> + Send + use<> {
+        let shared = Arc::clone(&self.shared);
+        let id = self.id;
+        async move {
+            loop {
+                let mut changed = std::pin::pin!(shared.subscription_states.notified());
+                changed.as_mut().enable();
+                let state = shared.with(|locked, _| locked.session.subscription_state(id));
+                if state != known || state.is_final() {
+                    return state;
+                }
+                changed.await;
+            }
+        }
     }
 
     /// The cursor after the last event returned by [`Self::next`]; `None` if there was none, and for a group.

@@ -2,7 +2,8 @@
 
 use crate::support::{ClientFrame, accept, after, client, config, stored, subscribed_event};
 use multibeam_client::{
-    Client, Config, ConnectionError, Connector, Event, PublishError, Start, State, SubscribeError, TopicError,
+    Client, Config, ConnectionError, Connector, Event, PublishError, Start, State, SubscribeError,
+    SubscriptionState, TopicError,
 };
 use multibeam_wire::{Payload, Seq};
 use std::io;
@@ -101,6 +102,35 @@ async fn message_is_acknowledged_when_next_event_is_requested() {
     assert!(started.elapsed() <= 2 * SECOND);
     drop(subscription);
     assert_eq!(server.next().await, Some(ClientFrame::Unsubscribe(id)));
+}
+
+#[tokio::test(start_paused = true)]
+async fn task_that_waits_for_the_state_of_a_subscription_is_woken_by_each_change() {
+    let (client, mut accepted) = client(config());
+    let subscription = client.subscribe("a.b", Start::New).unwrap();
+    // Only a wake-up lets a spawned task continue.
+    let change = |known| timeout(SECOND, tokio::spawn(subscription.state_after(known)));
+    let mut server = accept(&mut accepted).await;
+    let Some(ClientFrame::Subscribe { id, .. }) = server.next().await else {
+        panic!("SUBSCRIBE after HELLO")
+    };
+
+    let live = change(SubscriptionState::Loading);
+    tokio::task::yield_now().await;
+    server.node.ack = Seq(1);
+    let bytes = server.node.subscribed(id, 0, 0);
+    server.send(&bytes).await;
+    assert_eq!(live.await.unwrap().unwrap(), SubscriptionState::Live);
+
+    let interrupted = change(SubscriptionState::Live);
+    tokio::task::yield_now().await;
+    drop(server);
+    assert_eq!(interrupted.await.unwrap().unwrap(), SubscriptionState::Interrupted);
+
+    let closed = change(SubscriptionState::Interrupted);
+    tokio::task::yield_now().await;
+    drop(subscription);
+    assert_eq!(closed.await.unwrap().unwrap(), SubscriptionState::Closed);
 }
 
 #[tokio::test(start_paused = true)]

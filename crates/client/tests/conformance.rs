@@ -112,6 +112,12 @@ impl Runner {
             ["closed", name] => self.network.expect_closed(name),
             [name, ">", _] => line.skip(2).assert_matches(&self.network.take_frame(name)),
             ["status"] => line.assert_matches(&outcomes::status(&self.network.session)),
+            ["state", name, expected] => {
+                assert_eq!(
+                    self.network.session.subscription_state(self.subscriptions[name]).label(),
+                    expected
+                );
+            }
             [kind @ ("cursor" | "acked"), name, expected] => {
                 let (session, id) = (&self.network.session, self.subscriptions[name]);
                 let cursor = if kind == "cursor" { session.cursor(id) } else { session.acked_cursor(id) };

@@ -14,6 +14,7 @@ use std::task::{Context, Poll};
 pub(crate) enum Output {
     Done(bool),
     Cursor(String),
+    State(&'static str),
     Receipts(Vec<Receipt>),
     Page(Page),
     Status(Status),

@@ -1,9 +1,10 @@
 //! Stream: a subscription or a presence list that Python polls for events.
 
 use crate::mailbox::Mailbox;
+use crate::operation::{Operation, Output};
 use crate::values::{Event, Member};
 use crate::{errors, lock};
-use multibeam_client::{self as sdk, Presence, PresenceEvent, Subscription};
+use multibeam_client::{self as sdk, Presence, PresenceEvent, Subscription, SubscriptionState};
 use pyo3::prelude::*;
 use std::pin::pin;
 use std::sync::{Arc, Mutex};
@@ -15,6 +16,7 @@ pub(crate) enum Source {
     /// Keeps the last cursors, so that the application can save them after the end.
     Closed {
         cursors: Cursors,
+        state: SubscriptionState,
     },
 }
 
@@ -47,6 +49,29 @@ impl Stream {
         lock(&self.source).cursors()
     }
 
+    fn state(&self) -> &'static str {
+        lock(&self.source).state().label()
+    }
+
+    /// Waits until the state of a subscription has another name than `known`, or is final.
+    fn state_after(&self, known: &str) -> Operation {
+        let source = lock(&self.source);
+        let state = source.state();
+        let change = match &*source {
+            Source::Subscription(subscription) if state.label() == known => {
+                Some(subscription.state_after(state))
+            }
+            Source::Subscription(_) | Source::Presence(_) | Source::Closed { .. } => None,
+        };
+        Operation::new(&self.mailbox, async move {
+            let next = match change {
+                Some(change) => change.await,
+                None => state,
+            };
+            Ok(Output::State(next.label()))
+        })
+    }
+
     fn members(&self) -> Vec<Member> {
         match &*lock(&self.source) {
             Source::Presence(presence) => presence.members().map(Member::from).collect(),
@@ -58,7 +83,9 @@ impl Stream {
     /// event.
     fn close(&self, key: usize, is_processed: bool) {
         let mut source = lock(&self.source);
-        let closed = Source::Closed { cursors: source.cursors() };
+        let has_failed = source.state() == SubscriptionState::Failed;
+        let state = if has_failed { SubscriptionState::Failed } else { SubscriptionState::Closed };
+        let closed = Source::Closed { cursors: source.cursors(), state };
         if let Source::Subscription(subscription) = std::mem::replace(&mut *source, closed)
             && is_processed
         {
@@ -98,7 +125,15 @@ impl Source {
                 (text(subscription.cursor()), text(subscription.acked_cursor()))
             }
             Self::Presence(_) => (None, None),
-            Self::Closed { cursors } => cursors.clone(),
+            Self::Closed { cursors, .. } => cursors.clone(),
+        }
+    }
+
+    fn state(&self) -> SubscriptionState {
+        match self {
+            Self::Subscription(subscription) => subscription.state(),
+            Self::Presence(presence) => presence.state(),
+            Self::Closed { state, .. } => *state,
         }
     }
 }

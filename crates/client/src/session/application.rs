@@ -9,9 +9,16 @@ use crate::event::Event;
 use crate::group::Group;
 use crate::ids::{AckId, PublishId};
 use crate::publish::{Publish, QueueFull};
-use crate::status::{ClientStats, Status};
+use crate::status::{ClientStats, Status, SubscriptionState};
 use multibeam_wire::{CloseCode, SubscriptionId};
 use std::time::Duration;
+
+/// Changes whenever the state of any subscription may have changed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct StatesVersion {
+    changes: u64,
+    is_served: bool,
+}
 
 impl Session {
     /// Queues a message. [`Notice::PublishEnded`] reports the result.
@@ -187,6 +194,25 @@ impl Session {
     pub fn nack(&mut self, id: SubscriptionId, ack_id: AckId) {
         self.state.subscriptions.nack(id, ack_id, &mut self.state.notices);
         self.invariants();
+    }
+
+    /// Whether a subscription is being served.
+    #[must_use]
+    pub fn subscription_state(&self, id: SubscriptionId) -> SubscriptionState {
+        let state = self.state.subscriptions.state(id);
+        if state == SubscriptionState::Live && !self.is_served() {
+            SubscriptionState::Interrupted
+        } else {
+            state
+        }
+    }
+
+    pub(crate) fn states_version(&self) -> StatesVersion {
+        StatesVersion { changes: self.state.subscriptions.state_changes(), is_served: self.is_served() }
+    }
+
+    fn is_served(&self) -> bool {
+        matches!(&self.link, Link::Open(connection) if connection.is_serving())
     }
 
     /// The cursor after the last event returned to the application.

@@ -101,6 +101,14 @@ impl Connection {
         self.exchange.silence(now_ms)
     }
 
+    /// Whether new messages can be expected on this connection.
+    pub(super) fn is_serving(&self) -> bool {
+        self.established().is_some()
+            && !self.is_ending()
+            && !self.node_is_isolated()
+            && !self.exchange.is_silent()
+    }
+
     /// Whether the node said that it is cut off from its cluster.
     pub(super) const fn node_is_isolated(&self) -> bool {
         self.exchange.node_is_isolated()

@@ -19,7 +19,7 @@ use crate::event::{Event, GapReason, Message, Part};
 use crate::group::Group;
 use crate::headers::Headers;
 use crate::ids::{AckId, PartitionId};
-use crate::status::ClientStats;
+use crate::status::{ClientStats, SubscriptionState};
 use multibeam_wire::limits::{PARTITIONS_MAX, PARTS_MAX};
 use multibeam_wire::{self as wire, ChannelId, Delivery, Gap, Position, Seq, TopicName};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -65,6 +65,8 @@ pub(super) struct Subscription {
     /// subscription began late there, or it is among `former`. They don't count as duplicates.
     too_old: BTreeMap<PartitionId, Position>,
     pub(super) ended: bool,
+    /// What the nodes have last said of it. Whether the connection still works is known to the session.
+    pub(super) state: SubscriptionState,
     queue: VecDeque<QueuedEvent>,
     pub(super) unacked: Unacked,
 }
@@ -96,6 +98,7 @@ impl Subscription {
             not_begun: BTreeSet::new(),
             too_old: BTreeMap::new(),
             ended: false,
+            state: SubscriptionState::Loading,
             queue: VecDeque::new(),
         }
     }
@@ -142,9 +145,19 @@ impl Subscription {
         self.received.as_ref()
     }
 
+    /// The node has ended the subscription, or another connection has to request it again.
+    pub(super) fn handle_interrupted(&mut self) {
+        self.requested = None;
+        if self.state == SubscriptionState::Live {
+            self.state = SubscriptionState::Interrupted;
+        }
+    }
+
     /// Processes SUBSCRIBED. Returns whether an event was queued or the cursor lost a partition. With
     /// `is_complete`, other partitions do not belong to the subscription any more.
     pub(super) fn handle_subscribed(&mut self, parts: &[wire::Part], is_complete: bool) -> bool {
+        let is_waiting = parts.iter().any(|part| part.waits);
+        self.state = if is_waiting { SubscriptionState::Interrupted } else { SubscriptionState::Live };
         if self.group.is_some() {
             self.handle_assignment(parts);
             return true;

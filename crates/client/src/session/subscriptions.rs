@@ -10,7 +10,7 @@ use crate::error::{RefusalError, SubscribeError};
 use crate::event::Event;
 use crate::group::{Group, check_group_name};
 use crate::ids::{AckId, PartitionId};
-use crate::status::ClientStats;
+use crate::status::{ClientStats, SubscriptionState};
 use multibeam_wire::limits::PARTITIONS_MAX;
 use multibeam_wire::{
     ChannelId, CloseCode, Delivery, Gap, Generation, Offset, Part, Parts, Position, Progress, Seq,
@@ -40,6 +40,8 @@ pub(super) struct Subscriptions {
     /// Frames acked by the application since the last [`Self::drain_acked_frames`].
     acked_frames: Vec<ReceivedFrame>,
     closed: bool,
+    /// Counts the calls that may have changed the [state](Self::state) of a subscription.
+    state_changes: u64,
 }
 
 impl Subscriptions {
@@ -59,6 +61,7 @@ impl Subscriptions {
             carried_bytes: 0,
             acked_frames: Vec::new(),
             closed: false,
+            state_changes: 0,
         }
     }
 
@@ -145,6 +148,7 @@ impl Subscriptions {
     /// Removes a subscription. Its events are dropped and their frames acked; for a group only after the
     /// UNSUBSCRIBE, because the node would take the acknowledgement as progress.
     pub(super) fn remove(&mut self, id: SubscriptionId) {
+        self.state_changes += 1;
         if id == SubscriptionId::SYSTEM {
             let Some(system) = self.subscriptions.get_mut(&id) else { return };
             system.clear(&mut self.acked_frames);
@@ -197,6 +201,7 @@ impl Subscriptions {
     pub(super) fn end(&mut self, id: SubscriptionId, notices: &mut VecDeque<Notice>) {
         let Some(subscription) = self.subscriptions.get_mut(&id).filter(|it| !it.ended) else { return };
         subscription.ended = true;
+        self.state_changes += 1;
         self.to_subscribe.remove(&id);
         if subscription.requested.is_some() {
             self.to_unsubscribe.insert(id);
@@ -210,11 +215,25 @@ impl Subscriptions {
         self.subscriptions.get(&id).is_some_and(|it| !it.ended && !it.is_leaving)
     }
 
+    /// The state of a subscription, provided that the connection works.
+    pub(super) fn state(&self, id: SubscriptionId) -> SubscriptionState {
+        match self.subscriptions.get(&id) {
+            Some(it) if it.state == SubscriptionState::Failed => it.state,
+            Some(it) if self.is_active(id) && !it.is_muted && !self.closed => it.state,
+            Some(_) | None => SubscriptionState::Closed,
+        }
+    }
+
+    pub(super) const fn state_changes(&self) -> u64 {
+        self.state_changes
+    }
+
     /// Resets the state of the previous connection; all subscriptions have to be requested again.
     pub(super) fn handle_connected(&mut self, connection: u64) {
         assert!(self.connection < connection);
         assert!(self.acked_frames.is_empty());
         self.connection = connection;
+        self.state_changes += 1;
         self.to_unsubscribe.clear();
         self.channels.clear();
         self.earlier_parts.clear();
@@ -222,7 +241,7 @@ impl Subscriptions {
         self.drop_group_events();
         self.carried_bytes = self.held_bytes();
         for (&id, subscription) in &mut self.subscriptions {
-            subscription.requested = None;
+            subscription.handle_interrupted();
             subscription.channels.clear();
             if !subscription.ended && !subscription.is_held && id != SubscriptionId::SYSTEM {
                 self.to_subscribe.insert(id);
@@ -323,6 +342,7 @@ impl Subscriptions {
         }
         self.channels.extend(parts().map(|part| (part.channel, (id, PartitionId(part.partition)))));
         subscription.has_retried = false;
+        self.state_changes += 1;
         if subscription.handle_subscribed(&all, is_complete) {
             notices.push_back(Notice::Readable(id));
         }
@@ -420,7 +440,8 @@ impl Subscriptions {
     /// member again.
     pub(super) fn handle_ended_by_node(&mut self, id: SubscriptionId) {
         let Some(subscription) = self.subscriptions.get_mut(&id) else { return };
-        subscription.requested = None;
+        subscription.handle_interrupted();
+        self.state_changes += 1;
         for channel in std::mem::take(&mut subscription.channels) {
             self.channels.remove(&channel);
         }
@@ -435,6 +456,8 @@ impl Subscriptions {
         let subscription = self.subscriptions.get_mut(&id).filter(|it| !it.ended);
         let Some(subscription) = subscription else { return };
         subscription.end(Event::Ended(error));
+        subscription.state = SubscriptionState::Failed;
+        self.state_changes += 1;
         self.to_subscribe.remove(&id);
         self.to_unsubscribe.extend(subscription.requested.map(|_| id));
         notices.push_back(Notice::Readable(id));
@@ -521,6 +544,7 @@ impl Subscriptions {
     /// Ends all subscriptions. Queued events can still be read, except those of groups.
     pub(super) fn close(&mut self, notices: &mut VecDeque<Notice>) {
         self.closed = true;
+        self.state_changes += 1;
         self.drop_group_events();
         self.to_subscribe.clear();
         self.to_unsubscribe.clear();

@@ -137,6 +137,10 @@ impl Exchange {
         self.redirect_signal.take()
     }
 
+    pub(super) fn is_silent(&self) -> bool {
+        self.timers.silent_since_ms().is_some()
+    }
+
     pub(super) fn silence(&self, now_ms: u64) -> Option<ConnectionError> {
         let silent_ms = now_ms - self.timers.silent_since_ms()?;
         Some(ConnectionError::Silent { server: self.server.clone(), silent_ms })
