@@ -18,6 +18,7 @@
 //! | `native` | the native wire protocol |
 //! | `sse` | server-sent events |
 //! | `mqtt` | MQTT |
+//! | `centrifuge` | the protocol of Centrifugo's client SDKs |
 //! | `internal` | the client through which the services publish and subscribe |
 //! | `api` | the clients that run the requests of the HTTP API |
 //! | `query` | the answers for `why`, `connections` and presence lists |
@@ -28,6 +29,7 @@
 
 mod api;
 mod base;
+mod centrifuge;
 mod clients;
 mod feed;
 mod footprint;
@@ -64,7 +66,7 @@ pub use base::stats::{NodeCounters, Stat, StatKind, Stats};
 pub use base::wake::Wake;
 pub use clients::{Denial, RESERVE_PART, Stall};
 pub use footprint::{Footprint, footprint};
-pub use interface::socket::{Needs, Received};
+pub use interface::socket::{Boundary, CloseFrame, Needs, Received};
 pub use log::budgets::StoredBytes;
 pub use log::loan::loan_capacity;
 pub use log::{Page, PageRequest, TopicLogName, TopicLogState};

@@ -63,9 +63,10 @@ pub mod query {
 /// The state machine of one shard: its settings, and what it exchanges with the event loop.
 pub mod shard {
     pub use crate::broker::{
-        Access, DeliveryNumber, Denial, Footprint, FrameRange, HISTORY_ENTRY_BYTES, Loss, Memory, Needs,
-        Output, RESERVE_PART, Received, Routes, SESSION_SAVE_DELAY, Shard, ShardConfig, ShardSetup, Staged,
-        Stall, StoredBytes, StreamRules, UnprotectedBacklogs, Wake, footprint, loan_capacity,
+        Access, Boundary, CloseFrame, DeliveryNumber, Denial, Footprint, FrameRange, HISTORY_ENTRY_BYTES,
+        Loss, Memory, Needs, Output, RESERVE_PART, Received, Routes, SESSION_SAVE_DELAY, Shard, ShardConfig,
+        ShardSetup, Staged, Stall, StoredBytes, StreamRules, UnprotectedBacklogs, Wake, footprint,
+        loan_capacity,
     };
 }
 

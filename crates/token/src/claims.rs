@@ -40,8 +40,8 @@ pub struct Claims {
     #[serde(default, deserialize_with = "or_empty", skip_serializing_if = "Limits::is_empty")]
     pub limits: Limits,
     /// Makes this the token of one subscription, to this topic or filter. A client cannot connect with such a
-    /// token.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// token. Libraries for Centrifugo name this claim `channel`.
+    #[serde(default, alias = "channel", skip_serializing_if = "Option::is_none")]
     pub subscription: Option<String>,
     /// What presence shows of the user, such as a name: any JSON value of up to [`INFO_BYTES_MAX`] bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -130,6 +130,12 @@ fn or_empty<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn claim_channel_makes_the_token_of_a_subscription() {
+        let claims: Claims = serde_json::from_str(r#"{"sub": "a", "exp": 1, "channel": "room.7"}"#).unwrap();
+        assert_eq!(claims.subscription.as_deref(), Some("room.7"));
+    }
 
     #[test]
     fn null_and_an_empty_array_count_as_absent() {

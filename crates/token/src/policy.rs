@@ -98,6 +98,11 @@ pub struct Authorization {
 pub enum TokenError {
     #[error("this node needs a token; create one with 'multibeam token'")]
     Missing,
+    #[error(
+        "the client names this node as its origin, so it needs a token; send one, or add the origin to \
+         websocket.origins"
+    )]
+    NeededForOrigin,
     #[error("the token is invalid: {0}")]
     Invalid(String),
     #[error("the token is invalid: this node has no key {0:?} for its algorithm")]
@@ -152,6 +157,7 @@ impl TokenError {
             | Self::LoginEnded(_)
             | Self::CertificateRevoked(_) => CloseCode::TokenRevoked,
             Self::PartiesChanged => CloseCode::RightsReduced,
+            Self::NeededForOrigin => CloseCode::OriginRefused,
             Self::NotReady | Self::Unchecked(_) => CloseCode::NotReady,
         }
     }
@@ -161,6 +167,7 @@ impl TokenError {
     pub const fn error_code(&self) -> ErrorCode {
         match self {
             Self::Missing
+            | Self::NeededForOrigin
             | Self::Invalid(_)
             | Self::UnknownKey(_)
             | Self::NoCommonName
@@ -246,7 +253,8 @@ impl Policy {
         // Otherwise a user could escape the limits in the token of its connection.
         if claims.subscription.is_some() {
             return Err(invalid(
-                "it is a subscription token (it has the claim subscription) and cannot be used to connect",
+                "it is a subscription token (it has the claim subscription or channel) and cannot be used to \
+                 connect",
             ));
         }
         Ok(authorization)

@@ -2,7 +2,7 @@
 //! rest, and answers.
 
 use crate::transport::{End, cookie};
-use crate::websocket::{HEADERS_MAX, Origins, REQUEST_BYTES_MAX};
+use crate::websocket::{HEADERS_MAX, OriginVerdict, Origins, REQUEST_BYTES_MAX};
 use crate::{Decoded, Settings, forwarded_for};
 use multibeam_wire::CloseCode;
 
@@ -48,10 +48,12 @@ impl EventRequest {
         done.forwarded_for = forwarded_for(pairs.clone(), &settings.trusted_proxies);
         let origins = &settings.origins;
         let has_origin = values("origin").next().is_some();
+        let verdict = |origin| origins.judge(origin, values("host").next());
+        done.needs_own_token = values("origin").any(|origin| verdict(origin) == OriginVerdict::NeedsToken);
         let refusal = if requires_tls && !has_tls {
             Some(End::new(CloseCode::TlsRequired, "this node needs TLS; use https://"))
         } else {
-            let refused = values("origin").find(|origin| !origins.allow(origin));
+            let refused = values("origin").find(|origin| verdict(origin) == OriginVerdict::Refused);
             refused.map(|origin| End::new(CloseCode::OriginRefused, Origins::refusal(origin)))
         };
         let is_allowed = |host: &[u8]| {

@@ -1,4 +1,4 @@
-//! Transports of the client port: TLS and WebSocket around native frames or MQTT packets, without I/O.
+//! Transports of the client port: TLS and WebSocket around the bytes of a protocol, without I/O.
 //!
 //! ```text
 //!  socket ─► sniff ─┬─────────────────────────────────► frames

@@ -7,7 +7,8 @@
 
 use crate::tls::{self, ClientCertificate, EARLY_BYTES_MAX, Records};
 use crate::websocket::{
-    self, Decoder, Opcode, Origins, Piece, REQUEST_BYTES_MAX, SUBPROTOCOL, Upgrade, Violation, status,
+    self, Decoder, Opcode, OriginVerdict, Origins, Piece, REQUEST_BYTES_MAX, SUBPROTOCOL, Subprotocol,
+    Upgrade, Violation, status,
 };
 use crate::{EventRequest, Kind, Settings, forwarded_for, sniff};
 use multibeam_wire::{CloseClass, CloseCode, FrameType, HEADER_BYTES, MAGIC};
@@ -22,8 +23,14 @@ pub const HELD_BYTES_MAX: usize = REQUEST_BYTES_MAX + tls::HELD_BYTES_MAX;
 const _: () = assert!(EARLY_BYTES_MAX <= REQUEST_BYTES_MAX);
 const _: () = assert!(REQUEST_BYTES_MAX <= u16::MAX as usize);
 
-/// The subprotocols of WebSocket. The last one is that of MQTT 3.1.
-const SUBPROTOCOLS: [&str; 3] = [SUBPROTOCOL, "mqtt", "mqttv3.1"];
+/// Centrifugo's SDKs offer this subprotocol, or none, if they use JSON.
+const CENTRIFUGE_JSON: &str = "centrifuge-json";
+
+/// The reason in the close frame for such a client.
+const WRONG_SUBPROTOCOL: &str = "Centrifugo's SDKs must use Protobuf here, not JSON; other clients must offer \
+                                 the subprotocol mb.v1 or mqtt";
+
+const _: () = assert!(WRONG_SUBPROTOCOL.len() <= 123);
 
 /// Pongs that may wait for the socket. A client that sends more pings does not read.
 const PONGS_MAX: u8 = 32;
@@ -42,6 +49,8 @@ pub struct Transport {
     pongs: u8,
     /// Its listener refuses connections without TLS.
     requires_tls: bool,
+    /// The last output was a part of a WebSocket message, which the next one continues.
+    is_within_message: bool,
     /// Why no more input is decoded.
     end: Option<CloseCode>,
 }
@@ -58,6 +67,10 @@ enum Framing {
     /// The HTTP request is incomplete.
     Upgrading,
     WebSocket(Decoder),
+    /// The client has offered no subprotocol that we speak. Its application would never see the body of an
+    /// HTTP response, so the WebSocket was accepted, and is closed with a reason. That waits for the first
+    /// message, because some SDKs lose the reason if they can't send theirs.
+    WrongSubprotocol(Decoder),
     /// A frame of the client was invalid; the close frame will have this status.
     Violated(u16),
     /// Nothing more is sent.
@@ -85,8 +98,8 @@ pub struct Decoded {
     pub pieces: u32,
     /// A ClientHello was answered, and not just with a HelloRetryRequest.
     pub handshake: Option<HandshakeKind>,
-    /// WebSocket was accepted.
-    pub is_upgraded: bool,
+    /// WebSocket was accepted with this subprotocol.
+    pub subprotocol: Option<Subprotocol>,
     /// The client that the HTTP request names. It only counts if the connection comes from a trusted proxy.
     pub forwarded_for: Option<IpAddr>,
     /// The `Cookie` header of the HTTP request, unless it may come from a page that is not trusted with it.
@@ -96,6 +109,8 @@ pub struct Decoded {
     /// The HTTP request comes from a page that is not trusted with the credentials that a browser sends by
     /// itself.
     pub is_from_foreign_page: bool,
+    /// The client has to present a token itself, see [`OriginVerdict::NeedsToken`].
+    pub needs_own_token: bool,
     /// The client asks for server-sent events. What counts as frames begins with its request.
     pub event_request: Option<EventRequest>,
     /// Set if the stream ends after the frames.
@@ -132,6 +147,7 @@ impl Transport {
             held: 0,
             pongs: 0,
             requires_tls: settings.requires_tls.main(),
+            is_within_message: false,
             end: None,
         }
     }
@@ -244,8 +260,10 @@ impl Transport {
                     Ok(None) => return Ok(0),
                     Ok(Some(bytes)) => {
                         used = bytes;
-                        done.is_upgraded = true;
-                        self.framing = Framing::WebSocket(Decoder::default());
+                        self.framing = match done.subprotocol {
+                            Some(_) => Framing::WebSocket(Decoder::default()),
+                            None => Framing::WrongSubprotocol(Decoder::default()),
+                        };
                     }
                     Err(end) => {
                         websocket::refuse(end.code, &end.detail, answers);
@@ -267,6 +285,12 @@ impl Transport {
                         self.answer(opcode, &plain[payload], answers)?;
                     }
                 }
+                Framing::WrongSubprotocol(decoder) => {
+                    return match decoder.step(&mut plain[used..]) {
+                        Ok(None) => Ok(used),
+                        Ok(Some(_)) | Err(_) => Err(End::new(CloseCode::BadUpgrade, WRONG_SUBPROTOCOL)),
+                    };
+                }
                 Framing::Violated(_) | Framing::Closed => return Ok(plain.len()),
             }
         }
@@ -286,23 +310,37 @@ impl Transport {
             return Err(End::new(CloseCode::TlsRequired, "this node needs TLS; connect with wss://"));
         }
         done.forwarded_for = forwarded_for(upgrade.headers.iter().copied(), &settings.trusted_proxies);
-        let Some(subprotocol) = SUBPROTOCOLS.into_iter().find(|name| upgrade.offers(name)) else {
-            return Err(End::new(
-                CloseCode::BadUpgrade,
-                format!("the request must offer the subprotocol {SUBPROTOCOL} or mqtt"),
-            ));
+        let (name, subprotocol) = match Subprotocol::NAMES.into_iter().find(|(name, _)| upgrade.offers(name))
+        {
+            Some((name, subprotocol)) => (Some(name), Some(subprotocol)),
+            None if upgrade.offers(CENTRIFUGE_JSON) => (Some(CENTRIFUGE_JSON), None),
+            None if upgrade.offers_none() => (None, None),
+            None => {
+                return Err(End::new(
+                    CloseCode::BadUpgrade,
+                    format!(
+                        "the request must offer the subprotocol {SUBPROTOCOL}, mqtt or centrifuge-protobuf"
+                    ),
+                ));
+            }
         };
-        // paho-mqtt names the server itself as its origin. A browser always names its user agent, and a page
-        // can't prevent that.
-        let is_library = subprotocol != SUBPROTOCOL
-            && !upgrade.headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("user-agent"));
-        if let Some(origin) = upgrade.origin.filter(|origin| !is_library && !settings.origins.allow(origin)) {
-            return Err(End::new(CloseCode::OriginRefused, Origins::refusal(origin)));
+        // paho-mqtt names the server itself as its origin, and its devices often have no token. A browser
+        // always names its user agent, and a page can't prevent that.
+        let is_library = subprotocol == Some(Subprotocol::Mqtt) && upgrade.header("user-agent").is_none();
+        if let Some(origin) = upgrade.origin.filter(|_| !is_library) {
+            match settings.origins.judge(origin, upgrade.header("host")) {
+                OriginVerdict::Allowed => {}
+                OriginVerdict::NeedsToken => done.needs_own_token = true,
+                OriginVerdict::Refused => {
+                    return Err(End::new(CloseCode::OriginRefused, Origins::refusal(origin)));
+                }
+            }
         }
         let takes_cookie = upgrade.origin.is_none_or(|origin| settings.origins.allow_cookies(origin));
         done.is_from_foreign_page = !takes_cookie;
         done.cookie = cookie(upgrade.headers.iter().copied()).filter(|_| takes_cookie);
-        upgrade.accept(Some(subprotocol), answers);
+        done.subprotocol = subprotocol;
+        upgrade.accept(name, answers);
         Ok(Some(upgrade.bytes))
     }
 
@@ -342,7 +380,19 @@ impl Transport {
         match self.framing {
             Framing::Unknown | Framing::Frames => parts.iter().for_each(|part| plain.extend_from_slice(part)),
             Framing::WebSocket(_) | Framing::Violated(_) => websocket::encode(Opcode::Binary, &parts, plain),
-            Framing::Upgrading | Framing::Closed => {}
+            Framing::Upgrading | Framing::WrongSubprotocol(_) | Framing::Closed => {}
+        }
+        self.send_scratch(out);
+    }
+
+    /// Encodes output of a protocol whose clients need whole records in each WebSocket message. Unless
+    /// `ends_message` is set, the next call continues the message.
+    pub fn encode_fragment(&mut self, bytes: &[u8], ends_message: bool, out: &mut Output<'_>) {
+        out.scratch.clear();
+        let plain = if self.tls.is_some() { &mut *out.scratch } else { &mut *out.bytes };
+        if matches!(self.framing, Framing::WebSocket(_) | Framing::Violated(_)) {
+            websocket::encode_fragment(bytes, !self.is_within_message, ends_message, plain);
+            self.is_within_message = !ends_message;
         }
         self.send_scratch(out);
     }
@@ -360,6 +410,20 @@ impl Transport {
 
     /// Encodes what follows the BYE with `code`.
     pub fn close(&mut self, code: CloseCode, out: &mut Output<'_>) {
+        let status = match code.class() {
+            CloseClass::Normal => status::NORMAL,
+            CloseClass::Overloaded => status::TRY_AGAIN_LATER,
+            CloseClass::Malformed
+            | CloseClass::Incompatible
+            | CloseClass::Misbehaved
+            | CloseClass::Node
+            | CloseClass::Token => status::PRIVATE + code as u16,
+        };
+        self.close_as(code, status, code.label(), out);
+    }
+
+    /// As [`Transport::close`], for a protocol that chooses the status and the reason of the close frame.
+    pub fn close_as(&mut self, code: CloseCode, status: u16, reason: &str, out: &mut Output<'_>) {
         out.scratch.clear();
         match std::mem::replace(&mut self.framing, Framing::Closed) {
             // An incomplete request may be that of an `EventSource`, which retries after a lost connection,
@@ -368,17 +432,9 @@ impl Transport {
                 if code == CloseCode::HelloTimeout
                     || matches!(code.class(), CloseClass::Overloaded | CloseClass::Node) => {}
             Framing::Upgrading => websocket::refuse(code, code.sentence(), out.scratch),
-            Framing::WebSocket(_) => {
-                let status = match code.class() {
-                    CloseClass::Normal => status::NORMAL,
-                    CloseClass::Overloaded => status::TRY_AGAIN_LATER,
-                    CloseClass::Malformed
-                    | CloseClass::Incompatible
-                    | CloseClass::Misbehaved
-                    | CloseClass::Node
-                    | CloseClass::Token => status::PRIVATE + code as u16,
-                };
-                websocket::encode_close(status, code.label(), out.scratch);
+            Framing::WebSocket(_) => websocket::encode_close(status, reason, out.scratch),
+            Framing::WrongSubprotocol(_) => {
+                websocket::encode_close(status::WRONG_SUBPROTOCOL, WRONG_SUBPROTOCOL, out.scratch);
             }
             Framing::Violated(status) => websocket::encode_close(status, code.label(), out.scratch),
             Framing::Unknown | Framing::Frames | Framing::Closed => {}

@@ -12,7 +12,7 @@
 mod origins;
 mod upgrade;
 
-pub use origins::{OriginError, Origins};
+pub use origins::{OriginError, OriginVerdict, Origins};
 pub(crate) use upgrade::HEADERS_MAX;
 pub use upgrade::{REQUEST_BYTES_MAX, Upgrade, UpgradeError, refuse};
 
@@ -21,11 +21,31 @@ use std::ops::Range;
 /// The subprotocol whose binary messages carry the frames of the Multibeam protocol.
 pub const SUBPROTOCOL: &str = "mb.v1";
 
+/// What the messages of a WebSocket carry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Subprotocol {
+    Native,
+    Mqtt,
+    /// The Protobuf records of Centrifugo's SDKs.
+    Centrifuge,
+}
+
+impl Subprotocol {
+    /// The names that a client may offer, in the order of preference. `mqttv3.1` is that of MQTT 3.1.
+    pub const NAMES: [(&str, Self); 4] = [
+        (SUBPROTOCOL, Self::Native),
+        ("mqtt", Self::Mqtt),
+        ("mqttv3.1", Self::Mqtt),
+        ("centrifuge-protobuf", Self::Centrifuge),
+    ];
+}
+
 /// Longest payload of a ping, pong or close frame.
 const CONTROL_BYTES_MAX: usize = 125;
 
 const FIN: u8 = 0x80;
 const MASKED: u8 = 0x80;
+const CONTINUATION: u8 = 0;
 
 /// Type of a frame that is not a continuation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +65,8 @@ pub mod status {
     pub const INVALID_DATA: u16 = 1007;
     pub const POLICY_VIOLATION: u16 = 1008;
     pub const TRY_AGAIN_LATER: u16 = 1013;
+    /// Centrifugo's SDKs show the reason of this status to their application, and do not reconnect.
+    pub const WRONG_SUBPROTOCOL: u16 = 3501;
     /// The first status code that applications may define.
     pub const PRIVATE: u16 = 4000;
 }
@@ -134,7 +156,7 @@ impl Header {
     fn decode(input: &[u8]) -> Result<Option<Self>, Violation> {
         let [first, second, rest @ ..] = input else { return Ok(None) };
         let opcode = match first & !FIN {
-            0 => None,
+            CONTINUATION => None,
             1 => Some(Opcode::Text),
             2 => Some(Opcode::Binary),
             8 => Some(Opcode::Close),
@@ -202,6 +224,18 @@ pub fn encode(opcode: Opcode, parts: &[&[u8]], out: &mut Vec<u8>) {
 /// Appends the header of a frame of a server whose payload has that length.
 pub(crate) fn encode_header(opcode: Opcode, length: usize, out: &mut Vec<u8>) {
     out.push(FIN | opcode as u8);
+    encode_length(length, out);
+}
+
+/// Appends a frame with a part of a binary message.
+pub(crate) fn encode_fragment(payload: &[u8], is_first: bool, is_last: bool, out: &mut Vec<u8>) {
+    let opcode = if is_first { Opcode::Binary as u8 } else { CONTINUATION };
+    out.push(if is_last { FIN | opcode } else { opcode });
+    encode_length(payload.len(), out);
+    out.extend_from_slice(payload);
+}
+
+fn encode_length(length: usize, out: &mut Vec<u8>) {
     match u16::try_from(length) {
         Ok(short @ 0..=125) => out.push(short as u8),
         Ok(medium) => {

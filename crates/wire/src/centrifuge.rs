@@ -17,7 +17,7 @@ mod reply;
 #[cfg(test)]
 mod tests;
 
-pub use borrowed::{PublicationPush, PublishCommand, leading_id};
+pub use borrowed::{PublicationPush, PublishCommand};
 pub use codes::{close, error, unsubscribe};
 pub use command::{
     ChannelRequest, Command, ConnectRequest, HistoryRequest, PublishRequest, RefreshRequest, Request,

@@ -89,7 +89,7 @@ close_codes! {
     /// The TLS handshake failed, or a TLS record is invalid. Check that the client trusts the node's
     /// certificate.
     BadTls = 106 "BAD_TLS" Malformed,
-    /// The HTTP request is neither a WebSocket upgrade with the subprotocol mb.v1 nor a valid request for
+    /// The HTTP request is neither a WebSocket upgrade with a known subprotocol nor a valid request for
     /// server-sent events.
     BadUpgrade = 107 "BAD_UPGRADE" Malformed,
     /// A WebSocket frame is invalid, or is a text frame. Send binary frames.
@@ -164,8 +164,8 @@ close_codes! {
     NotReady = 504 "NOT_READY" Node,
     /// Another connection has taken over the MQTT session. Give each client its own client id.
     TakenOver = 505 "TAKEN_OVER" Node,
-    /// A request of an MQTT client failed, and MQTT has no other way to tell the client. The node's log has
-    /// the details.
+    /// A request or a subscription failed, and the client's protocol has no other way to tell it. The node's
+    /// log has the details.
     RequestFailed = 506 "REQUEST_FAILED" Node,
     /// The node accepts only clients with a token. Connect with a token.
     TokenMissing = 600 "TOKEN_MISSING" Token,

@@ -177,6 +177,12 @@ impl<T: Copy + Ord, M, R: Reason> Page<T, M, R> {
         self.reading.iter().copied()
     }
 
+    /// The sum of the sizes of the messages that it holds.
+    #[must_use]
+    pub const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// A partition has no further message up to a position.
     pub fn add_progress(&mut self, partition: PartitionId, reached: Position) {
         self.reach(partition, reached);

@@ -36,6 +36,7 @@ use axum::routing::{get, post};
 use hyper::body::Incoming;
 use multibeam_proto::calls::CallResult;
 use multibeam_token::Manage;
+use multibeam_transport::websocket::{OriginVerdict, Origins};
 use multibeam_wire::CloseCode;
 use serde::Serialize;
 
@@ -74,8 +75,8 @@ pub(super) async fn respond(
     let origin = request.headers().get(header::ORIGIN).cloned();
     let mut asked_headers = None;
     if let Some(origin) = &origin {
-        if !peer.current.transports.origins.allow(origin.as_bytes()) {
-            let detail = multibeam_transport::websocket::Origins::refusal(origin.as_bytes());
+        if !may_call(&peer, origin, request.headers()) {
+            let detail = Origins::refusal(origin.as_bytes());
             let problem = Problem::closed(CloseCode::OriginRefused, detail);
             return admin.log_refusal(peer.address, problem).into_response();
         }
@@ -94,6 +95,16 @@ pub(super) async fn respond(
         allow_origin(response.headers_mut(), origin, asked_headers);
     }
     response
+}
+
+/// Whether a request with this origin is served. Its token is verified later, like that of any caller.
+fn may_call(peer: &Peer, origin: &HeaderValue, headers: &HeaderMap) -> bool {
+    let host = headers.get(header::HOST).map(HeaderValue::as_bytes);
+    match peer.current.transports.origins.judge(origin.as_bytes(), host) {
+        OriginVerdict::Allowed => true,
+        OriginVerdict::NeedsToken => super::origin::has_token(peer, headers),
+        OriginVerdict::Refused => false,
+    }
 }
 
 /// Adds the headers of CORS. Tracing libraries add headers of their own to requests, so a page may send

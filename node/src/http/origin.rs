@@ -38,7 +38,7 @@ pub(super) fn refuse_host(peer: &Peer, headers: &HeaderMap) -> Option<Response> 
 }
 
 /// Whether the request has a token that will be verified. No browser adds one by itself.
-fn has_token(peer: &Peer, headers: &HeaderMap) -> bool {
+pub(super) fn has_token(peer: &Peer, headers: &HeaderMap) -> bool {
     peer.current.config.auth.has_keys() && bearer(headers).is_some()
 }
 

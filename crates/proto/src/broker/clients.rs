@@ -55,7 +55,7 @@ pub use access::Denial;
 pub(crate) use access::{Renewed, SubscriptionTokenError};
 pub(crate) use admission::{Admitted, Credentials, RetrySchedule};
 pub use client::Stall;
-pub(crate) use client::{Client, CloseDetail, Phase};
+pub(crate) use client::{Abilities, Client, CloseDetail, Phase};
 pub(crate) use ledger::Exceeded;
 pub use ledger::RESERVE_PART;
 pub(crate) use redirect::{Advice, Redirects};

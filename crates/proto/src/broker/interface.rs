@@ -1,8 +1,8 @@
 //! [`Broker`]: the interface between a protocol and the rest of a shard.
 //!
 //! A protocol decodes what its clients send, calls these functions, and encodes what they have to get.
-//! `native`, `sse`, `mqtt`, `api` and `internal` are protocols. Each has its own state in a column by the
-//! slot of the client.
+//! `native`, `sse`, `mqtt`, `centrifuge`, `api` and `internal` are protocols. Each has its own state in a
+//! column by the slot of the client.
 //!
 //! * **Connect.** [`Broker::connect`] admits the client, refuses it, or stalls it until later. A *stalled*
 //!   client is not read until it is resumed.
@@ -26,6 +26,7 @@
 //! if the client is gone.
 
 mod class_change;
+pub(crate) mod encoded;
 mod large_messages;
 mod publish;
 mod publish_order;
@@ -47,7 +48,7 @@ use crate::broker::base::stats::Stat;
 use crate::broker::base::{Turn, work};
 use crate::broker::clients::requests::Answer;
 use crate::broker::clients::{
-    Admitted, ClientView, CloseDetail, Credentials, Exceeded, RetrySchedule, Stall,
+    Abilities, Admitted, ClientView, CloseDetail, Credentials, Exceeded, RetrySchedule, Stall,
 };
 use crate::broker::services::groups::MemberKind;
 use crate::broker::services::{Services, is_without_presence};
@@ -336,6 +337,16 @@ impl<'a> Broker<'a> {
         self.services.clients().resume_for_requests(id);
     }
 
+    /// Ends a subscription and its token, as far as they exist. Unlike [`Broker::unsubscribe`], this is no
+    /// request.
+    pub(crate) fn discard_subscription(&mut self, id: ConnectionId, subscription: SubscriptionId) {
+        self.services.clients.remove_subscription_token(id.slot, subscription);
+        if self.has_subscription(id, subscription) {
+            self.end_subscription(id, subscription);
+            self.services.clients().resume_for_requests(id);
+        }
+    }
+
     /// Ends a subscription. Also completes its request if that has no answer yet, which would otherwise hold
     /// up all later ones.
     fn end_subscription(&mut self, id: ConnectionId, subscription: SubscriptionId) {
@@ -431,10 +442,9 @@ impl<'a> Broker<'a> {
         self.acknowledge(id, in_flight.cast_unsigned(), window, now);
     }
 
-    /// The protocol of a client with a socket has no acknowledgements, so a delivery leaves the window as
-    /// soon as it is sent.
-    pub(crate) fn disable_acknowledgements(&mut self, id: ConnectionId) {
-        self.services.clients[id.slot].acknowledges = false;
+    /// Says what the protocol of a client with a socket can do, if that is less than the native one can.
+    pub(crate) fn set_abilities(&mut self, id: ConnectionId, abilities: Abilities) {
+        self.services.clients[id.slot].abilities = abilities;
     }
 
     /// Gives the client the full time again to acknowledge the deliveries in flight.

@@ -16,7 +16,7 @@ pub(crate) mod records;
 pub(crate) mod topics;
 
 pub use groups::progress_topics;
-pub(crate) use presence::is_without_presence;
+pub(crate) use presence::{is_without_presence, user_in_presence};
 pub use probe::PROBE_MAX;
 
 use crate::broker::base::fair_queue::UserKey;

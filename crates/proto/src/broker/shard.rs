@@ -40,6 +40,7 @@ use crate::broker::base::config::ShardConfig;
 use crate::broker::base::stats::{Stat, Stats};
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{ShardSetup, Turn, work};
+use crate::broker::centrifuge::{Centrifuge, CentrifugeState};
 use crate::broker::clients::{Clients, ClientsState};
 use crate::broker::feed::{Feeds, FeedsState};
 use crate::broker::interface::Broker;
@@ -148,7 +149,12 @@ impl Shard {
             clients: ClientsState::new(threads, turn.setup.seed),
             subscriptions: SubscriptionsState::default(),
             services,
-            protocols: Protocols { native: NativeState::default(), sse: SseState::default(), mqtt },
+            protocols: Protocols {
+                native: NativeState::default(),
+                sse: SseState::default(),
+                mqtt,
+                centrifuge: CentrifugeState::default(),
+            },
             internal: InternalState::default(),
             api: ApiState::default(),
             queries: QueriesState::default(),
@@ -430,7 +436,7 @@ impl Shard {
             // It only records what the others do.
             trace: _,
             // The others work only when a client is touched, or when the timer of its connection expires.
-            protocols: Protocols { mqtt, native: _, sse: _ },
+            protocols: Protocols { mqtt, native: _, sse: _, centrifuge: _ },
         } = self;
         Wake::earliest([
             unfinished.wake(),
@@ -594,10 +600,11 @@ impl Shard {
         self.outbox.release_memory();
         self.partitions.release_memory();
         self.clients.release_memory();
-        let Protocols { native, sse, mqtt } = &mut self.protocols;
+        let Protocols { native, sse, mqtt, centrifuge } = &mut self.protocols;
         native.release_memory();
         sse.release_memory();
         mqtt.release_memory();
+        centrifuge.release_memory();
         if cfg!(debug_assertions) {
             self.clients.check_wake_ups(&self.outbox);
         }
@@ -620,10 +627,11 @@ impl Shard {
         let sockets = |protocol| {
             self.clients.ids().filter(move |id| id.has_socket() && self.protocols.of(*id) == protocol)
         };
-        let Protocols { native, sse, mqtt } = &self.protocols;
+        let Protocols { native, sse, mqtt, centrifuge } = &self.protocols;
         native.invariants(sockets(Protocol::Native));
         sse.invariants(sockets(Protocol::Sse));
         mqtt.invariants(sockets(Protocol::Mqtt));
+        centrifuge.invariants(sockets(Protocol::Centrifuge));
         self.internal.invariants(&self.clients);
         self.api.invariants(&self.clients);
         self.queries.invariants();
@@ -690,6 +698,10 @@ impl Shard {
 
     fn mqtt(&mut self) -> Mqtt<'_> {
         Mqtt { broker: Broker::new(services!(self)), state: &mut self.protocols.mqtt }
+    }
+
+    fn centrifuge(&mut self) -> Centrifuge<'_> {
+        Centrifuge { broker: Broker::new(services!(self)), state: &mut self.protocols.centrifuge }
     }
 
     fn internal(&mut self) -> Internal<'_> {

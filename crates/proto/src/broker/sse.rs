@@ -11,7 +11,7 @@
 //! | `request` | parses `GET /v1/subscribe` |
 //! | `response` | the head of the response, and the problems that end it |
 //! | `id` | the id of an event, from which a stream resumes |
-//! | `encoded` | recent messages as events, which the streams of a shard share |
+//! | `encoded` | a message as an event, which the streams of a shard share |
 //! | `output` | writes events while the socket is writable |
 //!
 //! A stream always has a transport, so its output counts as sent once it is staged. Its client acknowledges
@@ -29,12 +29,13 @@ pub(crate) use id::ID_PARTITIONS_MAX;
 use crate::broker::base::columns::Column;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{ClientSlot, Turn, work};
-use crate::broker::clients::{ClientView, Credentials, Phase};
+use crate::broker::clients::{Abilities, ClientView, Credentials, Phase};
+use crate::broker::interface::encoded::EncodedMessages;
 use crate::broker::interface::socket::{Received, SocketProtocol, SocketState};
 use crate::broker::interface::{Broker, Halted};
 use crate::ids::ConnectionId;
 use crate::time::Time;
-use encoded::{EncodedMessages, LongBody};
+use encoded::{Encoded, LongBody};
 use multibeam_wire::limits::TOKEN_TOPICS_MAX;
 use multibeam_wire::{
     CloseCode, Cursor, Cursors, ErrorCode, PartitionId, Position, ProducerId, SavedCursor, Start, Subscribe,
@@ -64,7 +65,7 @@ pub struct StreamRules {
 #[derive(Debug, Default)]
 pub(crate) struct SseState {
     streams: Column<Stream>,
-    encoded: EncodedMessages,
+    encoded: EncodedMessages<Encoded>,
 }
 
 /// What this protocol keeps for one connection, beside the row of its client.
@@ -239,7 +240,7 @@ impl Sse<'_> {
             rare: None,
         };
         self.state.streams.put(id.slot, stream);
-        self.broker.disable_acknowledgements(id);
+        self.broker.set_abilities(id, Abilities::FixedStream);
         self.broker.turn().stats.add(Stat::EventStreams, 1);
     }
 

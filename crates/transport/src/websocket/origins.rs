@@ -26,6 +26,17 @@ pub enum OriginError {
     TooMany(usize),
 }
 
+/// Whether a request with an `Origin` header may connect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OriginVerdict {
+    Allowed,
+    /// The origin is not allowed, but names the host that the request is for. Some libraries of native
+    /// applications send that. So does a page whose name was changed to resolve to this node (DNS rebinding),
+    /// which is why the client has to present a token itself.
+    NeedsToken,
+    Refused,
+}
+
 impl Origins {
     /// `origins`: as browsers write them, with `*.` before the host for all its subdomains, or `*` for all.
     ///
@@ -67,6 +78,21 @@ impl Origins {
         self.allowed.iter().any(|allowed| matches(allowed, origin))
     }
 
+    /// Judges the headers `Origin` and `Host` of a request. Libraries differ in the scheme and the port that
+    /// they put into their own origin, so only the names are compared.
+    #[must_use]
+    pub fn judge(&self, origin: &[u8], own_host: Option<&[u8]>) -> OriginVerdict {
+        if self.allow(origin) {
+            return OriginVerdict::Allowed;
+        }
+        let named = str::from_utf8(origin).ok().and_then(host);
+        let own = own_host.and_then(|authority| str::from_utf8(authority).ok()).and_then(host_of_authority);
+        match named.zip(own) {
+            Some((named, own)) if named.eq_ignore_ascii_case(own) => OriginVerdict::NeedsToken,
+            Some(_) | None => OriginVerdict::Refused,
+        }
+    }
+
     #[must_use]
     pub fn allow(&self, origin: &[u8]) -> bool {
         let is_loopback =
@@ -102,13 +128,17 @@ fn parts(origin: &str) -> Option<(&str, &str)> {
 /// The host of `scheme://host[:port]`, an IPv6 address without its brackets.
 fn host(origin: &str) -> Option<&str> {
     let (scheme, authority) = origin.split_once("://")?;
+    host_of_authority(authority).filter(|_| !scheme.is_empty())
+}
+
+fn host_of_authority(authority: &str) -> Option<&str> {
     let host = match authority.rsplit_once(':') {
         Some((host, port)) if port.parse::<u16>().is_ok() => host,
         Some(_) | None => authority,
     };
     let address = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
     let is_name = !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || "-._".contains(c));
-    address.or(is_name.then_some(host)).filter(|_| !scheme.is_empty())
+    address.or(is_name.then_some(host))
 }
 
 #[cfg(test)]
@@ -138,6 +168,26 @@ mod tests {
         assert!(origins.allow_cookies(b"https://app.example.org"));
         assert!(!origins.allow_cookies(b"http://localhost:5173"));
         assert!(Origins::new(vec!["*".to_owned()]).unwrap().allow(b"null"));
+    }
+
+    #[test]
+    fn origin_that_names_the_host_of_its_request_needs_a_token() {
+        for (origin, host, verdict) in [
+            ("https://push.example.org", "push.example.org", OriginVerdict::NeedsToken),
+            ("wss://PUSH.example.org", "push.example.org:443", OriginVerdict::NeedsToken),
+            ("http://[fd00::7]:7400", "[fd00::7]:7400", OriginVerdict::NeedsToken),
+            ("http://localhost:7400", "localhost:7400", OriginVerdict::Allowed),
+            ("https://evil.example", "push.example.org", OriginVerdict::Refused),
+            ("https://push.example.org.evil.example", "push.example.org", OriginVerdict::Refused),
+            ("null", "null", OriginVerdict::Refused),
+            ("https://", "", OriginVerdict::Refused),
+        ] {
+            assert_eq!(
+                Origins::default().judge(origin.as_bytes(), Some(host.as_bytes())),
+                verdict,
+                "{origin}"
+            );
+        }
     }
 
     #[test]

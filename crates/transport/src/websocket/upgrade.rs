@@ -85,6 +85,17 @@ impl<'a> Upgrade<'a> {
         self.subprotocols.contains(&subprotocol.as_bytes())
     }
 
+    #[must_use]
+    pub const fn offers_none(&self) -> bool {
+        self.subprotocols.is_empty()
+    }
+
+    /// The value of the first header with this name.
+    #[must_use]
+    pub fn header(&self, name: &str) -> Option<&'a [u8]> {
+        self.headers.iter().find(|(found, _)| found.eq_ignore_ascii_case(name)).map(|(_, value)| *value)
+    }
+
     /// Appends the response after which both sides send frames.
     pub fn accept(&self, subprotocol: Option<&str>, out: &mut Vec<u8>) {
         let mut hash = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);

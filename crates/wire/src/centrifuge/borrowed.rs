@@ -46,12 +46,16 @@ impl<'a> PublishCommand<'a> {
         let data = if publish.is_empty() { &[] } else { take_delimited(PUBLISH_DATA, &mut publish)? };
         (record.is_empty() && publish.is_empty()).then_some(Self { id, channel, data })
     }
-}
 
-/// The id at the start of a command, of which the rest need not have arrived.
-#[must_use]
-pub fn leading_id(mut start: &[u8]) -> Option<u32> {
-    take_id(&mut start)
+    /// Recognises the start of such a publish, of which the data need not have arrived, and is left empty.
+    #[must_use]
+    pub fn recognize_start(mut start: &'a [u8]) -> Option<Self> {
+        let id = take_id(&mut start)?;
+        start = start.strip_prefix(&[COMMAND_PUBLISH])?;
+        take_varint(&mut start)?;
+        let channel = str::from_utf8(take_delimited(PUBLISH_CHANNEL, &mut start)?).ok()?;
+        Some(Self { id, channel, data: &[] })
+    }
 }
 
 fn take_id(input: &mut &[u8]) -> Option<u32> {

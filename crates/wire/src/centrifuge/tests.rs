@@ -62,7 +62,8 @@ proptest! {
         let bytes = encoded(&command);
         for cut in 0..bytes.len() {
             let step = next_record(&bytes[..cut], 1000);
-            let is_partial = matches!(step, Ok(Step::Partial(needed)) if cut < needed && needed <= bytes.len());
+            let missing = cut + 1..=bytes.len();
+            let is_partial = matches!(step, Ok(Step::Partial(needed)) if missing.contains(&needed));
             prop_assert!(is_partial, "{:?}", step);
         }
         let input = [&bytes[..], &rest].concat();
@@ -75,7 +76,8 @@ proptest! {
         let record = publish(id, &channel, &data).encode_to_vec();
         let expected = PublishCommand { id, channel: &channel, data: &data };
         prop_assert_eq!(PublishCommand::recognize(&record), Some(expected));
-        prop_assert_eq!(leading_id(&record[..record.len().min(6)]), Some(id));
+        let start = PublishCommand::recognize_start(&record[..record.len() - data.len()]);
+        prop_assert_eq!(start, Some(PublishCommand { data: &[], ..expected }));
     }
 
     #[test]

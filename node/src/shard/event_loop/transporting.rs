@@ -7,10 +7,11 @@ use super::connections::Flags;
 use super::{Loop, StagedSend};
 use crate::shard::kernel::Kernel;
 use multibeam_proto::Time;
-use multibeam_proto::shard::StreamRules;
+use multibeam_proto::shard::{Boundary, CloseFrame, StreamRules};
 use multibeam_proto::stats::Stat;
 use multibeam_token::CertificateChain;
 use multibeam_transport::tls::ClientCertificate;
+use multibeam_transport::websocket::Subprotocol;
 use multibeam_transport::{Decoded, End, EventRequest, Output};
 use multibeam_wire::CloseCode;
 use rustls::HandshakeKind;
@@ -65,11 +66,18 @@ impl<K: Kernel> Loop<K> {
         if decoded.is_from_foreign_page {
             self.shard.discard_certificate(self.connections.id(slot));
         }
+        if decoded.needs_own_token {
+            self.shard.require_own_token(self.connections.id(slot));
+        }
+        // Its first byte is a length, so only the subprotocol tells this protocol from the others.
+        if decoded.subprotocol == Some(Subprotocol::Centrifuge) {
+            self.shard.open_centrifuge(self.connections.id(slot));
+        }
         // A ClientHello may fail only after its key exchange has begun.
         let has_failed = decoded.end.as_ref().is_some_and(|end| end.code == CloseCode::BadTls);
         self.shard.add_transport_work(decoded.pieces, decoded.handshake.is_some() || has_failed);
         let stats = self.shard.stats();
-        stats.add(Stat::WebSockets, decoded.is_upgraded.into());
+        stats.add(Stat::WebSockets, decoded.subprotocol.is_some().into());
         stats.add(Stat::TlsHandshakes, decoded.handshake.is_some().into());
         stats.add(Stat::TlsResumed, (decoded.handshake == Some(HandshakeKind::Resumed)).into());
         if let Some(end) = decoded.end.as_ref().filter(|end| end.code != CloseCode::Normal) {
@@ -111,8 +119,8 @@ impl<K: Kernel> Loop<K> {
             frames.clear();
             let first = self.staged_frames.len();
             let allows_range = true;
-            let range =
-                self.shard.stage(id, bytes_max, allows_range, frames, &mut self.staged_frames, now).range;
+            let staged = self.shard.stage(id, bytes_max, allows_range, frames, &mut self.staged_frames, now);
+            let range = staged.range;
             let stored = range.as_ref().map_or(&[][..], |range| self.shard.range_bytes(range));
             let bytes = frames.len() + stored.len();
             let mut output = Output { bytes: &mut self.staged_bytes, scratch };
@@ -122,13 +130,20 @@ impl<K: Kernel> Loop<K> {
                 if range.is_some() && tail == 0 && transport.encode_start(frames, stored.len(), output.bytes)
                 {
                     uncopied = range;
-                } else {
+                } else if staged.boundary == Boundary::Any {
                     transport.encode([frames, stored], &mut output);
+                } else {
+                    transport.encode_fragment(frames, staged.boundary == Boundary::EndOfMessage, &mut output);
                 }
                 self.shard.commit(id, bytes, &self.staged_frames[first..], now);
             }
             if let Some(code) = self.shard.closing(id).filter(|_| self.shard.bye_sent(id)) {
-                transport.close(code, &mut output);
+                match self.shard.close_frame(id, now) {
+                    Some(CloseFrame { status, reason }) => {
+                        transport.close_as(code, status, &reason, &mut output)
+                    }
+                    None => transport.close(code, &mut output),
+                }
             }
         }
         if tail > 0 || self.staged_bytes.len() > start {

@@ -144,6 +144,10 @@ stats! {
     WebSockets "websockets" Count,
     /// Requests to open a stream of server-sent events.
     EventStreams "event_streams" Count,
+    /// Connections of Centrifugo's client SDKs.
+    CentrifugeConnections "centrifuge_connections" Count,
+    /// Subscriptions of Centrifugo's client SDKs that were told that their recovery has failed.
+    CentrifugeFailedRecoveries "centrifuge_failed_recoveries" Count,
     /// Connections that speak MQTT.
     MqttConnections "mqtt_connections" Count,
     /// MQTT connections that were closed because another connection took over their session.

@@ -336,6 +336,34 @@ impl Clients<'_> {
                 return Err(SubscriptionTokenError::Refused(code));
             }
         };
+        self.store_subscription_token(id, subscription, token, now).map_err(SubscriptionTokenError::Refused)
+    }
+
+    /// Gives the subscription `to` a copy of the token of `from`, if that has one which is still valid. It
+    /// fails like [`Clients::set_subscription_token`].
+    pub(crate) fn copy_subscription_token(
+        &mut self,
+        id: ConnectionId,
+        from: SubscriptionId,
+        to: SubscriptionId,
+        now: Time,
+    ) -> Result<(), ErrorCode> {
+        let wall_ms = self.turn.config.access.wall_ms(now);
+        let token = self.state.subscription_tokens.get(id.slot, from);
+        match token.filter(|token| token.check_expiry(wall_ms).is_ok()).cloned() {
+            Some(token) => self.store_subscription_token(id, to, token, now).map(|_| ()),
+            None => Ok(()),
+        }
+    }
+
+    /// Charges and keeps a valid token, and returns for how many milliseconds it stays so.
+    fn store_subscription_token(
+        &mut self,
+        id: ConnectionId,
+        subscription: SubscriptionId,
+        token: Authorization,
+        now: Time,
+    ) -> Result<u64, ErrorCode> {
         let tokens = &self.state.subscription_tokens;
         let mut others = 0;
         let mut filters_bytes = token.rights.publish.bytes();
@@ -347,7 +375,7 @@ impl Clients<'_> {
         // A publish may be compared with the filters of all these tokens, so their number and size bound its
         // work.
         if others >= TOKENS_PER_CLIENT_MAX || filters_bytes > PUBLISH_FILTERS_BYTES_MAX {
-            return Err(SubscriptionTokenError::Refused(ErrorCode::SubscriptionsMax));
+            return Err(ErrorCode::SubscriptionsMax);
         }
         // A renewal needs no free memory unless the new token is larger.
         let bytes = token.bytes() + INDEX_BYTES;
@@ -355,7 +383,7 @@ impl Clients<'_> {
         if bytes > replaced
             && let Err(limit) = self.state.charge(id.slot, bytes - replaced, &self.turn.config)
         {
-            return Err(SubscriptionTokenError::Refused(limit.error_code()));
+            return Err(limit.error_code());
         }
         self.state.ledger.release(id.slot, replaced.saturating_sub(bytes));
         let valid_ms = token.expires_ms - self.turn.config.access.wall_ms(now);

@@ -65,6 +65,16 @@ pub(crate) enum Phase {
     Closing(CloseCode),
 }
 
+/// What the protocol of a client can do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Abilities {
+    Full,
+    /// It has no acknowledgements, so a delivery leaves the window as soon as it is sent.
+    NoAcknowledgements,
+    /// It has no acknowledgements, and can't end a single subscription either.
+    FixedStream,
+}
+
 /// How far a client has come in the admission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Gate {
@@ -99,9 +109,7 @@ pub(crate) struct Client {
     /// The next delivery does not fit into its window. The next acknowledgement clears this.
     pub(crate) is_blocked: bool,
     pub(crate) is_in_group: bool,
-    /// False if its protocol has no acknowledgements, so that a delivery leaves the window as soon as it is
-    /// sent.
-    pub(crate) acknowledges: bool,
+    pub(crate) abilities: Abilities,
     /// What its latency sample waits for. This saves other deliveries a look at the samples.
     pub(crate) tracing: Tracing,
     /// Generation of its slot, see [`crate::ConnectionId`].
@@ -134,7 +142,7 @@ impl Client {
             cursors: Cursors::default(),
             is_blocked: false,
             is_in_group: false,
-            acknowledges: true,
+            abilities: Abilities::Full,
             tracing: Tracing::None,
             generation,
             phase: Phase::Connecting,

@@ -155,7 +155,7 @@ impl Clients<'_> {
     /// login has its answer already, or is denied at once because the client lacks a required certificate.
     pub(super) fn begin_login(&mut self, id: ConnectionId, token: &str, now: Time) -> bool {
         let presented = self.state.presented.get(&id.slot).filter(|_| token.is_empty());
-        let Some(Presented { required, certificate, login: Some(LoginStep::Offered(login)) }) = presented
+        let Some(Presented { required, certificate, login: Some(LoginStep::Offered(login)), .. }) = presented
         else {
             return false;
         };

@@ -21,6 +21,8 @@ use smol_str::SmolStr;
 pub(super) struct Presented {
     /// What the listener of the client requires.
     pub(super) required: Proofs,
+    /// Its origin is only allowed with a token that the client presents itself.
+    needs_own_token: bool,
     /// The common name and the chain.
     pub(super) certificate: Option<(String, CertificateChain)>,
     pub(super) login: Option<LoginStep>,
@@ -52,6 +54,12 @@ impl ClientsState {
             && let Some(presented) = self.presented_mut(id)
         {
             presented.required = required;
+        }
+    }
+
+    pub(crate) fn require_own_token(&mut self, id: ConnectionId) {
+        if let Some(presented) = self.presented_mut(id) {
+            presented.needs_own_token = true;
         }
     }
 
@@ -139,7 +147,7 @@ impl Clients<'_> {
         credentials: &Credentials<'_>,
         now: Time,
     ) -> Result<Option<Authorization>, TokenError> {
-        let Presented { required, certificate, login } = self.state.take_presented(id.slot);
+        let Presented { required, needs_own_token, certificate, login } = self.state.take_presented(id.slot);
         let policy = &self.turn.config.access.policy;
         let answer = match login {
             // A browser sends its cookies whether or not its user is logged in.
@@ -153,6 +161,10 @@ impl Clients<'_> {
         };
         // A node without keys can't verify a token, and ignores it.
         let has_token = !credentials.token.is_empty() && !policy.keys.is_empty();
+        // After a login, the token would not be verified.
+        if needs_own_token && (!has_token || answer.is_some()) {
+            return Err(TokenError::NeededForOrigin);
+        }
         let proofs = Proofs::NONE
             .with_if(Proof::Certificate, certificate.is_some())
             .with_if(Proof::Password, answer.is_some())

@@ -72,7 +72,7 @@ impl Answer {
     }
 
     /// The request that it answers.
-    fn request(self) -> Option<RequestNumber> {
+    pub(crate) fn request(self) -> Option<RequestNumber> {
         match self {
             Self::Connected { .. } | Self::Authorized | Self::Unsubscribed { .. } => None,
             Self::Subscribed { request, .. } => request,

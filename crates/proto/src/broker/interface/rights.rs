@@ -3,7 +3,7 @@
 use super::Broker;
 use crate::broker::base::work;
 use crate::broker::clients::requests::Answer;
-use crate::broker::clients::{Renewed, SubscriptionTokenError};
+use crate::broker::clients::{Abilities, Renewed, SubscriptionTokenError};
 use crate::broker::mail::login::Login;
 use crate::ids::ConnectionId;
 use crate::time::Time;
@@ -88,6 +88,20 @@ impl Broker<'_> {
         self.displace();
     }
 
+    /// Lets the token of the subscription `from`, if it has one, also give its rights to `to`. The copy ends
+    /// like any token of a subscription, and replaces an earlier one.
+    pub(crate) fn share_subscription_token(
+        &mut self,
+        id: ConnectionId,
+        from: SubscriptionId,
+        to: SubscriptionId,
+        now: Time,
+    ) -> Result<(), ErrorCode> {
+        self.services.clients().copy_subscription_token(id, from, to, now)?;
+        self.end_forbidden(id, Some(to));
+        Ok(())
+    }
+
     /// Checks all subscriptions of an open client against its present rights and the present settings.
     /// Returns whether any has ended.
     pub(super) fn check_subscriptions(&mut self, id: ConnectionId) -> bool {
@@ -140,7 +154,7 @@ impl Broker<'_> {
             return;
         }
         // Event streams and HTTP requests have a fixed list of topics, so they end as a whole.
-        if !id.has_socket() || !self.services.clients[id.slot].acknowledges {
+        if !id.has_socket() || self.services.clients[id.slot].abilities == Abilities::FixedStream {
             return self.dismiss(id, CloseCode::RightsReduced);
         }
         self.end_subscription(id, subscription);

@@ -35,6 +35,25 @@ pub struct Needs {
     pub deadline: Option<Time>,
 }
 
+/// What the end of some output means for a WebSocket.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Boundary {
+    /// The protocol is a stream of bytes, which may be cut into messages anywhere.
+    #[default]
+    Any,
+    /// The client needs whole records in each message, and the output ends with a whole one.
+    EndOfMessage,
+    /// The output ends within a record, so the next output has to continue the same message.
+    WithinMessage,
+}
+
+/// The close frame of a WebSocket, for a protocol that has status codes of its own.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CloseFrame {
+    pub status: u16,
+    pub reason: String,
+}
+
 /// What a protocol keeps for one connection.
 pub(crate) trait SocketState {
     /// Whether there is output that may be sent now. It may be wrong about deliveries, because it does not

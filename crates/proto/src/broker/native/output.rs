@@ -30,6 +30,7 @@ use super::{Buffers, Native};
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{ClientSlot, LogSlot, SubIndex, work};
 use crate::broker::clients::Phase;
+use crate::broker::interface::socket::Boundary;
 use crate::broker::log::Logs;
 use crate::broker::log::frames::StoredFrame;
 use crate::broker::log::topic_log::TopicLog;
@@ -50,6 +51,7 @@ pub struct Output {
     pub bytes: usize,
     /// Frames of a topic log that follow them, not copied.
     pub range: Option<FrameRange>,
+    pub boundary: Boundary,
 }
 
 /// A range of frames in a topic log. It is valid until the shard changes.
@@ -168,7 +170,7 @@ impl Sender<'_> {
         // No other frame may come between the pieces of a large message.
         if self.session.sending == Sending::LargeMessage {
             self.stage_rest(&mut output);
-            return Ok(Output { bytes: output.bytes(), range: None });
+            return Ok(Output { bytes: output.bytes(), ..Output::default() });
         }
         if client.has_answers() {
             self.stage_answers(&mut output);
@@ -190,7 +192,7 @@ impl Sender<'_> {
         if output.is_empty() && self.session.is_heartbeat_owed {
             output.frame(&Payload::Heartbeat, Effect::Header);
         }
-        Ok(Output { bytes: output.out.len() - output.start, range: output.range })
+        Ok(Output { bytes: output.out.len() - output.start, range: output.range, boundary: Boundary::Any })
     }
 
     /// Stages the gaps and messages of the pending cursors in the order of their queue, until the output or

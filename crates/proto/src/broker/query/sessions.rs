@@ -4,7 +4,7 @@ use super::{OpenQuery, Queries};
 use crate::broker::base::identity::{ClientInfo, ClientName};
 use crate::broker::base::numbers::DeliveryNumber;
 use crate::broker::base::{SubIndex, work};
-use crate::broker::clients::Client;
+use crate::broker::clients::{Abilities, Client};
 use crate::broker::trace::history::{Event, Recorded};
 use crate::broker::trace::why::{Ending, MESSAGES_MAX, Report, SESSIONS_MAX, SessionReport, Span};
 use crate::class::LaneId;
@@ -205,7 +205,7 @@ impl Queries<'_> {
                 ended,
                 session.window.sent(),
                 session.window.acked(),
-                session.acknowledges,
+                session.abilities == Abilities::Full,
             );
             let policy = &self.shard.turn.config.access.policy;
             draft.report.lacks_right = !self.shard.clients.may_subscribe(id.slot, policy, topic);

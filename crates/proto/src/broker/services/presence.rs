@@ -363,6 +363,11 @@ fn membership_in(name: &str) -> Option<Membership> {
     Some(Membership { node: NodeId(numbers.next()?), joined: numbers.next()? })
 }
 
+/// The number of the user in the name of a value, if that is the value of a user.
+pub(crate) fn user_in_presence(name: &str) -> Option<u64> {
+    summary::parse(name).map(|(_, user)| user).filter(|user| *user != SUMMARY_READERS)
+}
+
 fn has_presence(filters: &[SmolStr], topic: &str) -> bool {
     filters.iter().any(|filter| TopicFilter::matches(filter, topic))
         && !topic.starts_with('$')

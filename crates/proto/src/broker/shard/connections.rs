@@ -1,15 +1,14 @@
 //! The events of sockets. The event loop may still have the id of a connection that is gone, which these
 //! functions ignore.
 //!
-//! A connection begins with the native protocol, and may change to server-sent events or to MQTT with its
-//! first bytes.
+//! A connection begins with the native protocol, and may change to another one with its first bytes.
 
 use super::Shard;
 use super::protocols::{Protocol, Protocols, with_protocol, with_state};
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::identity::ClientAddress;
 use crate::broker::clients::{Client, ClientView, Denial, Phase, Stall};
-use crate::broker::interface::socket::{Needs, Received, SocketProtocol, SocketState};
+use crate::broker::interface::socket::{CloseFrame, Needs, Received, SocketProtocol, SocketState};
 use crate::broker::mail::login::Login;
 use crate::broker::mail::query::SocketId;
 use crate::broker::native::{FrameRange, Output, Staged};
@@ -61,6 +60,21 @@ impl Shard {
         }
     }
 
+    /// The connection is a WebSocket of one of Centrifugo's SDKs. All its output has to be sent once it is
+    /// staged.
+    pub fn open_centrifuge(&mut self, id: ConnectionId) {
+        if self.protocol(id) == Some(Protocol::Native) {
+            let accepted_at = self.protocols.native[id.slot].received_at();
+            self.protocols.native.remove(id);
+            self.centrifuge().open(id, accepted_at);
+        }
+    }
+
+    /// The client is only admitted with a token that it presents itself, because of its origin.
+    pub fn require_own_token(&mut self, id: ConnectionId) {
+        self.clients.require_own_token(id);
+    }
+
     /// The listener of the connection requires these proofs. This has to be called before its first input.
     pub fn set_required_proofs(&mut self, id: ConnectionId, required: Proofs) {
         self.clients.set_required_proofs(id, required);
@@ -104,7 +118,7 @@ impl Shard {
     /// connection.
     #[must_use]
     pub fn held_bytes(&self, slot: u32) -> usize {
-        let Protocols { sse, native: _, mqtt: _ } = &self.protocols;
+        let Protocols { sse, native: _, mqtt: _, centrifuge: _ } = &self.protocols;
         sse.held_bytes(slot)
     }
 
@@ -284,9 +298,9 @@ impl Shard {
     /// Appends up to `bytes_max` bytes of output to `out`, and at most one frame beyond that. There is at
     /// least one frame if there is any output. With `direct`, a range of stored frames may follow, see
     /// [`Shard::range_bytes`]. With the native protocol, nothing counts as sent yet: `staged` gets the
-    /// effects of the frames, and has to be passed to [`Shard::commit`]. The output of server-sent events and
-    /// of MQTT counts as sent at once, and never has a range. After a change of the classes, a connection may
-    /// get no output here and be touched instead.
+    /// effects of the frames, and has to be passed to [`Shard::commit`]. The output of all other protocols
+    /// counts as sent at once, and never has a range. After a change of the classes, a connection may get no
+    /// output here and be touched instead.
     pub fn stage(
         &mut self,
         id: ConnectionId,
@@ -298,8 +312,16 @@ impl Shard {
     ) -> Output {
         match self.protocol(id).filter(|_| !self.subscriptions().must_wait_for_check(id)) {
             Some(Protocol::Native) => self.native().stage(id, bytes_max, direct, out, staged, now),
-            Some(Protocol::Sse) => Output { bytes: self.sse().stage(id, bytes_max, out, now), range: None },
-            Some(Protocol::Mqtt) => Output { bytes: self.mqtt().stage(id, bytes_max, out, now), range: None },
+            Some(Protocol::Sse) => {
+                Output { bytes: self.sse().stage(id, bytes_max, out, now), ..Output::default() }
+            }
+            Some(Protocol::Mqtt) => {
+                Output { bytes: self.mqtt().stage(id, bytes_max, out, now), ..Output::default() }
+            }
+            Some(Protocol::Centrifuge) => {
+                let (bytes, boundary) = self.centrifuge().stage(id, bytes_max, out, now);
+                Output { bytes, range: None, boundary }
+            }
             None => Output::default(),
         }
     }
@@ -316,7 +338,7 @@ impl Shard {
         match self.protocol(id) {
             Some(Protocol::Native) => self.native().commit(id, taken, staged, now),
             // Their output has counted as sent since it was staged, so nothing is left to apply.
-            Some(Protocol::Sse | Protocol::Mqtt) | None => taken,
+            Some(Protocol::Sse | Protocol::Mqtt | Protocol::Centrifuge) | None => taken,
         }
     }
 
@@ -360,6 +382,14 @@ impl Shard {
     #[must_use]
     pub fn bye_sent(&self, id: ConnectionId) -> bool {
         self.view(id).is_some() && with_state!(self, id, |state| state.is_ended())
+    }
+
+    /// The close frame for the WebSocket of a closing connection, if its protocol chooses that.
+    pub fn close_frame(&mut self, id: ConnectionId, now: Time) -> Option<CloseFrame> {
+        match self.protocol(id)? {
+            Protocol::Centrifuge => self.centrifuge().close_frame(id, now),
+            Protocol::Native | Protocol::Sse | Protocol::Mqtt => None,
+        }
     }
 
     /// Whether the client has ended its input, and has got the answers to all its requests.

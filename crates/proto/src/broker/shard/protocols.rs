@@ -1,6 +1,7 @@
 //! [`Protocols`]: the state of the protocols that clients speak over a socket, and the dispatch to the one of
 //! a connection.
 
+use crate::broker::centrifuge::CentrifugeState;
 use crate::broker::mqtt::MqttState;
 use crate::broker::native::NativeState;
 use crate::broker::sse::SseState;
@@ -12,6 +13,7 @@ pub(super) struct Protocols {
     pub(super) native: NativeState,
     pub(super) sse: SseState,
     pub(super) mqtt: MqttState,
+    pub(super) centrifuge: CentrifugeState,
 }
 
 /// The protocol that one connection speaks.
@@ -20,6 +22,7 @@ pub(super) enum Protocol {
     Native,
     Sse,
     Mqtt,
+    Centrifuge,
 }
 
 /// Evaluates an expression with the `SocketProtocol` of a connection. It is a macro so that the calls need no
@@ -37,6 +40,10 @@ macro_rules! with_protocol {
             }
             Protocol::Mqtt => {
                 let mut $protocol = $shard.mqtt();
+                $call
+            }
+            Protocol::Centrifuge => {
+                let mut $protocol = $shard.centrifuge();
                 $call
             }
         }
@@ -59,6 +66,10 @@ macro_rules! with_state {
                 let $state = &$shard.protocols.mqtt[$id.slot];
                 $call
             }
+            Protocol::Centrifuge => {
+                let $state = &$shard.protocols.centrifuge[$id.slot];
+                $call
+            }
         }
     };
 }
@@ -70,11 +81,13 @@ impl Protocols {
     #[inline]
     pub(super) fn of(&self, id: ConnectionId) -> Protocol {
         // Here and elsewhere, all fields are named, so that a new protocol can't be left out.
-        let Self { native, mqtt, sse: _ } = self;
+        let Self { native, mqtt, centrifuge, sse: _ } = self;
         if native.has_session(id) {
             Protocol::Native
         } else if mqtt.has_connection(id) {
             Protocol::Mqtt
+        } else if centrifuge.has_connection(id) {
+            Protocol::Centrifuge
         } else {
             Protocol::Sse
         }

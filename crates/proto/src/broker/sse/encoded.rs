@@ -1,35 +1,22 @@
-//! Recent messages as events. All streams of a shard share them, so a broadcast is encoded once.
+//! A message as an event, which all streams of a shard share.
 //!
 //! A long body can take six times its length as JSON. It is kept as it is, and each stream escapes only the
 //! pieces that its socket has room for.
 
 use crate::broker::base::body::{SharedBody, UnsentBody};
 use crate::broker::base::{Turn, work};
+use crate::broker::interface::encoded::{SHORT_BYTES_MAX, is_long};
 use crate::broker::log::topic_log::TopicLog;
-use crate::class::PartitionId;
 use crate::http::{BodyEncoding, Message};
-use multibeam_wire::Position;
 use std::sync::Arc;
 
-/// The longest stored message that is encoded as a whole, and the piece of a longer body that is encoded at
-/// once.
-const PIECE_BYTES: usize = 3 * 1024;
-
-/// Short messages that are remembered. They take at most 2 MiB. Of the long ones, only the last is
-/// remembered.
-const SHORT_MAX: usize = 64;
+/// The piece of a long body that is encoded at once.
+const PIECE_BYTES: usize = SHORT_BYTES_MAX;
 
 const END_OF_DATA: &[u8] = b"\"}\n";
 
 #[derive(Debug, Default)]
-pub(super) struct EncodedMessages {
-    /// By offset and partition, followed by the long message. Empty until it is needed.
-    slots: Vec<Encoded>,
-}
-
-#[derive(Debug, Default)]
 pub(super) struct Encoded {
-    key: Option<(PartitionId, Position)>,
     /// The lines `event` and `data`. If the body is long, they end before it.
     pub(super) lines: Vec<u8>,
     /// Set if the body is long.
@@ -47,43 +34,30 @@ pub(super) struct LongBody {
     pub(super) last_lines: Vec<u8>,
 }
 
-impl EncodedMessages {
-    /// The message at an index of a log. It is encoded unless its slot of the cache has it already, and then
-    /// replaces what was there.
-    pub(super) fn get(&mut self, log: &TopicLog, index: u64, turn: &mut Turn) -> &Encoded {
-        let position = log.position(log.offset(index).expect("the message is in the log"));
-        let is_long = log.frame_len(index) > PIECE_BYTES;
-        // Consecutive messages get consecutive slots. The partition shifts them, so that equal offsets of
-        // different partitions do not collide.
-        let spread = position.offset.0.wrapping_add(u64::from(log.partition.number()) * 17);
-        self.slots.resize_with(SHORT_MAX + 1, Encoded::default);
-        let slot = &mut self.slots[if is_long { SHORT_MAX } else { (spread % SHORT_MAX as u64) as usize }];
-        let key = (log.partition, position);
-        if slot.key != Some(key) {
-            slot.key = Some(key);
-            let (_, delivery) = log.message(index).expect("the message is in the log");
-            let topic = delivery.topic.unwrap_or(&log.text);
-            let metadata = delivery.metadata;
-            let body = delivery.body;
-            slot.lines.clear();
-            slot.lines.extend_from_slice(b"event: message\ndata: ");
-            let encoding = Message { topic, partition: log.partition, position, metadata, body }
-                .write_head(&mut slot.lines);
-            slot.encoding = is_long.then_some(encoding);
-            slot.copy = (is_long && log.large_body(index).is_none()).then(|| Arc::new(body.to_vec()));
-            if !is_long {
-                encoding.write(body, &mut slot.lines);
-                slot.lines.extend_from_slice(END_OF_DATA);
-            }
-            turn.work += work::MESSAGE + work::of_parsed(slot.lines.len()) + work::of_bytes(body.len());
-        }
-        slot
-    }
-}
-
 impl Encoded {
+    /// Makes this the message at an index of a log.
+    pub(super) fn set(&mut self, log: &TopicLog, index: u64, turn: &mut Turn) {
+        let position = log.position(log.offset(index).expect("the message is in the log"));
+        let is_long = is_long(log, index);
+        let (_, delivery) = log.message(index).expect("the message is in the log");
+        let topic = delivery.topic.unwrap_or(&log.text);
+        let metadata = delivery.metadata;
+        let body = delivery.body;
+        self.lines.clear();
+        self.lines.extend_from_slice(b"event: message\ndata: ");
+        let encoding =
+            Message { topic, partition: log.partition, position, metadata, body }.write_head(&mut self.lines);
+        self.encoding = is_long.then_some(encoding);
+        self.copy = (is_long && log.large_body(index).is_none()).then(|| Arc::new(body.to_vec()));
+        if !is_long {
+            encoding.write(body, &mut self.lines);
+            self.lines.extend_from_slice(END_OF_DATA);
+        }
+        turn.work += work::MESSAGE + work::of_parsed(self.lines.len()) + work::of_bytes(body.len());
+    }
+
     /// The body that the stream still has to write in pieces, or `None` if `lines` has the whole message. The
-    /// arguments are those of [`EncodedMessages::get`].
+    /// arguments are those of [`Encoded::set`].
     pub(super) fn long_body(&self, log: &TopicLog, index: u64) -> Option<LongBody> {
         let encoding = self.encoding?;
         let body =

@@ -1,6 +1,6 @@
 //! Output: writes the response and its events, and moves the cursors at once.
 
-use super::encoded::EncodedMessages;
+use super::encoded::Encoded;
 use super::id::{self, Moved};
 use super::response::{LAST_CHUNK, StreamError, make_chunk, write_preflight, write_stream_head};
 use super::{Sse, Step, Stream};
@@ -8,6 +8,7 @@ use crate::broker::base::stats::Stat;
 use crate::broker::base::work;
 use crate::broker::clients::requests::Answer;
 use crate::broker::clients::{CloseDetail, Phase};
+use crate::broker::interface::encoded::EncodedMessages;
 use crate::broker::interface::socket::SocketState;
 use crate::broker::subscription::delivery::{Blocked, Offered, Sink, Stop};
 use crate::broker::subscription::lookahead::Gap;
@@ -24,7 +25,7 @@ const RETRY_SPREAD_MS: u64 = 4000;
 /// A stream whose output is being written.
 struct Writer<'a> {
     stream: &'a mut Stream,
-    encoded: &'a mut EncodedMessages,
+    encoded: &'a mut EncodedMessages<Encoded>,
     from: Outgoing<'a>,
     out: &'a mut Vec<u8>,
     /// Where the events in `out` begin. `None` as long as the response has no body with events.
@@ -302,7 +303,7 @@ impl Writer<'_> {
 /// Writes the deliveries of a stream as events.
 struct Events<'a> {
     stream: &'a mut Stream,
-    encoded: &'a mut EncodedMessages,
+    encoded: &'a mut EncodedMessages<Encoded>,
     out: &'a mut Vec<u8>,
 }
 
@@ -327,9 +328,11 @@ impl Sink for Events<'_> {
         source: &CursorView<'_>,
         message: Offered<'_>,
     ) -> Result<(), Blocked> {
-        let encoded = self.encoded.get(message.log(), message.index(), from.turn_mut());
+        let log = message.log();
+        let index = message.index();
+        let encoded = self.encoded.get(log, index, |encoded| encoded.set(log, index, from.turn_mut()));
         self.out.extend_from_slice(&encoded.lines);
-        let mut long = encoded.long_body(message.log(), message.index());
+        let mut long = encoded.long_body(log, index);
         // The id follows the data, because some clients use it before the event is complete.
         let out = long.as_mut().map_or(&mut *self.out, |long| &mut long.last_lines);
         id::write(self.stream, from, Some(Moved { sub: source.sub, to: message.position() }), out);

@@ -81,7 +81,7 @@ fn name_of(topic: &str) -> SmolStr {
 }
 
 /// The topic and the user in the name of a value of a shard.
-fn parse(name: &str) -> Option<(&str, u64)> {
+pub(super) fn parse(name: &str) -> Option<(&str, u64)> {
     let (topic, source) = name.strip_prefix(PRESENCE_PREFIX)?.rsplit_once('.')?;
     Some((topic, u64::from_str_radix(source.get(..USER_DIGITS)?, 16).ok()?))
 }

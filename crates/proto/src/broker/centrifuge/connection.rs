@@ -1,0 +1,228 @@
+//! [`Connection`]: what this protocol keeps for one connection, beside the row of its client.
+
+use super::channels::Channels;
+use super::input::LargeCommand;
+use super::replies::Replies;
+use super::tasks::{Task, Tasks};
+use crate::broker::base::body::UnsentBody;
+use crate::broker::base::numbers::RequestNumber;
+use crate::broker::clients::{ClientView, Phase};
+use crate::broker::interface::socket::SocketState;
+use crate::time::Time;
+use multibeam_wire::SubscriptionId;
+use std::collections::VecDeque;
+
+/// A client is closed after this many whole intervals between pings in which it has shown no sign of life.
+/// With the interval of its last pong, that makes three, as in the native protocol.
+const SILENT_INTERVALS_MAX: u8 = 2;
+
+#[derive(Debug)]
+pub(crate) struct Connection {
+    pub(super) step: Step,
+    /// When the next ping is due, or when the wait of the present step ends. Before the client is admitted,
+    /// and after the end of its input, it is when that phase began.
+    pub(super) timer: Time,
+    pub(super) channels: Channels,
+    /// The sequence number of its last publish.
+    pub(super) last_number: u64,
+    /// The client has presented a token, so it can be asked to renew that.
+    pub(super) has_token: bool,
+    pub(super) is_ping_owed: bool,
+    /// Something has arrived since the last ping was due.
+    pub(super) has_input: bool,
+    silent_intervals: u8,
+    /// What its user is charged for `channels` and `rare`.
+    charged: u32,
+    pub(super) rare: Option<Box<Rare>>,
+}
+
+// It takes the place of a native session, and each channel adds to it.
+const _: () = assert!(size_of::<Option<Connection>>() <= 72);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// The client is not admitted yet.
+    Connecting,
+    /// The reply to this connect waits for the positions of the topics in the token.
+    Starting {
+        command: u32,
+    },
+    Connected,
+    /// The connect has got an error, and the close frame waits. An SDK that saw both at once might miss the
+    /// error, and return with the same token for ever.
+    Refused,
+    /// The close frame is written.
+    Ended,
+}
+
+/// State that an idle connection does not have.
+#[derive(Debug, Default)]
+pub(super) struct Rare {
+    pub(super) tasks: Tasks,
+    pub(super) replies: Replies,
+    /// The publishes without a result, each with the id of its command.
+    pub(super) publishes: VecDeque<(RequestNumber, u32)>,
+    /// The command that is arriving in pieces.
+    pub(super) large: Option<LargeCommand>,
+    /// The rest of a record that is written in pieces.
+    pub(super) unsent: Option<UnsentBody>,
+    /// When the connection ends because the node drains.
+    pub(super) leaves_at: Option<Time>,
+}
+
+/// The client has been silent for too long.
+pub(super) struct Silent;
+
+impl Connection {
+    pub(super) fn new(accepted_at: Time) -> Self {
+        Self {
+            step: Step::Connecting,
+            timer: accepted_at,
+            channels: Channels::default(),
+            last_number: 0,
+            has_token: false,
+            is_ping_owed: false,
+            has_input: false,
+            silent_intervals: 0,
+            charged: 0,
+            rare: None,
+        }
+    }
+
+    /// The rare state, which is allocated if there is none.
+    pub(super) fn rare(&mut self) -> &mut Rare {
+        self.rare.get_or_insert_default()
+    }
+
+    pub(super) fn task(&self, subscription: SubscriptionId) -> Option<&Task> {
+        self.rare.as_ref()?.tasks.get(subscription)
+    }
+
+    /// Removes the task of a subscription. It has to be put back unless it is done.
+    #[inline]
+    pub(super) fn take_task(&mut self, subscription: SubscriptionId) -> Option<Box<Task>> {
+        self.rare.as_mut()?.tasks.take(subscription)
+    }
+
+    pub(super) fn put_task(&mut self, subscription: SubscriptionId, task: impl Into<Box<Task>>) {
+        self.rare().tasks.put(subscription, task.into());
+    }
+
+    pub(super) fn leaves_at(&self) -> Option<Time> {
+        self.rare.as_ref()?.leaves_at
+    }
+
+    /// Begins the next interval with a ping. A client that sends but does not read counts as silent too.
+    /// `is_unread` means that the node itself has not read all input.
+    pub(super) fn begin_interval(&mut self, is_unread: bool, ends_at: Time) -> Result<(), Silent> {
+        let is_alive = (self.has_input || is_unread) && !self.is_ping_owed;
+        self.silent_intervals = if is_alive { 0 } else { self.silent_intervals + 1 };
+        self.has_input = false;
+        self.is_ping_owed = true;
+        self.timer = ends_at;
+        if self.silent_intervals < SILENT_INTERVALS_MAX { Ok(()) } else { Err(Silent) }
+    }
+
+    /// Lets the close frame of a refused client follow.
+    pub(super) fn end_refusal(&mut self) {
+        if self.step == Step::Refused {
+            self.step = Step::Connecting;
+        }
+    }
+
+    /// Frees the rare state if it is empty. Returns the charge before and after.
+    #[inline]
+    pub(super) fn recount(&mut self) -> (usize, usize) {
+        self.rare.take_if(|rare| rare.is_empty());
+        let bytes = self.channels.bytes() + self.rare.as_ref().map_or(0, |rare| rare.bytes());
+        let before = std::mem::replace(&mut self.charged, bytes as u32);
+        (before as usize, bytes)
+    }
+
+    /// When the present step is overdue, or a ping is due.
+    pub(super) fn own_deadline(&self, client: ClientView<'_>) -> Time {
+        match client.phase() {
+            Phase::Connecting => self.timer + client.handshake_timeout().0,
+            // The client has left, and the event loop gets this long to send the rest of the output.
+            Phase::Ending => self.timer + client.config().ack_timeout,
+            Phase::Open | Phase::Closing(_) => self.timer,
+        }
+    }
+
+    fn has_replies(&self) -> bool {
+        self.rare.as_ref().is_some_and(|rare| !rare.replies.is_empty())
+    }
+
+    pub(super) fn is_within_record(&self) -> bool {
+        self.rare.as_ref().is_some_and(|rare| rare.unsent.is_some())
+    }
+
+    pub(super) fn invariants(&self) {
+        self.channels.invariants();
+        if let Some(rare) = &self.rare {
+            rare.tasks.invariants(&self.channels);
+            rare.replies.invariants();
+        }
+    }
+}
+
+impl Rare {
+    fn is_empty(&self) -> bool {
+        self.tasks.is_empty()
+            && self.replies.is_empty()
+            && self.publishes.is_empty()
+            && self.large.is_none()
+            && self.unsent.is_none()
+            && self.leaves_at.is_none()
+    }
+
+    /// The broker charges for the bodies in `large` and `unsent`.
+    fn bytes(&self) -> usize {
+        let publishes = self.publishes.capacity() * size_of::<(RequestNumber, u32)>();
+        size_of::<Self>() + self.tasks.bytes() + self.replies.bytes() + publishes
+    }
+}
+
+impl SocketState for Connection {
+    #[inline]
+    fn wants_to_send(&self, client: ClientView<'_>) -> bool {
+        match client.phase() {
+            Phase::Connecting | Phase::Ending => false,
+            Phase::Open => {
+                client.first_pending().is_some() || self.has_control_output(client) || self.is_within_record()
+            }
+            Phase::Closing(_) if self.step == Step::Refused => self.has_replies() || self.is_within_record(),
+            Phase::Closing(_) => !self.is_ended(),
+        }
+    }
+
+    #[inline]
+    fn has_control_output(&self, client: ClientView<'_>) -> bool {
+        client.phase() != Phase::Open
+            || self.is_ping_owed
+            || self.has_replies()
+            || client.has_answers()
+            || client.is_redirect_owed()
+    }
+
+    #[inline]
+    fn next_deadline(&self, client: ClientView<'_>) -> Option<Time> {
+        let own = self.own_deadline(client);
+        match client.phase() {
+            Phase::Connecting | Phase::Ending => Some(own),
+            // Otherwise the event loop has a linger deadline.
+            Phase::Closing(_) => (self.step == Step::Refused).then_some(own),
+            Phase::Open => {
+                let of_rare = self.rare.as_ref().and_then(|rare| {
+                    let of_commands = Time::earliest(rare.tasks.next_deadline(), client.request_deadline());
+                    Time::earliest(of_commands, rare.leaves_at)
+                });
+                Time::earliest(Time::earliest(of_rare, client.token_deadline()), Some(own))
+            }
+        }
+    }
+
+    fn is_ended(&self) -> bool {
+        self.step == Step::Ended
+    }
+}
