@@ -47,6 +47,8 @@ pub struct Shared {
     /// complete until this is empty.
     pub(crate) awaited: RefCell<BTreeMap<String, Awaited>>,
     pub(crate) service_check: ServiceCheck,
+    /// How often the clients have reached each of the states that a sweep must reach.
+    pub(crate) rare: RefCell<BTreeMap<&'static str, u64>>,
 }
 
 /// The switches with which faults change the behaviour of clients.
@@ -144,6 +146,7 @@ impl Shared {
             saved,
             awaited: RefCell::default(),
             service_check: ServiceCheck::default(),
+            rare: RefCell::new(workload::centrifuge::RARE.iter().map(|name| (*name, 0)).collect()),
         })
     }
 
@@ -167,6 +170,11 @@ impl Shared {
     /// Ends the run, because a node has given a wrong answer.
     fn fail(&self, oracle: &str, detail: impl Into<String>) {
         self.world.fail(oracle, detail);
+    }
+
+    /// Counts one of the states in [`Shared::rare`].
+    fn count(&self, name: &str) {
+        *self.rare.borrow_mut().get_mut(name).expect("each rare state is listed") += 1;
     }
 
     /// Adds an event to the history.

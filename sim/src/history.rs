@@ -8,12 +8,14 @@
 //! every run.
 
 mod bodies;
+mod centrifuge;
 mod class_changes;
 mod devices;
 mod facts;
 mod splits;
 
 pub use bodies::{body, publish_of};
+pub use centrifuge::{ChannelEvent, Received};
 pub use devices::{DeviceEvent, DeviceMessage, MessageKind};
 pub use facts::{Fact, Facts, Period};
 pub use splits::{Parent, Split, Splits};
@@ -198,6 +200,12 @@ pub enum What {
     },
     HostileEnd(HostileEnd),
     Mqtt(MqttEvent),
+    /// A subscriber with one of Centrifugo's SDKs has observed something in the topic with this index.
+    Channel {
+        subscription: usize,
+        topic: usize,
+        event: ChannelEvent,
+    },
     /// Something has happened to the persistent session of an MQTT client.
     Session {
         client_id: String,

@@ -1,6 +1,7 @@
 //! Oracles: one file per guarantee. They are functions of the settings in a plan and of the history, and
 //! share no code with the node. They accept an anomaly only through an [`Excuse`].
 
+mod centrifuge;
 pub mod devices;
 pub mod excuses;
 pub mod mqtt;
@@ -25,6 +26,7 @@ use crate::plan::Plan;
 /// Checks a history against all guarantees. The first failure is the most specific one.
 #[must_use]
 pub fn check(plan: &Plan, history: &[Entry], facts: &Facts) -> Vec<Failure> {
+    let history = &*centrifuge::translate(history);
     let mut failures = p1_sessions::check(history, facts);
     failures.extend(p2_order::check(plan, history, facts));
     failures.extend(p3_gaps::check(plan, history, facts));

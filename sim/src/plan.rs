@@ -2,6 +2,7 @@
 //! stored and run again.
 
 pub mod aged;
+mod centrifuge;
 mod class_changes;
 mod classes;
 mod cluster;
@@ -26,6 +27,7 @@ use multibeam_testkit::core::Time;
 
 use serde::{Deserialize, Serialize};
 
+pub use centrifuge::Channels;
 pub use class_changes::ClassChange;
 pub use classes::{ClassPlan, OverflowPlan, class_of, matches};
 pub use cluster::ClusterPlan;
@@ -384,6 +386,8 @@ pub enum HostileKind {
     HttpTokenAbuse,
     /// Breaks the rules of MQTT, or exceeds its rights and limits.
     Mqtt,
+    /// The same for the protocol of Centrifugo's SDKs.
+    Centrifuge,
 }
 
 /// Attacks with many connections, or on another port than that of clients.
@@ -438,6 +442,9 @@ pub enum Flood {
     LargeMessages,
     /// Shared subscriptions with new names, each of which ends at once.
     SharedSubscriptions,
+    /// Subscriptions and requests for history in the protocol of Centrifugo's SDKs, whose replies it never
+    /// reads.
+    CentrifugeCommands,
 }
 
 impl Flood {
@@ -454,6 +461,7 @@ impl Flood {
         Self::Histories,
         Self::LargeMessages,
         Self::SharedSubscriptions,
+        Self::CentrifugeCommands,
     ];
 
     /// Those that aim at the disk. In plans with tokens, the hostile user has several subjects for them.

@@ -4,6 +4,7 @@
 //! They are one user. In plans with tokens they share a subject and have many addresses; in other plans they
 //! share an address. Only the floods in `disk` use several subjects.
 
+mod centrifuge;
 mod churn;
 mod crowd;
 mod disk;
@@ -65,6 +66,9 @@ async fn attack(shared: Rc<Shared>, index: usize, plan: HostilePlan) {
     }
     if plan.kind == HostileKind::Mqtt {
         return mqtt::act(&shared, node, &mut random).await;
+    }
+    if plan.kind == HostileKind::Centrifuge {
+        return centrifuge::act(&shared, node, &mut random).await;
     }
     // A client that shuts down its socket would not finish a handshake.
     let is_plain = shared.plan.node.tls.is_none()

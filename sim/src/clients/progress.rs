@@ -1,6 +1,6 @@
 //! How far the publishers and subscribers of the workload have got. The recovery of a run waits for this.
 
-use crate::history::{End, MqttEvent, Places, PublishId, What};
+use crate::history::{ChannelEvent, End, MqttEvent, Places, PublishId, What};
 use crate::plan::Plan;
 use crate::platform::{Phase, World};
 use multibeam_wire::Position;
@@ -19,6 +19,8 @@ pub struct SubscriptionState {
     pub cursor: Option<Places>,
     /// The same for a client of HTTP: the cursor of its last page, or the id of its last event.
     pub cursor_text: Option<String>,
+    /// The same for one of Centrifugo's SDKs, which knows no partitions.
+    pub position: Option<Position>,
     /// Last positions received.
     pub seen: Places,
     /// The number of messages that it has received.
@@ -127,6 +129,7 @@ impl WorkloadTracker {
                 self.subscriptions.borrow_mut()[*subscription].seen = after.clone().unwrap_or_default();
             }
             What::Mqtt(event) => self.note_mqtt(world, *event),
+            What::Channel { subscription, topic, event } => self.note_channel(*subscription, *topic, event),
             What::Over { subscription } => self.subscriptions.borrow_mut()[*subscription].over = true,
             What::Refused { .. }
             | What::Sent { .. }
@@ -151,6 +154,21 @@ impl WorkloadTracker {
             state.received += 1;
             state.over |= state.fresh && knobs.is_some_and(|knobs| !knobs.is_durable());
         }
+    }
+
+    fn note_channel(&self, subscription: usize, topic: usize, event: &ChannelEvent) {
+        let position = match *event {
+            ChannelEvent::Began(to) | ChannelEvent::RecoveryFailed { to, .. } | ChannelEvent::Moved(to) => to,
+            ChannelEvent::Received(message) => {
+                self.subscriptions.borrow_mut()[subscription].received += 1;
+                if let Some(publish) = message.publish {
+                    self.got(subscription, topic, publish);
+                }
+                message.position
+            }
+            ChannelEvent::Page { .. } | ChannelEvent::PageLost => return,
+        };
+        self.subscriptions.borrow_mut()[subscription].position = Some(position);
     }
 
     fn advance(&self, subscription: usize, partition: u32, position: Position) {
@@ -190,7 +208,8 @@ impl WorkloadTracker {
         follower.over
             || follower.wants.iter().all(|topic| {
                 let passed = last[*topic].place.is_some_and(|(partition, position)| {
-                    follower.seen.get(&partition).is_some_and(|seen| *seen >= position)
+                    let seen = follower.seen.get(&partition).copied().or(follower.position);
+                    seen.is_some_and(|seen| seen >= position)
                 });
                 follower.settled.contains(topic) || passed
             })

@@ -14,6 +14,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 /// Bytes per write: the simulated network limits segments, not bytes.
 const WRITE_BYTES_MAX: usize = 256;
 
+/// A connection of any simulated client.
+pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> Stream for S {}
+
 /// Opens the transports of one client. Its TLS sessions are resumed at any node.
 #[derive(Clone, Debug)]
 pub struct Transports {

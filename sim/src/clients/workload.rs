@@ -1,5 +1,7 @@
-//! Workload: well-behaved publishers and subscribers, built on the real client, on HTTP or on MQTT.
+//! Workload: well-behaved publishers and subscribers, built on the real client, on HTTP, on MQTT or on the
+//! protocol of Centrifugo's SDKs.
 
+pub(crate) mod centrifuge;
 pub mod connector;
 pub mod http;
 pub(crate) mod mqtt;
@@ -13,6 +15,7 @@ use crate::plan::tokens::token;
 use crate::plan::{ClientKnobs, Interface, MqttKnobs, TokenKnobs};
 use crate::platform::Phase;
 use crate::random::Random;
+use centrifuge::{CentrifugeClient, CentrifugePublisher};
 use connector::{MonitorConfig, SimConnector, Streams};
 use http::HttpClient;
 use mqtt::{MqttClient, MqttPublisher};
@@ -65,6 +68,9 @@ pub async fn run_host(shared: Rc<Shared>, host: usize) {
             } else if let Some(mqtt) = plan.client.interface.mqtt() {
                 let client = mqtt_client(&shared, &plan.client, mqtt, index, process, &network);
                 Sender::Mqtt(Box::new(MqttPublisher::new(client, process)))
+            } else if plan.client.interface.is_centrifuge() {
+                let client = centrifuge_client(&shared, &plan.client, index, process, &network);
+                Sender::Centrifuge(Box::new(CentrifugePublisher::new(client)))
             } else {
                 Sender::Sdk(connect(&shared, &plan.client, index, process, &network))
             };
@@ -112,6 +118,10 @@ async fn run_subscriber(
             let client = mqtt_client(shared, knobs, mqtt, index, process, network);
             tokio::task::spawn_local(mqtt::subscribe(client, subscriber))
         }
+        Interface::Centrifuge(channels) => {
+            let client = centrifuge_client(shared, knobs, index, process, network);
+            tokio::task::spawn_local(centrifuge::subscribe(client, subscriber, channels))
+        }
         Interface::Sdk => {
             let client = connect(shared, knobs, index, process, network);
             let tasks = subscriber::run(shared, &client, subscriber);
@@ -152,6 +162,18 @@ fn mqtt_client(
     let random = |purpose: &str| Random::new(shared.plan.seed, &format!("{purpose} {index} {process}"));
     let connector = connector(shared, knobs, index, network, random("client"));
     MqttClient::new(shared, connector, knobs, mqtt, index, random("mqtt"))
+}
+
+fn centrifuge_client(
+    shared: &Rc<Shared>,
+    knobs: &ClientKnobs,
+    index: usize,
+    process: usize,
+    network: &Network,
+) -> CentrifugeClient {
+    let random = |purpose: &str| Random::new(shared.plan.seed, &format!("{purpose} {index} {process}"));
+    let connector = connector(shared, knobs, index, network, random("client"));
+    CentrifugeClient::new(shared, connector, knobs, index, random("centrifuge"))
 }
 
 fn connector(

@@ -19,6 +19,8 @@ pub enum Feature {
     Tokens,
     Http,
     Mqtt,
+    /// Some clients of the workload use Centrifugo's SDKs.
+    Centrifuge,
     Journal,
     Rooms,
     Operator,
@@ -47,6 +49,7 @@ impl Feature {
         Self::Tokens,
         Self::Http,
         Self::Mqtt,
+        Self::Centrifuge,
         Self::Journal,
         Self::Rooms,
         Self::Operator,
@@ -70,6 +73,7 @@ impl Feature {
             Self::Tokens => "tokens",
             Self::Http => "HTTP and event streams",
             Self::Mqtt => "MQTT",
+            Self::Centrifuge => "Centrifugo's SDKs",
             Self::Journal => "the journal",
             Self::Rooms => "rooms",
             Self::Operator => "an operator",
@@ -96,6 +100,7 @@ impl Feature {
                 matches!(subscriber.client.interface, Interface::Http | Interface::EventStream)
             }),
             Self::Mqtt => plan.has_devices,
+            Self::Centrifuge => plan.has_centrifuge_workload(),
             Self::Departure => plan.has_departure,
             Self::Retention => plan.varies_retention(),
             Self::Age => plan.is_aged,
@@ -139,6 +144,9 @@ pub(super) fn add_clients(plan: &mut Plan) {
     }
     if let Some(mut random) = Feature::Mqtt.draw(seed, 35) {
         interfaces::add_mqtt(plan, &mut random);
+    }
+    if let Some(mut random) = Feature::Centrifuge.draw(seed, 40) {
+        interfaces::add_centrifuge(plan, &mut random);
     }
     if let Some(mut random) = Feature::Operator.draw(seed, 45) {
         add_operator(plan, &mut random);

@@ -1,9 +1,10 @@
-//! Lets some clients of the workload use HTTP or MQTT in place of the SDK.
+//! Lets some clients of the workload use HTTP, MQTT or Centrifugo's SDKs in place of our own SDK.
 
 use super::hostile;
+use crate::clients::workload::centrifuge::REPLY_TIMEOUT;
 use crate::plan::{
-    FaultEvent, HostileKind, HostilePlan, Interface, MqttKnobs, NodeFault, Plan, PlanKind, QUIET_MS,
-    StartPlan, SubscriptionPlan, Target,
+    Channels, FaultEvent, HostileKind, HostilePlan, Interface, MqttKnobs, NodeFault, Plan, PlanKind,
+    QUIET_MS, StartPlan, SubscriptionPlan, Target,
 };
 use crate::random::Random;
 
@@ -140,6 +141,42 @@ fn subscribe_with_mqtt(plan: &mut Plan, index: usize, random: &mut Random) {
         plan.workload.subscribers[index].subscriptions = distinct_subscriptions(plan, index, random);
     }
     plan.workload.subscribers[index].client.interface = Interface::Mqtt(knobs);
+}
+
+/// Lets some of the clients that still have our SDK use one of Centrifugo's. The first publisher and the
+/// first two subscribers keep ours, since the oracles rely on what they know.
+pub(super) fn add_centrifuge(plan: &mut Plan, random: &mut Random) {
+    let mut publishers = plan.workload.publishers.iter_mut().skip(1);
+    if let Some(publisher) = publishers.find(|publisher| publisher.client.interface == Interface::Sdk) {
+        publisher.client.interface = Interface::Centrifuge(Channels::Plain);
+        publisher.client.publish_deadline_ms = Some(REPLY_TIMEOUT.as_millis() as u64);
+        // The protocol has neither publishes with keys nor a time to live.
+        publisher.many_percent = 0;
+        publisher.ttl_percent = 0;
+    }
+    let ways: &[Channels] = if plan.node.tokens.is_some() {
+        &[Channels::Plain, Channels::WithTokens, Channels::ServerSide]
+    } else {
+        &[Channels::Plain]
+    };
+    let subscribers = plan.workload.subscribers.iter_mut().skip(2);
+    let with_sdk = subscribers.filter(|subscriber| subscriber.client.interface == Interface::Sdk);
+    for (rank, subscriber) in with_sdk.enumerate() {
+        // Most of the others stay, because only they subscribe to filters.
+        if rank > 0 && !random.chance(30) {
+            continue;
+        }
+        subscriber.client.interface = Interface::Centrifuge(random.pick(ways));
+        subscriber.subscriptions.retain(|subscription| matches!(subscription.target, Target::Topic(_)));
+        for subscription in &mut subscriber.subscriptions {
+            subscription.start = StartPlan::New;
+            subscription.manual_acks = false;
+        }
+    }
+    for _ in 0..random.range(2..=4) {
+        let start_ms = random.range(plan.heal_at_ms / 10..=plan.heal_at_ms - 2_000);
+        plan.hostile.push(HostilePlan { start_ms, kind: HostileKind::Centrifuge, seed: random.number() });
+    }
 }
 
 /// An event stream does not say where the replay of a topic on disk ends, as for a filter. So it has no

@@ -191,10 +191,16 @@ fn add_store(plan: &mut Plan, random: &mut Random) {
 /// processor time.
 pub(super) fn make_room(plan: &mut Plan) {
     let has = |feature: Feature| feature.is_in(plan);
-    let has_long_handshakes =
-        [Feature::Transports, Feature::Tokens, Feature::Http, Feature::Mqtt, Feature::Operator]
-            .into_iter()
-            .any(has);
+    let has_long_handshakes = [
+        Feature::Transports,
+        Feature::Tokens,
+        Feature::Http,
+        Feature::Mqtt,
+        Feature::Centrifuge,
+        Feature::Operator,
+    ]
+    .into_iter()
+    .any(has);
     let has_large_messages = has(Feature::LargeMessages);
     let connections = usize::from(plan.has_journal) * 8
         + usize::from(plan.has_rooms) * rooms::CONNECTIONS

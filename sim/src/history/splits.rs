@@ -244,6 +244,7 @@ impl<'a> Rewriter<'a> {
             | What::Mqtt(_)
             | What::Session { .. }
             | What::Device(_)
+            | What::Channel { .. }
             | What::DeliveredAfterExpiry { .. }
             | What::Healed => {}
         }

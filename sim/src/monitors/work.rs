@@ -42,11 +42,18 @@ const GROUP_LIST_WORK_MAX: u64 = 4 * 16 * 1024;
 /// Checks the work of all shards.
 pub(super) fn check(world: &World, incarnation: &Incarnation) {
     let state = if world.plan.cluster.nodes > 1 { STATE_WORK_MAX } else { 0 };
-    let transport = if world.plan.node.tls.is_some() { TRANSPORT_WORK_MAX } else { 0 };
+    let has_transports = world.plan.node.tls.is_some() || world.plan.has_centrifuge_connections();
+    let transport = if has_transports { TRANSPORT_WORK_MAX } else { 0 };
     let token = if world.plan.node.tokens.is_some() { TOKEN_WORK_MAX } else { 0 };
     let page = PAGE_WORK_PER_STEP * u64::from(world.plan.node.scan_step);
     let has_filters = |it: &HostilePlan| {
-        matches!(it.kind, HostileKind::FilterFlood | HostileKind::Flood(Flood::Filters) | HostileKind::Mqtt)
+        matches!(
+            it.kind,
+            HostileKind::FilterFlood
+                | HostileKind::Flood(Flood::Filters | Flood::CentrifugeCommands)
+                | HostileKind::Mqtt
+                | HostileKind::Centrifuge
+        )
     };
     let close = if world.plan.hostile.iter().any(has_filters) { CLOSE_WORK_MAX } else { 0 };
     let has_many_groups = world.plan.hostile.iter().any(|it| it.kind == HostileKind::Flood(Flood::Groups));

@@ -50,6 +50,7 @@ pub fn check(plan: &Plan, history: &[Entry]) -> Vec<Failure> {
             | What::Mqtt(_)
             | What::Session { .. }
             | What::Device(_)
+            | What::Channel { .. }
             | What::DeliveredAfterExpiry { .. }
             | What::Healed => {}
         }

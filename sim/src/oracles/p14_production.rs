@@ -6,7 +6,7 @@
 
 use super::Excuse;
 use super::p3_gaps::{Known, MessageId};
-use crate::history::{DeviceEvent, End, Entry, Facts, Failure, MqttEvent, Period, What};
+use crate::history::{ChannelEvent, DeviceEvent, End, Entry, Facts, Failure, MqttEvent, Period, What};
 use crate::plan::{Interface, OverflowPlan, Plan, PlanKind};
 use multibeam_wire::GapReason;
 use std::collections::BTreeMap;
@@ -41,6 +41,9 @@ fn is_loss(known: &Known<'_>, entry: &Entry) -> bool {
     {
         return false;
     }
+    if let What::Channel { topic, event: ChannelEvent::PageLost, .. } = entry.what {
+        return has_all_messages(known, topic, entry.time_us);
+    }
     let (What::Gap { subscription, partition, from, to, reason: Some(reason) }
     | What::Mqtt(MqttEvent::Gap { subscription, partition, from, to, reason })) = entry.what
     else {
@@ -58,6 +61,17 @@ fn is_loss(known: &Known<'_>, entry: &Entry) -> bool {
     }
 }
 
+/// Whether a topic certainly has all that was published to it. The full budgets of an aged plan leave that
+/// open.
+fn has_all_messages(known: &Known<'_>, topic: usize, at_us: u64) -> bool {
+    let publishes = known.of_topic.get(&topic).into_iter().flatten();
+    let earlier = publishes.filter(|publish| known.publishes[*publish].invoked_us <= at_us);
+    let mut messages = earlier.map(|publish| (*publish, topic));
+    !known.plan.is_aged
+        && !messages.clone().any(|message| known.may_have_expired(message, at_us))
+        && messages.all(|message| known.is_retained(message, at_us))
+}
+
 /// A plan on disk may stop all its nodes at once. If it is aged, it still has one class in memory for the
 /// meters, which then begins anew.
 fn is_memory_of_aged_plan_on_disk(plan: &Plan, partition: u32) -> bool {
@@ -70,10 +84,13 @@ fn is_memory_of_aged_plan_on_disk(plan: &Plan, partition: u32) -> bool {
 /// Whether a subscription has asked for a message of the workload, which was still meant to be delivered at
 /// this time.
 fn was_due(known: &Known<'_>, subscription: usize, (publish, topic): MessageId, at_us: u64) -> bool {
-    let is_wanted =
-        known.subscription(subscription).is_none_or(|(_, target)| known.plan.wants(target, topic));
+    let planned = known.subscription(subscription);
+    let is_wanted = planned.is_none_or(|(_, target)| known.plan.wants(target, topic));
+    // A failed recovery does not say whether its messages have expired.
+    let lacks_reasons = planned.is_some_and(|(interface, _)| interface.is_centrifuge());
     let info = known.publishes.get(&publish);
     is_wanted
+        && !(lacks_reasons && known.may_have_expired((publish, topic), at_us))
         && known.plan.class(topic).overflow != OverflowPlan::Conflate
         && !info.is_some_and(|info| may_have_expired(info.ttl_ms, info.invoked_us, at_us))
 }

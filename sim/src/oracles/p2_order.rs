@@ -3,7 +3,8 @@
 //! receipts say.
 //!
 //! A publish with an unknown outcome may be stored late, in a generation after the later numbers (decision
-//! 24). Each HTTP request is a producer of its own, so there it may be stored late in any generation.
+//! 24). Each HTTP request is a producer of its own, and so is each connection of Centrifugo's SDKs. There it
+//! may be stored late in any generation.
 //!
 //! Nothing is delivered that was never published, was definitely not stored, or does not match the
 //! subscription.
@@ -124,6 +125,7 @@ impl<'a> Checker<'a> {
             | What::Mqtt(_)
             | What::Session { .. }
             | What::Device(_)
+            | What::Channel { .. }
             | What::DeliveredAfterExpiry { .. }
             | What::Healed => {}
         }
@@ -217,7 +219,9 @@ impl<'a> Checker<'a> {
             }
             // P4 decides whether a message may be stored again, and `mqtt.rs` checks the order of the copies
             // at QoS 1.
-            let is_unordered = self.plan.posts(publish.publisher) && self.unknown.contains(&publish);
+            let changes_producer =
+                self.plan.posts(publish.publisher) || self.plan.is_centrifuge_publisher(publish.publisher);
+            let is_unordered = changes_producer && self.unknown.contains(&publish);
             if !seen.insert((publish, topic)) || is_unordered || mqtt.has_copies(publish) {
                 continue;
             }

@@ -184,6 +184,7 @@ fn subscription_logs(history: &[Entry]) -> BTreeMap<usize, SubscriptionLog> {
             | What::Mqtt(_)
             | What::Session { .. }
             | What::Device(_)
+            | What::Channel { .. }
             | What::DeliveredAfterExpiry { .. }
             | What::Healed => continue,
         };

@@ -1,6 +1,6 @@
 //! Clients of the HTTP API and of event streams in a plan.
 
-use super::{MqttKnobs, Plan};
+use super::{Channels, MqttKnobs, Plan};
 use serde::{Deserialize, Serialize};
 
 /// How a well-behaved client talks to the nodes.
@@ -15,6 +15,8 @@ pub enum Interface {
     EventStream,
     /// MQTT, with one connection for all publishes or subscriptions.
     Mqtt(MqttKnobs),
+    /// One of Centrifugo's SDKs, with one connection for all publishes or subscriptions.
+    Centrifuge(Channels),
 }
 
 impl Plan {

@@ -67,6 +67,7 @@ impl Outcome {
         let world = &shared.world;
         let mut rare: BTreeMap<String, u64> =
             cluster.into_iter().map(|(name, count)| (name.to_owned(), count)).collect();
+        rare.extend(shared.rare.borrow().iter().map(|(name, count)| ((*name).to_owned(), *count)));
         let mut counts = BTreeMap::new();
         for &stat in Stat::ALL {
             let sum = stat_sum(world, stat);

@@ -41,6 +41,7 @@ pub(super) async fn act(raw: &mut Raw, kind: HostileKind, random: &mut Random) {
         HostileKind::Crowd(_)
         | HostileKind::Flood(_)
         | HostileKind::Mqtt
+        | HostileKind::Centrifuge
         | HostileKind::TokenAbuse
         | HostileKind::HttpTokenAbuse => {}
     }

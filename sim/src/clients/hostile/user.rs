@@ -2,8 +2,8 @@
 //! can of one resource of the first node. Only their effect on other users and on the memory of the node is
 //! checked.
 
-use super::disk;
 use super::raw::Raw;
+use super::{centrifuge, disk};
 use crate::clients::Shared;
 use crate::plan::{ADMIN_PORT, CLIENT_PORT, FLOOD_MS, Flood};
 use crate::random::Random;
@@ -33,7 +33,8 @@ pub(super) async fn act(shared: &Rc<Shared>, flood: Flood, random: &mut Random) 
         | Flood::Groups
         | Flood::Inboxes
         | Flood::Sessions
-        | Flood::Histories => 12,
+        | Flood::Histories
+        | Flood::CentrifugeCommands => 12,
         Flood::LargeMessages | Flood::SharedSubscriptions => 4,
         Flood::UnreadStreams => 24,
         Flood::SilentConnections | Flood::HeldBodies => 64,
@@ -66,6 +67,7 @@ async fn connect(shared: &Rc<Shared>, flood: Flood, random: &mut Random) -> Opti
         Flood::LargeMessages => return send(disk::send_large(shared, random).await?).await,
         Flood::SharedSubscriptions => return disk::leave_groups(shared, random).await,
         Flood::Sessions => return disk::leave_sessions(shared, random).await,
+        Flood::CentrifugeCommands => return centrifuge::flood(shared, random).await,
         Flood::SilentConnections => (CLIENT_PORT, String::new()),
         Flood::UnreadStreams => (CLIENT_PORT, head("GET /v1/subscribe?topic=%3E&start=first") + "\r\n"),
         Flood::HeldBodies => {

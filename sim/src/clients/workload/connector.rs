@@ -155,8 +155,8 @@ impl SimConnector {
         }
     }
 
-    /// Opens a connection for HTTP, which the monitor of frames does not read. On the port of clients it uses
-    /// TLS if the client does.
+    /// Opens a connection for HTTP, or for a client with a WebSocket of its own. The monitor of frames does
+    /// not read it. On the port of clients it uses TLS if the client does.
     pub(super) async fn connect_http(&self, host: &str, port: u16) -> io::Result<TransportStream<SimStream>> {
         let (stream, seed) = self.open(host, port).await?;
         let transports = if port == CLIENT_PORT {

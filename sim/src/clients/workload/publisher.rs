@@ -1,6 +1,7 @@
 //! Publisher: publishes unique messages in bursts.
 
 use super::DELIVERIES_MIN;
+use super::centrifuge::CentrifugePublisher;
 use super::http::{self, HttpClient};
 use super::mqtt::{self, MqttPublisher};
 use crate::clients::Shared;
@@ -41,6 +42,7 @@ pub(super) enum Sender {
     Sdk(Client),
     Http(Box<HttpClient>),
     Mqtt(Box<MqttPublisher>),
+    Centrifuge(Box<CentrifugePublisher>),
 }
 
 impl Sender {
@@ -48,6 +50,7 @@ impl Sender {
         match self {
             Self::Sdk(_) | Self::Http(_) => tokio::time::sleep(duration).await,
             Self::Mqtt(publisher) => publisher.wait(duration).await,
+            Self::Centrifuge(publisher) => publisher.wait(duration).await,
         }
     }
 }
@@ -90,9 +93,9 @@ pub(super) async fn run(shared: Rc<Shared>, mut sender: Sender, index: usize, pr
     let mut publisher = Publisher { shared, index, process, number: 0, random };
     let plan = publisher.shared.plan.workload.publishers[index].clone();
     let mut last_said = false;
-    if let Sender::Mqtt(publisher) = &mut sender {
+    if matches!(sender, Sender::Mqtt(_) | Sender::Centrifuge(_)) {
         // It has to be connected before it publishes.
-        publisher.wait(Duration::ZERO).await;
+        sender.pause(Duration::ZERO).await;
     }
     loop {
         match publisher.shared.phase() {
@@ -159,6 +162,7 @@ impl Publisher {
             Sender::Sdk(_) => {}
             Sender::Http(client) => http::post(client, &batch).await,
             Sender::Mqtt(publisher) => publisher.publish(batch).await,
+            Sender::Centrifuge(publisher) => publisher.publish(batch),
         }
     }
 

@@ -1,6 +1,7 @@
 //! Known messages of a history: all publishes, and all positions from deliveries and receipts.
 
 use crate::history::{End, Entry, Fact, Facts, MqttEvent, PublishId, What};
+use crate::oracles::centrifuge;
 use crate::plan::{ClassChange, Interface, Plan, Target};
 use multibeam_testkit::core::ClassSet;
 use multibeam_wire::Position;
@@ -112,6 +113,7 @@ impl<'a> Known<'a> {
                 | What::Mqtt(_)
                 | What::Session { .. }
                 | What::Device(_)
+                | What::Channel { .. }
                 | What::DeliveredAfterExpiry { .. }
                 | What::Healed => {}
             }
@@ -129,7 +131,7 @@ impl<'a> Known<'a> {
         let subscribers = self.plan.workload.subscribers.iter();
         subscribers
             .flat_map(|it| it.subscriptions.iter().map(|plan| (it.client.interface, &plan.target)))
-            .nth(number)
+            .nth(centrifuge::planned(number))
     }
 
     /// The partition of a message. If no client has seen that, it is [that of its topic](Known::home_of).

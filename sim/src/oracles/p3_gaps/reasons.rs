@@ -35,14 +35,17 @@ impl SubscriptionLog {
         {
             return Err(format!("was sent back from {from} to {to}, although the log was kept up to {kept}"));
         }
-        let has_pages = matches!(known.subscription(self.subscription), Some((Interface::Http, _)));
+        let merges_gaps = matches!(
+            known.subscription(self.subscription),
+            Some((Interface::Http | Interface::Centrifuge(_), _))
+        );
         for (position, message) in self.between(known, partition, from, to) {
             // A replay does not know of the messages that were evicted before it began.
             let is_earlier = replays.may_omit(known, partition, position, message)
                 && !known.is_retained_for_filter(message, now_us);
-            // The HTTP API's pages of history merge gaps in a row, so a message that has expired may be in a
-            // gap with any reason.
-            let has_expired = has_pages && not_expired(known, message, now_us).is_none();
+            // The HTTP API's pages of history merge gaps in a row, and a failed recovery has no reason. So a
+            // message that has expired may be in a gap with any reason.
+            let has_expired = merges_gaps && known.may_have_expired(message, now_us);
             // The subscription has passed this message in the generation before.
             let formerly = (partition, Position { offset: position.offset, ..from });
             let is_passed = position.offset <= from.offset
@@ -101,6 +104,13 @@ impl SubscriptionLog {
             }
         }
         Ok(())
+    }
+}
+
+impl Known<'_> {
+    /// Whether a gap for this message could rightly have the reason `expired` at that time.
+    pub(in crate::oracles) fn may_have_expired(&self, message: MessageId, now_us: u64) -> bool {
+        not_expired(self, message, now_us).is_none()
     }
 }
 

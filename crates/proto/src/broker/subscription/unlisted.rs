@@ -39,7 +39,7 @@ impl Unlisted {
         UNLISTED_BYTES
     }
 
-    /// Called for each cursor that leaves the log at `slot`. Returns the bytes that the caller has to release.
+    /// Called for each cursor that leaves the log at `slot`. Returns the bytes to release.
     pub(super) fn remove(&mut self, subscriber: SubscriberRef, slot: LogSlot) -> usize {
         if !self.cursors.remove(&subscriber) {
             return 0;

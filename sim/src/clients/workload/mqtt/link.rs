@@ -2,14 +2,14 @@
 //! all use it.
 
 use crate::clients::Shared;
-use crate::clients::transport::Transports;
+use crate::clients::transport::{Stream, Transports};
 use crate::plan::{CLIENT_PORT, TransportKind};
 use multibeam_wire::mqtt::{
     Connect, Filters, Options, Packet, Properties, Property, Qos, Value, Version, decode, reason,
 };
 use multibeam_wire::{Direction, Step};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, timeout, timeout_at};
 use turmoil::net::TcpStream;
 
@@ -24,10 +24,6 @@ const SILENCE_MAX: Duration = Duration::from_secs(5);
 const WRITE_BYTES_MAX: usize = 256;
 
 const NATIVE_FIRST_BYTE: u8 = 0x4d;
-
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin {}
-
-impl<S: AsyncRead + AsyncWrite + Unpin> Stream for S {}
 
 pub(crate) struct Link {
     stream: Box<dyn Stream>,
