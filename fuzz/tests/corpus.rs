@@ -58,3 +58,8 @@ fn tls_records_corpus() {
 fn mqtt_corpus() {
     replay("mqtt", multibeam_fuzz::mqtt);
 }
+
+#[test]
+fn centrifuge_corpus() {
+    replay("centrifuge", multibeam_fuzz::centrifuge);
+}

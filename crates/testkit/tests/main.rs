@@ -6,6 +6,7 @@
 mod admission;
 mod agents;
 mod api;
+mod centrifuge;
 mod closes_and_errors;
 mod conformance;
 mod connection_limits;

@@ -94,11 +94,15 @@ pub struct Client {
     pub output: Vec<u8>,
     /// Plain text of an incomplete response or WebSocket frame.
     input: Vec<u8>,
+    /// The payloads so far of a WebSocket message that has several frames.
+    fragments: Option<Vec<u8>>,
     has_received: bool,
     is_upgraded: bool,
     pub pongs: usize,
     /// Status of the node's close frame.
     pub close_status: Option<u16>,
+    /// The reason in that frame.
+    pub close_reason: Vec<u8>,
     /// The node has sent close_notify.
     pub is_notified: bool,
 }
@@ -117,6 +121,18 @@ impl Client {
         let mut client = Self { tls, has_websocket, ..Self::default() };
         client.send_plain(if has_websocket { REQUEST.as_bytes() } else { &[] });
         client
+    }
+
+    /// A WebSocket without TLS, which begins with this HTTP request in place of [`REQUEST`].
+    #[must_use]
+    pub fn with_request(request: &str) -> Self {
+        Self { has_websocket: true, output: request.into(), ..Self::default() }
+    }
+
+    /// It is false after a node has refused the connection with a plain BYE.
+    #[must_use]
+    pub const fn has_websocket(&self) -> bool {
+        self.has_websocket
     }
 
     /// Whether all handshakes are done.
@@ -172,7 +188,19 @@ impl Client {
     ///
     /// # Errors
     /// The node has refused a handshake, or has sent something invalid.
-    pub fn receive(&mut self, mut bytes: &[u8], frames: &mut Vec<u8>) -> Result<(), ReceiveError> {
+    pub fn receive(&mut self, bytes: &[u8], frames: &mut Vec<u8>) -> Result<(), ReceiveError> {
+        self.receive_messages(bytes, |message| frames.extend(message))
+    }
+
+    /// As [`Client::receive`], but passes on each WebSocket message by itself.
+    ///
+    /// # Errors
+    /// The node has refused a handshake, or has sent something invalid.
+    pub fn receive_messages(
+        &mut self,
+        mut bytes: &[u8],
+        mut handle_message: impl FnMut(Vec<u8>),
+    ) -> Result<(), ReceiveError> {
         // A node that closes a connection before its first bytes sends a plain BYE.
         if !self.has_received && bytes.starts_with(b"M") {
             self.tls = None;
@@ -190,7 +218,7 @@ impl Client {
         }
         self.input.extend_from_slice(bytes);
         if !self.has_websocket {
-            frames.append(&mut self.input);
+            handle_message(std::mem::take(&mut self.input));
             return Ok(());
         }
         if !self.is_upgraded {
@@ -203,11 +231,19 @@ impl Client {
             self.is_upgraded = true;
         }
         while let Some((first, payload)) = self.next_frame() {
-            match (first, &payload[..]) {
+            match (first, &payload[..], &mut self.fragments) {
                 _ if self.close_status.is_some() => return Err(ReceiveError::FrameAfterClose),
-                (0x82, _) => frames.extend(payload),
-                (0x8a, _) => self.pongs += 1,
-                (0x88, [high, low, ..]) => self.close_status = Some(u16::from_be_bytes([*high, *low])),
+                (0x82, _, None) => handle_message(payload),
+                (0x02, _, None) => self.fragments = Some(payload),
+                (0x00 | 0x80, _, Some(fragments)) => {
+                    fragments.extend(payload);
+                    self.fragments.take_if(|_| first == 0x80).into_iter().for_each(&mut handle_message);
+                }
+                (0x8a, ..) => self.pongs += 1,
+                (0x88, [high, low, reason @ ..], _) if payload.len() <= 125 => {
+                    self.close_status = Some(u16::from_be_bytes([*high, *low]));
+                    self.close_reason = reason.to_vec();
+                }
                 _ => return Err(ReceiveError::UnexpectedFrame(first)),
             }
         }
