@@ -16,7 +16,7 @@ function lowerPrivateMembers({ path }) {
 const filter = /src.(session|driver|wire.framing)/;
 
 const { outputFiles } = await build({
-  entryPoints: ["src/browser.ts"],
+  entryPoints: ["src/bundle.ts"],
   bundle: true,
   minify: true,
   mangleProps: new RegExp(`^(_\\d+|${internal.join("|")})$`),

@@ -40,7 +40,7 @@ async function answer(id, question) {
 createServer(async (request, response) => {
   const user = "ann"; // Replace this with the login of your application.
   if (request.url === "/api/token") {
-    response.end(signToken(SECRET, user, { subscribe: ["answer.${sub}.*"], publish: ["stop.${sub}.*"] }));
+    response.end(await signToken(SECRET, user, { subscribe: ["answer.${sub}.*"], publish: ["stop.${sub}.*"] }));
   } else if (request.url === "/api/answers" && request.method === "POST") {
     const id = `${topicSegment(user)}.${randomUUID()}`;
     answer(id, await text(request)).catch(console.error);

@@ -15,6 +15,7 @@ import { Session } from "./session.js";
 import { OutputKind } from "./session/context.js";
 import { Members } from "./session/members.js";
 import type { Stream } from "./session/stream.js";
+import type { StateOptions } from "./state-watch.js";
 import { type Owner, type ReadOptions, Subscription } from "./subscription.js";
 import type { Transport } from "./transport.js";
 import type { WebSocketClass } from "./transport/websocket.js";
@@ -119,7 +120,7 @@ export interface HistoryOptions extends HistoryRange, TokenOptions {
 }
 
 /** The options of `presence`. */
-export interface PresenceOptions extends TokenOptions {
+export interface PresenceOptions extends TokenOptions, StateOptions {
   /** Closes the presence list. The `for await` loop then throws the reason of the signal. */
   signal?: AbortSignal;
 }
@@ -173,6 +174,7 @@ export class Client extends EventTarget {
       session: this.#session,
       driver: this.#driver,
       unread: new UnreadWatch(this.#session.context),
+      stateChecks: new Map(),
       readable: ({ id }) => new Promise((resolve) => this.#replaceReader(id, resolve)),
     };
   }
@@ -180,6 +182,15 @@ export class Client extends EventTarget {
   /** The current state of the connection. To follow its changes, listen for the event `status`. */
   get status(): Status {
     return this.#session.status;
+  }
+
+  /**
+   * Why the client has closed itself, if it has. `status.lastError` may be that of an earlier connection.
+   *
+   * @internal
+   */
+  get refusal(): ConnectionError | undefined {
+    return this.#session.refusal;
   }
 
   /** A copy of the client's counters. */
@@ -264,7 +275,7 @@ export class Client extends EventTarget {
     topic: string,
     options: Pick<HistoryOptions, "token" | "signal"> = {},
   ): Promise<string> {
-    const subscription = this.subscribe(topic, options);
+    const subscription = this.subscribe(topic, { ...options, presence: false });
     for await (const { type } of subscription) {
       if (type === "subscribed") return subscription.cursor!;
       throw new SubscribeError("unreachable", `a partition of "${topic}" is unreachable`, {
@@ -280,7 +291,7 @@ export class Client extends EventTarget {
    * topic is invalid.
    */
   presence(topic: string, options: PresenceOptions = {}): Presence {
-    return new Presence(this.#owner, new Members(this.#session, topic, options.token), options.signal);
+    return new Presence(this.#owner, new Members(this.#session, topic, options.token), options);
   }
 
   /**
@@ -456,6 +467,7 @@ export class Client extends EventTarget {
   #handleNotice(notice: Notice): void {
     if (notice.kind === OutputKind.READABLE) {
       this.#owner.unread.handleReadable();
+      this.#owner.stateChecks.get(notice.subscription)?.();
       return this.#replaceReader(notice.subscription);
     }
     if (notice.kind === OutputKind.STATUS) {

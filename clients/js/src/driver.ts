@@ -65,7 +65,7 @@ export class Driver {
       this.wake();
     };
     // A worker has no document, and Node.js has neither source of events.
-    globalThis.addEventListener?.("online", probe, { signal });
+    for (const type of ["online", "offline"]) globalThis.addEventListener?.(type, probe, { signal });
     globalThis.document?.addEventListener("visibilitychange", () => document.hidden || probe(), { signal });
     void this.finished.then(() => controller.abort());
   }

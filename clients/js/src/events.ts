@@ -200,6 +200,18 @@ export interface Status {
   readonly lastError?: ConnectionError;
 }
 
+/**
+ * Whether a subscription is being served. The states have the same names in all SDKs.
+ *
+ * - `loading`: the subscription has not started yet.
+ * - `live`: the node serves it.
+ * - `interrupted`: new messages may not arrive at the moment. The client has no working connection, waits for a new
+ *   token, or its node can't reach a partition. The subscription resumes by itself where it stopped.
+ * - `failed`: the node has refused or ended it.
+ * - `closed`: it has ended without an error, for example because its client was closed.
+ */
+export type SubscriptionState = "loading" | "live" | "interrupted" | "failed" | "closed";
+
 /** Counters of a client since it was created. */
 export class Stats {
   /** Connections that were established. */

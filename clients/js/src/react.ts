@@ -18,9 +18,10 @@ import {
 import { connect } from "./browser.js";
 import type { Client, ClientOptions } from "./client.js";
 import type { Token } from "./config.js";
-import type { Status, SubscriptionEvent } from "./events.js";
+import type { Status, SubscriptionState } from "./events.js";
 import {
   listen,
+  type ListenEvent,
   type ListenOptions,
   type MessagesOptions,
   messagesStore,
@@ -28,16 +29,13 @@ import {
   statusStore,
   type Store,
   type StoreOptions,
+  type TopicOptions,
   valuesStore,
 } from "./stores.js";
-import {
-  type Members,
-  type Messages,
-  NO_MEMBERS,
-  NO_MESSAGES,
-  NO_VALUES,
-  type Values,
-} from "./stores/snapshots.js";
+import { type Messages, NO_MESSAGES } from "./stores/messages.js";
+import { type Members, NO_MEMBERS, NO_VALUES, type Values } from "./stores/snapshots.js";
+
+export { messagesAfter } from "./stores.js";
 
 /** The props of `MultibeamProvider`. The options of the client are read when it is created. */
 export interface ProviderProps extends ClientOptions {
@@ -89,24 +87,28 @@ export function useStatus(): Status {
 }
 
 /**
- * Returns the messages of a topic or filter, by default from the oldest retained one on. Components with the same
+ * Returns the messages of a topic or filter, by default all retained ones. Components with the same
  * arguments share one subscription. Without a topic, the hook waits. Import it from `multibeam/react`.
  */
 export function useMessages(topic: string | null | undefined, options: MessagesOptions = {}): Messages {
   const client = useClient();
   const token = useStableToken(options.token, topic);
-  const { start, after, limit } = options;
+  const { start, after, limit, presence } = options;
   const create = () =>
-    client && topic ? messagesStore(client, topic, { start, after, limit, token }) : undefined;
-  return useStore(useMemo(create, [client, topic, start?.valueOf(), after, limit, token]), NO_MESSAGES);
+    client && topic ? messagesStore(client, topic, { start, after, limit, presence, token }) : undefined;
+  return useStore(
+    useMemo(create, [client, topic, start?.valueOf(), after, limit, presence, token]),
+    NO_MESSAGES,
+  );
 }
 
 /** Returns the last values of a topic or filter. Without a topic, the hook waits. Import it from `multibeam/react`. */
-export function useValues(topic: string | null | undefined, options: StoreOptions = {}): Values {
+export function useValues(topic: string | null | undefined, options: TopicOptions = {}): Values {
   const client = useClient();
   const token = useStableToken(options.token, topic);
-  const create = () => (client && topic ? valuesStore(client, topic, { token }) : undefined);
-  return useStore(useMemo(create, [client, topic, token]), NO_VALUES);
+  const { presence } = options;
+  const create = () => (client && topic ? valuesStore(client, topic, { presence, token }) : undefined);
+  return useStore(useMemo(create, [client, topic, presence, token]), NO_VALUES);
 }
 
 /** Returns the users who are subscribed to a topic. Without a topic, the hook waits. Import it from `multibeam/react`. */
@@ -123,18 +125,25 @@ export function usePresence(topic: string | null | undefined, options: StoreOpti
  */
 export function useSubscription(
   topic: string | null | undefined,
-  onEvent: (event: SubscriptionEvent) => void,
+  onEvent: (event: ListenEvent) => void,
   options: ListenOptions = {},
 ): void {
   const client = useClient();
   const token = useStableToken(options.token, topic);
-  const { noEcho } = options;
-  const callbacks = useLatest({ onEvent, onError: options.onError ?? console.error });
+  const { noEcho, presence, onState } = options;
+  const callbacks = useLatest({ onEvent, onState, onError: options.onError ?? console.error });
   useEffect(() => {
     if (!client || !topic) return;
     const onError = (error: Error) => callbacks.current.onError(error);
-    return listen(client, topic, (event) => callbacks.current.onEvent(event), { token, noEcho, onError });
-  }, [client, topic, token, noEcho]);
+    const onState = (state: SubscriptionState) => callbacks.current.onState?.(state);
+    const listening = { token, noEcho, presence, onError, onState };
+    const stop = listen(client, topic, (event) => callbacks.current.onEvent(event), listening);
+    return () => {
+      stop();
+      // The component must not take the state of this topic for that of the next one.
+      onState("loading");
+    };
+  }, [client, topic, token, noEcho, presence]);
 }
 
 function useStore<Value>(store: Store<Value> | undefined, initial: Value): Value {

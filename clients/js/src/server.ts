@@ -1,11 +1,11 @@
-// Entry point `multibeam/server`: what only a back end may do.
-
-import { createHmac } from "node:crypto";
+// Entry point `multibeam/server`: what only a back end may do. It uses only web APIs, so that it runs in edge runtimes.
 
 export { topicSegment } from "./wire/topic.js";
 
 /** A node refuses shorter secrets. */
 const SECRET_BYTES_MIN = 32;
+
+const utf8 = (text: string) => new TextEncoder().encode(text);
 
 /** The claims of a token, and how it is signed. */
 export interface SignOptions {
@@ -51,13 +51,19 @@ const OPTION_NAMES: readonly (keyof SignOptions)[] = [
 ];
 
 /**
- * Returns a token for the user `sub`, signed with HS256. `secret` is the content of a key file that the nodes use, so
- * never call this in a browser. Throws a `RangeError` if the secret is too short or is a PEM key, and a `TypeError`
- * for an unknown option or a user that is neither a string nor an integer. Import it from `multibeam/server`.
+ * Resolves with a token for the user `sub`, signed with HS256. `secret` is the content of a key file that the nodes
+ * use, so never call this in a browser. It uses Web Crypto, which edge runtimes and Node.js 20 or later have.
+ *
+ * Rejects with a `RangeError` if the secret is too short or is a PEM key, and with a `TypeError` for an unknown option
+ * or a user that is neither a string nor an integer. Import it from `multibeam/server`.
  */
-export function signToken(secret: string, sub: string | number, options: SignOptions = {}): string {
+export async function signToken(
+  secret: string,
+  sub: string | number,
+  options: SignOptions = {},
+): Promise<string> {
   const key = secret.trim();
-  if (Buffer.byteLength(key) < SECRET_BYTES_MIN || key.includes("-----BEGIN")) {
+  if (utf8(key).length < SECRET_BYTES_MIN || key.includes("-----BEGIN")) {
     throw new RangeError(
       `the secret must be one line of at least ${SECRET_BYTES_MIN} characters, and not a PEM key`,
     );
@@ -71,7 +77,7 @@ export function signToken(secret: string, sub: string | number, options: SignOpt
   const exp = iat + Math.floor(lifetimeSeconds);
   const claims = { ...rest, sub: String(sub), iat, exp, iss: issuer, aud: audience };
   const signed = `${encode({ alg: "HS256", typ: "JWT", kid })}.${encode(claims)}`;
-  return `${signed}.${createHmac("sha256", key).update(signed).digest("base64url")}`;
+  return `${signed}.${base64url(await hmac(key, signed))}`;
 }
 
 /** A node ignores unknown claims, so a misspelled `lifetimeSeconds` or `subscription` would widen the token. */
@@ -84,5 +90,16 @@ function checkOptions(options: SignOptions): void {
 }
 
 function encode(fields: object): string {
-  return Buffer.from(JSON.stringify(fields)).toString("base64url");
+  return base64url(utf8(JSON.stringify(fields)));
+}
+
+async function hmac(secret: string, text: string): Promise<Uint8Array> {
+  const algorithm = { name: "HMAC", hash: "SHA-256" };
+  const key = await crypto.subtle.importKey("raw", utf8(secret), algorithm, false, ["sign"]);
+  return new Uint8Array(await crypto.subtle.sign(algorithm, key, utf8(text)));
+}
+
+function base64url(bytes: Uint8Array): string {
+  const base64 = btoa(Array.from(bytes, (byte) => String.fromCharCode(byte)).join(""));
+  return base64.replaceAll("+", "-").replaceAll("/", "_").replaceAll("=", "");
 }

@@ -5,7 +5,7 @@
 
 import { checkToken, type Config, type Token } from "./config.js";
 import { ConnectionError, PublishError, SubscribeError } from "./errors.js";
-import type { HistoryRange, Stats, Status } from "./events.js";
+import type { HistoryRange, Stats, Status, SubscriptionState } from "./events.js";
 import { Backoff } from "./session/backoff.js";
 import { Connection, type Ending } from "./session/connection.js";
 import { Context, type Output, OutputKind } from "./session/context.js";
@@ -26,6 +26,8 @@ const CLOSED = "client is closed; create a new one";
 
 export class Session {
   status: Status = { state: "connecting", failuresInRow: 0 };
+  /** Set if the session has closed itself, because a node has refused a token that can't be renewed. */
+  refusal: ConnectionError | undefined;
   /** The token of the connection. */
   readonly credentials: Credentials;
   readonly user: User;
@@ -120,6 +122,13 @@ export class Session {
     return this.subscriptions.addSystem();
   }
 
+  stateOf({ error, isEnded, isServed }: Stream): SubscriptionState {
+    if (error) return "failed";
+    if (isEnded || this.isClosed) return "closed";
+    if (isServed === undefined) return "loading";
+    return isServed && this.context.isServed ? "live" : "interrupted";
+  }
+
   unsubscribe(stream: Stream): void {
     this.subscriptions.remove(stream);
     this.echo.skipping.delete(stream);
@@ -206,6 +215,7 @@ export class Session {
       this.#current = this.#dial(this.#retryAfter.named.shift() ?? this.#nextServer(), nowMs);
       this.#setStatus({ state: "connecting", server: this.#current.server });
     }
+    this.subscriptions.setServed(this.status.state === "connected" && !this.#current?.silence.isSilent);
     return this.context.outputs.splice(0);
   }
 
@@ -272,6 +282,7 @@ export class Session {
       return this.#setStatus({ state: "waiting", ...change });
     }
     this.status = { ...this.status, ...change };
+    this.refusal = ending.error;
     this.close(nowMs);
   }
 

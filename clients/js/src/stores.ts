@@ -2,23 +2,24 @@
 
 import type { Client, SubscribeOptions } from "./client.js";
 import type { Token } from "./config.js";
-import type { Status, SubscriptionEvent } from "./events.js";
+import type { Status, StoredMessage, SubscriptionState } from "./events.js";
+import { Cursor } from "./session/cursor.js";
+import { followEvents, type ListenEvent, type News } from "./stores/listening.js";
+import { followMessages, type Messages, NO_MESSAGES } from "./stores/messages.js";
 import {
   followMembers,
-  followMessages,
   followValues,
   type Members,
-  type Messages,
   NO_MEMBERS,
-  NO_MESSAGES,
   NO_VALUES,
   type Values,
 } from "./stores/snapshots.js";
 import { findSource, openSource, type Run } from "./stores/source.js";
+import { partitionNumber } from "./wire/position.js";
 
-export type { Members, Messages, Snapshot, Values } from "./stores/snapshots.js";
-
-const MESSAGES_KEPT = 10_000;
+export type { ListenEvent, PurgedEvent } from "./stores/listening.js";
+export type { Messages } from "./stores/messages.js";
+export type { Members, Snapshot, Values } from "./stores/snapshots.js";
 
 /**
  * A value that changes over time. It fits `useSyncExternalStore` of React and the store contract of Svelte.
@@ -39,20 +40,34 @@ export interface StoreOptions {
   token?: Token;
 }
 
+/** The options of the stores and hooks that subscribe to the topic itself. */
+export interface TopicOptions extends StoreOptions {
+  /** If false, the subscription does not make its user present in the topic. Default true. */
+  presence?: boolean;
+}
+
 /** The options of `messagesStore` and `useMessages`. */
-export interface MessagesOptions extends StoreOptions {
-  /** Where to start; see `SubscribeOptions.start`. The default is `"first"`, the oldest retained message. */
+export interface MessagesOptions extends TopicOptions {
+  /**
+   * Loads only this many of the latest messages, and drops the oldest one when a new one arrives. `loadOlder` gets as
+   * many again. Without a limit, all retained messages are loaded, and the latest 10,000 are kept.
+   */
+  limit?: number;
+  /**
+   * Where to start; see `SubscribeOptions.start`. The default is `"first"`. With any other start, all messages from
+   * there on are loaded, and `limit` says only how many are kept.
+   */
   start?: SubscribeOptions["start"];
   /** A cursor to start after, in place of `start`. */
   after?: string | null;
-  /** How many of the newest messages are kept. Default 10,000. */
-  limit?: number;
 }
 
 /** The options of `listen` and `useSubscription`. */
-export interface ListenOptions extends StoreOptions {
+export interface ListenOptions extends TopicOptions {
   /** Gets the error if the node refuses or ends the subscription. By default, the error is written to the console. */
   onError?: (error: Error) => void;
+  /** Is called whenever the state of the subscription changes, which begins as `loading`. */
+  onState?: (state: SubscriptionState) => void;
   /** Leaves out the messages of this client; see `ReadOptions.noEcho`. */
   noEcho?: boolean;
 }
@@ -65,39 +80,50 @@ export interface ListenOptions extends StoreOptions {
 export function listen(
   client: Client,
   topic: string,
-  onEvent: (event: SubscriptionEvent) => void,
+  onEvent: (event: ListenEvent) => void,
   options: ListenOptions = {},
 ): () => void {
-  const { token, noEcho = false, onError = console.error } = options;
-  const source = openSource<SubscriptionEvent | Error>(
-    client,
-    keyOf(["events", topic, noEcho], token),
-    async (emit, signal) => {
-      try {
-        for await (const event of client.subscribe(topic, { token, noEcho, signal })) emit(event);
-      } catch (error) {
-        if (!signal.aborted) emit(error as Error);
-      }
-    },
-  );
-  return source.add((value) => (value instanceof Error ? onError(value) : value && onEvent(value)));
+  const { token, noEcho = false, presence = true, onError = console.error, onState } = options;
+  const key = keyOf(["events", topic, noEcho, presence], token);
+  const source = openSource(client, key, followEvents(client, topic, { token, noEcho, presence }));
+  let known: SubscriptionState = "loading";
+  const handle = (news: News = { state: "loading" }) => {
+    if (news.state !== known) onState?.((known = news.state));
+    if (news.event) onEvent(news.event);
+    if (news.error) onError(news.error);
+  };
+  if (source.latest) handle({ state: source.latest.state });
+  return source.add(handle);
 }
 
-/** The messages of a topic or filter, from the oldest retained one on. Import it from `multibeam/stores`. */
+/** The messages of a topic or filter, by default all retained ones. Import it from `multibeam/stores`. */
 export function messagesStore(client: Client, topic: string, options: MessagesOptions = {}): Store<Messages> {
-  const { start = "first", after, limit = MESSAGES_KEPT, token } = options;
-  const key = keyOf(["messages", topic, after ?? start, limit], token);
-  return sharedStore(client, key, NO_MESSAGES, followMessages(client, topic, { start, after, token }, limit));
+  const { start = "first", after, limit, presence = true, token } = options;
+  const key = keyOf(["messages", topic, after ?? start, String(limit), presence], token);
+  const run = followMessages(client, topic, { start, after, limit, presence, token });
+  return sharedStore(client, key, NO_MESSAGES, run);
+}
+
+/**
+ * Returns those of the messages that come after a cursor, such as the unread ones. Without a valid cursor, it returns
+ * all of them. Import it from `multibeam/stores` or `multibeam/react`.
+ */
+export function messagesAfter(
+  messages: readonly StoredMessage[],
+  cursor: string | null | undefined,
+): StoredMessage[] {
+  const parsed = Cursor.parse(cursor ?? "");
+  return messages.filter(({ partition, position }) => {
+    const bound = parsed?.positionIn(partitionNumber(partition));
+    return !bound || position.isAfter(bound);
+  });
 }
 
 /** The last values of a topic or filter. They are read again after a gap. Import it from `multibeam/stores`. */
-export function valuesStore(client: Client, topic: string, options: StoreOptions = {}): Store<Values> {
-  return sharedStore(
-    client,
-    keyOf(["values", topic], options.token),
-    NO_VALUES,
-    followValues(client, topic, options.token),
-  );
+export function valuesStore(client: Client, topic: string, options: TopicOptions = {}): Store<Values> {
+  const { presence = true, token } = options;
+  const key = keyOf(["values", topic, presence], token);
+  return sharedStore(client, key, NO_VALUES, followValues(client, topic, { presence, token }));
 }
 
 /** The users who are subscribed to a topic; see `Client.presence`. Import it from `multibeam/stores`. */

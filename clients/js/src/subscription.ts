@@ -1,16 +1,17 @@
 // The subscription handle.
 
 import type { Driver } from "./driver.js";
-import type { SubscriptionEvent } from "./events.js";
+import type { SubscriptionEvent, SubscriptionState } from "./events.js";
 import { withMethods } from "./methods.js";
 import { Reader } from "./reader.js";
 import type { Session } from "./session.js";
 import type { Entry, Inbox } from "./session/inbox.js";
 import type { Stream } from "./session/stream.js";
+import { type StateChecks, type StateOptions, StateWatch } from "./state-watch.js";
 import type { UnreadWatch } from "./unread.js";
 
 /** The options for reading a subscription. */
-export interface ReadOptions {
+export interface ReadOptions extends StateOptions {
   /**
    * If true, you must call `ack` or `nack` on each message. By default, a message counts as processed when your loop
    * asks for the next event.
@@ -33,6 +34,7 @@ export interface Owner {
   session: Session;
   driver: Driver;
   unread: UnreadWatch;
+  stateChecks: StateChecks;
   /** Resolves when the stream has an event, or has ended. */
   readable(stream: Stream): Promise<void>;
 }
@@ -49,10 +51,12 @@ export class Subscription implements AsyncIterable<SubscriptionEvent> {
   readonly #stream: Stream;
   readonly #inbox: Inbox;
   readonly #signal: AbortSignal | undefined;
+  readonly #watch: StateWatch;
   readonly #reader = new Reader(this.#read());
 
   /** Applications call `Client.subscribe`. */
-  constructor(owner: Owner, stream: Stream, { manualAcks = false, noEcho, signal }: ReadOptions) {
+  constructor(owner: Owner, stream: Stream, options: ReadOptions) {
+    const { manualAcks = false, noEcho, signal } = options;
     this.#owner = owner;
     this.#stream = stream;
     this.#inbox = stream.inbox!;
@@ -61,6 +65,8 @@ export class Subscription implements AsyncIterable<SubscriptionEvent> {
     // No other member of a group would get a message that this one skips.
     if (noEcho && !stream.group) owner.session.echo.skipping.add(stream);
     owner.unread.add(stream);
+    this.#watch = new StateWatch(owner.stateChecks, () => this.state, options);
+    this.#watch.follow(stream);
     signal?.addEventListener("abort", this.#leave);
     if (signal?.aborted) this.#leave();
     owner.driver.wake();
@@ -69,6 +75,11 @@ export class Subscription implements AsyncIterable<SubscriptionEvent> {
   /** The topic or filter. It is `sys` for the subscription from `subscribeSystem`. */
   get topic(): string {
     return this.#stream.topic;
+  }
+
+  /** Whether the subscription is being served. To follow its changes, use the option `onState`. */
+  get state(): SubscriptionState {
+    return this.#isOpen || this.#stream.error ? this.#owner.session.stateOf(this.#stream) : "closed";
   }
 
   /**
@@ -104,6 +115,7 @@ export class Subscription implements AsyncIterable<SubscriptionEvent> {
     this.#signal?.removeEventListener("abort", this.#leave);
     this.#owner.unread.remove(this.#stream);
     if (this.#isOpen) this.#owner.session.unsubscribe(this.#stream);
+    this.#watch.check();
     this.#owner.driver.wake();
   };
 

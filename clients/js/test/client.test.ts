@@ -11,8 +11,8 @@ import { read } from "./support/files.js";
 import { OPTIONS } from "./support/processes.js";
 import { scripted, settled } from "./support/scripted.js";
 
-// The README says 23 KB.
-const BUNDLE_GZIPPED_BYTES_MAX = 23_500;
+// The README says 26 KB.
+const BUNDLE_GZIPPED_BYTES_MAX = 26_500;
 
 test("bundle for browsers is small and imports nothing", (t) => {
   const bundle = read("clients/js/dist/multibeam.min.js");
@@ -25,9 +25,11 @@ test("bundle for browsers is small and imports nothing", (t) => {
 
 test("bundle renames no property of the public interface or of the runtime", () => {
   const renamed = new Set(read("clients/js/internal-properties.txt").replace(/#.*/g, "").match(/\w+/g));
-  const files = ["client", "config", "errors", "events", "presence", "subscription", "wire/position"];
+  const ofStores = ["stores", "stores/listening", "stores/messages", "stores/snapshots"];
+  const ofClient = ["client", "config", "errors", "events", "presence", "subscription", "wire/position"];
+  const files = [...ofClient, ...ofStores];
   const declarations = files.map((file) => read(`clients/js/dist/${file}.d.ts`)).join("");
-  const visible = declarations.replace(/^export interface (Owner|Config) [^]*?^}/gm, "");
+  const visible = declarations.replace(/^export interface (Owner|Config|News|Reporter)\b[^]*?^}/gm, "");
   const members = [...visible.matchAll(/^ +(?:readonly |get )?(\w+)[?:(]/gm)].map(([, name]) => name!);
   assert.ok(members.includes("ackedCursor"));
   const classes = [
@@ -63,6 +65,19 @@ test("bundle renames no property that the code tests with `in`", () => {
   assert.deepEqual(
     tested.filter((name) => renamed.has(name)),
     [],
+  );
+});
+
+test("reading the history or the current cursor does not make the user present", async (t) => {
+  const { client, socket } = scripted(t);
+  for (const call of [client.history("room"), client.currentCursor("room")]) call.catch(() => {});
+  client.subscribe("room");
+  const node = await socket(0);
+  await node.answer("WELCOME");
+  const requests = node.frames.filter(({ words }) => words[0] === "SUBSCRIBE");
+  assert.deepEqual(
+    requests.map((request) => request.flag("presence", true)),
+    [false, false, true],
   );
 });
 

@@ -36,7 +36,7 @@ export type Output =
   /** There is a new subscription to a topic of the token. */
   | { kind: OutputKind.SUBSCRIPTION }
   | { kind: OutputKind.PUBLISHED; publish: number; result: Receipt[] | PublishError }
-  /** The subscription has an event, or has ended. */
+  /** The subscription has an event or has ended, or its state may have changed. */
   | { kind: OutputKind.READABLE; subscription: number }
   | { kind: OutputKind.STATUS; status: Status };
 
@@ -50,6 +50,8 @@ export class Context {
   isLeavingGroup = false;
   /** Whether the last input was part of a steady stream, which still counts as steady on the next connection. */
   isStreamSteady = false;
+  /** Whether the client has a connection to a node that answers and is not cut off, as of the last poll. */
+  isServed = false;
   /** Servers that the last WELCOME has named. */
   others: string[] = [];
 

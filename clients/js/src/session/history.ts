@@ -64,6 +64,7 @@ export class History {
     this.#isBackwards = !from;
     this.#sinceMs = from instanceof Date ? +from : 0;
     this.stream = subscriptions.add(topic, from);
+    this.stream.hasPresence = false;
     // The additional message shows whether there is an older page.
     if (!from) this.stream.replayBefore([ReplayKind.RECENT, Math.min(limit + 1, RECENT_MAX)], this.#before);
   }

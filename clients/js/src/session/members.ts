@@ -36,6 +36,11 @@ export class Members {
     this.stream = session.subscribe(`$presence.${topic}.*`, "values", undefined, token);
   }
 
+  /** Whether the present subscription has replayed all values. */
+  get isComplete(): boolean {
+    return this.#replaying?.length === 0;
+  }
+
   /** Reads the queued events, and applies the next change to `listed`. Throws a `SubscribeError`. */
   poll(): PresenceEvent | undefined {
     for (let entry; (entry = this.stream.inbox?.next());) {
@@ -51,7 +56,7 @@ export class Members {
       const position = received!.positionIn(partitionNumber(partition));
       return !position || head.isAfter(position);
     });
-    if (this.#replaying?.length === 0) return this.#nextChange();
+    if (this.isComplete) return this.#nextChange();
   }
 
   #handleValue({ topic, text }: StoredMessage): void {

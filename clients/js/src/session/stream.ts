@@ -33,6 +33,8 @@ export class Stream {
   error: SubscribeError | undefined;
   /** Number of the SUBSCRIBE frame on the current connection. */
   requestSeq: number | undefined;
+  /** Whether the node of the current connection serves all its partitions. Unset before the first SUBSCRIBED. */
+  isServed: boolean | undefined;
   /** It is not requested until it has a token. */
   isHeld = false;
   /** It was refused for its rights since it last began, and is requested again with a new token. */
@@ -107,6 +109,7 @@ export class Stream {
   /** With `isComplete`, partitions without a part do not belong to the subscription any more. */
   handleSubscribed(parts: Part[], isComplete: boolean): void {
     this.hasRetried = false;
+    this.isServed = !parts.some((part) => part.waits);
     if (this.group) {
       this.received = new Cursor([]);
       this.#unreachable = [];
@@ -189,6 +192,14 @@ export class Stream {
     // Another connection has reported the new generation, and the node has not said why the rest is missing.
     if (reason === "generation" && from.generation === to.generation) reason = "uncertain";
     this.#pushGap(partition, from, to, reason, release);
+  }
+
+  /** The node has ended the subscription, or another connection has to request it again. */
+  handleInterrupted(): void {
+    this.requestSeq = undefined;
+    this.channels.clear();
+    this.isServed &&= false;
+    this.notify();
   }
 
   /** Moves the cursors past positions without a matching message. The application gets no event. */

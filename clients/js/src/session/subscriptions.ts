@@ -125,9 +125,8 @@ export class Subscriptions {
 
   /** The node no longer has a subscription, which is held from now on. A group gets the events of its member again. */
   handleEndedByNode(stream: Stream): void {
-    stream.requestSeq = undefined;
     for (const channel of stream.channels) this.#channels.delete(channel);
-    stream.channels.clear();
+    stream.handleInterrupted();
     if (stream.group) stream.inbox?.clear();
     this.hold(stream);
   }
@@ -145,10 +144,16 @@ export class Subscriptions {
     this.#channels.clear();
     this.#earlierParts.length = 0;
     for (const stream of this.#streams.values()) {
-      stream.requestSeq = undefined;
-      stream.channels.clear();
+      stream.handleInterrupted();
       if (stream !== this.system && !stream.isHeld) this.#toSubscribe.add(stream);
     }
+  }
+
+  /** Tells whether the connection works. A change affects the state of every subscription. */
+  setServed(isServed: boolean): void {
+    if (isServed === this.#context.isServed) return;
+    this.#context.isServed = isServed;
+    for (const stream of this.#streams.values()) stream.notify();
   }
 
   /** The next frame to send. UNSUBSCRIBE is first, because it frees capacity on the node. */

@@ -1,33 +1,28 @@
-// The snapshots of the stores, and the loops that keep them up to date.
+// What all snapshots of the stores share, and the loops that keep those of last values and of members up to date.
 
 import type { Client, SubscribeOptions } from "../client.js";
 import type { Token } from "../config.js";
-import type { Member, Message } from "../events.js";
+import type { Member, StoredMessage, SubscribedEvent, SubscriptionState } from "../events.js";
+import { Cursor } from "../session/cursor.js";
+import { partitionNumber } from "../wire/position.js";
+import { isDeletion, withSafeJson } from "./bodies.js";
 import type { Run } from "./source.js";
 
-/** The pause before the last values are read again after a gap. */
-const RELOAD_MS = 1000;
+/** The pause before a store asks again for last values or for a page of history. */
+const RETRY_MS = 1000;
 
-/** What all snapshots have. */
+/** What all snapshots have. A snapshot keeps its data in every state. */
 export interface Snapshot {
-  /** `loading` until the subscription has started, and `failed` after the node has refused or ended it. */
-  readonly state: "loading" | "live" | "failed";
-  /** Why it has failed. This is usually a `SubscribeError`. */
+  /** Whether the data is kept up to date. It is `live` only then. */
+  readonly state: SubscriptionState;
+  /** Why the state is `failed`. This is a `SubscribeError`, or a `ConnectionError` if the client's token was refused. */
   readonly error?: Error;
-}
-
-/** The newest messages of a topic or filter. */
-export interface Messages extends Snapshot {
-  /** The oldest comes first. */
-  readonly messages: readonly Message[];
-  /** Whether messages are missing, because the node has reported a gap or because there were more than `limit`. */
-  readonly isIncomplete: boolean;
 }
 
 /** The last values of a topic or filter. */
 export interface Values extends Snapshot {
   /** The last value of each topic that has one. */
-  readonly values: ReadonlyMap<string, Message>;
+  readonly values: ReadonlyMap<string, StoredMessage>;
 }
 
 /** The users who are subscribed to a topic. */
@@ -35,76 +30,126 @@ export interface Members extends Snapshot {
   readonly members: readonly Member[];
 }
 
-export const NO_MESSAGES: Messages = { state: "loading", messages: [], isIncomplete: false };
 export const NO_VALUES: Values = { state: "loading", values: new Map() };
 export const NO_MEMBERS: Members = { state: "loading", members: [] };
 
-/** Keeps the data of a snapshot up to date. It calls `changed` after each change, with a function that copies the data. */
-type Follow<Data> = (changed: (copy: () => Data) => void, signal: AbortSignal) => Promise<void>;
+/** How a loop reports to its store. */
+export interface Reporter<Data> {
+  /** Returns a copy of the data. The loop sets it once. */
+  copy: () => Data;
+  /** Whether the first data has been read. */
+  isLoaded: boolean;
+  /** To be called after each change. */
+  changed(): void;
+  /** Gets the state of the subscription. */
+  onState(state: SubscriptionState): void;
+}
+
+export type DataOf<Value> = Omit<Value, keyof Snapshot>;
 
 /** Emits one snapshot for all changes that arrive together, so that a replay is copied and rendered once. */
-function batched<Value extends Snapshot>(
+export function batched<Value extends Snapshot>(
+  client: Client,
   initial: Value,
-  follow: Follow<Omit<Value, keyof Snapshot>>,
+  follow: (reporter: Reporter<DataOf<Value>>, signal: AbortSignal) => Promise<void>,
 ): Run<Value> {
   return async (emit, signal) => {
-    let copy = (): Omit<Value, keyof Snapshot> => initial;
     let timer: ReturnType<typeof setTimeout> | undefined;
-    const emitLive = () => {
+    let isServed = false;
+    let state: SubscriptionState = "loading";
+    const emitChanges = () => {
       timer = undefined;
-      emit({ ...copy(), state: "live" } as Value);
+      if (isServed && reporter.isLoaded) state = "live";
+      else if (state === "live") state = "interrupted";
+      emit({ ...reporter.copy(), state } as Value);
     };
-    try {
-      await follow((next) => {
-        copy = next;
-        timer ??= setTimeout(emitLive);
-      }, signal);
-    } catch (error) {
-      clearTimeout(timer);
-      if (!signal.aborted) emit({ ...copy(), state: "failed", error } as Value);
-    }
+    let hasEnded = false;
+    const reporter: Reporter<DataOf<Value>> = {
+      copy: () => initial,
+      isLoaded: false,
+      changed() {
+        if (!hasEnded) timer ??= setTimeout(emitChanges);
+      },
+      onState(next) {
+        isServed = next === "live";
+        reporter.changed();
+      },
+    };
+    const ending = await endingOf(client, follow(reporter, signal));
+    hasEnded = true;
+    clearTimeout(timer);
+    if (!signal.aborted) emit({ ...reporter.copy(), ...ending } as Value);
   };
 }
 
-export function followMessages(
-  client: Client,
-  topic: string,
-  options: SubscribeOptions,
-  limit: number,
-): Run<Messages> {
-  return batched(NO_MESSAGES, async (changed, signal) => {
-    const messages: Message[] = [];
-    let isIncomplete = false;
-    for await (const event of client.subscribe(topic, { ...options, signal })) {
-      if (event.type === "message") messages.push(event);
-      isIncomplete ||= event.type === "gap" || messages.length > limit;
-      if (messages.length > limit) messages.shift();
-      changed(() => ({ messages: [...messages], isIncomplete }));
-    }
-  });
+/** Waits for the end of a loop. A client that has closed itself, because its token was refused, is a failure. */
+export async function endingOf(client: Client, loop: Promise<void>): Promise<Snapshot> {
+  try {
+    await loop;
+  } catch (error) {
+    if (client.status.state !== "closed") return { state: "failed", error: error as Error };
+  }
+  return client.refusal ? { state: "failed", error: client.refusal } : { state: "closed" };
 }
 
-export function followValues(client: Client, topic: string, token: Token | undefined): Run<Values> {
-  return batched(NO_VALUES, async (changed, signal) => {
-    while (client.status.state !== "closed") {
-      const values = new Map<string, Message>();
-      for await (const event of client.subscribe(topic, { start: "values", token, signal })) {
+export function pauseBeforeRetry(): Promise<void> {
+  return new Promise((resolve) => setTimeout(resolve, RETRY_MS));
+}
+
+export function followValues(client: Client, topic: string, options: SubscribeOptions): Run<Values> {
+  return batched(client, NO_VALUES, async (reporter, signal) => {
+    let shown = NO_VALUES.values;
+    reporter.copy = () => ({ values: new Map(shown) });
+    for (;;) {
+      const values = new Map<string, StoredMessage>();
+      let parts: SubscribedEvent["parts"] | undefined;
+      // After a gap, the former values stay on the page until the new ones are complete.
+      const onProgress = () => {
+        if (!parts || !hasReachedHeads(subscription.cursor!, parts)) return;
+        parts = undefined;
+        shown = values;
+        reporter.isLoaded = true;
+        reporter.changed();
+      };
+      const { onState } = reporter;
+      const subscription = client.subscribe(topic, {
+        ...options,
+        start: "values",
+        signal,
+        onState,
+        onProgress,
+      });
+      for await (const event of subscription) {
         // The gap may hide a new value or a deletion.
         if (event.type === "gap" && event.reason !== "conflated") break;
-        if (event.type === "message" && event.lastValue) {
-          if (event.body.length > 0) values.set(event.topic, event);
-          else values.delete(event.topic);
-        }
-        changed(() => ({ values: new Map(values) }));
+        if (event.type === "subscribed") parts = [...(parts ?? []), ...event.parts];
+        if (event.type === "message" && isDeletion(event)) values.delete(event.topic);
+        else if (event.type === "message" && event.lastValue) values.set(event.topic, withSafeJson(event));
+        onProgress();
+        reporter.changed();
       }
-      await new Promise((resolve) => setTimeout(resolve, RELOAD_MS));
+      parts = undefined;
+      reporter.isLoaded = false;
+      if (client.status.state === "closed") return;
+      await pauseBeforeRetry();
     }
   });
 }
 
 export function followMembers(client: Client, topic: string, token: Token | undefined): Run<Members> {
-  return batched(NO_MEMBERS, async (changed, signal) => {
-    const presence = client.presence(topic, { token, signal });
-    for await (const _ of presence) changed(() => ({ members: presence.members }));
+  return batched(client, NO_MEMBERS, async (reporter, signal) => {
+    const presence = client.presence(topic, { token, signal, onState: reporter.onState });
+    reporter.copy = () => ({ members: presence.members });
+    reporter.isLoaded = true;
+    for await (const _ of presence) reporter.changed();
+  });
+}
+
+/** Whether a replay is complete. A partition that the cursor has lost in a split continues in others. */
+function hasReachedHeads(cursor: string, parts: SubscribedEvent["parts"]): boolean {
+  const parsed = Cursor.parse(cursor);
+  return parts.every(({ partition, head }) => {
+    const position = parsed?.positionIn(partitionNumber(partition));
+    return !position || !head.isAfter(position);
   });
 }

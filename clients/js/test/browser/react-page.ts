@@ -22,6 +22,18 @@ function Answer({ id }: { id: string }) {
   return h("p", { id }, messages.map((message) => message.text()).join(" "));
 }
 
+function Room() {
+  const [topic, setTopic] = useState("room.1");
+  const { messages, hasOlder, loadOlder, state } = useMessages(topic, { limit: 2 });
+  return h(
+    "section",
+    null,
+    h("p", { id: "room" }, `${state}: ${messages.map((message) => message.json().text ?? "?")}`),
+    hasOlder && h("button", { onClick: loadOlder }, "Older"),
+    h("button", { onClick: () => setTopic(topic === "room.1" ? "room.2" : "room.1") }, "Switch"),
+  );
+}
+
 function Page() {
   const [rings, setRings] = useState(0);
   const [hasAnswers, setHasAnswers] = useState(true);
@@ -40,5 +52,5 @@ function Page() {
   );
 }
 
-const provider = h(MultibeamProvider, { url: location.hash.slice(1) }, h(Page));
+const provider = h(MultibeamProvider, { url: location.hash.slice(1) }, h(Page), h(Room));
 createRoot(document.querySelector("div")!).render(h(StrictMode, null, provider));

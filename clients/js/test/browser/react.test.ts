@@ -9,6 +9,7 @@ import { fileURLToPath } from "node:url";
 import { build } from "esbuild";
 import { newPage, open, runScenarios } from "../support/pages.js";
 import { serve, temporaryFile } from "../support/processes.js";
+import { purge } from "../support/stores.js";
 
 /** Serves the page with the development build of React, in which StrictMode runs each effect twice. Returns its URL. */
 async function servePage(t: TestContext): Promise<string> {
@@ -60,6 +61,43 @@ runScenarios("react", 1, {
     await Promise.all([shows("first", "Hello world again"), shows("members", "1 here")]);
     await page.getByRole("button", { name: "Hide" }).click();
     await shows("members", "0 here");
+    assert.deepEqual(errors, []);
+  },
+
+  async "room loads older messages, and survives a purge and a body that is not JSON"(t, browser) {
+    const node = await serve(t);
+    const backend = open(t, node);
+    const say = (topic: string, text: string) => backend.publish(topic, JSON.stringify({ text }));
+    for (const text of "abcde") await say("room.1", text);
+    for (const text of "xyz") await say("room.2", text);
+    const page = await newPage(t, browser);
+    const errors: Error[] = [];
+    page.on("pageerror", (error) => errors.push(error));
+    const shows = (text: string) => page.locator("#room").getByText(text, { exact: true }).waitFor();
+    const press = (name: string) => page.getByRole("button", { name }).click();
+    await page.goto(`${await servePage(t)}#ws://${node.clients}`);
+    await shows("live: d,e");
+    await press("Older");
+    await shows("live: b,c,d,e");
+    await page.evaluate(() => globalThis.client!.reconnect());
+    await say("room.1", "f");
+    await press("Older");
+    await shows("live: a,b,c,d,e,f");
+
+    await press("Switch");
+    await shows("live: y,z");
+    await backend.publish("room.2", "<html>");
+    await shows("live: z,?");
+    await purge(node, "room.2");
+    await shows("live:");
+    await press("Switch");
+    await purge(node, "room.1");
+    await say("room.1", "g");
+    await shows("live: g");
+    await page.reload();
+    await shows("live: g");
+    process.kill(node.pid, "SIGKILL");
+    await shows("interrupted: g");
     assert.deepEqual(errors, []);
   },
 });

@@ -103,6 +103,8 @@ export class Runner {
     } else if (verb === "cursor" || verb === "acked") {
       const { inbox } = this.#reading(name);
       assert.equal(String((verb === "cursor" ? inbox.returned : inbox.acked) ?? "-"), third);
+    } else if (verb === "state") {
+      assert.equal(this.#session.stateOf(this.#reading(name).stream), third);
     } else if (verb === "status") {
       line.assertMatches(describeStatus(this.#session));
     } else {
