@@ -87,3 +87,20 @@ fn endpoints_of_the_console_need_the_right_to_monitor() {
         assert!(response.starts_with("HTTP/1.1 401"), "{path}: {response}");
     }
 }
+
+#[test]
+fn page_is_told_what_it_may_do_without_a_token() {
+    let folder = tempfile::tempdir().unwrap();
+    let key = folder.path().join("secret.key");
+    output(multibeam(&["token", "anybody", "--key", key.to_str().unwrap()])).good();
+    let keys = format!("[auth]\nkeys = [{key:?}]\n");
+    for (config, expected) in [
+        (String::new(), json!([false, "alarm.*"])),
+        (format!("{keys}anonymous = 'manage monitor'"), json!([false, null])),
+        (keys, json!([true, null])),
+    ] {
+        let node = NodeProcess::start(Command::new(PROGRAM), &config);
+        let settings = get(&node, "/page/settings.json");
+        assert_eq!(json!([settings["needs_token"], settings["example_filter"]]), expected, "{config}");
+    }
+}

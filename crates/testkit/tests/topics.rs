@@ -54,6 +54,20 @@ fn topics_are_listed_by_size_and_a_filter_counts_each_subscriber_once() {
 }
 
 #[test]
+fn internal_topics_are_listed_only_for_their_prefix() {
+    let mut node = Node::new(shard_config(), LoopLimits::default(), Caps::default());
+    let mut client = node.client();
+    client.send(&mut node, &subscribe(1, "news", Start::New));
+    client.send(&mut node, &subscribe(2, "$notice.news", Start::New));
+
+    let mut largest = |prefix: &str| {
+        topics(&mut node, Query::LargestTopics { prefix: prefix.into(), order: TopicOrder::Subscribers })
+    };
+    assert_eq!(rows(&largest("")), [("news", 1, 0)]);
+    assert!(rows(&largest("$")).contains(&("$notice.news", 1, 0)));
+}
+
+#[test]
 fn search_of_many_topics_takes_several_iterations_and_has_a_bounded_result() {
     let config = ShardConfig { turn_work_max: 2000, ..shard_config() };
     let mut node = Node::new(config, LoopLimits::default(), Caps::default());

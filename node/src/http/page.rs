@@ -12,9 +12,13 @@ use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Router};
+use multibeam_token::Action;
 
 const HTML: &str = "text/html";
 const SCRIPT: &str = "text/javascript";
+
+/// Matches the topic in the page's form to publish, so that a first message appears without another step.
+const EXAMPLE_FILTER: &str = "alarm.*";
 
 /// Pairs each file name with the content of that file in `page/`.
 macro_rules! embed {
@@ -90,11 +94,17 @@ async fn sdk() -> impl IntoResponse {
     ([(header::ACCESS_CONTROL_ALLOW_ORIGIN, "*")], file(SCRIPT, include_str!("page/multibeam.min.js")))
 }
 
-/// `GET /page/settings.json`: answers with the URL at which the page connects as a client.
+/// `GET /page/settings.json`: answers with where the page connects as a client, and what it may do there.
 async fn settings(State(admin): State<Admin>, Extension(peer): Extension<Peer>) -> Response {
     // Optional TLS is not used: browsers reject a self-signed certificate without asking.
     let scheme = if peer.current.transports.requires_tls.main() { "wss" } else { "ws" };
-    ok(&PageSettings { url: format!("{scheme}://{}", admin.clients) })
+    let policy = peer.current.policy();
+    let allows_example = policy.has_right(None, Action::Subscribe, EXAMPLE_FILTER);
+    ok(&PageSettings {
+        url: format!("{scheme}://{}", admin.clients),
+        needs_token: policy.anonymous.is_none(),
+        example_filter: allows_example.then(|| EXAMPLE_FILTER.to_owned()),
+    })
 }
 
 fn file(content_type: &str, content: &'static str) -> Response {

@@ -89,6 +89,34 @@ runScenarios("console", 2, {
     assert.deepEqual((await cells(page, "#topic-list")).slice(0, 4), ["quiet.topic", "default", "1", "0"]);
   },
 
+  async "internal topics are listed only on request"(t, browser) {
+    const node = await serve(t, "--set", "presence=room");
+    await events(open(t, node).subscribe("room")).next();
+    const page = await openConsole(t, browser, node, "#topics");
+    const names = page.locator("#topic-list td:first-child");
+    await names.getByText("room", { exact: true }).waitFor();
+    assert.equal(await names.getByText("$").count(), 0);
+    await page.getByRole("link", { name: "Show internal topics" }).click();
+    await names.getByText("$notice.>").waitFor();
+  },
+
+  async "console with a token that may only monitor causes no warning"(t, browser) {
+    const issuer = new Issuer();
+    const node = await serveWithKeys(t, { "issuer.pem": issuer.keyFile });
+    const page = await openConsole(t, browser, node);
+    await page.getByLabel("Token", { exact: true }).fill(issuer.token({ manage: ["monitor"] }));
+    await page.keyboard.press("Enter");
+    await page.locator("#connection").getByText("Connected to").waitFor();
+    // This warning follows any that the page has caused.
+    await assert.rejects(open(t, node, "no token").waitConnected());
+    await page
+      .locator("#warnings")
+      .getByText(/TOKEN_(INVALID|MALFORMED)/)
+      .waitFor();
+    assert.doesNotMatch(await page.locator("#warnings").innerText(), /FORBIDDEN|TOKEN_MISSING/);
+    assert.equal(await page.locator("#follow-result").textContent(), "");
+  },
+
   async "topic is a link to its latest messages"(t, browser) {
     const node = await serve(t);
     const client = open(t, node);

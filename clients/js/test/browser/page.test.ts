@@ -190,9 +190,9 @@ const SCENARIOS: Scenarios = {
       await page.keyboard.press("Enter");
     };
     const subscribe = ["alarm.*", TOPIC];
-    await enter(/TOKEN_MISSING/, new Issuer().token({ subscribe }));
+    await enter(/needs a token/, new Issuer().token({ subscribe }));
     await enter(/TOKEN_INVALID/, issuer.token({ subscribe }));
-    await followed(page, "alarm.*");
+    await page.locator("#connection").getByText("Connected to").waitFor();
     await enter(/^Status/, issuer.token({ subscribe, manage: ["monitor"] }));
     await page.getByText("This node is ready").waitFor();
     assert.ok(await page.getByLabel("Token", { exact: true }).isHidden());
@@ -259,7 +259,7 @@ const SCENARIOS: Scenarios = {
     await page.goto(`http://${node.admin}/#try`);
     await page
       .locator("#token-reasons")
-      .getByText(/TOKEN_MISSING/)
+      .getByText(/needs a token/)
       .waitFor();
     const token = issuer.token({ subscribe, manage: ["monitor"], info: { name: "Ann" } });
     await page.getByLabel("Token", { exact: true }).fill(token);

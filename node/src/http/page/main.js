@@ -25,14 +25,18 @@ const STATES = {
   closed: ["bad", "Refused"],
 };
 
-const url = new URL((await (await fetch("/page/settings.json")).json()).url);
+const settings = await (await fetch("/page/settings.json")).json();
+const url = new URL(settings.url);
 // The node listens on all addresses.
 if (["0.0.0.0", "[::]"].includes(url.hostname)) url.hostname = location.hostname;
 
+const NEEDS_TOKEN = "This node needs a token.";
+
 let client;
+if (settings.needs_token) askForToken("status", NEEDS_TOKEN);
 replaceClient();
 watchStatus();
-startMessages(url);
+startMessages(url, settings.example_filter);
 startFeed();
 startCharts();
 startTopics();
@@ -51,6 +55,8 @@ onToken(() => {
 function replaceClient() {
   client?.close();
   const next = (client = connect(url.href, { agent: "multibeam-page", token }));
+  // The node would refuse it and log a warning. A client that is closed at once does not connect.
+  if (settings.needs_token && !token) next.close();
   next.addEventListener("status", ({ status }) => next === client && showConnection(status));
   showConnection(next.status);
   useClient(next);
@@ -58,10 +64,11 @@ function replaceClient() {
 }
 
 function showConnection({ state: name, server, failuresInRow, lastError }) {
+  if (name === "closed" && !lastError) return show("connection", state("neutral", "Not connected"));
   const [tone, label] = STATES[name];
   show("connection", state(tone, server && tone !== "bad" ? `${label} ${url.protocol}//${server}` : label));
 
-  // The page closes only clients that it has replaced, so the node has refused the token.
+  // The node has refused the token.
   if (name === "closed") askForToken("connection", `Messages: ${lastError.message}`);
   if (!failuresInRow || !["connecting", "waiting"].includes(name)) return show("connection-problems");
   const title = `This page can't connect: ${lastError?.message}`.replace(/[^.?]$/, "$&.");

@@ -13,9 +13,6 @@ const [LATEST_MAX, LATEST_TIMEOUT_MS] = [50, 10_000];
 /** Bytes of a message that its row shows. */
 const BODY_BYTES_MAX = 1000;
 
-/** Matches the topic in the form to publish, so that the first message appears without another step. */
-const FIRST_FILTER = "alarm.*";
-
 /** The address that `multibeam pub` uses without an option. */
 const DEFAULT_SERVER = "127.0.0.1:7400";
 
@@ -35,8 +32,8 @@ const followed = new Map();
 /** Events that wait for the next frame, oldest first. A hidden tab gets no frames. */
 const pending = [];
 
-/** `url` is the client address of the node. */
-export function startMessages(url) {
+/** `url` is the client address of the node. There is no `exampleFilter` if the node would refuse it. */
+export function startMessages(url, exampleFilter) {
   onSubmit("follow-form", ({ filter, start }) => {
     if (follow(filter.value.trim(), start.value)) filter.value = "";
   });
@@ -45,7 +42,7 @@ export function startMessages(url) {
   show("messages-note", `The newest ${ROWS_MAX}`);
   const server = url.host === DEFAULT_SERVER ? "" : ` --server ${url.host}`;
   show("publish-command", `multibeam pub alarm.fire "third floor"${server}`);
-  follow(FIRST_FILTER, "new");
+  if (exampleFilter) follow(exampleFilter, "new");
 }
 
 /** The subscriptions of the previous client continue after their cursors. */
@@ -60,7 +57,7 @@ export function useClient(next) {
     });
     read(entry);
   }
-  showNotices();
+  if (client.status.state !== "closed") showNotices();
 }
 
 /** Returns the elements that show the newest retained messages of a topic or filter. */

@@ -35,7 +35,7 @@ export function startTopics() {
   bindForm("topic", ({ topic }) => topic && load("topic-messages", () => latestMessages(topic)));
 }
 
-function describe(answer, { prefix }) {
+function describe(answer, { prefix, order }) {
   const none = empty(
     prefix ? `No topic begins with “${prefix}”` : "No topics yet",
     "A topic is listed while it has subscribers or retained messages. You do not have to create it first.",
@@ -45,6 +45,13 @@ function describe(answer, { prefix }) {
     answer.truncated &&
       note(
         `These are the ${answer.topics.length} largest topics. Enter the beginning of a name to find others.`,
+      ),
+    !prefix &&
+      note(
+        "Internal topics, whose names begin with ",
+        code("$"),
+        ", are left out. ",
+        link("topics", { prefix: "$", order }, "Show internal topics"),
       ),
     noticesNote(answer.topics.map((row) => row.topic)),
     silentNote(answer),

@@ -9,6 +9,11 @@ use std::collections::BTreeMap;
 pub struct PageSettings {
     /// The WebSocket URL of the client port.
     pub url: String,
+    /// Whether the node refuses all requests without a token. The page then makes none before it has one,
+    /// because it would show the node's warnings about them.
+    pub needs_token: bool,
+    /// The filter that the page subscribes to by itself, if clients without a token have the right to it.
+    pub example_filter: Option<String>,
 }
 
 /// `GET /console`.

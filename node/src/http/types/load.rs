@@ -37,7 +37,7 @@ pub struct UserLoad {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TopicsRequest {
-    /// Lists only the names that begin with this.
+    /// Lists only the names that begin with this. Without it, those that begin with `$` are left out.
     #[serde(default)]
     pub prefix: SmolStr,
     #[serde(default)]

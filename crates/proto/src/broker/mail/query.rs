@@ -58,7 +58,7 @@ pub enum Query {
         epoch: u64,
     },
     /// The largest topics and filters whose names begin with `prefix`. Their numbers may be incomplete, see
-    /// [`TopicList`].
+    /// [`TopicList`]. An empty prefix leaves out the names that begin with `$`.
     LargestTopics {
         prefix: SmolStr,
         order: TopicOrder,

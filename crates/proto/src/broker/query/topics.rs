@@ -31,7 +31,7 @@ impl Queries<'_> {
             self.shard.turn.work += work::MATCH;
             // During a split, a topic has logs in two partitions.
             let log = self.shard.logs.at(slot).filter(|log| self.shard.logs.is_present(log));
-            let Some(log) = log.filter(|log| log.text.starts_with(prefix)) else {
+            let Some(log) = log.filter(|log| is_asked_for(&log.text, prefix)) else {
                 continue;
             };
             self.shard.turn.work += work::LOG;
@@ -67,6 +67,12 @@ impl Queries<'_> {
         list.keep_largest(TopicOrder::default());
         list
     }
+}
+
+/// Names that begin with `$` are listed only for a prefix that does too. Presence has a topic for each user
+/// in each room, and those would crowd out the topics of the application.
+fn is_asked_for(name: &str, prefix: &str) -> bool {
+    name.starts_with(prefix) && name.starts_with('$') == prefix.starts_with('$')
 }
 
 /// A subscriber of a filter is in one log for each partition, and is counted in the first.
