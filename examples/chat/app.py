@@ -100,8 +100,9 @@ async def settings() -> dict[str, object]:
 
 @app.get("/api/token", response_class=PlainTextResponse)
 async def connection_token(user: CurrentUser) -> str:
-    """The token of a connection allows only the user's own notifications. Presence shows its `info`."""
-    return sign_token(SECRET, user, subscribe=["user.${sub}.msg"], info={"name": USERS[user]})
+    """The token of a connection allows only the user's own notifications and read cursors. Presence shows its `info`."""
+    read = "read.${sub}.*"
+    return sign_token(SECRET, user, subscribe=["user.${sub}.msg", read], publish=[read], info={"name": USERS[user]})
 
 
 @app.get("/api/rooms")
@@ -126,6 +127,15 @@ async def send(room: NamedRoom, user: CurrentUser, text: Annotated[str, Body(emb
     await post(room, "message", user, text)
     for mentioned in room.members.intersection(re.findall(r"@(\w+)", text.lower())):
         await notify(mentioned, f"{USERS[user]} in #{room.name}: {text}")
+
+
+# region: purge
+@app.delete("/api/rooms/{name}/messages")
+async def clear(room: NamedRoom, user: CurrentUser) -> None:
+    require(user == room.owner)
+    await api.purge(f"chat.{room.name}.messages")
+    await post(room, "cleared", user)
+    # endregion
 
 
 @app.put("/api/rooms/{name}/members/{member}")

@@ -61,9 +61,24 @@ class User {
     return this.find(room, `.message .text:text-is("${text}")`).first().waitFor({ state: "attached" });
   }
 
-  /** Includes the notices of gaps. */
+  /** Includes the notice of a gap. */
   messages(room) {
-    return this.find(room, ":is(.message .text, .gap)").allTextContents();
+    return this.find(room, ":is(.message .text, .gap:not([hidden]))").allTextContents();
+  }
+
+  /** Loads the older messages of the room that is open, and returns all. */
+  async allMessages(room) {
+    while (await this.find(room, ".older").isVisible()) {
+      const { length } = await this.messages(room);
+      await this.find(room, ".older").click();
+      await until("more messages are shown", async () => (await this.messages(room)).length > length);
+    }
+    return this.messages(room);
+  }
+
+  waitForUnread(room, count) {
+    const badge = this.page.locator(`#rooms a[href="#${room}"] .unread`);
+    return until(`${room} has "${count}" unread`, async () => (await badge.textContent()) === count);
   }
 
   waitForPerson(room, name, state) {
@@ -207,7 +222,7 @@ describe("chat", () => {
       const absences = [];
       for (const user of users) {
         await user.waitForMessage("general", sent.at(-1));
-        assert.deepEqual(await user.messages("general"), sent);
+        assert.deepEqual(await user.allMessages("general"), sent);
         assert.deepEqual([...user.dialled], [`wss://${Site.HOST}:${Site.PORT}/push`]);
         for (const name of ["Ann Archer", "Bob Baker"]) await user.waitForPerson("general", name, "online");
         t.diagnostic(`${user.name} saw a user as offline ${await user.page.evaluate(() => window.falseLeaves)} times`);
@@ -238,12 +253,8 @@ describe("chat", () => {
     await bob.waitForPerson("general", "Bob Baker", "online");
     await bob.screenshot("4-notification");
 
-    const all = await ann.messages("general");
-    for (let shown; (shown = (await bob.messages("general")).length) < all.length;) {
-      await bob.find("general", ".older").click();
-      await until("more messages are shown", async () => (await bob.messages("general")).length > shown);
-    }
-    assert.deepEqual(await bob.messages("general"), all);
+    assert.equal((await bob.messages("general")).length, 30);
+    assert.deepEqual(await bob.allMessages("general"), await ann.messages("general"));
   });
 
   test("a user who is removed from a room gets nothing more from it, and stays online elsewhere", OPTIONS, async () => {
@@ -291,6 +302,29 @@ describe("chat", () => {
     assert.deepEqual(await bob.messages("design"), await ann.messages("design"));
     await bob.page.emulateMedia({ colorScheme: "dark" });
     await bob.screenshot("6-added-again");
+  });
+
+  test("unread counts survive a reload, and end on all devices when the room is opened", OPTIONS, async () => {
+    const phone = await User.open("bob");
+    await bob.enter("general");
+    for (const text of ["Here is the second draft.", "And here is the third."]) await ann.say("design", text);
+    await bob.page.reload();
+    for (const device of [bob, phone]) await device.waitForUnread("design", "2");
+    await phone.screenshot("7-unread");
+    await bob.enter("design");
+    await phone.waitForUnread("design", "");
+    await phone.context.close();
+  });
+
+  test("messages that the owner deletes disappear from open pages, and stay away", OPTIONS, async () => {
+    await ann.find("design", ".clear").click();
+    const notice = '.notice:text("Ann Archer deleted all messages.")';
+    await bob.find("design", notice).waitFor();
+    assert.deepEqual(await bob.messages("design"), []);
+    await bob.page.reload();
+    await bob.find("design", notice).waitFor();
+    assert.deepEqual(await bob.messages("design"), []);
+    await ann.screenshot("8-cleared");
   });
 
   test("no page has reported an error", () => {

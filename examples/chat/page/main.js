@@ -10,6 +10,7 @@ let client;
 
 addEventListener("unhandledrejection", ({ reason }) => showNotification(new Date(), reason.message));
 addEventListener("hashchange", showCurrentRoom);
+document.addEventListener("visibilitychange", showCurrentRoom);
 
 if (Object.hasOwn(settings.users, me)) await start();
 else showLogin();

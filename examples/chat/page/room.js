@@ -1,11 +1,12 @@
-// One room: its messages with their history, who is online, and who is typing.
+// One room: its messages with their history, the number of unread ones, who is online, and who is typing.
 
 import { avatar, call, clock, element, me, settings } from "./shared.js";
 
-const { ErrorCode } = await import(settings.sdkUrl);
+const { listen, messagesAfter, messagesStore, presenceStore, valuesStore } = await import(settings.sdkUrl);
 const PAGE_MESSAGES = 30;
 /** A page repeats its typing indicator at this interval, and the others show it for twice as long. */
 const TYPING_INTERVAL_MS = 2000;
+const NOTICES = { joined: "joined", removed: "was removed", cleared: "deleted all messages" };
 
 export class Room {
   #client;
@@ -14,8 +15,16 @@ export class Room {
   #details;
   #section = document.getElementById("room").content.firstElementChild.cloneNode(true);
   #link;
-  #isFollowing = false;
-  #olderCursor;
+  #badge = element("b", "unread");
+  /** The functions that end the subscriptions. It is empty unless the user is a member. */
+  #stops = [];
+  /** The last snapshots of the room's messages, and of the user's read cursors. */
+  #shown;
+  #read;
+  /** The cursor that this page has last published as read. */
+  #savedCursor;
+  /** The element of each message that is shown. */
+  #rows = new Map();
   /** The names of the users who are online, and the timers of those who are typing, each by user. */
   #online = new Map();
   #typing = new Map();
@@ -26,10 +35,11 @@ export class Room {
     this.#client = client;
     this.#name = name;
     this.#reload = reload;
-    this.#link = Object.assign(element("a", "", name), { href: `#${name}` });
+    this.#link = Object.assign(element("a", "", name, this.#badge), { href: `#${name}` });
     this.#section.dataset.room = this.#find(".title").textContent = name;
     this.#find(".join").onclick = () => this.#changeMember("PUT", me);
-    this.#find(".older").onclick = () => this.#showOlder();
+    this.#find(".older").onclick = () => this.#shown.loadOlder();
+    this.#find(".clear").onclick = () => call("DELETE", `/rooms/${name}/messages`);
     this.#find("input").oninput = () => this.#sendTyping();
     this.#find("form").onsubmit = (event) => this.#send(event);
     document.getElementById("rooms").append(this.#link);
@@ -44,29 +54,35 @@ export class Room {
     this.#find(".outside p").textContent = isRemoved ? "You were removed from this room." : "You are not in this room.";
     this.#find(".join").hidden = isRemoved;
     this.#showPeople();
-    if (isMember && !this.#isFollowing) this.#follow();
+    this.#find(".clear").hidden = details.owner !== me;
+    if (isMember && this.#stops.length === 0) this.#follow();
   }
 
   show(isCurrent) {
     this.#section.hidden = !isCurrent;
     this.#link.classList.toggle("current", isCurrent);
-    if (isCurrent) this.#link.classList.remove("unread");
+    this.#updateUnread();
   }
 
   /** Follows the room until the user is removed. The SDK resumes after reconnects, and renews the tokens. */
-  async #follow() {
-    this.#isFollowing = true;
-    const ending = new AbortController();
-    const options = { token: this.#token, signal: ending.signal };
-    try {
-      await Promise.all([this.#followMessages(options), this.#followPresence(options), this.#followTyping(options)]);
-    } catch (error) {
-      if (error.number !== ErrorCode.FORBIDDEN) throw error;
-    } finally {
-      ending.abort();
-      this.#online.clear();
-      this.#isFollowing = false;
-    }
+  #follow() {
+    const client = this.#client;
+    const topic = `chat.${this.#name}.messages`;
+    const token = this.#token;
+    const messages = messagesStore(client, topic, { limit: PAGE_MESSAGES, token });
+    this.#stops = [
+      messages.subscribe((shown) => this.#handleMessages(shown)),
+      valuesStore(client, `read.${me}.*`).subscribe((read) => this.#handleReadCursors(read)),
+      presenceStore(client, topic, { token }).subscribe(({ members }) => this.#handlePresence(members)),
+      listen(client, `chat.${this.#name}.typing`, (event) => this.#handleTyping(event), { token, onError() {} }),
+    ];
+  }
+
+  /** The node has ended the subscription to the messages, and those to the rest of the room with it. */
+  async #leave(error) {
+    for (const stop of this.#stops.splice(0)) stop();
+    this.#online.clear();
+    if (error.code !== "FORBIDDEN") throw error;
     await this.#reload();
   }
 
@@ -82,50 +98,55 @@ export class Room {
   };
   // endregion
 
-  async #followMessages(options) {
-    const messages = this.#client.subscribe(`chat.${this.#name}.messages`, options);
-    this.#olderCursor = undefined;
-    this.#find(".messages").replaceChildren();
-    for await (const event of messages) {
-      if (event.type === "subscribed" && !this.#olderCursor) {
-        // The history ends exactly where the subscription begins.
-        this.#olderCursor = messages.cursor;
-        await this.#showOlder();
-      }
-      if (event.type === "gap" || event.type === "message") this.#find(".messages").append(render(event));
-      if (event.type === "message") {
-        const { kind, user } = JSON.parse(event.text());
-        this.#setTyping(user, false);
-        this.#link.classList.toggle("unread", this.#section.hidden);
-        if (kind !== "message") this.#reload();
-      }
-    }
+  #handleMessages(shown) {
+    this.#shown = shown;
+    this.#section.dataset.state = shown.state;
+    const added = shown.messages.filter((message) => !this.#rows.has(message)).map((message) => message.json());
+    for (const { user } of added) this.#setTyping(user, false);
+    if (added.some(({ kind }) => kind !== "message")) this.#reload();
+    this.#showMessages(shown);
+    this.#updateUnread();
+    if (shown.error) this.#leave(shown.error);
   }
 
   // region: history
-  async #showOlder() {
-    this.#find(".older").hidden = true;
-    const range = { limit: PAGE_MESSAGES, before: this.#olderCursor, token: this.#token };
-    const page = await this.#client.history(`chat.${this.#name}.messages`, range);
-    this.#find(".messages").prepend(...page.events.map(render));
-    this.#find(".older").hidden = !page.more;
-    this.#olderCursor = page.cursor;
+  #showMessages({ messages, hasOlder, isLoadingOlder, hasGap }) {
+    this.#rows = new Map(messages.map((message) => [message, this.#rows.get(message) ?? render(message)]));
+    this.#find(".messages").replaceChildren(...this.#rows.values());
+    this.#find(".older").hidden = !hasOlder;
+    this.#find(".older").disabled = isLoadingOlder;
+    this.#find(".gap").hidden = !hasGap;
   }
   // endregion
 
-  async #followPresence(options) {
-    const presence = this.#client.presence(`chat.${this.#name}.messages`, options);
-    for await (const _ of presence) {
-      this.#online = new Map(presence.members.map(({ sub, info }) => [sub, info.name]));
-      this.#showPeople();
-    }
+  #handleReadCursors(read) {
+    this.#read = read;
+    this.#updateUnread();
   }
 
-  async #followTyping(options) {
-    for await (const event of this.#client.subscribe(`chat.${this.#name}.typing`, options)) {
-      // The node sets the sender, so a page can't type in the name of another user.
-      if (event.type === "message" && event.sender !== me) this.#setTyping(event.sender, true);
-    }
+  /** Shows the number of unread messages. If the user is looking at them, it saves the cursor for all their devices. */
+  #updateUnread() {
+    if (!this.#read || this.#read.state === "loading") return;
+    const topic = `read.${me}.${this.#name}`;
+    const { messages, cursor, hasOlder, state } = this.#shown;
+    const unseen = messagesAfter(messages, this.#read.values.get(topic)?.text());
+    const isLooking = !this.#section.hidden && !document.hidden;
+    const count = isLooking ? 0 : unseen.filter((message) => message.json().user !== me).length;
+    const mayBeMore = hasOlder && unseen.length === messages.length;
+    this.#badge.textContent = count === 0 ? "" : `${count}${mayBeMore ? "+" : ""}`;
+    if (!isLooking || state !== "live" || unseen.length === 0 || cursor === this.#savedCursor) return;
+    this.#savedCursor = cursor;
+    this.#client.publish(topic, cursor, { lastValue: true }).catch(() => (this.#savedCursor = undefined));
+  }
+
+  #handlePresence(members) {
+    this.#online = new Map(members.map(({ sub, info }) => [sub, info.name]));
+    this.#showPeople();
+  }
+
+  #handleTyping(event) {
+    // The node sets the sender, so a page can't type in the name of another user.
+    if (event.type === "message" && event.sender !== me) this.#setTyping(event.sender, true);
   }
 
   // region: typing
@@ -183,11 +204,10 @@ export class Room {
   }
 }
 
-function render(event) {
-  if (event.type === "gap") return element("li", "notice gap", "Some messages are no longer available.");
-  const { kind, user, text } = JSON.parse(event.text());
+function render(message) {
+  const { kind, user, text } = message.json();
   const name = settings.users[user];
-  if (kind !== "message") return element("li", "notice", `${name} ${kind === "joined" ? "joined" : "was removed"}.`);
-  const content = element("div", "", element("b", "", name), clock(event.time), element("p", "text", text));
+  if (kind !== "message") return element("li", "notice", `${name} ${NOTICES[kind]}.`);
+  const content = element("div", "", element("b", "", name), clock(message.time), element("p", "text", text));
   return element("li", "message", avatar(user), content);
 }

@@ -1,0 +1,4 @@
+export default {
+  esbuild: { jsx: "automatic" },
+  server: { host: "127.0.0.1", proxy: { "/api": "http://127.0.0.1:8000" } },
+};
