@@ -1,5 +1,7 @@
 // Entry point `multibeam/server`: what only a back end may do. It uses only web APIs, so that it runs in edge runtimes.
 
+import { subtle } from "#subtle";
+
 export { topicSegment } from "./wire/topic.js";
 
 /** A node refuses shorter secrets. */
@@ -52,7 +54,7 @@ const OPTION_NAMES: readonly (keyof SignOptions)[] = [
 
 /**
  * Resolves with a token for the user `sub`, signed with HS256. `secret` is the content of a key file that the nodes
- * use, so never call this in a browser. It uses Web Crypto, which edge runtimes and Node.js 20 or later have.
+ * use, so never call this in a browser. It uses Web Crypto, so it runs in Node.js and in edge runtimes.
  *
  * Rejects with a `RangeError` if the secret is too short or is a PEM key, and with a `TypeError` for an unknown option
  * or a user that is neither a string nor an integer. Import it from `multibeam/server`.
@@ -95,8 +97,8 @@ function encode(fields: object): string {
 
 async function hmac(secret: string, text: string): Promise<Uint8Array> {
   const algorithm = { name: "HMAC", hash: "SHA-256" };
-  const key = await crypto.subtle.importKey("raw", utf8(secret), algorithm, false, ["sign"]);
-  return new Uint8Array(await crypto.subtle.sign(algorithm, key, utf8(text)));
+  const key = await subtle.importKey("raw", utf8(secret), algorithm, false, ["sign"]);
+  return new Uint8Array(await subtle.sign(algorithm, key, utf8(text)));
 }
 
 function base64url(bytes: Uint8Array): string {

@@ -1,12 +1,9 @@
 // Keys and tokens for tests. They are made with node:crypto, which shares no code with the node's verifier.
 
 import assert from "node:assert/strict";
-import { createHmac, generateKeyPairSync, type KeyObject, randomBytes, sign, webcrypto } from "node:crypto";
+import { createHmac, generateKeyPairSync, type KeyObject, randomBytes, sign } from "node:crypto";
 import type { TestContext } from "node:test";
 import { type Node, serve, type SingleNode, temporaryFile } from "./processes.js";
-
-// `signToken` needs this global, which Node.js 18 lacks.
-globalThis.crypto ??= webcrypto as Crypto;
 
 export type Algorithm = "EdDSA" | "ES256" | "RS256" | "HS256";
 
