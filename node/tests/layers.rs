@@ -545,7 +545,7 @@ fn only_the_mailboxes_of_the_node_push_and_pop_commands_of_any_kind() {
 
 /// The owners in `crates/proto/src/broker`. Each one imports only itself and those that are listed before it,
 /// except those after its name.
-const OWNERS: [(&str, &[&str]); 19] = [
+const OWNERS: [(&str, &[&str]); 20] = [
     ("base", &[]),
     ("trace", &[]),
     ("log", &["trace"]),
@@ -559,10 +559,11 @@ const OWNERS: [(&str, &[&str]); 19] = [
     ("interface", &[]),
     ("native", &["partition", "feed", "services"]),
     ("sse", &["partition", "feed", "services", "native"]),
-    ("mqtt", &["partition", "feed", "native", "sse"]),
-    ("internal", &["partition", "feed", "native", "sse", "mqtt"]),
-    ("api", &["partition", "feed", "services", "native", "sse", "mqtt", "internal"]),
-    ("query", &["native", "sse", "mqtt", "internal", "api"]),
+    ("centrifuge", &["partition", "feed", "native", "sse"]),
+    ("mqtt", &["partition", "feed", "native", "sse", "centrifuge"]),
+    ("internal", &["partition", "feed", "native", "sse", "centrifuge", "mqtt"]),
+    ("api", &["partition", "feed", "services", "native", "sse", "centrifuge", "mqtt", "internal"]),
+    ("query", &["native", "sse", "centrifuge", "mqtt", "internal", "api"]),
     ("shard", &[]),
     ("footprint", &[]),
 ];

@@ -4,12 +4,12 @@ use crate::support::{Node, Peer, publish, subscribe};
 use crate::tokens::{SECRET, START_S, access, claims, client, sign};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::class::{Class, Pattern};
+use multibeam_proto::class::{Class, Pattern, catch_all};
 use multibeam_proto::commands::{RuntimeCommand, ShardCommand};
 use multibeam_proto::query::{Query, QueryResult};
 use multibeam_proto::shard::ShardConfig;
-use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
+use multibeam_testkit::{example_class_set, shard_config};
 use multibeam_token::Claims;
 use multibeam_wire::{Payload, Start, Subscribe, SubscriptionId};
 use serde_json::Value;
@@ -117,16 +117,17 @@ fn later_subscription_with_the_same_id_has_presence() {
 
 #[test]
 fn neither_a_new_token_nor_a_split_makes_a_user_present() {
-    let node = &mut node_with(shard_config());
+    let class =
+        |pattern, partitions| Class { pattern: Pattern::new(pattern).unwrap(), partitions, ..catch_all() };
+    let before = example_class_set(vec![class("room.>", 1)]);
+    let node = &mut node_with(ShardConfig { classes: before.clone().into(), ..shard_config() });
     let mut ann = enter(node, "ann", &without_presence(1, ROOM));
     let _bob = enter(node, "bob", &subscribe(1, ROOM, Start::New));
     ann.send(node, &Payload::Token(&sign(&Claims { info: Some("Ann".into()), ..user("ann") })));
     assert_only_present(node, "bob");
 
-    let before = shard_config().classes;
     let mut classes = before.configured().to_vec();
-    let pattern = Pattern::new("room.{id}").unwrap();
-    classes.insert(0, Class { pattern, partitions: 4, ..classes.last().unwrap().clone() });
+    classes.insert(0, class("room.{id}", 4));
     node.split(&before, classes);
     node.advance(Duration::from_millis(500));
     assert_only_present(node, "bob");

@@ -63,7 +63,7 @@ fn internal_topics_are_listed_only_for_their_prefix() {
     let mut largest = |prefix: &str| {
         topics(&mut node, Query::LargestTopics { prefix: prefix.into(), order: TopicOrder::Subscribers })
     };
-    assert_eq!(rows(&largest("")), [("news", 1, 0)]);
+    assert_eq!(rows(&largest("")), [("news", 1, 0), ("sys.>", 1, 0)]);
     assert!(rows(&largest("$")).contains(&("$notice.news", 1, 0)));
 }
 

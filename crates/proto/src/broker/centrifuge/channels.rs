@@ -38,8 +38,8 @@ pub(super) const fn channel_of(subscription: SubscriptionId) -> SubscriptionId {
 }
 
 impl Channels {
-    /// An id for a channel or a query, which leaves the next one free for [`watch_of`]. A late answer about an
-    /// ended subscription therefore never concerns a new one. `None` once all ids are used.
+    /// An id for a channel or a query, which leaves the next one free for [`watch_of`]. A late answer about
+    /// an ended subscription therefore never concerns a new one. `None` once all ids are used.
     pub(super) fn next_id(&mut self) -> Option<SubscriptionId> {
         self.last_id = self.last_id.checked_add(2).filter(|id| id + 1 < SubscriptionId::SYSTEM.0)?;
         Some(SubscriptionId(self.last_id))

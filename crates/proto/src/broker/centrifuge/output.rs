@@ -164,8 +164,8 @@ impl Centrifuge<'_> {
             GoAwayReason::Isolated => self.broker.close(id, CloseCode::Excluded),
             // The node still delivers, so the client stays until the time at which a native one would leave.
             GoAwayReason::Drain => self.connection(id).rare().leaves_at = Some(departure.at),
-            // These SDKs can't choose their node, so they do not move for the sake of balance. That request is
-            // only made while the node does not drain.
+            // These SDKs can't choose their node, so they do not move for the sake of balance. That request
+            // is only made while the node does not drain.
             GoAwayReason::Withdrawn | GoAwayReason::Balance => self.connection(id).rare().leaves_at = None,
         }
     }

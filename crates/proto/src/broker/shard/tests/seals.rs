@@ -53,14 +53,27 @@ fn last_forwarded(nodes: &Nodes) -> Option<Attempt> {
     })
 }
 
+/// Loses what node 2 has sent while its link to node 1 was held, and returns the attempt that it sends on the
+/// next link. Only a retry tells after which offset the publish was first sent.
+fn retry_on_new_link(nodes: &mut Nodes) -> Attempt {
+    nodes.take_held();
+    nodes.held = None;
+    nodes.set_link(1, 2, Some(2));
+    nodes.run();
+    let retry = last_forwarded(nodes).unwrap();
+    assert!(retry.is_resent_by_node);
+    retry
+}
+
 #[test]
 fn proxy_that_has_never_published_knows_the_commit_of_a_parent() {
     let mut nodes = Nodes::new(2);
     nodes.set_replicas(1, 1, &[1]);
     begin_plan(&mut nodes);
     (1..=3).for_each(|number| nodes.publish(1, number));
+    nodes.held = Some((2, 1));
     nodes.publish(2, 4);
-    assert_eq!(last_forwarded(&nodes).unwrap().sent_after, Offset(3));
+    assert_eq!(retry_on_new_link(&mut nodes).sent_after, Offset(3));
 }
 
 #[test]
@@ -71,12 +84,7 @@ fn unanswered_publish_is_retried_as_later_than_all_that_the_parent_has_answered(
     nodes.publish(2, 9);
     (1..=3).for_each(|number| nodes.publish(1, number));
     begin_plan(&mut nodes);
-    nodes.take_held();
-    nodes.held = None;
-    nodes.set_link(1, 2, Some(2));
-    nodes.run();
-    let retry = last_forwarded(&nodes).unwrap();
-    assert_eq!((retry.is_resent_by_node, retry.sent_after), (true, Offset(3)));
+    assert_eq!(retry_on_new_link(&mut nodes).sent_after, Offset(3));
 }
 
 #[test]
@@ -93,9 +101,10 @@ fn first_publish_of_a_proxy_to_a_child_is_later_than_the_seal() {
         &after,
         &[(after.partition_of(&topic), partition_info(1, 1, &[1], &[1]))].into(),
     );
+    nodes.held = Some((2, 1));
     nodes.store(2, entry(&topic, 1));
     nodes.run();
-    assert_eq!(last_forwarded(&nodes).unwrap().sent_after, Offset(7));
+    assert_eq!(retry_on_new_link(&mut nodes).sent_after, Offset(7));
 }
 
 #[test]
