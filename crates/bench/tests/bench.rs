@@ -172,7 +172,7 @@ fn million_at_one_node_serves_the_probe_in_each_phase() {
     let phase =
         |name: &str| report["phases"].as_array().unwrap().iter().find(|it| it["name"] == name).unwrap();
     let clients = ["connect", "clients stop reading", "half of the clients reset", "class change"];
-    assert_eq!(clients.map(|name| &phase(name)["clients"]), [400, 340, 140, 0], "{report}");
+    assert_eq!(clients.map(|name| &phase(name)["clients"]), [400, 340, 140, 140], "{report}");
     assert_eq!(phase("one broadcast")["deliveries"], 400, "{report}");
 }
 

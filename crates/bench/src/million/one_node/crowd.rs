@@ -62,6 +62,7 @@ pub(super) struct Client {
     inbound: Inbound,
     sent: Seq,
     received: Seq,
+    is_subscribed: bool,
 }
 
 /// What one read has brought.
@@ -82,7 +83,8 @@ impl Client {
         system: SystemStart,
     ) -> io::Result<Self> {
         let inbound = Inbound::new(Direction::ToClient);
-        let mut client = Self { stream: connect_from(from, node)?, inbound, sent: Seq(0), received: Seq(0) };
+        let stream = connect_from(from, node)?;
+        let mut client = Self { stream, inbound, sent: Seq(0), received: Seq(0), is_subscribed: false };
         let features = Features::NONE;
         let producer = ProducerId(client.stream.local_addr()?.port().into());
         let hello = Hello { features, window_unit_log2: 10, producer, agent: "bench", system, token: "" };
@@ -114,8 +116,10 @@ impl Client {
             self.received = frame.header.seq;
             received.needs_ack |= matches!(frame.payload, Payload::Delivery(_) | Payload::Heartbeat);
             received.deliveries += u64::from(matches!(frame.payload, Payload::Delivery(_)));
-            received.is_subscribed |=
-                matches!(frame.payload, Payload::Subscribed(it) if it.subscription == SUBSCRIPTION);
+            // A split sends the answer again, with the new partitions.
+            if matches!(frame.payload, Payload::Subscribed(it) if it.subscription == SUBSCRIPTION) {
+                received.is_subscribed |= !std::mem::replace(&mut self.is_subscribed, true);
+            }
             if matches!(
                 frame.payload,
                 Payload::Bye(_) | Payload::Reject(_) | Payload::Error(_) | Payload::Gap(_)
