@@ -132,6 +132,8 @@ pub struct Loop<K: Kernel> {
     lease_at: Option<Time>,
     sends: Vec<StagedSend>,
     staged_bytes: Vec<u8>,
+    /// The work of staging in this turn that has not led to output, converted to bytes.
+    staging_work_bytes: usize,
     staged_frames: Vec<Staged>,
     events: Vec<Event>,
     /// Slots whose timers have expired.
@@ -204,6 +206,7 @@ impl<K: Kernel> Loop<K> {
             lease_at: None,
             sends: Vec::new(),
             staged_bytes: Vec::new(),
+            staging_work_bytes: 0,
             staged_frames: Vec::new(),
             events: Vec::new(),
             due: VecDeque::new(),

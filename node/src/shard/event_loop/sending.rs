@@ -23,6 +23,10 @@ const COPIED_BYTES_MAX: usize = 256;
 /// One user's share of a round of output is one part in this many of the bytes that a turn may stage.
 const USER_PART: usize = 4;
 
+/// A unit of work counts as this many staged bytes, so that the default budget of a turn lasts for about
+/// 10 ms of work. A connection may do much work for little output, such as for a page of history.
+const BYTES_PER_WORK: usize = 8;
+
 /// Broadcasts get at least one part in this many of the sends and bytes of a turn.
 const BROADCAST_PART: usize = 4;
 
@@ -86,13 +90,14 @@ impl<K: Kernel> Loop<K> {
     pub(super) fn stage(&mut self, now: Time) {
         let sends_max = self.limits.send_budget;
         let bytes_max = self.limits.stage_bytes;
+        self.staging_work_bytes = 0;
         if !self.writers.broadcasts.is_empty() {
             if !self.writers.are_broadcasts_starved {
                 let priority_share = |budget: usize| budget - budget / BROADCAST_PART;
                 self.stage_queue(Queue::Priority, priority_share(sends_max), priority_share(bytes_max), now);
             }
             self.writers.are_broadcasts_starved =
-                self.sends.len() >= sends_max || self.staged_bytes.len() >= bytes_max;
+                self.sends.len() >= sends_max || self.budget_used() >= bytes_max;
             self.stage_queue(Queue::Broadcasts, sends_max, bytes_max, now);
         }
         // The priority queue also gets whatever the broadcasts have left.
@@ -106,7 +111,7 @@ impl<K: Kernel> Loop<K> {
         let mut bytes = 0;
         let share = (self.limits.stage_bytes / USER_PART) as u64;
         let mut is_in_round = false;
-        while self.sends.len() < sends_max && self.staged_bytes.len() < bytes_max {
+        while self.sends.len() < sends_max && self.budget_used() < bytes_max {
             let (slots, flag) = self.writers.queue(queue);
             if slots.is_empty() {
                 return;
@@ -117,14 +122,29 @@ impl<K: Kernel> Loop<K> {
             let next = slots.next(bytes, |slot| self.shard.user_key(slot));
             // When a round is over and budget is left, the next one begins.
             is_in_round = next.is_some();
-            let before = self.sends.len();
             if let Some(slot) = next {
-                self.stage_one(slot, flag, now);
-            }
-            if let Some(send) = self.sends.get(before) {
-                bytes += (send.bytes.len() + send.range.map_or(0, |range| range.bytes)) as u64;
+                bytes += self.stage_and_measure(slot, flag, now) as u64;
             }
         }
+    }
+
+    /// How much of the turn's budget of bytes has been used.
+    const fn budget_used(&self) -> usize {
+        self.staged_bytes.len() + self.staging_work_bytes
+    }
+
+    /// Stages the output of one connection. Returns its length, or its work in bytes if that is more.
+    #[inline]
+    fn stage_and_measure(&mut self, slot: u32, queued: Flags, now: Time) -> usize {
+        let sends_before = self.sends.len();
+        let work_before = self.shard.turn_work();
+        self.stage_one(slot, queued, now);
+        let work = self.shard.turn_work() - work_before;
+        let send = self.sends.get(sends_before);
+        let bytes = send.map_or(0, |send| send.bytes.len() + send.range.map_or(0, |range| range.bytes));
+        let cost = bytes.max(work as usize * BYTES_PER_WORK);
+        self.staging_work_bytes += cost - bytes;
+        cost
     }
 
     /// Stages the output of one connection. `queued` is the flag of the queue from which its slot was taken.
