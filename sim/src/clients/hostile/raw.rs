@@ -35,6 +35,8 @@ pub(super) struct Raw {
     pub(super) topics: BTreeMap<SubscriptionId, &'static str>,
     /// Channels announced by the node.
     channels: BTreeMap<ChannelId, SubscriptionId>,
+    /// The channels of PARTS frames, whose subscription the next SUBSCRIBED names.
+    earlier_channels: Vec<ChannelId>,
     /// Invalid bytes were sent, so acknowledgements are not checked.
     pub(super) sent_invalid: bool,
     pub(super) end: HostileEnd,
@@ -61,6 +63,7 @@ impl Raw {
             connection: shared.monitor.open(format!("hostile {label}"), None),
             client: RawClient::new(0),
             channels: BTreeMap::new(),
+            earlier_channels: Vec::new(),
             refused: Vec::new(),
             topics: BTreeMap::new(),
             sent_invalid: false,
@@ -180,8 +183,12 @@ impl Raw {
             }
             if let Payload::Bye(Bye { code, .. }) | Payload::Reject(Reject { code, .. }) = frame.payload {
                 self.end.byes.push(code);
+            } else if let Payload::Parts(parts) = frame.payload {
+                self.earlier_channels.extend(parts.iter().map(|part| part.channel));
             } else if let Payload::Subscribed(told) = frame.payload {
-                self.channels.extend(told.parts.iter().map(|part| (part.channel, told.subscription)));
+                let channels =
+                    self.earlier_channels.drain(..).chain(told.parts.iter().map(|part| part.channel));
+                self.channels.extend(channels.map(|channel| (channel, told.subscription)));
             } else if let Payload::Error(refusal) = frame.payload {
                 self.refused.push(refusal.ref_seq);
             }

@@ -125,7 +125,7 @@ impl CentrifugeClient {
             self.token = self.issue(&self.rights);
         }
         let token = self.token.as_ref().map(|token| token.text.clone()).unwrap_or_default();
-        let request = ConnectRequest { token, subs: subs.clone(), ..ConnectRequest::default() };
+        let request = ConnectRequest { token, subs: subs.clone() };
         link.send(CONNECT_ID, Request::Connect(request));
         let until = Instant::now() + REPLY_TIMEOUT;
         match link.poll(until).await? {
