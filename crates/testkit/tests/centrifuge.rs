@@ -5,6 +5,7 @@ mod random_commands;
 use crate::support::{Node, Peer, publish};
 use crate::tokens::{self, START_S, claims, sign};
 use multibeam_node::config::LoopLimits;
+use multibeam_proto::commands::{Redirect, ShardCommand};
 use multibeam_proto::shard::ShardConfig;
 use multibeam_proto::stats::Stat;
 use multibeam_testkit::sockets::Caps;
@@ -13,8 +14,8 @@ use multibeam_token::Claims;
 use multibeam_transport::client::{Client, REQUEST};
 use multibeam_wire::Step;
 use multibeam_wire::centrifuge::{
-    Command, ConnectRequest, Event, PING, PublishRequest, Push, RECORD_BYTES_MAX, Reply, Request, Response,
-    SubscribeRequest, close, decode, encode, next_record,
+    Command, ConnectRequest, Event, HistoryRequest, PING, PublishRequest, Push, RECORD_BYTES_MAX, Reply,
+    Request, Response, StreamPosition, SubscribeRequest, close, decode, encode, next_record,
 };
 use std::time::Duration;
 
@@ -89,6 +90,7 @@ fn describe(reply: &Reply) -> String {
         None => "ping".to_owned(),
         Some(Response::Connect(_)) => "connected".to_owned(),
         Some(Response::Publish(_)) => "published".to_owned(),
+        Some(Response::History(result)) => format!("history of {}", result.publications.len()),
         Some(Response::Error(error)) => format!("error {}", error.code),
         Some(Response::Subscribe(result)) => match (result.was_recovering, result.recovered) {
             (false, _) => format!("subscribed at {}", result.offset),
@@ -121,6 +123,10 @@ fn publish_to(channel: &str, data: Vec<u8>) -> Request {
     Request::Publish(PublishRequest { channel: channel.into(), data, kind: 0 })
 }
 
+fn history(since: Option<StreamPosition>) -> Request {
+    Request::History(HistoryRequest { channel: ROOM.into(), limit: -1, since, reverse: false })
+}
+
 fn node_with(config: ShardConfig) -> Node {
     Node::new(config, LoopLimits::default(), Caps::default())
 }
@@ -151,9 +157,59 @@ fn gap_at_the_position_is_a_failed_recovery() {
 #[test]
 fn position_that_does_not_exist_is_a_failed_recovery() {
     let node = &mut node_with_history();
-    for request in [resume("_", 3), resume("3", 6), resume("3", u64::MAX)] {
+    for request in [resume("_", 3), resume("3", 6), resume("4", 1), resume("3", u64::MAX)] {
         assert_eq!(Phone::connected(node, "").ask(node, request), ["not recovered at 5"]);
     }
+}
+
+#[test]
+fn history_after_a_lost_position_fails_but_counts_as_no_loss() {
+    let node = &mut node_with_history();
+    let mut phone = Phone::connected(node, "");
+    for (offset, reply) in [(0, "error 112"), (2, "error 112"), (3, "history of 2")] {
+        assert_eq!(phone.ask(node, history(Some(StreamPosition { offset, epoch: "3".into() }))), [reply]);
+    }
+    let of_later_generation = StreamPosition { offset: 1, epoch: "4".into() };
+    assert_eq!(phone.ask(node, history(Some(of_later_generation))), ["error 112"]);
+    assert_eq!(node.stat(Stat::MessagesLost), 0);
+}
+
+#[test]
+fn history_for_many_connections_takes_many_turns() {
+    let config = ShardConfig { classes: classes_keeping(500), connection_work_max: 200, ..shard_config() };
+    let limits = LoopLimits { stage_bytes: 8 << 10, ..LoopLimits::default() };
+    let node = &mut Node::new(config, limits, Caps::default());
+    let mut publisher = Phone::connected(node, "");
+    (0..500).for_each(|_| assert_eq!(publisher.ask(node, publish_to(ROOM, vec![1])), ["published"]));
+    let mut phones: Vec<_> = (0..50).map(|_| Phone::connected(node, "")).collect();
+    for phone in &mut phones {
+        phone.queue(history(None));
+        node.sockets.borrow_mut().push(phone.peer.socket, &std::mem::take(&mut phone.websocket.output));
+    }
+    (0..30).for_each(|_| node.turn());
+    let work = node.shard.shard().turn_work();
+    assert!((1..2_000).contains(&work), "{work} units of work in one turn");
+    assert!(phones.iter_mut().all(|phone| phone.receive(node) == ["history of 500"]));
+}
+
+#[test]
+fn drain_waits_for_the_reply_to_a_publish() {
+    let config = shard_config();
+    let has_idle_home = |topic: &String| config.classes.partition_of(topic).home(2).0 == 1;
+    let topic = (0..).map(|number| format!("chat.{number}")).find(has_idle_home).unwrap();
+    let deadline = config.publish_deadline;
+    let node = &mut Node::with_idle_shards(1, config, LoopLimits::default(), Caps::default());
+    let mut phone = Phone::connected(node, "");
+    assert!(phone.ask(node, publish_to(&topic, vec![1])).is_empty());
+    let within = deadline / 4;
+    node.command(ShardCommand::Redirect(Redirect::Drain { until: node.now + 10 * deadline, within }));
+    node.advance(2 * within);
+    // This publish is not read any more.
+    assert!(phone.ask(node, publish_to(&topic, vec![2])).is_empty());
+    assert_eq!(phone.websocket.close_status, None);
+    node.advance(deadline);
+    assert_eq!(phone.receive(node), ["error 100"]);
+    assert_eq!(phone.websocket.close_status, Some(close::SHUTDOWN));
 }
 
 #[test]

@@ -99,8 +99,8 @@ pub enum TokenError {
     #[error("this node needs a token; create one with 'multibeam token'")]
     Missing,
     #[error(
-        "the client names this node as its origin, so it needs a token; send one, or add the origin to \
-         websocket.origins"
+        "the client names this node as its origin, so it needs a token that the node can verify; \
+         otherwise add the origin to websocket.origins"
     )]
     NeededForOrigin,
     #[error("the token is invalid: {0}")]

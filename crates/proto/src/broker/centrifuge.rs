@@ -50,7 +50,7 @@ use crate::broker::interface::encoded::EncodedMessages;
 use crate::broker::interface::socket::{CloseFrame, Received, SocketProtocol};
 use crate::ids::ConnectionId;
 use crate::time::Time;
-use connection::{Connection, Step};
+use connection::{Connection, Leaving, Step};
 use multibeam_wire::centrifuge::{Error, Event, Response};
 use multibeam_wire::{CloseCode, ErrorCode};
 use std::ops::Index;
@@ -180,13 +180,20 @@ impl Centrifuge<'_> {
         self.expire_tasks(id, now);
         let connection = self.connection(id);
         if connection.leaves_at().is_some_and(|at| now >= at) {
-            return self.broker.close(id, CloseCode::Shutdown);
+            connection.rare().leaving = Some(Leaving::AfterPublishes);
+            return self.leave_if_ready(id);
         }
         match connection.step {
             _ if now < connection.timer => {}
             Step::Starting { command } => self.answer_connect(id, command, now),
             Step::Connected => self.ping(id, is_unread, now),
             Step::Connecting | Step::Refused | Step::Ended => {}
+        }
+    }
+
+    fn leave_if_ready(&mut self, id: ConnectionId) {
+        if self.state[id.slot].is_ready_to_leave() {
+            self.broker.close(id, CloseCode::Shutdown);
         }
     }
 

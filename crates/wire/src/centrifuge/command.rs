@@ -54,11 +54,6 @@ pub struct ConnectRequest {
     /// The positions in the channels to which the node had subscribed the client by itself.
     #[prost(btree_map = "string, message", tag = "3")]
     pub subs: BTreeMap<String, SubscribeRequest>,
-    /// The name of the SDK.
-    #[prost(string, tag = "4")]
-    pub name: String,
-    #[prost(string, tag = "5")]
-    pub version: String,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]

@@ -22,7 +22,8 @@ pub(super) struct Channel {
     pub(super) subscription: SubscriptionId,
     /// The request that has opened the subscription, to which a refusal refers.
     pub(super) request: Option<RequestNumber>,
-    /// It comes from the claim `topics`. An SDK can only repeat such a subscription by connecting again.
+    /// The token lists the channel in its claim `topics`. An SDK can only repeat such a subscription by
+    /// connecting again.
     pub(super) is_server_side: bool,
     pub(super) has_token: bool,
 }
@@ -72,7 +73,7 @@ impl Channels {
         self.channels[index].name = name.clone();
     }
 
-    /// Its id has to be the latest one of a channel.
+    /// The id of the channel has to be higher than those of all others, which keeps the table sorted.
     pub(super) fn add(&mut self, channel: Channel) {
         if self.channels.len() < EXACT_MAX {
             self.channels.reserve_exact(1);

@@ -49,8 +49,8 @@ pub(super) fn connect_error(code: CloseCode, message: String) -> Option<Error> {
     }
 }
 
-/// The error for a request that the broker has refused. A new token of its subscription can't help, because
-/// it has none or is of another kind.
+/// The error for a refused request that has no subscription token. A problem with a token is final here,
+/// because the SDK has no token that it could replace for this request.
 pub(super) fn refusal(code: ErrorCode) -> Error {
     let message = message_of(code);
     match code {

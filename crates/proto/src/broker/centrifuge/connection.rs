@@ -36,7 +36,7 @@ pub(crate) struct Connection {
     pub(super) rare: Option<Box<Rare>>,
 }
 
-// It takes the place of a native session, and each channel adds to it.
+// A node holds a million of these, so an idle connection must not cost much more than a native session.
 const _: () = assert!(size_of::<Option<Connection>>() <= 72);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -66,8 +66,17 @@ pub(super) struct Rare {
     pub(super) large: Option<LargeCommand>,
     /// The rest of a record that is written in pieces.
     pub(super) unsent: Option<UnsentBody>,
-    /// When the connection ends because the node drains.
-    pub(super) leaves_at: Option<Time>,
+    /// Set while the node drains.
+    pub(super) leaving: Option<Leaving>,
+}
+
+/// When a connection ends because its node drains.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Leaving {
+    At(Time),
+    /// Once its publishes have their replies. No further command is read meanwhile. These SDKs can't retry a
+    /// publish safely, so a routine restart must not leave the outcome of one unknown.
+    AfterPublishes,
 }
 
 /// The client has been silent for too long.
@@ -109,7 +118,17 @@ impl Connection {
     }
 
     pub(super) fn leaves_at(&self) -> Option<Time> {
-        self.rare.as_ref()?.leaves_at
+        match self.rare.as_ref()?.leaving? {
+            Leaving::At(at) => Some(at),
+            Leaving::AfterPublishes => None,
+        }
+    }
+
+    /// Whether a connection of a draining node is to be closed now.
+    pub(super) fn is_ready_to_leave(&self) -> bool {
+        self.rare
+            .as_ref()
+            .is_some_and(|rare| rare.leaving == Some(Leaving::AfterPublishes) && rare.publishes.is_empty())
     }
 
     /// Begins the next interval with a ping. A client that sends but does not read counts as silent too.
@@ -167,13 +186,18 @@ impl Connection {
 }
 
 impl Rare {
+    /// Whether further commands have to wait in the input.
+    pub(super) fn pauses_input(&self) -> bool {
+        self.replies.is_full() || self.leaving == Some(Leaving::AfterPublishes)
+    }
+
     fn is_empty(&self) -> bool {
         self.tasks.is_empty()
             && self.replies.is_empty()
             && self.publishes.is_empty()
             && self.large.is_none()
             && self.unsent.is_none()
-            && self.leaves_at.is_none()
+            && self.leaving.is_none()
     }
 
     /// The broker charges for the bodies in `large` and `unsent`.
@@ -215,7 +239,7 @@ impl SocketState for Connection {
             Phase::Open => {
                 let of_rare = self.rare.as_ref().and_then(|rare| {
                     let of_commands = Time::earliest(rare.tasks.next_deadline(), client.request_deadline());
-                    Time::earliest(of_commands, rare.leaves_at)
+                    Time::earliest(of_commands, self.leaves_at())
                 });
                 Time::earliest(Time::earliest(of_rare, client.token_deadline()), Some(own))
             }

@@ -2,7 +2,7 @@
 //! subscriptions to their tasks.
 
 use super::connection::Connection;
-use super::output::Frame;
+use super::output::FrameBuilder;
 use super::presence::count_in;
 use super::queries::{Query, Reading};
 use super::tasks::Task;
@@ -16,17 +16,18 @@ use multibeam_wire::centrifuge::PublicationPush;
 use multibeam_wire::{GapReason, Position, SubscriptionId};
 use std::sync::Arc;
 
-/// It takes one step of one subscription. Whatever needs the broker is left to the caller, as its `sequel`.
+/// A sink for one step of one subscription. It can't call the broker, so it leaves that to its caller in
+/// `next_action`.
 pub(super) struct Deliveries<'a, 'b> {
     pub(super) connection: &'a mut Connection,
     pub(super) encoded: &'a mut EncodedMessages<Vec<u8>>,
-    pub(super) frame: &'a mut Frame<'b>,
-    pub(super) sequel: Sequel,
+    pub(super) frame: &'a mut FrameBuilder<'b>,
+    pub(super) next_action: NextAction,
 }
 
 /// What has to follow a step.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Sequel {
+pub(super) enum NextAction {
     Nothing,
     /// The task of this subscription may be complete.
     Advance(SubscriptionId),
@@ -40,8 +41,12 @@ impl Sink for Deliveries<'_, '_> {
     #[inline]
     fn begin(&mut self, source: &CursorView<'_>) {
         if self.connection.task(source.subscription).is_some() {
-            self.sequel = Sequel::Advance(source.subscription);
+            self.next_action = NextAction::Advance(source.subscription);
         }
+    }
+
+    fn reads_history(&self, source: &CursorView<'_>) -> bool {
+        matches!(self.connection.task(source.subscription), Some(Task::Query(_) | Task::Watch(_)))
     }
 
     fn gap(&mut self, from: &mut Outgoing<'_>, source: &CursorView<'_>, gap: Gap) -> Result<(), Blocked> {
@@ -75,7 +80,7 @@ impl Sink for Deliveries<'_, '_> {
             return Ok(());
         }
         // The gap does not count as sent, because the client gets it when it has subscribed again.
-        self.sequel = Sequel::Gap(subscription, gap.reason);
+        self.next_action = NextAction::Gap(subscription, gap.reason);
         Err(Blocked)
     }
 
@@ -124,7 +129,7 @@ impl Deliveries<'_, '_> {
         let is_long = is_long(log, message.index());
         let large = if is_long { log.large_body(message.index()) } else { None };
         if large.is_some() && !self.frame.is_empty() {
-            self.sequel = Sequel::EndFrame;
+            self.next_action = NextAction::EndFrame;
             return Err(Blocked);
         }
         let out = &mut *self.frame.out;

@@ -49,6 +49,10 @@ fn lost_position() -> Error {
     final_error(error::UNRECOVERABLE_POSITION, message)
 }
 
+fn gap_tag(reason: GapReason) -> (String, String) {
+    (GAP_TAG.to_owned(), reason.label().to_owned())
+}
+
 impl History {
     pub(super) fn new(request: &HistoryRequest) -> Result<Self, Error> {
         let named = request.since.as_ref().filter(|since| since.offset > 0 || !since.epoch.is_empty());
@@ -57,8 +61,8 @@ impl History {
         let limit = u32::try_from(request.limit).map_or(RECENT_MAX, |limit| limit.min(RECENT_MAX));
         let range = match (since, request.reverse) {
             _ if limit == 0 => Range::Empty,
-            (Some(since), false) if since.offset > Offset(0) => Range::After(since),
-            (Some(_) | None, false) => Range::Oldest,
+            (Some(since), false) => Range::After(since),
+            (None, false) => Range::Oldest,
             (Some(since), true) if since.offset > Offset(1) => Range::UpTo(since.previous()),
             (Some(_), true) => Range::Empty,
             (None, true) => Range::Newest,
@@ -159,14 +163,17 @@ impl History {
             match item {
                 Item::Gap(gap) => gap_before = Some(gap.reason),
                 Item::Message(mut publication) => {
-                    let tag = gap_before.take().map(|reason| (GAP_TAG.to_owned(), reason.label().to_owned()));
-                    publication.tags.extend(tag);
+                    publication.tags.extend(gap_before.take().map(gap_tag));
                     publications.push(publication);
                 }
             }
         }
         if matches!(self.range, Range::Newest | Range::UpTo(_)) {
             publications.reverse();
+            // No later page has this gap, because the client reads away from it.
+            if let Some(newest) = publications.first_mut() {
+                newest.tags.extend(gap_before.map(gap_tag));
+            }
         }
         Ok(HistoryResult { publications, epoch: epoch_of(head.generation), offset: head.offset.0 })
     }

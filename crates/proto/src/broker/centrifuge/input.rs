@@ -70,7 +70,7 @@ impl Centrifuge<'_> {
             if let Some(large) = rare.large {
                 return Ok(Consumed::Bytes(self.continue_large(id, large, input, now)));
             }
-            if rare.replies.is_full() {
+            if rare.pauses_input() {
                 return Err(self.broker.pause(id));
             }
         }

@@ -4,8 +4,8 @@
 //! so a large record is a message of its own, whose pieces are continuation frames.
 
 use super::Centrifuge;
-use super::connection::Step;
-use super::deliveries::{Deliveries, Sequel};
+use super::connection::{Leaving, Rare, Step};
+use super::deliveries::{Deliveries, NextAction};
 use super::tasks::Task;
 use crate::broker::base::body::UnsentBody;
 use crate::broker::base::stats::Stat;
@@ -25,14 +25,14 @@ use std::sync::Arc;
 const PIECE_BYTES_MIN: usize = 1024;
 
 /// The payload of the frame that is being written, at the end of a buffer.
-pub(super) struct Frame<'a> {
+pub(super) struct FrameBuilder<'a> {
     pub(super) out: &'a mut Vec<u8>,
     start: usize,
     /// No further step begins at this length of the buffer.
     end: usize,
 }
 
-impl Frame<'_> {
+impl FrameBuilder<'_> {
     pub(super) const fn is_empty(&self) -> bool {
         self.out.len() == self.start
     }
@@ -55,7 +55,7 @@ impl Centrifuge<'_> {
     ) -> (usize, Boundary) {
         let start = out.len();
         let work_max = self.broker.turn().end_of_share();
-        let mut frame = Frame { out, start, end: start + bytes_max };
+        let mut frame = FrameBuilder { out, start, end: start + bytes_max };
         while self.write_next(id, &mut frame, now).is_continue() {
             let turn = self.broker.turn();
             turn.work += work::FRAME;
@@ -68,10 +68,10 @@ impl Centrifuge<'_> {
         let rare = self.state[id.slot].rare.as_deref();
         let unsent = rare.and_then(|rare| rare.unsent.as_ref());
         let boundary = if unsent.is_some() { Boundary::WithinMessage } else { Boundary::EndOfMessage };
-        let is_full = rare.is_some_and(|rare| rare.replies.is_full());
+        let is_paused = rare.is_some_and(Rare::pauses_input);
         // A large body stays charged to the user while the connection holds it. That may close the client.
         self.broker.set_unsent_body(id, unsent.map(UnsentBody::whole));
-        if !is_full && self.client(id).stalled() == Some(Stall::Protocol) {
+        if !is_paused && self.client(id).stalled() == Some(Stall::Protocol) {
             self.broker.resume(id);
         }
         self.update_charge(id);
@@ -81,7 +81,7 @@ impl Centrifuge<'_> {
     }
 
     /// Takes one step. Breaks if there is nothing to do, or if the frame has to end.
-    fn write_next(&mut self, id: ConnectionId, frame: &mut Frame<'_>, now: Time) -> ControlFlow<()> {
+    fn write_next(&mut self, id: ConnectionId, frame: &mut FrameBuilder<'_>, now: Time) -> ControlFlow<()> {
         let client = self.broker.client(id);
         let connection = &mut self.state.connections[id.slot];
         if let Some(rare) = &mut connection.rare
@@ -111,7 +111,10 @@ impl Centrifuge<'_> {
             Phase::Connecting | Phase::Ending => return Break(()),
             // The connect has had its error, and no reply may follow that.
             Phase::Closing(_) if connection.step == Step::Refused => return Break(()),
-            Phase::Open | Phase::Closing(_) if client.has_answers() => self.handle_answer(id, now),
+            Phase::Open | Phase::Closing(_) if client.has_answers() => {
+                self.handle_answer(id, now);
+                self.leave_if_ready(id);
+            }
             Phase::Closing(_) => {
                 connection.step = Step::Ended;
                 return Break(());
@@ -125,24 +128,33 @@ impl Centrifuge<'_> {
 
     /// Takes one step of the next subscription that has any.
     #[inline]
-    fn write_delivery(&mut self, id: ConnectionId, frame: &mut Frame<'_>, now: Time) -> ControlFlow<()> {
+    fn write_delivery(
+        &mut self,
+        id: ConnectionId,
+        frame: &mut FrameBuilder<'_>,
+        now: Time,
+    ) -> ControlFlow<()> {
         let connection = &mut self.state.connections[id.slot];
-        let mut sink =
-            Deliveries { connection, encoded: &mut self.state.encoded, frame, sequel: Sequel::Nothing };
+        let mut sink = Deliveries {
+            connection,
+            encoded: &mut self.state.encoded,
+            frame,
+            next_action: NextAction::Nothing,
+        };
         let mut from = self.broker.outgoing(id, now);
         if from.deliver(&mut sink) == Stop::TooSlow {
             from.count(Stat::TooSlow, 1);
-            if let Sequel::Advance(subscription) = sink.sequel {
+            if let NextAction::Advance(subscription) = sink.next_action {
                 self.settle_before_close(id, subscription, now);
             }
             self.broker.close(id, CloseCode::TooSlow);
             return Continue(());
         }
-        match sink.sequel {
-            Sequel::Nothing => {}
-            Sequel::Advance(subscription) => self.advance(id, subscription, now),
-            Sequel::Gap(subscription, reason) => self.handle_gap(id, subscription, reason, now),
-            Sequel::EndFrame => return Break(()),
+        match sink.next_action {
+            NextAction::Nothing => {}
+            NextAction::Advance(subscription) => self.advance(id, subscription, now),
+            NextAction::Gap(subscription, reason) => self.handle_gap(id, subscription, reason, now),
+            NextAction::EndFrame => return Break(()),
         }
         Continue(())
     }
@@ -163,10 +175,10 @@ impl Centrifuge<'_> {
         match departure.reason {
             GoAwayReason::Isolated => self.broker.close(id, CloseCode::Excluded),
             // The node still delivers, so the client stays until the time at which a native one would leave.
-            GoAwayReason::Drain => self.connection(id).rare().leaves_at = Some(departure.at),
+            GoAwayReason::Drain => self.connection(id).rare().leaving = Some(Leaving::At(departure.at)),
             // These SDKs can't choose their node, so they do not move for the sake of balance. That request
             // is only made while the node does not drain.
-            GoAwayReason::Withdrawn | GoAwayReason::Balance => self.connection(id).rare().leaves_at = None,
+            GoAwayReason::Withdrawn | GoAwayReason::Balance => self.connection(id).rare().leaving = None,
         }
     }
 }

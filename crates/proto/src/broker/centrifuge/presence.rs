@@ -39,7 +39,7 @@ pub(super) enum Change {
     Left(ClientInfo),
 }
 
-/// Tells a client who joins and leaves a channel.
+/// Reports to a client which users join and leave a channel.
 #[derive(Debug)]
 pub(super) struct Watch {
     pub(super) channel: SmolStr,
@@ -69,15 +69,15 @@ impl Roster {
     pub(super) fn apply(&mut self, name: &str, body: &[u8]) -> Option<Change> {
         let number = user_in_presence(name)?;
         let (_, value) = name.rsplit_once('.')?;
-        let known = self.users.remove(&number);
-        self.bytes -= known.as_ref().map_or(0, User::bytes);
-        let is_new = known.is_none();
+        let listed = self.users.remove(&number);
+        self.bytes -= listed.as_ref().map_or(0, User::bytes);
+        let is_new = listed.is_none();
         if is_new && self.users.len() >= USERS_MAX {
             self.is_partial |= !body.is_empty();
             return None;
         }
-        let mut user = known.or_else(|| Some(User { info: info_in(body)?, values: Vec::new() }))?;
-        user.values.retain(|known| known != value);
+        let mut user = listed.or_else(|| Some(User { info: info_in(body)?, values: Vec::new() }))?;
+        user.values.retain(|other| other != value);
         if !body.is_empty() {
             user.values.push(value.into());
         }

@@ -32,12 +32,14 @@ impl Centrifuge<'_> {
     ) -> Result<(), Error> {
         codes::check_channel(&request.channel)?;
         if request.kind != 0 || request.tags_filter.is_some() {
-            let message = "only streams without a tags filter are supported; use a channel for each kind";
+            let message = "tags filters and subscription types other than stream are not supported; \
+                           publish each kind of message to a channel of its own";
             return Err(final_error(error::NOT_AVAILABLE, message));
         }
         if let Some(present) = self.state[id.slot].channels.named(&request.channel) {
             if present.is_server_side {
-                let message = "the claim topics of the token has subscribed to this channel already";
+                let message =
+                    "the token lists this channel under 'topics', so the client is subscribed already";
                 return Err(final_error(error::ALREADY_SUBSCRIBED, message));
             }
             // An error would be final, and the SDKs do not always keep their commands in order.
@@ -105,12 +107,9 @@ impl Centrifuge<'_> {
         token: &str,
         now: Time,
     ) -> Result<Option<u32>, Error> {
-        self.broker.authorize_subscription(id, subscription, token, now);
-        let client = self.client(id);
-        let own = client.last_request();
-        // The broker answers at once, unless it closes the client. The answer is discarded in its turn.
-        match client.answers().find(|answer| answer.request() == Some(own)) {
-            // A node without keys ignores tokens.
+        match self.broker.authorize_subscription(id, subscription, token, now) {
+            // A node without keys ignores tokens. One that is valid for more than 49 days is replaced only
+            // when it has expired.
             Some(Answer::SubscriptionAuthorized { valid_ms: u32::MAX, .. }) => Ok(None),
             Some(Answer::SubscriptionAuthorized { valid_ms, .. }) => Ok(Some(codes::ttl_s(valid_ms.into()))),
             Some(Answer::Refused { code, .. }) => Err(codes::refusal_with_token(code)),

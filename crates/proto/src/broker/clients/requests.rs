@@ -72,7 +72,7 @@ impl Answer {
     }
 
     /// The request that it answers.
-    pub(crate) fn request(self) -> Option<RequestNumber> {
+    fn request(self) -> Option<RequestNumber> {
         match self {
             Self::Connected { .. } | Self::Authorized | Self::Unsubscribed { .. } => None,
             Self::Subscribed { request, .. } => request,

@@ -60,18 +60,21 @@ impl Broker<'_> {
     }
 
     /// Takes the next request of a client, which sets or replaces the token of a subscription. It is answered
-    /// with [`Answer::SubscriptionAuthorized`] or [`Answer::Refused`]. The client is closed instead if this
-    /// node can't check tokens at present.
+    /// at once with [`Answer::SubscriptionAuthorized`] or [`Answer::Refused`], and that answer is also
+    /// returned. The client is closed instead if this node can't check tokens at present.
     pub(crate) fn authorize_subscription(
         &mut self,
         id: ConnectionId,
         subscription: SubscriptionId,
         token: &str,
         now: Time,
-    ) {
+    ) -> Option<Answer> {
         let request = self.services.clients[id.slot].requests.open_without_deadline();
         let answer = match self.services.clients().set_subscription_token(id, subscription, token, now) {
-            Err(SubscriptionTokenError::Fatal(error)) => return self.deny(id, &error),
+            Err(SubscriptionTokenError::Fatal(error)) => {
+                self.deny(id, &error);
+                return None;
+            }
             Err(SubscriptionTokenError::Refused(code)) => {
                 Answer::Refused { request, code, outcome: Outcome::NotStored }
             }
@@ -86,6 +89,7 @@ impl Broker<'_> {
         self.end_forbidden(id, Some(subscription));
         // The token may have taken memory that a larger user has to give up.
         self.displace();
+        Some(answer)
     }
 
     /// Lets the token of the subscription `from`, if it has one, also give its rights to `to`. The copy ends

@@ -132,7 +132,7 @@ impl Native<'_> {
             Payload::Unsubscribe(subscription) => self.broker.unsubscribe(id, *subscription),
             Payload::Token(token) => self.broker.renew(id, token, now),
             Payload::SubscriptionToken(token) => {
-                self.broker.authorize_subscription(id, token.subscription, token.token, now)
+                self.broker.authorize_subscription(id, token.subscription, token.token, now);
             }
             // These frames have nothing but their header.
             Payload::Ack | Payload::WindowUpdate => {}

@@ -20,6 +20,11 @@ pub(crate) trait Sink {
     /// The following deliveries are for this cursor.
     fn begin(&mut self, _source: &CursorView<'_>) {}
 
+    /// Whether this cursor only looks at what is stored. Its client has then lost nothing with a gap.
+    fn reads_history(&self, _source: &CursorView<'_>) -> bool {
+        false
+    }
+
     /// Takes a range of messages that will not be delivered. `from` is the output of the client, through
     /// which a sink reads cursors and counts work.
     fn gap(&mut self, from: &mut Outgoing<'_>, source: &CursorView<'_>, gap: Gap) -> Result<(), Blocked>;
@@ -177,7 +182,11 @@ impl<'a> Outgoing<'a> {
                         message.filter(|_| is_conflated).and_then(|index| self.conflated_gap(sub, index));
                     for gap in gaps.into_iter().flatten().chain(replaced) {
                         sink.gap(self, &source, gap)?;
-                        self.gap_sent(sub, gap.to, gap.reason);
+                        if sink.reads_history(&source) {
+                            self.pass_gap(sub, gap.to, gap.reason);
+                        } else {
+                            self.gap_sent(sub, gap.to, gap.reason);
+                        }
                     }
                     if let Some(message) = message.map(|index| Offered { ahead, index }) {
                         if limit.is_some_and(|limit| limit < message.position()) {

@@ -459,11 +459,16 @@ impl<'a> Outgoing<'a> {
 
     /// Moves a cursor past a gap that was sent. A gap counts as a delivery without credit.
     pub(crate) fn gap_sent(&mut self, sub: SubIndex, to: Position, reason: GapReason) {
-        // The gap is recorded and counted first, because that needs the cursor at which it begins.
+        self.record_loss(sub, reason.label(), self.messages_in_gap(sub, to, reason));
+        self.pass_gap(sub, to, reason);
+    }
+
+    /// As [`Self::gap_sent`], without telling the operator of lost messages.
+    pub(super) fn pass_gap(&mut self, sub: SubIndex, to: Position, reason: GapReason) {
+        // The gap is recorded first, because that needs the cursor at which it begins.
         self.record_gap(sub, to, reason);
         self.count(Stat::Gaps, 1);
         self.count(Stat::UncertainGaps, (reason == GapReason::Uncertain).into());
-        self.record_loss(sub, reason.label(), self.messages_in_gap(sub, to, reason));
         self.charge_one(sub, to, NO_CREDIT);
         self.move_cursor(sub, to, self.log(sub).index_after(to));
         let reads_cache = reads_of(self.log(sub), self.turn) == Reads::Latest;
