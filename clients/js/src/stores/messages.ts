@@ -8,6 +8,7 @@ import type { MessagesOptions } from "../stores.js";
 import type { Subscription } from "../subscription.js";
 import { RECENT_MAX } from "../wire/limits.js";
 import { hasWildcard } from "../wire/topic.js";
+import { isPurge } from "./bodies.js";
 import { batched, type DataOf, pauseBeforeRetry, type Reporter, type Snapshot } from "./snapshots.js";
 import type { Run } from "./source.js";
 import { Timeline } from "./timeline.js";
@@ -24,7 +25,7 @@ export interface Messages extends Snapshot {
   readonly messages: readonly StoredMessage[];
   /** The cursor after the newest message. Save it to remember what the user has seen; see `messagesAfter`. */
   readonly cursor: string | undefined;
-  /** Whether the node has reported a gap, so that some messages are missing and can't be loaded. */
+  /** Whether some messages are missing and can't be loaded. With `after`, a purge counts as such a gap. */
   readonly hasGap: boolean;
   /** Whether `loadOlder` may find more messages. */
   readonly hasOlder: boolean;
@@ -64,6 +65,8 @@ class MessagesLoop {
   readonly #subscription: Subscription;
   /** The subscription starts with new messages, and the latest ones come from the history. */
   readonly #startsWithPage: boolean;
+  /** The subscription starts after a cursor. */
+  readonly #continuesState: boolean;
   readonly #pageOptions: HistoryOptions;
   /** Ends the request for a page when the subscription has ended. */
   readonly #ended = new AbortController();
@@ -84,6 +87,7 @@ class MessagesLoop {
     this.#reporter = reporter;
     this.#timeline = new Timeline(hasWildcard(topic), Math.floor(limit));
     this.#startsWithPage = Number.isFinite(options.limit) && (after ?? start) === "first";
+    this.#continuesState = after !== undefined;
     this.#pageOptions = {
       ...shared,
       limit: Math.min(Math.floor(limit), RECENT_MAX),
@@ -98,9 +102,13 @@ class MessagesLoop {
     const timeline = this.#timeline;
     try {
       for await (const event of this.#subscription) {
-        if (event.type === "message") timeline.append(event);
-        else if (event.type === "gap") timeline.hasGap = true;
-        else if (event.type === "subscribed" && !this.#reporter.isLoaded) {
+        if (event.type === "message") {
+          timeline.append(event);
+          // The application has loaded the state before the cursor by itself, and has to load it again.
+          timeline.hasGap ||= this.#continuesState && isPurge(event);
+        } else if (event.type === "gap") {
+          timeline.hasGap = true;
+        } else if (event.type === "subscribed" && !this.#reporter.isLoaded) {
           timeline.begin(event.parts);
           // This does not wait, because unread messages would fill the window that the page needs too.
           if (this.#startsWithPage) this.#loading ??= this.#load(timeline.capacity);

@@ -13,7 +13,7 @@ const RETRY_MS = 1000;
 
 /** What all snapshots have. A snapshot keeps its data in every state. */
 export interface Snapshot {
-  /** Whether the data is kept up to date. It is `live` only then. */
+  /** It is `live` while the data is complete and a node keeps it up to date. */
   readonly state: SubscriptionState;
   /** Why the state is `failed`. This is a `SubscribeError`, or a `ConnectionError` if the client's token was refused. */
   readonly error?: Error;
@@ -122,7 +122,11 @@ export function followValues(client: Client, topic: string, options: SubscribeOp
       for await (const event of subscription) {
         // The gap may hide a new value or a deletion.
         if (event.type === "gap" && event.reason !== "conflated") break;
-        if (event.type === "subscribed") parts = [...(parts ?? []), ...event.parts];
+        if (event.type === "subscribed") {
+          // A partition that starts late has values that are still to come.
+          parts = [...(parts ?? []), ...event.parts];
+          reporter.isLoaded = false;
+        }
         if (event.type === "message" && isDeletion(event)) values.delete(event.topic);
         else if (event.type === "message" && event.lastValue) values.set(event.topic, withSafeJson(event));
         onProgress();

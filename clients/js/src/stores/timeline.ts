@@ -55,12 +55,12 @@ export class Timeline {
     this.#purgedSinceRequest = undefined;
     if (!purged) return;
     // After a split, the page of a new partition may repeat messages that were received from its parent.
-    const known = new Set(this.messages.map(identityOf));
-    const isNew = (message: StoredMessage) => !purged.has(message.topic) && !known.has(identityOf(message));
+    const present = new Set(this.messages.map(identityOf));
+    const isNew = (message: StoredMessage) => !purged.has(message.topic) && !present.has(identityOf(message));
     const messages = events.filter((event) => event.type === "message");
     const added = messages.filter((message) => isNew(message) && !isDeletion(message));
     this.messages = [...added.map(withSafeJson), ...this.messages];
-    // The gap before the marker of a purge stands for messages that nobody should miss.
+    // A gap before the marker of a purge is not reported, because those messages were removed on purpose.
     const start = this.#isFilter
       ? 0
       : events.findIndex((event) => event.type === "message" && isPurge(event)) + 1;
