@@ -30,7 +30,9 @@ public final class Inbox {
             }
 
             @Override public void onPublication(Subscription subscription, PublicationEvent event) {
-                app.show(event.getData());
+                // An empty message tells that the back end has purged the topic.
+                if (event.getData().length == 0) app.reload();
+                else app.show(event.getData());
             }
 
             @Override public void onUnsubscribed(Subscription subscription, UnsubscribedEvent event) {

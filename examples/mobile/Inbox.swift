@@ -39,7 +39,8 @@ final class Inbox: CentrifugeClientDelegate, CentrifugeSubscriptionDelegate {
     }
 
     func onPublication(_ sub: CentrifugeSubscription, _ event: CentrifugePublicationEvent) {
-        app.show(event.data)
+        // An empty message tells that the back end has purged the topic.
+        if event.data.isEmpty { app.reload() } else { app.show(event.data) }
     }
 
     func onUnsubscribed(_ sub: CentrifugeSubscription, _ event: CentrifugeUnsubscribedEvent) {

@@ -20,7 +20,8 @@ class Inbox {
     subscription.subscribed.listen((event) {
       if (!event.recovered) app.reload();
     });
-    subscription.publication.listen((event) => app.show(event.data));
+    // An empty message tells that the back end has purged the topic.
+    subscription.publication.listen((event) => event.data.isEmpty ? app.reload() : app.show(event.data));
     subscription.unsubscribed.listen((event) => app.stopped(event.reason));
     subscription.subscribe();
   }

@@ -23,7 +23,9 @@ class Inbox(SubscriptionEventHandler):
         print("up to date")
 
     async def on_publication(self, event) -> None:
-        await self.show(json.loads(event.pub.data))
+        # An empty message tells that the back end has purged the topic.
+        if event.pub.data:
+            await self.show(json.loads(event.pub.data))
 
     async def show(self, notification: dict) -> None:
         if notification["id"] not in self.shown:

@@ -120,6 +120,9 @@ export class Room {
   // endregion
 
   #handleReadCursors(read) {
+    // Another device may have overwritten the saved cursor with an older one, which then has to be saved again.
+    const topic = `read.${me}.${this.#name}`;
+    if (read.values.get(topic) !== this.#read?.values.get(topic)) this.#savedCursor = undefined;
     this.#read = read;
     this.#updateUnread();
   }
