@@ -10,7 +10,7 @@ use super::session::Session;
 use super::store::{Request, SessionKey, Will};
 use super::{Mqtt, message};
 use crate::broker::base::entry::Properties;
-use crate::broker::base::identity::{bound_producer, producer_of_mqtt_client};
+use crate::broker::base::identity::{bound_producer, producer_of_mqtt_client, unordered_producer};
 use crate::broker::base::work;
 use crate::broker::clients::{Credentials, Phase};
 use crate::broker::interface::Halted;
@@ -20,7 +20,9 @@ use crate::broker::services::topics::Message;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_token::digest;
-use multibeam_wire::mqtt::{self, Connect, Packet, Property, Publish, Value, Version, Violation, reason};
+use multibeam_wire::mqtt::{
+    self, Connect, Packet, Property, Publish, Qos, Value, Version, Violation, reason,
+};
 use multibeam_wire::{CloseCode, ErrorCode, ProducerId, SystemStart};
 use smol_str::{SmolStr, format_smolstr};
 use std::borrow::Cow;
@@ -250,7 +252,12 @@ impl Mqtt<'_> {
             is_last_value: will.is_retained,
             user: client.user_id(),
         };
-        let producer = Some(bound_producer(client.subject(), producer));
+        // A new owner may repeat the will, and could not cope with an unknown outcome. So at QoS 2 it gets a
+        // producer that other publishers cannot evict.
+        let producer = Some(match will.qos {
+            Qos::ExactlyOnce => unordered_producer(client.subject(), producer.0 as u64),
+            Qos::AtMostOnce | Qos::AtLeastOnce => bound_producer(client.subject(), producer),
+        });
         // This keeps what the token allows for the topic, which is checked again when the will is due.
         let right = client.authorization().map(|token| token.defer(&topic));
         Ok(Box::new(Will {
