@@ -5,6 +5,7 @@
 //! children had existed from the start, and check all their rules without any exception for a split (P16).
 
 use super::{DeviceEvent, Entry, MqttEvent, Places, PublishId, What};
+use crate::plan::Target;
 use multibeam_testkit::core::Layout;
 use multibeam_wire::Position;
 use std::borrow::Cow;
@@ -130,6 +131,8 @@ struct Rewriter<'a> {
     received: BTreeSet<(usize, u32, Position)>,
     /// The number of processes that have opened each subscription up to the present event.
     processes: BTreeMap<usize, usize>,
+    /// The topic of each subscription that has no filter.
+    single_topics: BTreeMap<usize, usize>,
 }
 
 impl<'a> Rewriter<'a> {
@@ -145,6 +148,7 @@ impl<'a> Rewriter<'a> {
             beginnings: beginnings(history),
             received: BTreeSet::new(),
             processes: BTreeMap::new(),
+            single_topics: BTreeMap::new(),
         };
         rewriter.received = rewriter.received_over_mqtt(history);
         rewriter
@@ -187,7 +191,10 @@ impl<'a> Rewriter<'a> {
             What::Delivered { topic: Some(topic), partition, position, .. } => {
                 *partition = self.follow(*topic, *partition, *position);
             }
-            What::Subscribe { subscription, after, .. } => {
+            What::Subscribe { subscription, target, after, .. } => {
+                if let Target::Topic(topic) = *target {
+                    self.single_topics.insert(*subscription, topic);
+                }
                 *self.processes.entry(*subscription).or_default() += 1;
                 if let Some(after) = after {
                     self.inherit_cursor(*subscription, after);
@@ -211,7 +218,12 @@ impl<'a> Rewriter<'a> {
                 let shares_gap =
                     |child: &u32| self.beginning(subscription, *child).is_none_or(|it| it.after >= to);
                 let gap = |partition| What::Gap { subscription, partition, from, to, reason };
-                inherited.extend(children.into_iter().filter(shares_gap).map(gap));
+                let mut children: BTreeSet<u32> = children.into_iter().filter(shares_gap).collect();
+                // The reader of a single topic may go back to a node that has not switched yet.
+                let home =
+                    self.single_topics.get(&subscription).map(|topic| self.follow(*topic, partition, to));
+                children.extend(home.filter(|home| *home != partition));
+                inherited.extend(children.into_iter().map(gap));
             }
             &mut What::Mqtt(MqttEvent::Gap { subscription, partition, from, to, reason }) => {
                 let shares_gap = |child: &&u32| {
