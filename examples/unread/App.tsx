@@ -37,7 +37,11 @@ function useMarkAsRead(room: string, shown: Messages) {
   const hasUnseen = useUnseen(room, shown).length > 0;
   const cursor = isVisible && hasUnseen && shown.state === "live" ? shown.cursor : undefined;
   useEffect(() => {
-    if (cursor) client?.publish(readTopic(room), cursor, { lastValue: true }).catch(console.warn);
+    if (!cursor) return;
+    // If the SDK repeated this after a reconnect, it could overwrite a later cursor of another device.
+    const outdated = new AbortController();
+    client?.publish(readTopic(room), cursor, { lastValue: true, signal: outdated.signal }).catch(() => {});
+    return () => outdated.abort();
   }, [client, room, cursor]);
 }
 // endregion
@@ -46,7 +50,8 @@ function useMarkAsRead(room: string, shown: Messages) {
 function Room({ room }: { room: string }) {
   const client = useClient();
   const shown = useMessages(`room.${room}`, { limit: 20 });
-  const { members } = usePresence(`room.${room}`);
+  const presence = usePresence(`room.${room}`);
+  const members = presence.state === "live" ? presence.members : [];
   useMarkAsRead(room, shown);
   const send = (form: FormData) => void client?.publish(`room.${room}`, String(form.get("text"))).catch(alert);
   return (
@@ -54,12 +59,13 @@ function Room({ room }: { room: string }) {
       <h1>{room}</h1>
       <p id="here">Here: {members.map(({ sub }) => sub).sort().join(", ")}</p>
       {shown.hasOlder && <button onClick={shown.loadOlder} disabled={shown.isLoadingOlder}>Show older</button>}
+      {shown.hasGap && <p>Some messages are no longer available.</p>}
       <ol>
         {shown.messages.map((message) => (
           <li key={String(message.position)}>{message.sender}: {message.text()}</li>
         ))}
       </ol>
-      {shown.state !== "live" && <p role="status">{shown.error?.message ?? "Connecting…"}</p>}
+      {shown.state !== "live" && <p role="status">{shown.error ? "You cannot read this room." : "Connecting…"}</p>}
       <form action={send}>
         <input name="text" aria-label="Message" required />
         <button>Send</button>

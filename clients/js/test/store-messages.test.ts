@@ -138,6 +138,19 @@ test(
   },
 );
 
+test("store with a limit drops the messages that a restart has lost", OPTIONS, async (t) => {
+  const node = await serve(t);
+  const client = open(t, node.clients);
+  await publish(client, numbers(1, 3));
+  const store = messagesStore(client, "room.1", { limit: 5 });
+  await untilNewest(t, store, "3");
+  await node.restart();
+  await publish(client, ["4"]);
+  await untilNewest(t, store, "4");
+  const shown = await until(t, store, ({ hasOlder }) => !hasOlder);
+  assert.deepEqual([texts(shown), shown.hasGap], [["4"], true]);
+});
+
 test("paging back to an evicted beginning reports a gap", OPTIONS, async (t) => {
   const client = open(t, (await serveWithoutBursts(t)).clients);
   await publish(client, numbers(1, 300));

@@ -139,7 +139,9 @@ export class Room {
     this.#badge.textContent = count === 0 ? "" : `${count}${mayBeMore ? "+" : ""}`;
     if (!isLooking || state !== "live" || unseen.length === 0 || cursor === this.#savedCursor) return;
     this.#savedCursor = cursor;
-    this.#client.publish(topic, cursor, { lastValue: true }).catch(() => (this.#savedCursor = undefined));
+    // A cursor that arrived much later could overwrite a newer one of another device.
+    const options = { lastValue: true, deadlineMs: 2000 };
+    this.#client.publish(topic, cursor, options).catch(() => (this.#savedCursor = undefined));
   }
 
   #handlePresence(members) {

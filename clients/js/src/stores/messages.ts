@@ -2,7 +2,7 @@
 
 import type { Client, HistoryOptions } from "../client.js";
 import { SubscribeError } from "../errors.js";
-import type { HistoryPage, StoredMessage } from "../events.js";
+import type { GapEvent, HistoryPage, StoredMessage } from "../events.js";
 import { invalidSubscription } from "../session/subscriptions.js";
 import type { MessagesOptions } from "../stores.js";
 import type { Subscription } from "../subscription.js";
@@ -107,7 +107,7 @@ class MessagesLoop {
           // The application has loaded the state before the cursor by itself, and has to load it again.
           timeline.hasGap ||= this.#continuesState && isPurge(event);
         } else if (event.type === "gap") {
-          timeline.hasGap = true;
+          this.#handleGap(event);
         } else if (event.type === "subscribed" && !this.#reporter.isLoaded) {
           timeline.begin(event.parts);
           // This does not wait, because unread messages would fill the window that the page needs too.
@@ -120,6 +120,15 @@ class MessagesLoop {
       this.#ended.abort();
     }
     if (this.#failure) throw this.#failure;
+  }
+
+  #handleGap({ reason, to }: GapEvent): void {
+    this.#timeline.hasGap = true;
+    const isSkipped = reason === "expired" || reason === "conflated";
+    if (isSkipped || !this.#startsWithPage || hasWildcard(this.#subscription.topic)) return;
+    // The gap may hide a purge, so the store shows only what the node still has, as it would after a reload.
+    this.#timeline.restart(to);
+    this.#loading ??= this.#load(this.#pageOptions.limit!);
   }
 
   #copy(): DataOf<Messages> {

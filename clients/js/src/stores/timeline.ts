@@ -7,7 +7,7 @@
 
 import type { HistoryPage, StoredMessage, SubscribedEvent } from "../events.js";
 import { Cursor } from "../session/cursor.js";
-import { partitionNumber } from "../wire/position.js";
+import { partitionNumber, type Position } from "../wire/position.js";
 import { isDeletion, isPurge, withSafeJson } from "./bodies.js";
 
 export class Timeline {
@@ -41,6 +41,14 @@ export class Timeline {
     if (isPurge(message)) return this.#purge(message.topic);
     if (!isDeletion(message)) this.messages.push(withSafeJson(message));
     this.#trim();
+  }
+
+  /** Drops the messages of a single topic up to a position, so that pages have to provide them again. */
+  restart(position: Position): void {
+    this.messages = [];
+    this.#older = Cursor.ofTopic(position);
+    this.hasOlder = true;
+    this.#purgedSinceRequest = undefined;
   }
 
   /** Returns the cursor before which the next page has to be read. */
