@@ -329,6 +329,15 @@ fn will_is_published_unless_the_client_disconnects() {
 }
 
 #[test]
+fn stop_of_the_node_sends_no_disconnect_after_which_clients_give_up() {
+    let node = &mut node();
+    let (mut device, _) = Device::connect(node, clean("a"));
+    node.stop();
+    assert_eq!(device.receive(node), NOTHING);
+    assert!(device.peer.ended(node));
+}
+
+#[test]
 fn second_connection_takes_the_session_over() {
     let node = &mut node();
     let (mut first, _) = Device::connect(node, clean("a"));

@@ -154,7 +154,7 @@ impl Writer<'_> {
         let properties = Properties::from_encoded(if fits { &text } else { &[] });
         let last = if is_acknowledged {
             // In MQTT 3, only a client may send DISCONNECT.
-            let reason = close_reason.or(reasons::of_close(code)).filter(|_| version == Version::V5);
+            let reason = reasons::of_close(code, close_reason).filter(|_| version == Version::V5);
             reason.map(|reason| mqtt::Packet::Disconnect { reason, properties })
         } else {
             let reason = reasons::of_refusal(code, close_reason, version);

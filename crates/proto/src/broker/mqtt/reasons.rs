@@ -61,26 +61,24 @@ pub(super) const fn of_subscription(code: ErrorCode, version: Version) -> u8 {
     }
 }
 
-/// The reason in DISCONNECT. `None` if the client has ended the connection itself.
-pub(super) fn of_close(code: CloseCode) -> Option<u8> {
-    const PARTICULAR: [(CloseCode, u8); 7] = [
+/// The reason in DISCONNECT. `particular` is the reason that the protocol has chosen, if any.
+///
+/// It is `None` if the client has ended the connection itself, or should simply connect again. The library of
+/// mosquitto stops for good after any DISCONNECT, but reconnects after a plain close.
+pub(super) fn of_close(code: CloseCode, particular: Option<u8>) -> Option<u8> {
+    const BY_CODE: [(CloseCode, u8); 4] = [
         (CloseCode::HeartbeatTimeout, reason::KEEP_ALIVE_TIMEOUT),
         (CloseCode::TooSlow, reason::QUOTA_EXCEEDED),
-        (CloseCode::Shutdown, reason::SERVER_SHUTTING_DOWN),
-        (CloseCode::Excluded, reason::USE_ANOTHER_SERVER),
         (CloseCode::RightsReduced, reason::NOT_AUTHORIZED),
         (CloseCode::TokenExpired, reason::MAXIMUM_CONNECT_TIME),
-        (CloseCode::TopicsMoved, reason::ADMINISTRATIVE_ACTION),
     ];
-    let particular = PARTICULAR.iter().find(|(listed, _)| *listed == code).map(|(_, reason)| *reason);
-    particular.or(match code.class() {
-        CloseClass::Normal => None,
+    let by_code = BY_CODE.iter().find(|(listed, _)| *listed == code).map(|(_, reason)| *reason);
+    particular.filter(|reason| *reason != reason::UNSPECIFIED_ERROR).or(by_code).or(match code.class() {
+        CloseClass::Normal | CloseClass::Node => None,
         CloseClass::Malformed => Some(reason::MALFORMED_PACKET),
         CloseClass::Overloaded => Some(reason::QUOTA_EXCEEDED),
         CloseClass::Token => Some(reason::NOT_AUTHORIZED),
-        CloseClass::Incompatible | CloseClass::Misbehaved | CloseClass::Node => {
-            Some(reason::UNSPECIFIED_ERROR)
-        }
+        CloseClass::Incompatible | CloseClass::Misbehaved => Some(reason::UNSPECIFIED_ERROR),
     })
 }
 
