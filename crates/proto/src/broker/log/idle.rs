@@ -72,10 +72,13 @@ impl TopicLog {
             Kept::Idle(kind) => (kind, self.home_bytes()),
             Kept::ForUsers | Kept::ForNodes => (PoolKind::Young, 0),
         };
+        // If too many topics are owed, the newest lose their marks. An old one would be evicted at once,
+        // whereas a new one lasts until a census has decided which backlogs fit.
+        let rank = if kind == PoolKind::Owed { Item::rank_by_youth } else { Item::rank_by_age };
         Item {
             pool: PoolId { kind, class: self.partition.class },
             owner: self.owner,
-            rank: Item::rank_by_age(self.idle_since),
+            rank: rank(self.idle_since),
             bytes,
         }
     }

@@ -112,6 +112,11 @@ impl Item {
         u64::MAX - listed_at.0
     }
 
+    /// The rank that lets newer logs go first.
+    pub(super) const fn rank_by_youth(listed_at: Time) -> u64 {
+        listed_at.0
+    }
+
     const fn listed_at(rank: u64) -> Time {
         Time(u64::MAX - rank)
     }

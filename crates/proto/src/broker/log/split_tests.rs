@@ -230,6 +230,24 @@ fn repayment_on_a_full_shard_evicts_nothing_and_stays_on_loan_until_the_node_gra
 }
 
 #[test]
+fn copied_marks_beyond_the_budget_leave_the_oldest_topic_protected() {
+    let mut logs = Logs::new(1, &ShardConfig { classes: Arc::new(first()), ..ShardConfig::default() });
+    let name = |offset: u64| TopicLogName::of_topic(format!("stays.{offset}").into(), PARENT);
+    for offset in 1..=100 {
+        commit(&mut logs, PARENT, offset, &name(offset).text);
+        logs.mark_copied(logs.find_name(&name(offset)).unwrap(), Offset(offset));
+        if offset == 50 {
+            logs.set_budgets(
+                StoredBytes { topics: logs.used().topics, ..logs.budgets },
+                StoredBytes::default(),
+            );
+        }
+    }
+    assert!(logs.len() < 100);
+    assert!(logs.find_name(&name(1)).is_some_and(|slot| logs[slot].is_owed()));
+}
+
+#[test]
 fn overdraft_gives_way_to_clients() {
     let (mut logs, granted) = full_shard_after_the_switch();
     logs.set_loan_bytes_max(0);
