@@ -608,8 +608,9 @@ fn only_the_native_protocol_and_the_stored_format_know_frames() {
         broker_sources().filter(|(name, ..)| !name.starts_with("native") && !name.starts_with("log/"))
     {
         let words: BTreeSet<&str> = code.split(|c: char| !c.is_alphanumeric() && c != '_').collect();
-        // MQTT has a codec of its own, whose result is also called a frame.
-        let frame = if name.starts_with("mqtt") { "Decoder" } else { "Frame" };
+        // These protocols have codecs of their own, whose result is also called a frame.
+        let frame =
+            if name.starts_with("mqtt") || name.starts_with("centrifuge") { "Decoder" } else { "Frame" };
         for word in ["Decoder", "Encoder", frame, "Header", "Payload", "Seq"] {
             assert!(!words.contains(word), "{name} uses {word}");
         }

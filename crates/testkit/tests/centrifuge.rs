@@ -177,7 +177,7 @@ fn history_after_a_lost_position_fails_but_counts_as_no_loss() {
 #[test]
 fn history_for_many_connections_takes_many_turns() {
     let config = ShardConfig { classes: classes_keeping(500), connection_work_max: 200, ..shard_config() };
-    let limits = LoopLimits { stage_bytes: 8 << 10, ..LoopLimits::default() };
+    let limits = LoopLimits { stage_bytes: 128 << 10, ..LoopLimits::default() };
     let node = &mut Node::new(config, limits, Caps::default());
     let mut publisher = Phone::connected(node, "");
     (0..500).for_each(|_| assert_eq!(publisher.ask(node, publish_to(ROOM, vec![1])), ["published"]));

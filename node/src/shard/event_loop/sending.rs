@@ -23,9 +23,10 @@ const COPIED_BYTES_MAX: usize = 256;
 /// One user's share of a round of output is one part in this many of the bytes that a turn may stage.
 const USER_PART: usize = 4;
 
-/// A unit of work counts as this many staged bytes, so that the default budget of a turn lasts for about
-/// 10 ms of work. A connection may do much work for little output, such as for a page of history.
-const BYTES_PER_WORK: usize = 8;
+/// A connection may do much work for little output, such as for a page of history. Each unit of work beyond
+/// one for each byte counts as this many staged bytes. With the default budgets, such work then takes at most
+/// a third as long in a turn as input does.
+const BYTES_PER_WORK: usize = 128;
 
 /// Broadcasts get at least one part in this many of the sends and bytes of a turn.
 const BROADCAST_PART: usize = 4;
@@ -133,7 +134,7 @@ impl<K: Kernel> Loop<K> {
         self.staged_bytes.len() + self.staging_work_bytes
     }
 
-    /// Stages the output of one connection. Returns its length, or its work in bytes if that is more.
+    /// Stages the output of one connection. Returns its length, plus any excess of work in bytes.
     #[inline]
     fn stage_and_measure(&mut self, slot: u32, queued: Flags, now: Time) -> usize {
         let sends_before = self.sends.len();
@@ -142,9 +143,9 @@ impl<K: Kernel> Loop<K> {
         let work = self.shard.turn_work() - work_before;
         let send = self.sends.get(sends_before);
         let bytes = send.map_or(0, |send| send.bytes.len() + send.range.map_or(0, |range| range.bytes));
-        let cost = bytes.max(work as usize * BYTES_PER_WORK);
-        self.staging_work_bytes += cost - bytes;
-        cost
+        let excess = (work as usize).saturating_sub(bytes) * BYTES_PER_WORK;
+        self.staging_work_bytes += excess;
+        bytes + excess
     }
 
     /// Stages the output of one connection. `queued` is the flag of the queue from which its slot was taken.
