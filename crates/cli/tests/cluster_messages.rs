@@ -155,7 +155,7 @@ fn operator_abandons_partitions_whose_replicas_are_away() {
     // The controller may be either node, or not known yet.
     let abandoned = || {
         nodes.iter().find_map(|node| {
-            let ended = cluster(node, &["abandon"]);
+            let ended = cluster(node, &["abandon", "--yes"]);
             (ended.code == Some(0)).then_some(ended.stdout)
         })
     };

@@ -4,7 +4,6 @@ use super::super::admin_client::{AdminArgs, ask};
 use anyhow::Result;
 use clap::Args;
 use multibeam_node::http::types::{AbandonRequest, AbandonedPartitions};
-use std::io::IsTerminal;
 
 const EXAMPLES: &str =
     "A partition on disk stays offline until one of its in-sync replicas returns, or until you run \
@@ -14,7 +13,7 @@ nodes still have their data directories, start them instead: the messages that o
 
 Examples:
   multibeam cluster abandon
-  multibeam cluster abandon --json --admin 127.0.0.1:7490";
+  multibeam cluster abandon --yes --json --admin 127.0.0.1:7490";
 
 /// What happens to partitions on disk that begin a new generation from a copy.
 const COPIES: &str =
@@ -26,7 +25,7 @@ go on from their cursors. Purges that the copy has missed are undone.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct AbandonArgs {
-    /// Do not ask for confirmation. The command asks only at a terminal.
+    /// Do not ask for confirmation.
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -41,10 +40,10 @@ pub(super) fn abandon(args: &AbandonArgs) -> Result<()> {
         "Offline partitions will stop waiting for their in-sync replicas. Those in memory lose their \
          messages.\n{COPIES}"
     );
-    if !args.yes && std::io::stdin().is_terminal() {
-        super::recover::confirm(&explanation, "give up the replicas")?;
-    } else {
+    if args.yes {
         eprint!("{explanation}");
+    } else {
+        super::recover::confirm(&explanation, "give up the replicas")?;
     }
     ask(&args.admin, &AbandonRequest {})?.print(
         args.json,
