@@ -15,6 +15,7 @@ mod flame;
 mod follow;
 mod format;
 mod groups;
+mod help;
 mod history;
 pub mod load;
 pub mod local_cluster;
@@ -42,7 +43,7 @@ mod why;
 
 use anyhow::{Context as _, Result, anyhow};
 use clap::error::ErrorKind;
-use clap::{Args, CommandFactory, Parser, Subcommand};
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use multibeam_client::{Client, Config, ConnectionError, TcpConnector, TlsConnector, TokenSource};
 use multibeam_wire::CloseCode;
 use std::future::Future;
@@ -179,12 +180,12 @@ fn usage_error(sentence: impl Into<String>) -> anyhow::Error {
 /// The command line; tests compare documents with it.
 #[must_use]
 pub fn command() -> clap::Command {
-    Cli::command()
+    help::group_commands(Cli::command())
 }
 
 /// Parses the arguments and runs the command.
 pub fn run() -> ExitCode {
-    let cli = match Cli::try_parse() {
+    let cli = match command().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => return usage(&error),
     };
