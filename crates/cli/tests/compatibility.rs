@@ -5,6 +5,8 @@ mod newer_data;
 mod recorder;
 mod replay;
 mod rolling_upgrade;
+mod scripted_clients;
+mod split_cluster;
 
 use crate::command_line::{PROGRAM, client, multibeam, output, publish, scratch, wait_until};
 use crate::disk::{command, history, receive, receive_with_gaps};
@@ -23,9 +25,13 @@ use std::process::Command;
 
 /// Unpacks the data directory of a version into a new temporary directory.
 fn unpack(version: &Path, name: &str) -> PathBuf {
+    unpack_file(&version.join("data.tar.gz"), name)
+}
+
+fn unpack_file(archive: &Path, name: &str) -> PathBuf {
     let data_dir = scratch(&format!("compatibility-{name}"));
     let mut tar = Command::new("tar");
-    tar.arg("-xmzf").arg(version.join("data.tar.gz")).arg("-C").arg(&data_dir);
+    tar.arg("-xmzf").arg(archive).arg("-C").arg(&data_dir);
     output(tar).good();
     data_dir
 }

@@ -1,6 +1,9 @@
 //! Recorder: writes the fixtures of this version that need real processes. `just record-fixtures` runs it.
 
-use super::{all_messages, publish_once, resume_mqtt_session, start, start_with, unpack};
+use super::{
+    all_messages, publish_once, resume_mqtt_session, scripted_clients, split_cluster, start, start_with,
+    unpack,
+};
 use crate::command_line::{PROGRAM, client, output, publish, scratch, wait_until};
 use crate::custom_build;
 use crate::disk::{await_no_lag, command, receive};
@@ -47,11 +50,12 @@ fn record_fixtures() {
     record_files(&version);
     record_clients(&version);
     record_nodes(&version.join("nodes"));
+    split_cluster::record(&version.join("split-cluster"));
 }
 
 /// A node whose wall clock is 100 years ahead. No setting keeps a group or an MQTT session for more than 50
 /// days, so data with the true date would expire, and the tests would begin to fail.
-fn node_in_the_future() -> Command {
+pub(super) fn node_in_the_future() -> Command {
     // The program faketime would not pass signals on, so the node only loads its library.
     let library = Command::new("faketime").args(["-m", "-f", "+0", "printenv", "LD_PRELOAD"]).output();
     let library = String::from_utf8(library.expect("faketime is installed").stdout).unwrap();
@@ -81,9 +85,14 @@ fn record_files(version: &Path) {
     assert!(has("messages", "in the store"));
     assert!(has("journal", "in the journal"));
     assert!(!has("messages", "in the journal"), "the journal was flushed too early");
+    pack(&data_dir, &version.join("data.tar.gz"));
+}
+
+/// Moves the data directory of a node that has ended into an archive.
+pub(super) fn pack(data_dir: &Path, archive: &Path) {
     let mut tar = Command::new("tar");
-    tar.args(["--owner=0", "--group=0", "--numeric-owner", "-czf"]).arg(version.join("data.tar.gz"));
-    tar.arg("-C").arg(&data_dir).args(["consensus", "journal", "lock", "messages"]);
+    tar.args(["--owner=0", "--group=0", "--numeric-owner", "-czf"]).arg(archive);
+    tar.arg("-C").arg(data_dir).args(["consensus", "journal", "lock", "messages"]);
     output(tar).good();
     fs::remove_dir_all(data_dir).unwrap();
 }
@@ -141,6 +150,10 @@ fn record_clients(version: &Path) {
         output(client(command, proxy.address, &args)).good();
         names.push(name);
     }
+    scripted_clients::mqtt_5(proxy.address);
+    scripted_clients::websocket(proxy.address);
+    scripted_clients::centrifuge(proxy.address);
+    names.extend(["mqtt-5", "websocket", "centrifuge"]);
     let conversations = proxy.conversations();
     assert_eq!(conversations.len(), names.len());
     for (conversation, name) in conversations.iter().zip(names) {

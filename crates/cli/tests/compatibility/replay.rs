@@ -5,7 +5,9 @@ use crate::disk::{history, receive};
 use crate::node_process::NodeProcess;
 use multibeam_fixtures::{Conversation, Side, versions};
 use multibeam_testkit::raw_client::RawClient;
-use multibeam_wire::{Payload, SubscriptionId};
+use multibeam_transport::client::{Client, REQUEST};
+use multibeam_wire::centrifuge::{RECORD_BYTES_MAX, Reply, Response, decode, next_record};
+use multibeam_wire::{Payload, Step, SubscriptionId};
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::io::{Read, Write};
@@ -22,7 +24,16 @@ fn clients_of_each_version_get_the_same_answers() {
         for conversation in Conversation::read_all(&version.join("clients"), "native") {
             replay(&node, &conversation, native_answers);
         }
+        for conversation in Conversation::read_all(&version.join("clients"), "websocket") {
+            replay(&node, &conversation, |bytes| native_answers(&websocket_payload(bytes)));
+        }
+        for conversation in Conversation::read_all(&version.join("clients"), "centrifuge") {
+            replay(&node, &conversation, |bytes| centrifuge_answers(&websocket_payload(bytes)));
+        }
         assert_eq!(history(&node, "order.8"), ["from a device"]);
+        assert_eq!(history(&node, "chat.1"), ["from a phone"]);
+        let ring = receive(&node, 1, &["bell.front", "--start", "first"]).messages().remove(0);
+        assert_eq!(ring["headers"]["floor"], "3", "{ring}");
         let value = receive(&node, 1, &["order.9", "--start", "values"]).messages().remove(0);
         assert_eq!(value["text"], "from a client", "{value}");
         assert_eq!(value["headers"]["a"], "b", "{value}");
@@ -40,6 +51,7 @@ fn replay<T: Debug + Ord>(
     stream.set_read_timeout(Some(Duration::from_secs(15))).unwrap();
     let mut recorded = Vec::new();
     let mut received = Vec::new();
+    assert!(!answers(&conversation.sent_by(Side::Acceptor)).is_empty(), "the recording has no answers");
     for (side, bytes) in &conversation.chunks {
         if *side == Side::Dialler {
             stream.write_all(bytes).unwrap();
@@ -76,6 +88,27 @@ fn native_answers(bytes: &[u8]) -> BTreeSet<String> {
                 text.split("ChannelId(").map(|rest| rest.trim_start_matches(char::is_numeric)).collect(),
             );
         }
+    }
+    answers
+}
+
+/// The bytes of the protocol in what a node has sent over WebSocket.
+fn websocket_payload(bytes: &[u8]) -> Vec<u8> {
+    let mut payload = Vec::new();
+    Client::with_request(REQUEST).receive(bytes, &mut payload).unwrap();
+    payload
+}
+
+/// Describes the replies to one of Centrifugo's SDKs, without the random id of the client.
+fn centrifuge_answers(mut bytes: &[u8]) -> BTreeSet<String> {
+    let mut answers = BTreeSet::new();
+    while let Step::Frame(record, used) = next_record(bytes, RECORD_BYTES_MAX).unwrap() {
+        let mut reply: Reply = decode(record).unwrap();
+        if let Some(Response::Connect(result)) = &mut reply.response {
+            result.client.clear();
+        }
+        answers.insert(format!("{reply:?}"));
+        bytes = &bytes[used..];
     }
     answers
 }
