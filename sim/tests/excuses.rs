@@ -5,13 +5,16 @@ use multibeam_sim::oracles::Excuse;
 use std::fmt::Write as _;
 
 const SIMULATION: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/simulation.md");
-const GUARANTEES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/guarantees.md");
+const GUARANTEES: [&str; 2] = [
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/guarantees.md"),
+    concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/guarantees-in-detail.md"),
+];
 const HEAD: &str = "| Excuse | Oracles | In production plans | Anomaly and fact | Permitted by |\n\
     | --- | --- | --- | --- | --- |\n";
 
 #[test]
 fn each_excuse_cites_the_guarantees() {
-    let guarantees = std::fs::read_to_string(GUARANTEES).unwrap();
+    let guarantees = GUARANTEES.map(|page| std::fs::read_to_string(page).unwrap()).concat();
     let guarantees = guarantees.split_whitespace().collect::<Vec<_>>().join(" ");
     for kind in Excuse::KINDS {
         assert!(guarantees.contains(kind.permitted_by), "the guarantees lack the sentence of {}", kind.name);

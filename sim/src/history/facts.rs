@@ -62,6 +62,8 @@ pub enum Fact {
     TopicMoved { topic: usize, from: u32, to: u32 },
     /// A change of the classes has given some topics new partitions without any messages.
     TopicsBeganEmpty,
+    /// A node has closed the connection of a client with TOPICS_MOVED.
+    ClosedByClassChange,
     /// A child has taken a topic of the workload over from its parent, with its messages.
     TopicInherited { topic: usize, child: u32 },
     /// A partition had no leader, or fewer in-sync replicas than an acknowledgement needs.

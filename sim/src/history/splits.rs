@@ -226,14 +226,19 @@ impl<'a> Rewriter<'a> {
                 inherited.extend(children.into_iter().map(gap));
             }
             &mut What::Mqtt(MqttEvent::Gap { subscription, partition, from, to, reason }) => {
-                let shares_gap = |child: &&u32| {
-                    let mut received = self.received.range(..=(subscription, **child, to));
-                    received.next_back().is_none_or(|last| *last <= (subscription, **child, from))
+                // A child shares the part of the gap after the last message that the client has got from it.
+                let gap = |&partition: &u32| {
+                    let range = (subscription, partition, from)..=(subscription, partition, to.max(from));
+                    let from = self.received.range(range).next_back().map_or(from, |(.., last)| *last);
+                    (from < to).then_some(What::Mqtt(MqttEvent::Gap {
+                        subscription,
+                        partition,
+                        from,
+                        to,
+                        reason,
+                    }))
                 };
-                let gap =
-                    |partition| What::Mqtt(MqttEvent::Gap { subscription, partition, from, to, reason });
-                let children = self.split.children_with(partition, to).iter();
-                inherited.extend(children.filter(shares_gap).copied().map(gap));
+                inherited.extend(self.split.children_with(partition, to).iter().filter_map(gap));
             }
             What::Device(DeviceEvent::Sent(message)) => {
                 message.partition = self.split.follow(&message.topic, message.partition, Position::default());

@@ -6,9 +6,9 @@
 
 use super::Excuse;
 use super::p3_gaps::{Known, MessageId};
-use crate::history::{ChannelEvent, DeviceEvent, End, Entry, Facts, Failure, MqttEvent, Period, What};
+use crate::history::{ChannelEvent, DeviceEvent, End, Entry, Fact, Facts, Failure, MqttEvent, Period, What};
 use crate::plan::{Interface, OverflowPlan, Plan, PlanKind};
-use multibeam_wire::GapReason;
+use multibeam_wire::{GapReason, Position};
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Included};
 
@@ -29,11 +29,11 @@ pub fn check(plan: &Plan, history: &[Entry], facts: &Facts) -> Vec<Failure> {
 /// are true.
 fn find_loss(plan: &Plan, history: &[Entry], facts: &Facts) -> Option<String> {
     let known = Known::of(plan, history, facts);
-    let loss = history.iter().find(|entry| is_loss(&known, entry))?;
+    let loss = history.iter().find(|entry| is_loss(&known, facts, entry))?;
     Some(format!("at {} us: {:?}", loss.time_us, loss.what))
 }
 
-fn is_loss(known: &Known<'_>, entry: &Entry) -> bool {
+fn is_loss(known: &Known<'_>, facts: &Facts, entry: &Entry) -> bool {
     // A node that has evicted whole topics can't tell which filters they matched. The oracle for devices
     // still wants each message.
     if known.plan.is_aged
@@ -56,6 +56,10 @@ fn is_loss(known: &Known<'_>, entry: &Entry) -> bool {
             let range = (Excluded((partition, from)), Included((partition, to.max(from))));
             let mut skipped = known.by_position.range(range).map(|(_, message)| *message);
             skipped.any(|message| was_due(known, subscription, message, entry.time_us))
+        }
+        // A filter has no position in a class that has merged topics. P16 checks that they were unused.
+        GapReason::Generation if from == Position::default() && to.offset.0 == 0 => {
+            !facts.holds(Fact::TopicsBeganEmpty, Period::new(0, entry.time_us))
         }
         GapReason::Generation => !is_memory_of_aged_plan_on_disk(known.plan, partition),
     }

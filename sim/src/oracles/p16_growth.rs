@@ -7,7 +7,6 @@
 use super::p3_gaps::Known;
 use crate::history::{End, Entry, Fact, Facts, Failure, Period, What};
 use crate::plan::{Plan, PlanKind};
-use multibeam_wire::CloseCode;
 
 pub(crate) const ORACLE: &str = "P16";
 
@@ -16,8 +15,9 @@ const RESUMED_WITHIN_US: u64 = 2_000_000;
 
 #[must_use]
 pub fn check(plan: &Plan, history: &[Entry], facts: &Facts) -> Vec<Failure> {
-    let detail =
-        find_discarded(plan, history, facts).or_else(|| find_ended_subscription(plan, history, facts));
+    let detail = find_discarded(plan, history, facts)
+        .or_else(|| find_ended_subscription(plan, history, facts))
+        .or_else(|| find_forbidden_close(facts));
     detail.map(|detail| Failure::new(ORACLE, detail)).into_iter().collect()
 }
 
@@ -64,12 +64,12 @@ fn find_ended_subscription(plan: &Plan, history: &[Entry], facts: &Facts) -> Opt
     Some(format!("at {} us, just after a split: {:?}", ended.time_us, ended.what))
 }
 
-/// Whether a change of the classes has closed a connection with this code although it must not. Only a change
-/// that does not carry the messages of some topics over may do that (G9).
-#[must_use]
-pub fn is_forbidden_close(code: u16, facts: &Facts) -> bool {
+/// Only a change that does not carry the messages of some topics over may close a connection (G9).
+fn find_forbidden_close(facts: &Facts) -> Option<String> {
     let loses_messages = |fact| fact == Fact::TopicsBeganEmpty || may_take_classes_back(fact);
-    code == CloseCode::TopicsMoved as u16 && !facts.any(Period::since(0), loses_messages)
+    let is_forbidden = facts.holds(Fact::ClosedByClassChange, Period::since(0))
+        && !facts.any(Period::since(0), loses_messages);
+    is_forbidden.then(|| "a change of the classes has disconnected a client with TOPICS_MOVED".to_owned())
 }
 
 const fn may_take_classes_back(fact: Fact) -> bool {

@@ -107,7 +107,7 @@ impl Availability {
                     self.stage = Stage::Steps;
                     self.step_ms = now_ms;
                 } else if now_ms - self.step_ms > self.limit_ms(COMMAND_MAX_MS) {
-                    self.handle_late_command(now_ms);
+                    self.handle_late_command(sim, schedule, now_ms);
                 }
             }
             Stage::Steps => match self.world.plan.lasting.get(self.next).copied() {
@@ -165,7 +165,7 @@ impl Availability {
     /// A drain may wait for a node whose disk hangs if too few healthy nodes are left to take the copies. It
     /// may also wait for a dead node if only one other would be left to hold the messages (R11). It has to
     /// end once the operator has repaired that disk, or removed that node.
-    fn handle_late_command(&mut self, now_ms: u64) {
+    fn handle_late_command(&mut self, sim: &mut Sim<'_>, schedule: &mut Schedule, now_ms: u64) {
         let is_drain = self.world.plan.lasting[self.next - 1].kind == LastingKind::Drain;
         match self
             .stalled
@@ -177,19 +177,23 @@ impl Availability {
                 self.world.repair_disks(node);
                 self.step_ms = now_ms;
             }
-            None if is_drain && self.remove_awaited_node(now_ms).is_some() => self.step_ms = now_ms,
+            None if is_drain && self.remove_awaited_node(sim, schedule, now_ms).is_some() => {
+                self.step_ms = now_ms
+            }
             None => self.world.fail("P12", format!("the command of {} ms has not ended", self.step_ms)),
         }
     }
 
     /// Returns `None` unless a single node stays, and another one is away that the cluster still expects
     /// back.
-    fn remove_awaited_node(&self, now_ms: u64) -> Option<()> {
+    fn remove_awaited_node(&self, sim: &mut Sim<'_>, schedule: &mut Schedule, now_ms: u64) -> Option<()> {
         let staying = *self.core.first().filter(|_| self.core.len() == 1)?;
         let metadata = self.world.nodes[staying].cluster.borrow().as_ref()?.metadata();
         let address = metadata.departed().values().find(|gone| gone.reason.may_return())?.address.to_string();
         self.world.log(now_ms, &format!("operator: removes {address}, for which the drain waits"));
         let node = (0..self.world.nodes.len()).find(|node| self.world.link_address(*node) == address)?;
+        // The node may only be cut off. A removed process does not rejoin, so the operator ends it first.
+        schedule.inject(sim, NodeFault::Kill { node, for_ms: FOR_GOOD_MS }, now_ms);
         self.world.history.note(Fact::NodeRemoved { node });
         let world = Rc::clone(&self.world);
         self.world.nodes[staying].command(async move |cluster| {

@@ -9,7 +9,7 @@ const BUDGETS: [(Stat, u64); 5] = [
     (Stat::MessagesPercent, 95),
     (Stat::TopicsPercent, 95),
     (Stat::ValuesPercent, 80),
-    (Stat::SessionsPercent, 80),
+    (Stat::SessionsPercent, 70),
     (Stat::KeysPercent, 70),
 ];
 

@@ -17,7 +17,8 @@ pub(super) use subscribing::subscribe;
 
 use super::connector::SimConnector;
 use crate::clients::Shared;
-use crate::oracles::{p9_hostile_input, p10_recovery, p16_growth};
+use crate::history::Fact;
+use crate::oracles::{p9_hostile_input, p10_recovery};
 use crate::plan::tokens::{sign, wall_ms};
 use crate::plan::{CLIENT_PORT, ClientKnobs};
 use crate::random::Random;
@@ -172,12 +173,8 @@ impl CentrifugeClient {
             LinkEnd::Closed { status, .. } if close::is_final(*status) => self.give_up("connection", end),
             LinkEnd::Closed { reason, .. } => {
                 self.shared.count("centrifuge_closed_by_node");
-                let moved = CloseCode::TopicsMoved;
-                if reason.starts_with(moved.label())
-                    && p16_growth::is_forbidden_close(moved as u16, self.shared.facts())
-                {
-                    let detail = format!("a change of the classes has disconnected client {}", self.index);
-                    self.shared.fail(p16_growth::ORACLE, detail);
+                if reason.starts_with(CloseCode::TopicsMoved.label()) {
+                    self.shared.world.history.note(Fact::ClosedByClassChange);
                 }
             }
         }

@@ -3,8 +3,7 @@
 
 use super::connector::host_of;
 use crate::clients::Shared;
-use crate::history::What;
-use crate::oracles::p16_growth;
+use crate::history::{Fact, What};
 use multibeam_client::{Client, CloseClass, ConnectionError, State};
 use multibeam_wire::CloseCode;
 use std::rc::Rc;
@@ -23,12 +22,9 @@ pub(super) async fn watch(shared: Rc<Shared>, client: Client, index: usize) {
                     shared.record(What::Blamed { client: index, error: error.to_string() });
                 }
                 if let ConnectionError::Bye { number, .. } = error
-                    && p16_growth::is_forbidden_close(*number, shared.facts())
+                    && *number == CloseCode::TopicsMoved as u16
                 {
-                    shared.fail(
-                        p16_growth::ORACLE,
-                        format!("a change of the classes has disconnected client {index}"),
-                    );
+                    shared.world.history.note(Fact::ClosedByClassChange);
                 }
             }
             (State::Connected | State::Stale, _) => {

@@ -264,10 +264,11 @@ fn subscription_that_a_split_ends_is_reported() {
 fn disconnect_by_a_change_is_reported_unless_topics_began_empty() {
     let (run, _) = Run::split();
     let facts = &run.history.facts;
-    assert!(is_forbidden_close(CloseCode::TopicsMoved as u16, facts));
-    assert!(!is_forbidden_close(CloseCode::TooSlow as u16, facts));
+    assert!(find_forbidden_close(facts).is_none());
+    facts.record(Fact::ClosedByClassChange, SWITCH);
+    assert!(find_forbidden_close(facts).is_some());
     facts.record(Fact::TopicsBeganEmpty, SWITCH);
-    assert!(!is_forbidden_close(CloseCode::TopicsMoved as u16, facts));
+    assert!(find_forbidden_close(facts).is_none());
 }
 
 #[test]
