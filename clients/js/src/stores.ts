@@ -15,6 +15,7 @@ import {
   type Values,
 } from "./stores/snapshots.js";
 import { findSource, openSource, type Run } from "./stores/source.js";
+import { partitionNumber } from "./wire/position.js";
 
 export type { ListenEvent, PurgedEvent } from "./stores/listening.js";
 export type { Messages } from "./stores/messages.js";
@@ -104,16 +105,19 @@ export function messagesStore(client: Client, topic: string, options: MessagesOp
 }
 
 /**
- * Returns those messages of a topic that come after its cursor, such as the unread ones. Without a valid cursor of a
- * single topic, it returns all of them. Import it from `multibeam/stores` or `multibeam/react`.
+ * Returns those of the messages that come after a cursor, such as the unread ones. Without a valid cursor, it returns
+ * all of them. The cursor of a filter does not cover partitions that a later split creates, so prefer single topics.
+ * Import it from `multibeam/stores` or `multibeam/react`.
  */
 export function messagesAfter(
   messages: readonly StoredMessage[],
   cursor: string | null | undefined,
 ): StoredMessage[] {
-  // The cursor of a filter is of no use here, because it lacks the partitions that later splits create.
-  const bound = Cursor.parse(cursor ?? "")?.position;
-  return messages.filter(({ position }) => !bound || position.isAfter(bound));
+  const parsed = Cursor.parse(cursor ?? "");
+  return messages.filter(({ partition, position }) => {
+    const bound = parsed?.positionIn(partitionNumber(partition));
+    return !bound || position.isAfter(bound);
+  });
 }
 
 /** The last values of a topic or filter. They are read again after a gap. Import it from `multibeam/stores`. */

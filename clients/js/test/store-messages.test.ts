@@ -13,7 +13,7 @@ import {
   valuesStore,
 } from "multibeam/stores";
 import { open } from "./support/clients.js";
-import { OPTIONS, serve, serveWithoutBursts } from "./support/processes.js";
+import { freeBasePort, OPTIONS, serve, serveWithoutBursts } from "./support/processes.js";
 import { purge, texts, until, untilNewest } from "./support/stores.js";
 
 test("purge empties an open store, and leaves no trace in a new one", OPTIONS, async (t) => {
@@ -139,11 +139,12 @@ test(
 );
 
 test("store with a limit drops the messages that a restart has lost", OPTIONS, async (t) => {
-  const node = await serve(t);
+  const node = await serve(t, "--listen", `127.0.0.1:${await freeBasePort()}`);
   const client = open(t, node.clients);
   await publish(client, numbers(1, 3));
   const store = messagesStore(client, "room.1", { limit: 5 });
   await untilNewest(t, store, "3");
+  process.kill(node.pid, "SIGKILL");
   await node.restart();
   await publish(client, ["4"]);
   await untilNewest(t, store, "4");

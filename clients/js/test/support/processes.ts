@@ -37,7 +37,8 @@ export interface SingleNode extends Node {
 
 /** Starts a single node, until the end of the test. */
 export async function serve(t: TestContext, ...options: string[]): Promise<SingleNode> {
-  const args = ["serve", "--listen", "127.0.0.1:0", "--admin", "127.0.0.1:0", "--log-level", "warn"];
+  const args = ["serve", "--admin", "127.0.0.1:0", "--log-level", "warn"];
+  if (!options.includes("--listen")) args.push("--listen", "127.0.0.1:0");
   const start = starter(t, [...args, ...options], /^\s*admin /);
   const run = async () => {
     const { output, ...rest } = await start();
@@ -149,7 +150,7 @@ async function watch(child: Child, ready: RegExp) {
 }
 
 /** `dev` needs fixed ports. They are below those that the system assigns to outgoing connections. */
-async function freeBasePort(): Promise<number> {
+export async function freeBasePort(): Promise<number> {
   for (;;) {
     const base = randomInt(20_000, 26_000);
     const ports = [0, 10, 20].flatMap((node) => [0, 1, 80].map((use) => base + node + use));
