@@ -123,6 +123,10 @@ docs $UPDATE_DOCUMENTS="1":
     cd clients/js && npm ci && npm run reference
     python3 clients/python/reference.py
 
+# Build the documents into a site with navigation and search, in target/site; needs mdbook and mdbook-mermaid
+site:
+    docs/site/build
+
 # Run a range of seeds in the simulator
 sweep seeds="0..40":
     cargo run --profile sim -p multibeam-sim -- sweep --seeds {{seeds}}
