@@ -64,7 +64,7 @@ pub(super) fn gap_reasons() -> String {
             ),
             GapReason::Generation => (
                 "The partition may have lost messages, for example because all its replicas restarted.",
-                "Run a cluster, and restart one node at a time.",
+                "Keep the class on disk, or run a cluster and restart one node at a time.",
             ),
             GapReason::Uncertain => (
                 "The whole topic was evicted or a disk was damaged, so the node cannot tell whether \
@@ -74,7 +74,10 @@ pub(super) fn gap_reasons() -> String {
             GapReason::Conflated => {
                 ("A newer message of the topic replaced them.", "Set `overflow = \"gap\"` in the class.")
             }
-            GapReason::Expired => ("Their time to live ended.", "Publish with a longer time to live."),
+            GapReason::Expired => (
+                "Their time to live ended, or they had MQTT's QoS 0 and were older than `burst_seconds`.",
+                "Publish with a longer time to live, or at QoS 1.",
+            ),
         };
         [reason.number().to_string(), format!("`{}`", reason.label()), meaning.to_owned(), remedy.to_owned()]
     };

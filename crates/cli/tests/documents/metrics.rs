@@ -10,8 +10,8 @@ use std::sync::LazyLock;
 /// Labels of the families that have no series on a single idle node, or without eBPF.
 const UNSEEN_LABELS: [(&str, &[&str]); 5] = [
     ("multibeam_latency_seconds", &["class", "stage"]),
-    ("multibeam_group_members", &["group", "topic"]),
-    ("multibeam_group_lag", &["group", "topic"]),
+    ("multibeam_group_members", &["group", "topic", "unordered"]),
+    ("multibeam_group_lag", &["group", "topic", "unordered"]),
     ("multibeam_cluster_round_trip_seconds", &["peer"]),
     ("multibeam_tcp_state_changes_total", &["state"]),
 ];
