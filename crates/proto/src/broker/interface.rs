@@ -293,7 +293,8 @@ impl<'a> Broker<'a> {
             if matches!(parts, Err(ErrorCode::Offline)) && id.has_socket() {
                 // The client has seen later classes than this node. It would give up a subscription that is
                 // refused, but resumes it after a reconnect.
-                self.close(id, CloseCode::TopicsMoved);
+                let detail = "This node has not applied the latest topic classes yet. Reconnect.";
+                self.close_with(id, CloseCode::TopicsMoved, detail.to_owned());
                 return request;
             }
             parts.and_then(|parts| {
