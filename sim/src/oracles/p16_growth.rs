@@ -7,6 +7,7 @@
 use super::p3_gaps::Known;
 use crate::history::{End, Entry, Fact, Facts, Failure, Period, What};
 use crate::plan::{Plan, PlanKind};
+use multibeam_wire::CloseCode;
 
 pub(crate) const ORACLE: &str = "P16";
 
@@ -62,6 +63,13 @@ fn find_ended_subscription(plan: &Plan, history: &[Entry], facts: &Facts) -> Opt
     let ended =
         history.iter().find(|it| matches!(it.what, What::Refused { .. }) && follows_split(it.time_us))?;
     Some(format!("at {} us, just after a split: {:?}", ended.time_us, ended.what))
+}
+
+/// Whether the text of a close says that a change of the classes has ended the connection. A node that has
+/// not switched yet uses the same code for a client that resumes with a later cursor (G5).
+#[must_use]
+pub fn is_dismissal(text: &str) -> bool {
+    text.contains(CloseCode::TopicsMoved.label()) && !text.contains("has not applied")
 }
 
 /// Only a change that does not carry the messages of some topics over may close a connection (G9).

@@ -92,7 +92,9 @@ impl Received {
 
     fn covers(&self, splits: &Splits, topic: &str, (partition, position): Place) -> bool {
         let is_in = |(of, from, to): &(PartitionId, Position, Position)| {
-            *from < position && position <= *to && splits.descends_from(partition.0, position, of.0)
+            // A restore from before a split brings the parent back, whose gap stands for its children too.
+            let inherited = if position.generation < to.generation { Position::default() } else { position };
+            *from < position && position <= *to && splits.descends_from(partition.0, inherited, of.0)
         };
         self.has(topic, position) || self.gaps.iter().any(is_in)
     }

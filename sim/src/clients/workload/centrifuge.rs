@@ -18,13 +18,12 @@ pub(super) use subscribing::subscribe;
 use super::connector::SimConnector;
 use crate::clients::Shared;
 use crate::history::Fact;
-use crate::oracles::{p9_hostile_input, p10_recovery};
+use crate::oracles::{p9_hostile_input, p10_recovery, p16_growth};
 use crate::plan::tokens::{sign, wall_ms};
 use crate::plan::{CLIENT_PORT, ClientKnobs};
 use crate::random::Random;
 use connection::Connection;
 use multibeam_token::Claims;
-use multibeam_wire::CloseCode;
 use multibeam_wire::centrifuge::{
     ConnectRequest, ConnectResult, Error, Reply, Request, Response, SubscribeRequest, close, error,
 };
@@ -173,7 +172,7 @@ impl CentrifugeClient {
             LinkEnd::Closed { status, .. } if close::is_final(*status) => self.give_up("connection", end),
             LinkEnd::Closed { reason, .. } => {
                 self.shared.count("centrifuge_closed_by_node");
-                if reason.starts_with(CloseCode::TopicsMoved.label()) {
+                if p16_growth::is_dismissal(reason) {
                     self.shared.world.history.note(Fact::ClosedByClassChange);
                 }
             }

@@ -4,6 +4,7 @@
 use super::connector::host_of;
 use crate::clients::Shared;
 use crate::history::{Fact, What};
+use crate::oracles::p16_growth;
 use multibeam_client::{Client, CloseClass, ConnectionError, State};
 use multibeam_wire::CloseCode;
 use std::rc::Rc;
@@ -21,9 +22,7 @@ pub(super) async fn watch(shared: Rc<Shared>, client: Client, index: usize) {
                 if is_protocol_error(error) {
                     shared.record(What::Blamed { client: index, error: error.to_string() });
                 }
-                if let ConnectionError::Bye { number, .. } = error
-                    && *number == CloseCode::TopicsMoved as u16
-                {
+                if p16_growth::is_dismissal(&error.to_string()) {
                     shared.world.history.note(Fact::ClosedByClassChange);
                 }
             }
