@@ -171,6 +171,17 @@ struct Group {
     beginnings: BTreeMap<PartitionId, Position>,
     /// Its time in [`Groups::due`].
     due_at: Option<Time>,
+    pass: Option<UnfinishedPass>,
+}
+
+/// A pass over the lanes of a group that has not fitted into its turn. The next check continues it. If that
+/// began with the first lane again, lanes that cost work while they wait would keep the last ones from ever
+/// being reached.
+#[derive(Clone, Copy, Debug)]
+struct UnfinishedPass {
+    next: LaneKey,
+    /// When the lanes before `next` have to be checked again.
+    check_at: Option<Time>,
 }
 
 /// Memory that an account pays for.
@@ -282,6 +293,7 @@ impl Groups {
             has_begun: false,
             beginnings: BTreeMap::new(),
             due_at: None,
+            pass: None,
         };
         self.all.insert(key.clone(), group);
     }
@@ -302,8 +314,16 @@ impl Groups {
         self.all.get_mut(key).expect("the group exists")
     }
 
-    /// Schedules a check of a group for `at` or earlier.
+    /// Schedules a check of all lanes of a group for `at` or earlier.
     fn schedule(&mut self, key: &GroupKey, at: Time) {
+        if let Some(pass) = &mut self.group_mut(key).pass {
+            pass.check_at = Time::earliest(pass.check_at, Some(at));
+        }
+        self.set_due(key, at);
+    }
+
+    /// As [`Self::schedule`], but the check may only continue an unfinished pass.
+    fn set_due(&mut self, key: &GroupKey, at: Time) {
         let group = self.group_mut(key);
         if group.due_at.is_none_or(|due| at < due) {
             if let Some(before) = group.due_at.replace(at) {
@@ -657,7 +677,7 @@ impl Services<'_> {
         {
             self.state.groups.group_mut(&key).due_at = None;
             if let Some(pause) = self.advance_group(&key, work_max, now) {
-                self.state.groups.schedule(&key, now + pause);
+                self.state.groups.set_due(&key, now + pause);
             }
         }
         let ServicesState { groups, topics, .. } = self.state;
@@ -681,12 +701,12 @@ impl Services<'_> {
             debug!(group = %key, "dropping the rosters that were not repeated after a gap");
             group.assigned = None;
         }
+        // A new assignment also concerns the lanes that a pass has left already.
+        if let Some(pass) = group.pass.as_mut().filter(|_| group.assigned.is_none()) {
+            pass.check_at = Some(now);
+        }
         self.assign_lanes(key);
-        let claimed: Vec<LaneKey> = self.state.groups.group_mut(key).claims.keys().copied().collect();
-        self.turn.work += work::FRAME + work::of_subscribers(claimed.len());
-        // Looking at many lanes can take the whole share, so at least one of them has to get its step.
-        let work_max = work_max.max(self.turn.work + 1);
-        let pause = claimed.into_iter().filter_map(|lane| self.advance_claim(key, lane, work_max, now)).min();
+        let pause = self.advance_claims(key, work_max, now);
         let group = self.state.groups.group_mut(key);
         if group.former.is_some() && group.claims.values().all(ClaimedLane::has_progress) {
             self.state.groups.end_former_lanes(key, &mut self.state.topics);
@@ -724,6 +744,28 @@ impl Services<'_> {
         }
         self.remove_group(key);
         None
+    }
+
+    /// Begins or continues a pass over the lanes of this shard, and returns the time until the next check.
+    fn advance_claims(&mut self, key: &GroupKey, work_max: u64, now: Time) -> Option<Duration> {
+        let group = self.state.groups.group_mut(key);
+        let pass = group.pass.take();
+        let mut check_at = pass.and_then(|pass| pass.check_at);
+        let is_left = |lane: &LaneKey| pass.is_none_or(|pass| *lane >= pass.next);
+        let claimed: Vec<LaneKey> = group.claims.keys().copied().filter(is_left).collect();
+        self.turn.work += work::FRAME + work::of_subscribers(group.claims.len());
+        // Looking at many lanes can take the whole share, so at least one of them has to get its step.
+        let work_max = work_max.max(self.turn.work + 1);
+        for lane in claimed {
+            if self.turn.work >= work_max {
+                let group = self.state.groups.group_mut(key);
+                group.pass =
+                    Some(UnfinishedPass { next: lane, check_at: Time::earliest(check_at, group.due_at) });
+                return Some(Duration::ZERO);
+            }
+            check_at = Time::earliest(check_at, self.advance_claim(key, lane, now).map(|pause| now + pause));
+        }
+        check_at.map(|at| at.since(now))
     }
 
     /// Publishes the roster of this shard in `topic`, if it has changed or has to be repeated.

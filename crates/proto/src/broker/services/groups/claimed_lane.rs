@@ -343,15 +343,8 @@ impl Services<'_> {
     /// will cause that.
     ///
     /// It moves the progress over what is acknowledged and saves it, and then revokes, acquires or releases
-    /// the lane as the assignment demands. Once the work of the turn has reached `work_max`, it only asks to
-    /// be checked again at once.
-    pub(super) fn advance_claim(
-        &mut self,
-        key: &GroupKey,
-        lane: LaneKey,
-        work_max: u64,
-        now: Time,
-    ) -> Option<Duration> {
+    /// the lane as the assignment demands.
+    pub(super) fn advance_claim(&mut self, key: &GroupKey, lane: LaneKey, now: Time) -> Option<Duration> {
         let groups = &mut self.state.groups;
         let group = groups.all.get_mut(key).expect("the group exists");
         // Nothing moves while the assignment is outdated. The watch on the rosters schedules the group once
@@ -364,9 +357,6 @@ impl Services<'_> {
             claim.handle_ack(self.clients[consumer.member.connection.slot].window.acked());
         }
         claim.end_revoked_consumer(key, lane, now);
-        if self.turn.work >= work_max {
-            return Some(Duration::ZERO);
-        }
         // The members of a group that has begun wait for the disk, so that workers outlast its fault.
         let is_new = !group.has_begun && group.lanes_watch.is_none();
         let mut refusal = claim.refusal.take().filter(|code| is_new || !is_disk_fault(*code));
