@@ -7,6 +7,9 @@ const SIMULATOR = process.env.SIMULATOR ?? join(ROOT, "target/sim/multibeam-sim"
 follow("README.md", {}, async (reader) => {
   await reader.startNode("cargo run --profile quick\n", (script) => script.replace("cargo run --profile quick", "multibeam"));
 
+  // This is the first step of .ci/run.
+  reader.take("sh", "cargo test --workspace\n");
+
   writeFileSync(join(reader.folder, "index.html"), reader.take("html"));
   await reader.startWebServer("http.server");
   const page = await reader.open("http://127.0.0.1:8000/");
@@ -14,12 +17,6 @@ follow("README.md", {}, async (reader) => {
 
   await reader.run("curl");
   await expectTexts(page, "#log", ["alarm.fire: third floor\nalarm.flood: basement\n"]);
-
-  // .ci/rehearse runs this configuration.
-  reader.take("text", "multibeam-sim rehearse");
-
-  // This is the first step of .ci/run.
-  reader.take("sh", "cargo test --workspace\n");
 
   // .ci/run builds the simulator, and then runs this seed among others.
   const cargo = "cargo run --profile sim -p multibeam-sim --";
@@ -29,4 +26,7 @@ follow("README.md", {}, async (reader) => {
     reader.take("sh", cargo);
     reader.take("text");
   }
+
+  // .ci/rehearse runs this configuration.
+  reader.take("text", "multibeam-sim rehearse");
 });
