@@ -192,20 +192,35 @@ fn history_for_many_connections_takes_many_turns() {
     assert!(phones.iter_mut().all(|phone| phone.receive(node) == ["history of 500"]));
 }
 
-#[test]
-fn drain_waits_for_the_reply_to_a_publish() {
+/// A node whose second shard never runs, and a topic whose home that is.
+fn node_with_idle_home() -> (Node, String) {
     let config = shard_config();
     let has_idle_home = |topic: &String| config.classes.partition_of(topic).home(2).0 == 1;
     let topic = (0..).map(|number| format!("chat.{number}")).find(has_idle_home).unwrap();
-    let deadline = config.publish_deadline;
-    let node = &mut Node::with_idle_shards(1, config, LoopLimits::default(), Caps::default());
+    (Node::with_idle_shards(1, config, LoopLimits::default(), Caps::default()), topic)
+}
+
+#[test]
+fn subscription_that_cannot_start_gets_a_temporary_error_before_the_sdks_give_up() {
+    let (node, topic) = &mut node_with_idle_home();
     let mut phone = Phone::connected(node, "");
-    assert!(phone.ask(node, publish_to(&topic, vec![1])).is_empty());
+    assert!(phone.ask(node, Request::Subscribe(subscribe(topic))).is_empty());
+    node.advance(Duration::from_millis(4_500));
+    let replies = phone.exchange(node);
+    assert!(matches!(&replies[0].response, Some(Response::Error(error)) if error.temporary), "{replies:?}");
+}
+
+#[test]
+fn drain_waits_for_the_reply_to_a_publish() {
+    let (node, topic) = &mut node_with_idle_home();
+    let deadline = shard_config().publish_deadline;
+    let mut phone = Phone::connected(node, "");
+    assert!(phone.ask(node, publish_to(topic, vec![1])).is_empty());
     let within = deadline / 4;
     node.command(ShardCommand::Redirect(Redirect::Drain { until: node.now + 10 * deadline, within }));
     node.advance(2 * within);
     // This publish is not read any more.
-    assert!(phone.ask(node, publish_to(&topic, vec![2])).is_empty());
+    assert!(phone.ask(node, publish_to(topic, vec![2])).is_empty());
     assert_eq!(phone.websocket.close_status, None);
     node.advance(deadline);
     assert_eq!(phone.receive(node), ["error 100"]);

@@ -39,7 +39,6 @@ pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const RARE: &[&str] = &[
     "centrifuge_closed_by_node",
     "centrifuge_timed_out",
-    "centrifuge_temporary_error",
     "centrifuge_token_refused",
     "centrifuge_token_renewed",
     "centrifuge_resumed",
@@ -191,9 +190,7 @@ impl CentrifugeClient {
 
     /// After any other error to a renewal, the SDKs end the connection or the subscription.
     fn check_temporary(&self, what: &str, refusal: &Error) {
-        if refusal.temporary {
-            self.shared.count("centrifuge_temporary_error");
-        } else {
+        if !refusal.temporary {
             self.give_up(what, refusal);
         }
     }
