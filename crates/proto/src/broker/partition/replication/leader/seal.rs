@@ -23,11 +23,10 @@ use tracing::debug;
 /// How long the first attempt may pause the publishes.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
-/// Each failed attempt adds this to the next one, because slow disks might never finish within [`PAUSE_MIN`].
-const PAUSE_STEP: Duration = Duration::from_millis(500);
-
-/// The longest pause. It leaves time to clear a seal before the waiting publishes are refused.
-const PAUSE_MAX: Duration = Duration::from_millis(2500);
+/// The limit doubles with each failed attempt, because slow disks and a slow consensus might never finish
+/// within [`PAUSE_MIN`]. The longest pause exceeds the default deadline of a publish. That is better than
+/// attempts which delay the publishers again and again, and never succeed.
+const PAUSE_MAX: Duration = Duration::from_secs(8);
 
 /// The time from a failed attempt to the next one, in which publishers make progress. It doubles with each
 /// failure.
@@ -36,6 +35,9 @@ const RETRY_MAX: Duration = Duration::from_secs(16);
 
 /// The copies are near if they get a message within this time of its commit.
 const NEAR_WITHIN: Duration = Duration::from_millis(400);
+
+/// As [`NEAR_WITHIN`], for copies that lack only a few messages.
+const SHORT_NEAR_WITHIN: Duration = Duration::from_millis(2500);
 
 /// The offsets from which the next stage follows.
 #[derive(Clone, Copy, Debug)]
@@ -128,7 +130,7 @@ impl Seal {
             return if self.is_near(progress, now) { SplitStage::Near } else { SplitStage::Copying };
         }
         if self.pause.is_none() && split.is_switch_near {
-            let length = (PAUSE_MIN + PAUSE_STEP.saturating_mul(self.failures)).min(PAUSE_MAX);
+            let length = PAUSE_MIN.saturating_mul(2u32.saturating_pow(self.failures)).min(PAUSE_MAX);
             debug!(partition = %self.partition, ?length, "pausing publishes for a seal");
             self.pause = Some(Pause { until: now + length, is_binding: false });
         }
@@ -160,7 +162,7 @@ impl Seal {
             Lag::Unknown => next,
             Lag::Measuring { target, began_at, is_short } if copied >= target => {
                 // With slow disks, even a few messages take long, and waiting would not make them fewer.
-                let limit = if is_short { PAUSE_MAX } else { NEAR_WITHIN };
+                let limit = if is_short { SHORT_NEAR_WITHIN } else { NEAR_WITHIN };
                 if now.since(began_at) <= limit { Lag::Near } else { next }
             }
             lag @ (Lag::Measuring { .. } | Lag::Near) => lag,
@@ -248,6 +250,18 @@ mod tests {
             is_paused
         };
         assert_eq!([6, 7].map(is_paused_after_time_out), [false, true]);
+    }
+
+    #[test]
+    fn seal_that_takes_three_seconds_succeeds_at_the_third_attempt() {
+        let mut seal = seal();
+        let is_sealed = [0, 1, 2].map(|attempt| {
+            let began_at = START + attempt * 2 * RETRY_MAX;
+            seal.wanted_stage(ALL_NEAR, progress(6, 7), began_at);
+            seal.wanted_stage(ALL_NEAR, progress(7, 7), began_at + Duration::from_secs(3))
+                == SplitStage::Sealed(Offset(7))
+        });
+        assert_eq!(is_sealed, [false, false, true]);
     }
 
     #[test]
