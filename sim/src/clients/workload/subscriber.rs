@@ -373,9 +373,12 @@ impl Subscriber {
             let cursor = stream.cursor().map(|cursor| self.places(&cursor));
             // The cursor leaves out the partitions that do not exist any more, and that of a topic those that
             // it has left.
-            seen.retain(|partition, _| {
+            // On a single node, a topic may go on in a child before the monitor has recorded the split.
+            let is_topic = matches!(self.plan.target, Target::Topic(_));
+            let newest = seen.values().max().copied();
+            seen.retain(|partition, position| {
                 cursor.as_ref().is_some_and(|cursor| cursor.contains_key(partition))
-                    || !self.has_left(*partition)
+                    || !((is_topic && Some(*position) < newest) || self.has_left(*partition))
             });
             if cursor.as_ref() != Some(&seen) {
                 self.shared.fail(
