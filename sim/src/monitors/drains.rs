@@ -43,7 +43,15 @@ impl ClusterMonitor {
 
     /// Whether the members that do not drain can have all replicas that partitions need.
     fn has_spare_nodes(&self, metadata: &ClusterMetadata) -> bool {
-        let up = metadata.members().values().filter(|member| member.state == MemberState::Up).count();
+        // A member may have died just before the stop, without the metadata showing that yet.
+        let runs = |process| self.world.nodes.iter().any(|node| node.process() == Some(process));
+        let up = metadata
+            .members()
+            .iter()
+            .filter(|&(&node, member)| {
+                member.state == MemberState::Up && runs(Replica { node, incarnation: member.incarnation })
+            })
+            .count();
         metadata.records().values().all(|record| usize::from(record.min_in_sync) <= up)
     }
 }
