@@ -1,4 +1,4 @@
-// The loop behind `listen`, which passes on each event and keeps none.
+// The loop of `listen`, which passes on each event and keeps none.
 
 import type { Client, SubscribeOptions } from "../client.js";
 import type { SubscriptionEvent, SubscriptionState } from "../events.js";

@@ -1,4 +1,4 @@
-// The loop behind `messagesStore`: reads a subscription, and pages of history when they are needed.
+// The loop of `messagesStore`: reads a subscription, and pages of history when they are needed.
 
 import type { Client, HistoryOptions } from "../client.js";
 import { SubscribeError } from "../errors.js";
