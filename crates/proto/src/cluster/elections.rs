@@ -64,7 +64,7 @@ impl Elections {
         }
         let since = *self.could_win_since.get_or_insert(now);
         let config = input.config;
-        let election = election_time(input, own).min(config.consensus_timeout);
+        let election = election_time(input, own, now).min(config.consensus_timeout);
         // Waiting for other voters is of no use if all their logs are too old to win.
         let has_rival = has_rival(input, own, now);
         // A new election would interrupt one that is still under way, which can take long on slow disks.
@@ -107,15 +107,16 @@ impl Elections {
 
 /// Whether a majority of the voters hears no leader, and has no more recent log than this node.
 fn would_win(input: &ControllerInput<'_>, own: &ConsensusReport, now: Time) -> bool {
-    let would_vote = |report: &ConsensusReport| {
-        report.leadership == Leadership::None && report.last_entry <= own.last_entry
-    };
-    let supports = |disk: DiskId| {
-        // A voter whose disk hangs cannot store a vote.
-        let report = input.peers.consensus(disk, now).filter(|_| input.is_working(disk, now));
-        disk == input.own.disk || report.is_some_and(|report| would_vote(&report))
-    };
-    would_vote(own) && input.raft.voters.contains(input.own.disk) && input.raft.voters.majority(supports)
+    let voters = &input.raft.voters;
+    let supports = |disk: DiskId| disk == input.own.disk || would_support(input, own, disk, now);
+    own.leadership == Leadership::None && voters.contains(input.own.disk) && voters.majority(supports)
+}
+
+/// Whether another voter would give its vote to this node.
+fn would_support(input: &ControllerInput<'_>, own: &ConsensusReport, disk: DiskId, now: Time) -> bool {
+    // A voter whose disk hangs cannot store a vote.
+    let report = input.peers.consensus(disk, now).filter(|_| input.is_working(disk, now));
+    report.is_some_and(|report| report.leadership == Leadership::None && report.last_entry <= own.last_entry)
 }
 
 /// Whether the log of another voter is recent enough for the votes of a majority.
@@ -129,11 +130,18 @@ fn has_rival(input: &ControllerInput<'_>, own: &ConsensusReport, now: Time) -> b
     rivals.any(|rival| voters.majority(|disk| last_entry(disk).is_some_and(|entry| entry <= rival)))
 }
 
-/// How long an election takes with the slowest working disk and the longest round trip among the voters.
-fn election_time(input: &ControllerInput<'_>, own: &ConsensusReport) -> Duration {
-    let peers = || input.raft.voters.all().filter_map(|disk| input.peers.get(disk));
-    let works = |write_ms: &u32| Duration::from_millis((*write_ms).into()) < input.config.consensus_timeout;
-    let write_ms = peers().map(|peer| peer.write_ms).filter(works).fold(own.write_ms, u32::max);
+/// How long an election takes with the longest round trip among the voters, and the slowest disk that this
+/// node needs for a majority. A disk that has begun to hang must not delay the election that replaces it.
+fn election_time(input: &ControllerInput<'_>, own: &ConsensusReport, now: Time) -> Duration {
+    let voters = &input.raft.voters;
+    let peers = || voters.all().filter_map(|disk| input.peers.get(disk));
+    let write_ms_of = |disk: DiskId| {
+        let peer = input.peers.get(disk).filter(|_| would_support(input, own, disk, now));
+        if disk == input.own.disk { Some(own.write_ms) } else { peer.map(|peer| peer.write_ms) }
+    };
+    let suffices =
+        |limit_ms: &u32| voters.majority(|disk| write_ms_of(disk).is_some_and(|ms| ms <= *limit_ms));
+    let write_ms = voters.all().filter_map(write_ms_of).filter(suffices).min().unwrap_or(0).max(own.write_ms);
     let round_trip = peers().filter_map(|peer| peer.round_trip).max().unwrap_or_default();
     Duration::from_millis(write_ms.into()) * ELECTION_WRITES + round_trip * 2
 }

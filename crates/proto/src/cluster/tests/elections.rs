@@ -57,6 +57,14 @@ fn election_is_repeated_only_after_the_slowest_disk_could_have_finished_it() {
     assert!(times.windows(2).all(|pair| pair[1] - pair[0] >= 3 * 600 + 300), "{times:?}");
 }
 
+/// As when two voters stand at once, because the disk of their controller has begun to hang.
+#[test]
+fn slow_disk_that_the_majority_does_not_need_delays_no_election() {
+    let hanging = ConsensusReport { write_ms: 1500, ..report(Leadership::None) };
+    let times = elections(&[(2, report(Leadership::None)), (3, hanging)]);
+    assert!(times[1] - times[0] < 1000, "{times:?}");
+}
+
 /// As when a leader has appended another entry after it resigned.
 #[test]
 fn voter_does_not_wait_for_the_election_of_one_that_cannot_win() {
