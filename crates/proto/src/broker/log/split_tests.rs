@@ -357,3 +357,13 @@ fn parent_names_the_topics_that_it_evicts_ahead_of_its_copy() {
     logs.note_evicted(PARENT, SEAL);
     assert_eq!(advance(&mut logs, 3, 4), Removed { named: Vec::new(), unnamed_to: Offset(4) });
 }
+
+/// The parent may be on another shard, so nothing else would make this one delete the progress of a group
+/// that has ended.
+#[test]
+fn pending_child_reports_the_groups_that_it_copies() {
+    let mut logs = before_plan();
+    logs.set_classes(Arc::new(planned()));
+    logs.values.apply(CHILD, Offset(1), &value("$.group-a-0u.cursor.0"));
+    assert_eq!(logs.values.take_group_changes().len(), 1);
+}

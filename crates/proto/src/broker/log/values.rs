@@ -318,13 +318,11 @@ impl Values {
     }
 
     fn note_change(&mut self, partition: PartitionId, topic: &str, change: ValueChange) {
-        // A pending child only repeats what its parent has reported.
-        if self.classes.is_pending(partition) {
-            return;
-        }
+        // A pending child only repeats what its parent has reported. But it may be on another shard, which
+        // has to know the groups whose end it must notice after the switch.
         if topic.starts_with(GROUP_KEY_PREFIX) {
             self.group_changes.push((topic.into(), change));
-        } else if topic.starts_with(PRESENCE_PREFIX) {
+        } else if topic.starts_with(PRESENCE_PREFIX) && !self.classes.is_pending(partition) {
             self.presence_changes.push(topic.into());
         }
     }
