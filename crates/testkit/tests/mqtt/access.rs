@@ -42,22 +42,23 @@ impl Site {
         let mut device =
             Device { peer: node.connect_from([10, 0, 0, host].into()), version: connect.version };
         let mut received = device.ask(node, &Packet::Connect(connect));
-        while received.is_empty() && !device.peer.ended(node) {
-            while let Some((_, command)) = node.runtime.receive() {
-                node.runtime.drained();
-                let RuntimeCommand::Login(sent) = command else { continue };
-                let (id, login) = *sent;
-                let version = self
-                    .users
-                    .passwords()
-                    .unwrap()
-                    .verify(&login.username.unwrap(), &login.password.unwrap());
-                let result = version.map_or(LoginResult::Denied, LoginResult::InPasswordFile);
-                node.command(ShardCommand::LoginResult(Box::new((id, result))));
-            }
-            received = device.receive(node);
+        while received.is_empty() && !device.peer.ended(&mut self.node) {
+            self.answer_logins();
+            received = device.receive(&mut self.node);
         }
         (device, received)
+    }
+
+    fn answer_logins(&mut self) {
+        while let Some((_, command)) = self.node.runtime.receive() {
+            self.node.runtime.drained();
+            let RuntimeCommand::Login(sent) = command else { continue };
+            let (id, login) = *sent;
+            let version =
+                self.users.passwords().unwrap().verify(&login.username.unwrap(), &login.password.unwrap());
+            let result = version.map_or(LoginResult::Denied, LoginResult::InPasswordFile);
+            self.node.command(ShardCommand::LoginResult(Box::new((id, result))));
+        }
     }
 
     fn subscribed(&mut self, connect: Connect<'_>, filter: &str) -> Device {
@@ -125,4 +126,23 @@ fn wrong_passwords_slow_down_the_guesser_and_lock_nobody_out() {
     assert_eq!(attempt(1, "owner", "secret"), "CONNACK 0x0 after 0 s");
     assert_eq!(attempt(1, "ann", "secret"), "CONNACK 0x0 after 2 s");
     assert_eq!(attempt(1, "ann", "secret"), "CONNACK 0x0 after 0 s");
+}
+
+#[test]
+fn many_connections_guess_no_faster_than_one() {
+    let mut site = Site::new();
+    let connect = Connect { password: Some(b"guess"), is_clean: true, ..user("ann") };
+    let version = connect.version;
+    let mut bytes = Vec::new();
+    Packet::Connect(connect).encode(version, &mut bytes);
+    for _ in 0..40 {
+        site.node.connect_from([10, 0, 0, 1].into()).send_raw(&mut site.node, &bytes);
+    }
+    let end = site.node.now + Duration::from_secs(3);
+    while site.node.now < end {
+        site.answer_logins();
+        site.node.advance(Duration::from_millis(10));
+    }
+    // Three are free, and the next ones come after 0.25, 0.75 and 1.75 s.
+    assert_eq!(site.node.stat(Stat::Logins), 6);
 }

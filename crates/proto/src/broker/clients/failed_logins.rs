@@ -1,8 +1,8 @@
 //! [`FailedLogins`]: counts wrong passwords, and says how long the next login has to wait.
 //!
-//! The wait comes before the password is checked, so a guesser learns nothing by leaving early. A login is
-//! never refused for earlier failures, and failures count only for the address that they come from. A
-//! stranger therefore cannot lock a user out.
+//! The wait comes before the password is checked, so a guesser learns nothing by leaving early. It also
+//! applies between the attempts for one name, so many connections guess no faster than one. Failures count
+//! only for the address that they come from, so a stranger cannot lock a user out.
 
 use crate::broker::base::identity::UserId;
 use crate::time::Time;
@@ -57,16 +57,28 @@ struct Counter {
     raised_at: Time,
 }
 
+fn delay_after(doublings: u32) -> Duration {
+    DELAY_MIN.saturating_mul(2_u32.saturating_pow(doublings)).min(DELAY_MAX)
+}
+
 impl FailedLogins {
     /// How long a login has to wait before it is checked. It also evicts the counters that are too old.
     pub(super) fn delay(&mut self, source: LoginSource, now: Time) -> Duration {
         self.evict(now);
         // The failures beyond the free ones, or `None` while some are still free.
         let excess = |source, free| self.counters.get(&source)?.failures.checked_sub(free);
-        match excess(source, FREE_FAILURES).max(excess(source.whole_address(), FREE_NAMES)) {
-            Some(doublings) => DELAY_MIN.saturating_mul(2_u32.saturating_pow(doublings)).min(DELAY_MAX),
-            None => Duration::ZERO,
-        }
+        let doublings = excess(source, FREE_FAILURES).max(excess(source.whole_address(), FREE_NAMES));
+        doublings.map_or(Duration::ZERO, delay_after)
+    }
+
+    /// When the password of this name may be checked again, if the wait after its last failure is not over.
+    ///
+    /// The counter of the address does not apply here. Otherwise one guesser would keep all devices behind
+    /// that address from connecting.
+    pub(super) fn blocked_until(&self, source: LoginSource, now: Time) -> Option<Time> {
+        let counter = self.counters.get(&source)?;
+        let until = counter.raised_at + delay_after(counter.failures.checked_sub(FREE_FAILURES)?);
+        (until > now).then_some(until)
     }
 
     pub(super) fn handle_failure(&mut self, source: LoginSource, now: Time) {

@@ -55,7 +55,7 @@ enum LoginEnd {
     Accepted,
     /// It was denied, or could not be checked.
     Failed,
-    /// Its client has left or was closed before the login was sent.
+    /// Its client has left or was closed before the login was sent, or the login has to wait again.
     NotSent,
 }
 
@@ -212,14 +212,22 @@ impl Clients<'_> {
         }
     }
 
-    /// Takes the next unsent login whose client still waits for it, and ends those before it.
+    /// Takes the next unsent login whose client still waits for it, and ends or delays those before it.
     fn next_login(&mut self) -> Option<(ConnectionId, Login)> {
         loop {
             let (_, id) = self.state.logins.unsent.pop_and_postpone()?;
             if self.state.get(id).is_some_and(|client| client.stalled == Some(Stall::Login))
                 && let Some(LoginStep::Offered(login)) = self.state.take_login_step(id.slot)
             {
-                return Some((id, *login));
+                // Another connection may have failed with this name while the login waited.
+                let source = login.name().map(|name| LoginSource::new(self.state[id.slot].user_id(), &name));
+                let failed = &self.state.logins.failed;
+                let Some(until) = source.and_then(|source| failed.blocked_until(source, self.turn.now))
+                else {
+                    return Some((id, *login));
+                };
+                self.state.set_login_step(id.slot, LoginStep::Offered(login));
+                self.state.logins.delayed.insert((until, id));
             }
             self.state.release_login(id, LoginEnd::NotSent);
         }
