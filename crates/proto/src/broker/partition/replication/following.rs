@@ -136,17 +136,17 @@ impl Replication {
         self.answer_chunk(leader, has_chunk);
     }
 
-    /// Checks that the store can take a chunk. A replica in memory takes any chunk.
+    /// Checks that a chunk is well-formed, and that the store can take it.
     fn admit_chunk(&mut self, chunk: &SnapshotChunk) -> Result<(), LogRefusal> {
+        if !chunk.is_ordered() {
+            return Err(LogRefusal::MalformedChunk);
+        }
         if !self.is_on_disk() {
             return Ok(());
         }
         // Such a chunk follows a refused one, or was read before this replica was deleted.
         if chunk.from > self.applied {
             return Err(LogRefusal::Gap);
-        }
-        if !chunk.is_ordered() {
-            return Err(LogRefusal::MalformedChunk);
         }
         // This fails if the disk is full or busy. The list is empty because a chunk adds no entries to the
         // tail.
