@@ -110,7 +110,7 @@ limits! {
     /// delay acknowledgements by up to 500 ms to batch them.
     ack_timeout_ms: 1_000 to 3_600_000 => shard.ack_timeout;
     /// Time in milliseconds that the node has to complete a publish. After that, the publish fails with the
-    /// error DEADLINE.
+    /// error DEADLINE. It has 4 s more while a change of the topic classes is in progress.
     publish_deadline_ms: 1_000 to 60_000 => shard.publish_deadline;
     /// Longest period in milliseconds over which clients are told to reconnect when their node is cut off
     /// from the cluster. It keeps them from all reaching the other nodes at once. The period is shorter if

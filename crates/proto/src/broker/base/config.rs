@@ -102,7 +102,23 @@ pub struct ShardConfig {
     pub connection_events: bool,
 }
 
+/// A publish may take this much longer while a change of the classes is pending, so that it outlasts the
+/// longest pause for a seal.
+pub const SPLIT_ALLOWANCE: Duration = Duration::from_secs(4);
+
 impl ShardConfig {
+    /// The time that is added to the limits of a publish which comes now.
+    #[inline]
+    pub(crate) fn publish_allowance(&self) -> Duration {
+        if self.classes.plan().is_some() { SPLIT_ALLOWANCE } else { Duration::ZERO }
+    }
+
+    /// When a publish that comes now ends with the outcome *unknown*.
+    #[inline]
+    pub(crate) fn deadline_of_publish(&self, now: Time) -> Time {
+        now + self.publish_deadline + self.publish_allowance()
+    }
+
     /// Whether users have a publish rate even if their tokens set none.
     #[must_use]
     pub const fn has_publish_rate(&self) -> bool {

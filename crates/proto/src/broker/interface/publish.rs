@@ -470,7 +470,7 @@ impl Broker<'_> {
             return Err(self.stall(id, Stall::RingFull(full)));
         }
         let count = publish.keys.iter().count();
-        let deadline = now + self.services.turn.config.publish_deadline;
+        let deadline = self.services.turn.config.deadline_of_publish(now);
         self.services.turn.work += work::FRAME * count as u64;
         let number = self.services.clients[id.slot].requests.open_keys(credit, deadline, count, parts.len());
         for KeysOfShard { home, keys } in parts {
@@ -539,7 +539,7 @@ impl Broker<'_> {
 /// result or its deadline has passed.
 #[inline]
 fn open_publish(client: &mut Client, credit: u32, config: &ShardConfig, now: Time) -> RequestNumber {
-    client.requests.open(credit, Some(now + config.publish_deadline))
+    client.requests.open(credit, Some(config.deadline_of_publish(now)))
 }
 
 #[inline]

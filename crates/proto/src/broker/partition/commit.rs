@@ -7,7 +7,6 @@
 //! A commit is decided with a clock that was read after everything that it counts. That is the only place
 //! where the lease matters: whatever was committed may be acknowledged and delivered at any later time.
 
-use super::append::LEADER_WAIT_MAX;
 use super::replication::{Committed, Entry};
 use super::restored_tail::RestoredTail;
 use super::state::{AppliedSnapshot, Publish, PublishStage};
@@ -347,7 +346,7 @@ impl PartitionsState {
     #[inline]
     fn set_timer(&mut self, id: PartitionId, next_trim_check: Option<Time>, now: Time) {
         let partition = self.partition_mut(id);
-        let publish_overdue = partition.next_waiting().map(|publish| publish.received_at + LEADER_WAIT_MAX);
+        let publish_overdue = partition.next_waiting().map(|publish| publish.overdue_at);
         let end_of_pause = partition.paused_until.filter(|until| *until > now);
         let tail_deadline = partition.restored_tail.and_then(RestoredTail::deadline);
         let next_proposal = partition.replication.next_proposal();

@@ -15,7 +15,6 @@
 //! The window of the user on the publisher's shard bounds the expensive messages that wait here, see
 //! `UserWindows`.
 
-use super::append::LEADER_WAIT_MAX;
 use super::state::Publish;
 use crate::broker::base::budget::Shares;
 use crate::broker::base::entry::Entry;
@@ -138,8 +137,8 @@ impl Intake {
         None
     }
 
-    /// The next publish whose turn has come, or that has waited for [`LEADER_WAIT_MAX`] and has to be
-    /// refused. The caller has to tell the two apart by `Publish::is_overdue`.
+    /// The next publish whose turn has come, or that has waited for too long and has to be refused. The
+    /// caller has to tell the two apart by `Publish::is_overdue`.
     pub(super) fn poll(&mut self, now: Time) -> Option<Entering> {
         let (_, id) = *self.due.first().filter(|(at, _)| *at <= now)?;
         let queue = self.queues.get_mut(&id).expect("a queue with a timer exists");
@@ -232,7 +231,7 @@ impl Intake {
             let open_at =
                 if first.is_expensive && !queue.is_flushed { queue.open_at() } else { queue.admitted_at };
             // It has to leave when it is overdue at the latest, so that it gets its refusal.
-            open_at.min(first.publish.received_at + LEADER_WAIT_MAX)
+            open_at.min(first.publish.overdue_at)
         });
         if due_at != queue.due_at {
             if let Some(before) = std::mem::replace(&mut queue.due_at, due_at) {

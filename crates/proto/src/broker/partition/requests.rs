@@ -102,7 +102,8 @@ impl Partitions<'_> {
         let attempt = Attempt { retry_of: publish.retry_of, predecessor, ..Attempt::default() };
         // An expensive publish is charged to a window of its user, and so always comes as a request.
         let is_expensive = false;
-        let publish = |entry| state::Publish::new(entry, attempt, origin, now, now);
+        let allowance = self.turn.config.publish_allowance();
+        let publish = |entry| state::Publish::new(entry, attempt, origin, now, now).with_allowance(allowance);
         self.admit(target.partition, entry, publish, is_expensive, now);
     }
 
@@ -116,7 +117,8 @@ impl Partitions<'_> {
         now: Time,
     ) {
         self.hide_sender(partition, &mut entry);
-        self.enter(partition, state::Publish::new(entry, attempt, origin, now, now));
+        let publish = state::Publish::new(entry, attempt, origin, now, now);
+        self.enter(partition, publish.with_allowance(self.turn.config.publish_allowance()));
     }
 
     /// Removes the sender from a message whose class does not show it to subscribers.
@@ -275,7 +277,10 @@ impl Partitions<'_> {
                 predecessor: predecessors.get(index as usize).copied().flatten(),
             };
             let origin = Origin::Request { slot, index };
-            let publish = |entry| state::Publish::new(entry, attempt, origin, accepted_at, now);
+            let allowance = self.turn.config.publish_allowance();
+            let publish = |entry| {
+                state::Publish::new(entry, attempt, origin, accepted_at, now).with_allowance(allowance)
+            };
             self.admit(target.partition, entry, publish, is_expensive, now);
         };
         if request.keys.is_empty() {

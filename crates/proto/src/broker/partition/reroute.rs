@@ -27,7 +27,6 @@ mod barrier;
 mod merge;
 mod predecessors;
 
-use super::append::LEADER_WAIT_MAX;
 use super::intake::Entering;
 use super::state::Publish;
 use super::{Origin, Partitions, PartitionsState, Reply};
@@ -130,7 +129,7 @@ impl Rerouting {
 
     /// Everything else waits for a command or for a slot in a ring, which both cause a turn.
     pub(super) fn wake(&self) -> Wake {
-        Wake::at(self.held.front().map(|first| first.publish.received_at + LEADER_WAIT_MAX))
+        Wake::at(self.held.front().map(|first| first.publish.overdue_at))
     }
 
     pub(super) fn invariants(&self) {
@@ -330,8 +329,10 @@ impl Partitions<'_> {
     fn refuse_overdue_held(&mut self, now: Time) {
         loop {
             let is_short = self.state.must_shed_publishes(self.turn);
-            let wait_max = if is_short { HOLD_WHILE_SHORT_MAX } else { LEADER_WAIT_MAX };
-            let is_overdue = |first: &mut Entering| now.since(first.publish.received_at) >= wait_max;
+            let is_overdue = |Entering { publish, .. }: &mut Entering| {
+                publish.is_overdue(now)
+                    || (is_short && now.since(publish.received_at) >= HOLD_WHILE_SHORT_MAX)
+            };
             let Some(entering) = self.state.rerouting.held.pop_front_if(is_overdue) else { return };
             self.refuse_held(entering, ErrorCode::Offline);
         }

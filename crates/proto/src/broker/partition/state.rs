@@ -86,6 +86,8 @@ pub(super) struct Publish {
     pub(super) accepted_at: Time,
     /// When this home shard got it.
     pub(super) received_at: Time,
+    /// From then on it is refused unless it can be appended at once.
+    pub(super) overdue_at: Time,
     /// When it was last appended or forwarded.
     pub(super) sent_at: Time,
     pub(super) origin: Origin,
@@ -98,7 +100,8 @@ pub(super) struct Publish {
 
 impl Publish {
     /// A publish whose result goes to `origin`. Its node has read it at `accepted_at`.
-    pub(super) const fn new(
+    #[inline]
+    pub(super) fn new(
         entry: Arc<Entry>,
         attempt: Attempt,
         origin: Origin,
@@ -113,6 +116,7 @@ impl Publish {
             sent_in: Generation(0),
             accepted_at,
             received_at: now,
+            overdue_at: now + LEADER_WAIT_MAX,
             sent_at: now,
             origin,
             stage: PublishStage::Waiting,
@@ -121,9 +125,14 @@ impl Publish {
         }
     }
 
-    /// Whether it has waited for so long that it is refused unless it can be appended at once.
+    /// Lets it wait longer, see [`crate::broker::base::config::SPLIT_ALLOWANCE`].
+    #[inline]
+    pub(super) fn with_allowance(self, allowance: std::time::Duration) -> Self {
+        Self { overdue_at: self.overdue_at + allowance, ..self }
+    }
+
     pub(super) fn is_overdue(&self, now: Time) -> bool {
-        now.since(self.received_at) >= LEADER_WAIT_MAX
+        now >= self.overdue_at
     }
 
     /// The outcome to report if the publish fails now: unknown if it may have been stored.

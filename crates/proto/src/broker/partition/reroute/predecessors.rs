@@ -5,6 +5,7 @@
 //! So [`Chains`] finds the nearest earlier message that goes to the same partition. A predecessor that has
 //! its result already is no longer needed, unless [`Refusals`] says that it may have failed.
 
+use crate::broker::base::config::SPLIT_ALLOWANCE;
 use crate::broker::base::entry::Entry;
 use crate::broker::mail::call::CALL_MAX;
 use crate::broker::mail::command::Predecessor;
@@ -18,7 +19,7 @@ use std::time::Duration;
 
 /// How long after a refusal a publish that names the refused one may still be waiting. An HTTP call goes on
 /// publishing until its end, whereas an MQTT connection stops as soon as it learns of the refusal.
-const REFUSAL_RELEVANT: Duration = CALL_MAX.saturating_add(LEADER_WAIT_MAX);
+const REFUSAL_RELEVANT: Duration = CALL_MAX.saturating_add(LEADER_WAIT_MAX).saturating_add(SPLIT_ALLOWANCE);
 
 /// The refusals that [`Refusals`] remembers exactly.
 const EXACT_MAX: usize = 4096;

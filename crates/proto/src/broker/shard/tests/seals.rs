@@ -198,3 +198,22 @@ fn publishes_from_several_partitions_enter_a_set_that_begins_empty_in_order() {
 fn publish_that_its_source_may_have_stored_does_not_enter_a_set_that_begins_empty() {
     assert_eq!(results_of_merge(1), [(1, None), (2, None), (3, Some(1))].into());
 }
+
+#[test]
+fn publish_outlasts_the_longest_pause() {
+    let mut nodes = Nodes::new(2);
+    let planned = classes().replaced_by(with_class("b.>"), &[]).unwrap();
+    let set_near = |nodes: &mut Nodes, epoch, is_switch_near| {
+        let split = SplitInfo { plan: planned.plan().unwrap().id(), stage: SplitStage::Near, is_switch_near };
+        let record =
+            PartitionInfo { split: Some(split), partition_epoch: epoch, ..partition_info(1, 1, &[1], &[1]) };
+        set_routes(nodes, epoch, &planned, &[(partition().0, record)].into());
+    };
+    set_near(&mut nodes, 2, true);
+    nodes.publish(2, 1);
+    nodes.now = nodes.now + std::time::Duration::from_secs(7);
+    nodes.run();
+    assert_eq!(last_forwarded(&nodes), None);
+    set_near(&mut nodes, 3, false);
+    assert!(last_forwarded(&nodes).is_some(), "the publish was refused");
+}

@@ -12,6 +12,8 @@
 //! `Copying`. That ends the attempts of all others, and they begin the next one together.
 
 use super::join_wait::has_almost_caught_up;
+use crate::broker::base::config::SPLIT_ALLOWANCE;
+use crate::broker::partition::append::LEADER_WAIT_MAX;
 use crate::broker::partition::replication::transfer::Transfer;
 use crate::broker::partition::replication::{SplitInfo, SplitStage};
 use crate::class::{PartitionId, PlanId};
@@ -24,9 +26,9 @@ use tracing::debug;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// The limit doubles with each failed attempt, because slow disks and a slow consensus might never finish
-/// within [`PAUSE_MIN`]. The longest pause exceeds the default deadline of a publish. That is better than
-/// attempts which delay the publishers again and again, and never succeed.
-const PAUSE_MAX: Duration = Duration::from_secs(8);
+/// within [`PAUSE_MIN`]. The longest pause leaves a publish two seconds for the consensus and for its commit.
+const PAUSE_MAX: Duration = Duration::from_secs(6);
+const _: () = assert!(PAUSE_MAX.as_secs() + 2 <= LEADER_WAIT_MAX.as_secs() + SPLIT_ALLOWANCE.as_secs());
 
 /// The time from a failed attempt to the next one, in which publishers make progress. It doubles with each
 /// failure.
