@@ -52,7 +52,7 @@ pub use base::ShardSetup;
 pub use base::budget::{Budget, Usage};
 pub use base::columns::{Column, Table};
 pub(crate) use base::config::SUBSCRIPTIONS_MAX;
-pub use base::config::{Access, ShardConfig};
+pub use base::config::{Access, SPLIT_ALLOWANCE, ShardConfig};
 pub use base::console::CONSOLE_PREFIX;
 pub use base::entry::Properties;
 pub use base::fair_queue::UserKey;
@@ -82,6 +82,7 @@ pub use mail::command::{
 pub use mail::groups::{GroupList, GroupName, GroupRow, MemberRow};
 pub use mail::lag::{Lag, PartLag};
 pub use mail::login::{Login, LoginResult};
+pub use mail::peer_message::{EndReply, EndRequest};
 pub use mail::query::{
     ConnectionFilter, ConnectionList, ConnectionRow, Probed, Query, QueryResult, SocketId, Subscriber,
     SubscriptionsRow, UserRow,

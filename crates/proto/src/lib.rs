@@ -37,9 +37,10 @@ pub mod collections {
 /// What the threads of a node send each other through their rings.
 pub mod commands {
     pub use crate::broker::{
-        AdminCommand, Command, LinksCommand, Login, LoginResult, PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES,
-        PeerMessages, PendingCheck, Predecessor, PublishRefusal, PublishRequest, Redirect, RequestNumber,
-        RuntimeCommand, SelfChecks, ShardCommand, SpareCapacity, StoreCommand, Stored,
+        AdminCommand, Command, EndReply, EndRequest, LinksCommand, Login, LoginResult,
+        PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES, PeerMessages, PendingCheck, Predecessor, PublishRefusal,
+        PublishRequest, Redirect, RequestNumber, RuntimeCommand, SelfChecks, ShardCommand, SpareCapacity,
+        StoreCommand, Stored,
     };
 }
 
@@ -64,9 +65,9 @@ pub mod query {
 pub mod shard {
     pub use crate::broker::{
         Access, Boundary, CloseFrame, DeliveryNumber, Denial, Footprint, FrameRange, HISTORY_ENTRY_BYTES,
-        Loss, Memory, Needs, Output, RESERVE_PART, Received, Routes, SESSION_SAVE_DELAY, Shard, ShardConfig,
-        ShardSetup, Staged, Stall, StoredBytes, StreamRules, UnprotectedBacklogs, Wake, footprint,
-        loan_capacity,
+        Loss, Memory, Needs, Output, RESERVE_PART, Received, Routes, SESSION_SAVE_DELAY, SPLIT_ALLOWANCE,
+        Shard, ShardConfig, ShardSetup, Staged, Stall, StoredBytes, StreamRules, UnprotectedBacklogs, Wake,
+        footprint, loan_capacity,
     };
 }
 

@@ -33,7 +33,7 @@ pub mod core {
     pub use multibeam_proto::class::{LIVE_PATTERN, Layout, Parent, Storage};
     pub use multibeam_proto::commands::Command;
     pub use multibeam_proto::shard::footprint;
-    pub use multibeam_proto::shard::{Shard, ShardConfig};
+    pub use multibeam_proto::shard::{SPLIT_ALLOWANCE, Shard, ShardConfig};
     pub use multibeam_proto::shard::{ShardSetup, StoredBytes};
     pub use multibeam_proto::stats::{Stat, StatKind};
     pub use multibeam_proto::topics::session_topic;

@@ -12,6 +12,7 @@
 //! | module | what it does |
 //! | --- | --- |
 //! | `copies` | follows the logs of other shards, and applies what arrives for a copy |
+//! | `ends` | finds out whether a cursor is past the end of its partition |
 //! | `readers` | answers requests to follow, and sends messages to readers on other shards |
 //! | `nodes` | sends messages to readers on other nodes |
 //! | `pages` | passes requests for pages on to a replica, and answers them there |
@@ -23,6 +24,7 @@
 //! `subscription/` tells the subscribers.
 
 mod copies;
+pub(crate) mod ends;
 pub(crate) mod lagging;
 mod nodes;
 pub(crate) mod pages;
@@ -45,6 +47,7 @@ use crate::class::PartitionId;
 use crate::ids::{ShardId, TopicLogId};
 use crate::time::Time;
 use copies::Request;
+use ends::EndChecks;
 use lagging::LaggingQueue;
 use multibeam_wire::link::NodeId;
 use nodes::NodeReaders;
@@ -80,7 +83,8 @@ impl Opener {
 pub(crate) struct FeedsState {
     /// For each thread, the requests that wait for a free slot in its ring.
     requests: Vec<VecDeque<Request>>,
-    /// For each thread, the number of this shard's requests to follow that it has not answered.
+    /// For each thread, the number of this shard's requests to follow, or to check a cursor, that it has not
+    /// answered.
     unanswered_follows: Vec<usize>,
     /// Copies that can't follow their logs until the home shard reaches a node with the partition.
     unreachable: BTreeSet<(PartitionId, TopicLogId)>,
@@ -88,6 +92,7 @@ pub(crate) struct FeedsState {
     /// whether this node has a lease. Requests for partitions without a record stay here.
     unanswered: Vec<Follow>,
     pages: PageRequests,
+    ends: EndChecks,
     /// Shards that have to be told when a partition can be reached again.
     awaiting_reach: BTreeSet<(PartitionId, ShardId)>,
     /// For each thread, the logs with messages that it has not got yet.
@@ -140,7 +145,11 @@ impl FeedsState {
     }
 
     pub(crate) fn wake(&self, partitions: &PartitionsState) -> Wake {
-        Wake::now_if(self.has_backlog()).min(Wake::at(self.stalled_read_deadline(partitions)))
+        Wake::earliest([
+            Wake::now_if(self.has_backlog()),
+            Wake::at(self.stalled_read_deadline(partitions)),
+            self.ends.wake(),
+        ])
     }
 
     /// Whether work was left for the next turn.
@@ -152,7 +161,10 @@ impl FeedsState {
     pub(crate) fn awaits_peers(&self, logs: &Logs) -> bool {
         let waits =
             |(id, upstream): (&PartitionId, &Upstream)| upstream.is_waiting() && logs.has_proxied(*id);
-        !self.unreachable.is_empty() || self.pages.awaits_peers() || self.upstreams.iter().any(waits)
+        !self.unreachable.is_empty()
+            || self.pages.awaits_peers()
+            || self.ends.awaits_peers()
+            || self.upstreams.iter().any(waits)
     }
 
     pub(crate) fn invariants(&self, logs: &Logs, turn: &Turn) {
@@ -292,13 +304,16 @@ impl Feeds<'_> {
         self.state.watermarks.remove_unknown(&classes);
         // The other node ignores requests for such a partition, so their senders would wait for ever.
         self.fail_forwarded(|_, partition| !classes.contains(partition));
+        self.fail_end_requests(|_, partition| !classes.contains(partition));
+        self.state.ends.remove_unknown(&classes);
     }
 
     /// The link to a node has ended, or was replaced by another one. The node stops being a reader, its
-    /// requests for pages are dropped, and those that were forwarded to it fail.
+    /// requests are dropped, and those that were forwarded to it fail.
     pub(crate) fn end_link(&mut self, node: NodeId) {
         self.state.end_node_reader(node);
         self.end_page_requests_of(node);
+        self.drop_end_requests_of(node);
     }
 
     /// Wakes the subscriptions and the other nodes that may have waited for this turn's commits of a

@@ -361,9 +361,9 @@ impl PartitionsState {
         Some(Position { generation: partition.generation(), offset: partition.replication.end() })
     }
 
-    /// Where the log ends, including the tail, if this node has a replica that does not lead.
-    pub(crate) fn end_of_follower(&self, id: PartitionId) -> Option<Position> {
-        let partition = self.table.get(id).filter(|partition| !partition.is_proxy && !partition.leads())?;
+    /// Where the log ends, including the tail, if this node has an in-sync replica.
+    pub(crate) fn end_of_tail(&self, id: PartitionId) -> Option<Position> {
+        let partition = self.table.get(id).filter(|partition| !partition.is_proxy)?;
         Some(Position { generation: partition.generation(), offset: partition.replication.end() })
     }
 

@@ -104,13 +104,8 @@ fn is_exempt(is_filter: bool, partition: PartitionId, turn: &Turn) -> bool {
 pub(crate) struct SubscriptionsState {
     /// Subscriptions that wait for the state of a topic log, each with how it is to begin.
     waiting: BTreeMap<(LogSlot, SubscriberRef), parts::Beginning>,
-    /// Topic logs with many waiting subscriptions that may be able to start, each with the next one to try.
+    /// Topic logs whose waiting subscriptions are started over several turns, each with the next one to try.
     starting: BTreeMap<LogSlot, SubscriberRef>,
-    /// Subscriptions that resume past the end of a partition. They are refused after the commits of the turn,
-    /// if that is still so.
-    seemingly_ahead: Vec<(ConnectionId, SubscriptionId)>,
-    /// Set while the commits of the turn are known, so that such a subscription is refused at once.
-    is_end_final: bool,
     /// A topic log whose subscribers were not woken for its last messages. Consecutive messages wake them
     /// only once.
     unwoken: Option<(LogSlot, UserId)>,
@@ -243,9 +238,7 @@ impl SubscriptionsState {
     pub(crate) fn wake(&self, turn: &Turn) -> Wake {
         Wake::earliest([
             Wake::now_if(self.broadcasts.has_backlog()),
-            Wake::now_if(
-                !self.starting.is_empty() || !self.seemingly_ahead.is_empty() || !self.exhausted.is_empty(),
-            ),
+            Wake::now_if(!self.starting.is_empty() || !self.exhausted.is_empty()),
             self.catch_ups.wake(turn.config.page_requests_max()),
             Wake::now_if(!self.awaited_pages.is_empty()),
             self.progress.wake(turn.now),

@@ -15,6 +15,7 @@ use crate::broker::base::{LogSlot, Turn, work};
 use crate::broker::log::topic_log::{Arrival, Source, TopicLog};
 use crate::broker::log::{Logs, PageRequest, TopicLogName};
 use crate::broker::mail::command::ShardCommand;
+use crate::broker::mail::peer_message::EndRequest;
 use crate::class::PartitionId;
 use crate::ids::{ShardId, TopicLogId};
 use multibeam_wire::{Offset, Position};
@@ -29,6 +30,8 @@ pub(super) enum Request {
     Unfollow(TopicLogId, TopicLogName),
     /// Asks for a page. The answer has the same number.
     ReadPage(u64, Box<PageRequest>),
+    /// Asks whether a partition has reached a cursor.
+    CheckEnd(PartitionId, EndRequest),
 }
 
 /// What has become of the first request of a queue.
@@ -129,7 +132,7 @@ impl Feeds<'_> {
         self.send_requests(home);
     }
 
-    fn queue_request(&mut self, to: ShardId, request: Request) {
+    pub(super) fn queue_request(&mut self, to: ShardId, request: Request) {
         self.state.requests[usize::from(to.0)].push_back(request);
         self.send_requests(to);
     }
@@ -147,19 +150,20 @@ impl Feeds<'_> {
     /// Whether requests wait for a free slot in the ring to `to`.
     pub(crate) fn has_requests(&self, to: ShardId) -> bool {
         let first = self.state.requests[usize::from(to.0)].front();
-        // A request to follow that waits for earlier ones needs no free slot yet. Their answers resume the
-        // queue.
-        first.is_some_and(|request| !matches!(request, Request::Follow(..)) || self.may_follow(to))
+        // A request that waits for earlier ones needs no free slot yet. Their answers resume the queue.
+        let is_limited = |request: &Request| matches!(request, Request::Follow(..) | Request::CheckEnd(..));
+        first.is_some_and(|request| !is_limited(request) || self.may_follow(to))
     }
 
-    /// Whether one more request to follow may be open. An answer can take long, for example while a partition
-    /// has no record, so these requests leave a quarter of the reply slots to publishes.
+    /// Whether one more request to follow, or to check a cursor, may be open. An answer can take long, for
+    /// example while a partition has no record, so these requests leave a quarter of the reply slots to
+    /// publishes.
     fn may_follow(&self, to: ShardId) -> bool {
         let replies = self.turn.config.ring_replies;
         self.state.unanswered_follows[usize::from(to.0)] < replies - replies / 4
     }
 
-    /// A home shard has answered a request to follow.
+    /// A home shard has answered a request to follow, or to check a cursor.
     pub(crate) fn count_answer(&mut self, from: ShardId) {
         self.state.unanswered_follows[usize::from(from.0)] -= 1;
     }
@@ -192,7 +196,15 @@ impl Feeds<'_> {
             Request::ReadPage(number, request) if self.outbox.quotas_mut().take_request(to) => {
                 ShardCommand::ReadPage(*number, request.clone())
             }
-            Request::Follow(..) | Request::Unfollow(..) | Request::ReadPage(..) => return Attempt::Blocked,
+            Request::CheckEnd(partition, request)
+                if self.may_follow(to) && self.outbox.quotas_mut().take_request(to) =>
+            {
+                self.state.unanswered_follows[usize::from(to.0)] += 1;
+                ShardCommand::CheckEnd(*partition, *request)
+            }
+            Request::Follow(..) | Request::Unfollow(..) | Request::ReadPage(..) | Request::CheckEnd(..) => {
+                return Attempt::Blocked;
+            }
         };
         self.outbox.send_to_shard(to, command);
         Attempt::Sent

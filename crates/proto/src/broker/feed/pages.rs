@@ -31,7 +31,7 @@ use tracing::debug;
 /// does not delay them.
 const STALLED_READ_MAX: Duration = Duration::from_millis(500);
 
-/// The sender of a request for a page.
+/// The sender of a request for a page, or for the end of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Requester {
     /// A shard of this node, which may be this one.

@@ -60,16 +60,6 @@ impl FeedsState {
         self.upstreams.entry(partition).or_default().count_answer();
     }
 
-    /// The upstream node, which does not lead, has said where its log ends.
-    pub(crate) fn handle_upstream_end(&mut self, partition: PartitionId, end: Position) {
-        self.upstreams.entry(partition).or_default().end = Some(end);
-    }
-
-    /// Where the log of the upstream node ended at its last answer, if it did not lead then.
-    pub(crate) fn upstream_end(&self, partition: PartitionId) -> Option<Position> {
-        self.upstreams.get(&partition)?.end
-    }
-
     /// This node has got a replica of a partition, or has lost it. See [`Feeds::poll_scan`].
     pub(crate) fn begin_switch(&mut self, partition: PartitionId) {
         self.note_rerouted(partition);
@@ -148,7 +138,7 @@ impl Feeds<'_> {
             PeerMessage::Ended { topic_log }
             | PeerMessage::Lost { topic_log, .. }
             | PeerMessage::Progress { topic_log, .. } => require_proxied(topic_log)?,
-            PeerMessage::Watermark(_) | PeerMessage::ReplicaEnd(_) => {}
+            PeerMessage::Watermark(_) => {}
             PeerMessage::ReadPage(_, request) => {
                 let is_possible = request.replay.is_none_or(|replay| replay.to > request.after.offset);
                 require(is_possible, Ignored::ImpossibleOffsets)?;
@@ -164,6 +154,8 @@ impl Feeds<'_> {
             // Any replica can answer a request for a page, also one that is not the upstream node any more.
             // The other messages do not change proxied logs.
             PeerMessage::Page(..)
+            | PeerMessage::CheckEnd(_)
+            | PeerMessage::End(_)
             | PeerMessage::Replica(_)
             | PeerMessage::Publish(_)
             | PeerMessage::Published { .. }
@@ -291,15 +283,6 @@ impl Feeds<'_> {
             self.outbox.answer(former, partition, PeerMessage::UnfollowAll);
         }
         self.follow_again(partition);
-    }
-
-    /// Makes the leader the upstream node, if it can be. Returns whether the node has changed, in which case
-    /// all proxied logs are requested anew.
-    pub(crate) fn follow_leader(&mut self, partition: PartitionId) -> bool {
-        let former = self.state.upstream_node(partition);
-        self.state.upstreams.entry(partition).or_default().wants_leader = true;
-        self.choose_upstream(partition);
-        self.state.upstream_node(partition) != former
     }
 
     /// Nothing more will arrive that a node has sent for the proxied logs of a partition: it has confirmed

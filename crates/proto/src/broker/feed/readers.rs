@@ -129,16 +129,10 @@ impl Feeds<'_> {
         let wants_latest =
             self.turn.config.classes.class(name.partition.class).overflow != Overflow::Conflate;
         let start = if wants_latest && !follow.continues() { log.start_of_cache() } else { log.first_prev() };
-        // Only a leader with a lease knows this. It lets the reader refuse cursors that are past the end of
-        // the partition.
+        // Only a leader with a lease knows this. It confirms the reader's cursors without a further request.
         let newest = self.partitions.newest(name.partition, self.turn);
         let state = TopicLogState { start: start.offset, newest, ..log.state() };
         self.add_reader(slot, &follow, start, wants_latest);
-        if let Reader::Node(number) = follow.reader
-            && let Some(end) = self.partitions.end_of_follower(name.partition)
-        {
-            self.answer_node(number, name.partition, PeerMessage::ReplicaEnd(end));
-        }
         // The answer goes first, because a copy needs its state before its first message.
         self.answer(&follow, Ok(state));
         self.send_to(follow.reader);

@@ -3,7 +3,6 @@
 use crate::broker::base::routes::PartitionInfo;
 use crate::broker::log::TopicLogName;
 use crate::ids::{Replica, TopicLogId};
-use multibeam_wire::Position;
 use multibeam_wire::link::NodeId;
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -35,10 +34,6 @@ pub(super) struct Upstream {
     to_unfollow: VecDeque<(TopicLogId, TopicLogName)>,
     /// Requests without an answer.
     unanswered: usize,
-    /// Where the log of the node ended at its last answer, if it did not lead then.
-    pub(super) end: Option<Position>,
-    /// Makes the next choice prefer the leader, even to a node that is in use.
-    pub(super) wants_leader: bool,
 }
 
 impl Upstream {
@@ -62,17 +57,13 @@ impl Upstream {
         let first = rank.checked_rem(replicas.clone().count()).unwrap_or(0);
         let rotated = replicas.clone().skip(first).chain(replicas.take(first));
         let mut candidates = rotated.map(|replica| replica.node).filter(|node| is_linked(*node));
-        let wants_leader = std::mem::take(&mut self.wants_leader);
-        let wanted = candidates
-            .clone()
-            .find(|node| wants_leader && Some(*node) == record.leader && !self.former.contains(node));
         // A change means that all logs are requested anew, so a new leader alone is no reason for one.
         let is_in_use = !self.followed.is_empty() || self.is_waiting();
-        if wanted.is_none() && is_in_use && candidates.clone().any(|node| Some(node) == self.node) {
+        if is_in_use && candidates.clone().any(|node| Some(node) == self.node) {
             return;
         }
         // What a former node has sent for earlier requests could not be told from its answers to new ones.
-        let node = wanted.or_else(|| candidates.find(|node| !self.former.contains(node)));
+        let node = candidates.find(|node| !self.former.contains(node));
         if node == self.node {
             return;
         }
@@ -92,7 +83,6 @@ impl Upstream {
         self.followed.clear();
         self.to_unfollow.clear();
         self.unanswered = 0;
-        self.end = None;
     }
 
     /// Queues a request for a topic log. Returns false if one is already waiting to be sent. Without an

@@ -9,12 +9,12 @@
 //! Each command belongs to one of three kinds of flow, so that threads cannot deadlock:
 //!
 //! * *request with a reserved reply slot*: [`ShardCommand::Publish`], [`ShardCommand::Follow`],
-//!   [`ShardCommand::ReadPage`], [`ShardCommand::Probe`], [`LinksCommand::SendToPeer`],
-//!   [`ShardCommand::FromPeer`], [`ShardCommand::Routes`], [`ShardCommand::BorrowAdmission`],
-//!   [`StoreCommand::ToStore`]. The sender has reserved the slot for the reply. For [`ShardCommand::Call`],
-//!   whose result may take seconds, it has reserved memory instead, and the shard keeps the
-//!   [`AdminCommand::CallResult`] until the ring has capacity. [`RuntimeCommand::Login`] works in the same
-//!   way.
+//!   [`ShardCommand::ReadPage`], [`ShardCommand::CheckEnd`], [`ShardCommand::Probe`],
+//!   [`LinksCommand::SendToPeer`], [`ShardCommand::FromPeer`], [`ShardCommand::Routes`],
+//!   [`ShardCommand::BorrowAdmission`], [`StoreCommand::ToStore`]. The sender has reserved the slot for the
+//!   reply. For [`ShardCommand::Call`], whose result may take seconds, it has reserved memory instead, and
+//!   the shard keeps the [`AdminCommand::CallResult`] until the ring has capacity. [`RuntimeCommand::Login`]
+//!   works in the same way.
 //! * *cursor with credit*: [`ShardCommand::Append`], [`ShardCommand::Lost`], [`ShardCommand::Progress`].
 //!   These are sent while the ring has capacity. Otherwise the reader's cursor stays where it is in the home
 //!   shard's log. If messages are evicted meanwhile, the reader detects the gap from the `prev` of the next
@@ -31,6 +31,7 @@
 
 use super::call::{Call, CallResult};
 use super::login::{Login, LoginResult};
+use super::peer_message::{EndReply, EndRequest};
 use super::pieces::CopyCommand;
 use super::query::{Query, QueryResult};
 use super::self_checks::SelfChecks;
@@ -162,6 +163,10 @@ pub enum ShardCommand {
     /// Home shard → shard: the page for the request with this number, or `None` if no replica can serve it at
     /// the moment.
     Page(u64, Option<Box<Page>>),
+    /// Shard → home shard: has the partition reached a cursor? Answered by [`ShardCommand::End`].
+    CheckEnd(PartitionId, EndRequest),
+    /// Home shard → shard: how far the partition is known to have come.
+    End(PartitionId, EndReply),
     /// Home shard → shard: topic logs of the partition can be followed again. It comes after a
     /// [`ShardCommand::Followed`] with `OFFLINE`, which is sent when no replica can be reached, so that
     /// waiting requests do not hold reply slots.
@@ -357,6 +362,7 @@ impl ShardCommand {
             | Self::PublishWaits
             | Self::Followed { .. }
             | Self::Page(..)
+            | Self::End(..)
             | Self::LentAdmission(_)
             | Self::SentToPeer(_) => true,
             Self::Publish(_)
@@ -366,6 +372,7 @@ impl ShardCommand {
             | Self::ReroutedResults(_)
             | Self::Follow { .. }
             | Self::ReadPage(..)
+            | Self::CheckEnd(..)
             | Self::Append { .. }
             | Self::Watermark { .. }
             | Self::RequestProgress(_)
@@ -400,6 +407,7 @@ impl ShardCommand {
             Self::Publish(_)
                 | Self::Follow { .. }
                 | Self::ReadPage(..)
+                | Self::CheckEnd(..)
                 | Self::BorrowAdmission
                 | Self::FromPeer(_)
                 | Self::Routes(_)

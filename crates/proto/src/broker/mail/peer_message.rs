@@ -34,7 +34,10 @@ pub(crate) enum PeerMessage<E = Arc<Entry>> {
     /// To the leader's node: a publish from one of the sender's clients. Publishes are forwarded in order.
     Publish(ForwardedPublish<E>),
     /// The result of a publish.
-    Published { number: u64, result: ForwardResult },
+    Published {
+        number: u64,
+        result: ForwardResult,
+    },
     /// To a node with a replica: the topic logs that the sender starts or stops following.
     Follow(Vec<FollowChange>),
     /// The sender follows no topic log of the partition any more.
@@ -42,7 +45,10 @@ pub(crate) enum PeerMessage<E = Arc<Entry>> {
     /// Answer to [`PeerMessage::UnfollowAll`]: no more messages will be sent for those topic logs.
     Unfollowed,
     /// The state of a topic log, or an error code. The messages after the requested position are sent next.
-    Followed { topic_log: TopicLogId, result: Result<TopicLogState, u16> },
+    Followed {
+        topic_log: TopicLogId,
+        result: Result<TopicLogState, u16>,
+    },
     /// The next message of topic logs that the receiver follows.
     Delivered {
         position: Position,
@@ -55,11 +61,19 @@ pub(crate) enum PeerMessage<E = Arc<Entry>> {
     },
     /// A followed topic log was removed because its topic may have moved to another partition. The receiver
     /// has to follow it again.
-    Ended { topic_log: TopicLogId },
+    Ended {
+        topic_log: TopicLogId,
+    },
     /// A followed topic log has lost all messages up to that position, or begins a new generation.
-    Lost { topic_log: TopicLogId, to: Position },
+    Lost {
+        topic_log: TopicLogId,
+        to: Position,
+    },
     /// A followed topic log has no further message up to that position.
-    Progress { topic_log: TopicLogId, to: Position },
+    Progress {
+        topic_log: TopicLogId,
+        to: Position,
+    },
     /// To the upstream node: read a page for a subscription that catches up. Answered by
     /// [`PeerMessage::Page`] with the same number.
     ReadPage(u64, Box<PageRequest>),
@@ -76,10 +90,34 @@ pub(crate) enum PeerMessage<E = Arc<Entry>> {
     Watermark(Position),
     /// From the leader of a parent to the other nodes: the partition has committed up to here. With
     /// `is_answered`, the receiver has got the result of each of its publishes that is stored up to here.
-    Committed { to: Position, is_answered: bool },
-    /// Precedes the [`PeerMessage::Followed`] of a replica that does not lead: its log ends here, including
-    /// the entries that are not committed yet.
-    ReplicaEnd(Position),
+    Committed {
+        to: Position,
+        is_answered: bool,
+    },
+    /// To a replica: has the partition reached a cursor? Answered by [`PeerMessage::End`].
+    CheckEnd(EndRequest),
+    End(EndReply),
+}
+
+/// Asks whether a partition has reached a position.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct EndRequest {
+    /// The reply has the same number.
+    pub number: u64,
+    pub cursor: Position,
+    /// Whether the receiver may ask another node. A replica that asks its leader forbids that, so that no
+    /// request can go round in a circle.
+    pub may_forward: bool,
+}
+
+/// The answer to an [`EndRequest`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct EndReply {
+    pub number: u64,
+    /// The partition has reached this position. It is the default position if no replica could be asked.
+    pub end: Position,
+    /// Set by a leader with a lease: no message after `end` had been delivered when it answered.
+    pub is_final: bool,
 }
 
 /// A topic log that a node without a replica starts or stops following.
@@ -198,7 +236,8 @@ impl PeerMessage {
             PeerMessage::RequestProgress(name) => Self::RequestProgress(name),
             PeerMessage::Watermark(to) => Self::Watermark(to),
             PeerMessage::Committed { to, is_answered } => Self::Committed { to, is_answered },
-            PeerMessage::ReplicaEnd(end) => Self::ReplicaEnd(end),
+            PeerMessage::CheckEnd(request) => Self::CheckEnd(request),
+            PeerMessage::End(reply) => Self::End(reply),
             PeerMessage::ReadPage(number, request) => Self::ReadPage(number, request),
             PeerMessage::ReadRepair(damage, committed) => Self::ReadRepair(damage, committed),
             PeerMessage::Repair(damage, chunk) => {

@@ -28,7 +28,7 @@ impl Shard {
         self.turn.work += work::FRAME;
         // A reply frees the slot that was reserved for it, so requests that wait for such a slot can go on.
         if command.is_reply() {
-            if matches!(command, ShardCommand::Followed { .. }) {
+            if matches!(command, ShardCommand::Followed { .. } | ShardCommand::End(..)) {
                 self.feeds().count_answer(from);
             }
             self.outbox.quotas_mut().replied(from);
@@ -86,6 +86,10 @@ impl Shard {
                 self.feeds.queue_page_request(Requester::Shard(from), number, request)
             }
             ShardCommand::Page(number, page) => self.subscriptions().handle_page(number, page),
+            ShardCommand::CheckEnd(partition, request) => {
+                self.feeds.queue_end_request(Requester::Shard(from), partition, request)
+            }
+            ShardCommand::End(partition, reply) => self.feeds().handle_end(partition, reply),
             ShardCommand::Reachable { partition } => self.feeds().handle_reachable(partition),
             ShardCommand::Copy(command) => self.partitions.handle_copy(from, command),
             // Shards lend each other tokens of the rate at which they admit returning clients.

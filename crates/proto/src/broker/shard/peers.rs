@@ -187,7 +187,10 @@ impl Shard {
             PeerMessage::Committed { to, is_answered } => {
                 self.partitions().handle_announced_commit(partition, node, to, is_answered)
             }
-            PeerMessage::ReplicaEnd(end) => self.feeds.handle_upstream_end(partition, end),
+            PeerMessage::CheckEnd(request) => {
+                self.feeds.queue_end_request(Requester::Node(node), partition, request)
+            }
+            PeerMessage::End(reply) => self.feeds().handle_forwarded_end(node, reply),
             PeerMessage::RequestProgress(name) => self.subscriptions().handle_progress_request(&name),
             PeerMessage::ReadPage(number, request) => {
                 self.feeds.queue_page_request(Requester::Node(node), number, request)

@@ -3,6 +3,7 @@
 
 mod attempts;
 mod commit;
+mod ends;
 mod generations;
 mod intake;
 mod peers;

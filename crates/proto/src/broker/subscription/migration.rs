@@ -320,7 +320,7 @@ impl Subscriptions<'_> {
                 let received_to = migration.and_then(|it| it.received_to.get(&self.logs[sub.log].partition));
                 let continuation = Continuation { replay, complete_to: self.complete_to(sub, received_to) };
                 let continuation = Some(Box::new(continuation));
-                (StartKind::After, Beginning { requested: None, reports_replay_end, continuation })
+                (StartKind::After, Beginning { reports_replay_end, continuation, ..Beginning::default() })
             }
         };
         let has_presence = !self.state.unlisted.contains(subscriber);

@@ -6,6 +6,7 @@
 use super::Subscriptions;
 use crate::broker::base::Turn;
 use crate::broker::clients::cursors::StartKind;
+use crate::broker::feed::ends::CheckTicket;
 use crate::broker::log::TopicLogName;
 use crate::broker::log::pages::Replay;
 use crate::class::{ClassSet, Lane, PartitionId};
@@ -37,6 +38,8 @@ pub(super) struct Beginning {
     pub(super) reports_replay_end: bool,
     /// Set if it had started before a split, and waits for the second time.
     pub(super) continuation: Option<Box<Continuation>>,
+    /// Tells which replies of the leader can refute its position. It is set when the cursor joins a log.
+    pub(super) ticket: CheckTicket,
 }
 
 /// The replay that a client has asked for.

@@ -22,6 +22,7 @@ use crate::broker::base::{LogSlot, SubIndex, Turn, work};
 use crate::broker::clients::cursors::{StartKind, Sub, SubState, Waiting};
 use crate::broker::clients::requests::Answer;
 use crate::broker::feed::Opener;
+use crate::broker::feed::ends::{CheckTicket, Verdict};
 use crate::broker::feed::scans::{SCANS_SHARE, Visited};
 use crate::broker::log::pages::{Replay, ReplayKind};
 use crate::broker::log::topic_log::{Source, SubscriberRef, TopicLog};
@@ -192,13 +193,10 @@ impl Subscriptions<'_> {
             SystemStart::New => None,
             SystemStart::After(position) => Some(position),
         };
-        // If the cursor is invalid here, it starts with new messages, and its answer has the position.
-        for cursor in [cursor, None] {
-            let part = Part::resuming(name.clone(), cursor, StartKind::New);
-            let no_request = None;
-            if self.add(id, SubscriptionId::SYSTEM, no_request, vec![part]).is_ok() {
-                break;
-            }
+        let no_request = None;
+        let part = Part::resuming(name, cursor, StartKind::New);
+        if let Err(code) = self.add(id, SubscriptionId::SYSTEM, no_request, vec![part]) {
+            self.report_refusal(id, SubscriptionId::SYSTEM, no_request, code);
         }
     }
 
@@ -289,7 +287,9 @@ impl Subscriptions<'_> {
         log.subscribers.push(subscriber);
         // A cursor that had started before a split is known to be valid.
         let unverified = sub.resumes_at().filter(|_| part.beginning.continuation.is_none());
-        self.state.waiting.insert((slot, subscriber), part.beginning);
+        self.state
+            .waiting
+            .insert((slot, subscriber), Beginning { ticket: self.feeds.check_ticket(), ..part.beginning });
         self.turn.stats.add(Stat::Subscriptions, u64::from(!id.is_internal()));
         let unlisted_bytes =
             if part.has_presence { 0 } else { self.state.unlisted.add(subscriber, slot, log) };
@@ -310,6 +310,7 @@ impl Subscriptions<'_> {
         let replies_needed = self.feeds().follow(slot, unverified);
         self.clients[id.slot].cursors[subscriber.sub].state =
             SubState::Waiting(Waiting { replies_needed, ..waiting });
+        self.check_cursor(subscriber);
         subscriber.sub
     }
 
@@ -322,7 +323,10 @@ impl Subscriptions<'_> {
     pub(super) fn start(&mut self, id: ConnectionId, subscription: SubscriptionId) -> Result<(), ErrorCode> {
         let waiting =
             || self.clients[id.slot].cursors.with_id(subscription).filter(|(_, sub)| sub.is_waiting());
-        let is_out_of_reach = |sub: &Sub| self.feeds.is_out_of_reach(sub.log, self.logs, self.turn);
+        let is_out_of_reach = |sub: &Sub| {
+            self.feeds.is_out_of_reach(sub.log, self.logs, self.turn)
+                || self.verdict(sub) == Verdict::Unreachable
+        };
         let is_unanswered = |sub: &Sub| sub.waiting().is_some_and(Waiting::is_answer_owed);
         // The first answer, and the one after a split, wait for all partitions that can be reached. The
         // search goes backwards, because this runs for each reply, and the last partition tends to get the
@@ -347,13 +351,7 @@ impl Subscriptions<'_> {
         if ready.is_empty() && unreachable.is_empty() {
             return Ok(());
         }
-        if let Some((_, ahead)) = ready.iter().find(|(_, sub)| self.is_ahead(sub)) {
-            // The end of the partition may still move in this turn, so the refusal waits until after its
-            // commits.
-            if !self.state.is_end_final {
-                self.state.seemingly_ahead.push((id, subscription));
-                return Ok(());
-            }
+        if let Some((_, ahead)) = ready.iter().find(|(_, sub)| self.verdict(sub) == Verdict::Ahead) {
             self.record_cursor_ahead(id, ahead);
             self.end(id, subscription);
             return Err(ErrorCode::CursorAhead);
@@ -405,10 +403,15 @@ impl Subscriptions<'_> {
         ancestors.map(|ancestor| ancestor.partition).collect()
     }
 
-    /// Whether a waiting cursor can be placed. It must not start from a state that is known to be too old:
-    /// that of a log before its reset for a new generation, of a replica that may lack acknowledged messages,
-    /// of a copy that has not reached the cursor, or of a log of the former classes.
+    /// Whether a waiting cursor can be placed or refused.
     fn is_ready(&self, sub: &Sub) -> bool {
+        self.has_current_state(sub) && matches!(self.verdict(sub), Verdict::Valid | Verdict::Ahead)
+    }
+
+    /// A cursor must not start from a state that is known to be too old: that of a log before its reset for a
+    /// new generation, of a replica that may lack acknowledged messages, of a copy that has not reached the
+    /// cursor, or of a log of the former classes.
+    fn has_current_state(&self, sub: &Sub) -> bool {
         let log = &self.logs[sub.log];
         log.has_state()
             && !self.logs.is_outdated(sub.log)
@@ -417,14 +420,29 @@ impl Subscriptions<'_> {
             && (log.source == Source::Replica || !is_undecided(log, sub))
     }
 
-    /// Whether a subscription resumes past the end of a partition that this shard leads.
-    fn is_ahead(&self, sub: &Sub) -> bool {
+    /// The position of a waiting cursor, if its topic log does not show that the partition has reached it.
+    fn unconfirmed(&self, sub: &Sub) -> Option<(Position, CheckTicket)> {
         let log = &self.logs[sub.log];
-        log.source == Source::Replica
-            && self
-                .partitions
-                .newest(log.partition, self.turn)
-                .is_some_and(|newest| sub.resumes_at() > Some(newest))
+        let cursor = sub.resumes_at().filter(|cursor| *cursor > log.head())?;
+        let beginning = &self.state.waiting[&(sub.log, log.subscribers[sub.subscriber as usize])];
+        // A cursor that had started before a split is known to be valid.
+        beginning.continuation.is_none().then_some((cursor, beginning.ticket))
+    }
+
+    fn verdict(&self, sub: &Sub) -> Verdict {
+        self.unconfirmed(sub).map_or(Verdict::Valid, |(cursor, ticket)| {
+            self.feeds.verdict(self.logs[sub.log].partition, cursor, ticket)
+        })
+    }
+
+    /// Has the position of a waiting cursor checked, unless the state that it waits for may confirm it.
+    fn check_cursor(&mut self, subscriber: SubscriberRef) {
+        let sub = self.clients[subscriber.client].cursors[subscriber.sub];
+        let log = &self.logs[sub.log];
+        let awaits_state = !log.has_state() || (log.source != Source::Replica && is_undecided(log, &sub));
+        if !awaits_state && let Some((cursor, ticket)) = self.unconfirmed(&sub) {
+            self.feeds().check_cursor(sub.log, cursor, ticket);
+        }
     }
 
     /// Turns a waiting cursor into an active one at its start position, and makes it pending. `channel` is
@@ -435,7 +453,7 @@ impl Subscriptions<'_> {
         let mut sub = cursors[index];
         self.turn.work += self.logs.evict_sealed(sub.log) as u64;
         let log = &self.logs[sub.log];
-        let Beginning { requested, reports_replay_end, continuation } =
+        let Beginning { requested, reports_replay_end, continuation, .. } =
             self.state.waiting.remove(&(sub.log, subscriber)).expect("a waiting cursor is listed");
         let continuation = continuation.as_deref().copied();
         // A replay with an end of its own has waited with its cursor at that end, and now goes back to where
@@ -608,6 +626,8 @@ impl Subscriptions<'_> {
         let id = self.clients.id(subscriber.client);
         if result.is_err() {
             self.end(id, sub.id);
+        } else {
+            self.check_cursor(subscriber);
         }
         if let Err(code) = result.and_then(|()| self.start(id, sub.id)) {
             self.report_refusal(id, sub.id, sub.request(), code);
@@ -662,9 +682,9 @@ impl Subscriptions<'_> {
         self.request_state_again(slot);
     }
 
-    /// Applies the state of the log that a copy follows, and refuses the subscriptions that it shows to be
-    /// past the end.
+    /// Applies the state of the log that a copy follows.
     fn apply_state(&mut self, slot: LogSlot, state: TopicLogState) {
+        let partition = self.logs[slot].partition;
         let was_unknown = !self.logs[slot].has_state();
         if !was_unknown && self.logs[slot].generation() < state.generation {
             debug!(
@@ -688,57 +708,9 @@ impl Subscriptions<'_> {
         if was_unknown && self.logs[slot].is_proxied() {
             self.move_subscribers(&self.logs[slot].name());
         }
-        // The cursor of a topic that has moved may be past the end of its former partition.
-        if let Some(newest) = state.newest.filter(|_| !self.has_moved(slot)) {
-            self.refuse_ahead(slot, newest);
-        } else if self.logs.at(slot).is_some_and(TopicLog::is_proxied) {
-            self.ask_leader_if_ahead(slot);
-        }
-    }
-
-    /// Lets a proxy follow the leader if a subscription resumes past the log of the follower that it follows
-    /// now. The subscription would skip all messages up to its cursor, and only the leader may refuse it.
-    ///
-    /// A follower that is in sync has every delivered message, at least in its tail. So valid cursors do not
-    /// draw the proxies to the leader.
-    fn ask_leader_if_ahead(&mut self, slot: LogSlot) {
-        let partition = self.logs[slot].partition;
-        let Some(end) = self.feeds.upstream_end(partition) else { return };
-        let mut ahead = self.collect_waiting(slot);
-        ahead.retain(|subscriber| {
-            let is_verified = |beginning: &Beginning| beginning.continuation.is_some();
-            !self.state.waiting.get(&(slot, *subscriber)).is_some_and(is_verified)
-                && self.clients.sub(*subscriber).is_some_and(|sub| {
-                    sub.resumes_at() > Some(end)
-                        && sub.waiting().is_some_and(|waiting| waiting.replies_needed == 0)
-                })
-        });
-        if ahead.is_empty() || !self.feeds().follow_leader(partition) {
-            return;
-        }
-        for subscriber in ahead {
-            if let Some(waiting) = self.clients[subscriber.client].cursors[subscriber.sub].waiting_mut() {
-                waiting.replies_needed = 1;
-            }
-        }
-    }
-
-    /// Refuses the waiting subscriptions that resume past the end of the partition.
-    fn refuse_ahead(&mut self, slot: LogSlot, newest: Position) {
-        for subscriber in self.collect_waiting(slot) {
-            // A reply that was requested before the subscription came may be older than its cursor, and
-            // proves nothing. Neither does any reply for a cursor that had started before a split.
-            let is_ahead = |sub: &&Sub| {
-                sub.resumes_at() > Some(newest)
-                    && self.state.waiting.get(&(slot, subscriber)).is_some_and(|it| it.continuation.is_none())
-                    && sub.waiting().is_some_and(|waiting| waiting.replies_needed == 0)
-            };
-            if let Some(sub) = self.clients.sub(subscriber).filter(is_ahead).copied() {
-                let id = self.clients.id(subscriber.client);
-                self.record_cursor_ahead(id, &sub);
-                self.end(id, sub.id);
-                self.report_refusal(id, sub.id, sub.request(), ErrorCode::CursorAhead);
-            }
+        // This saves the check of most cursors that are past the head of their topic.
+        if let Some(newest) = state.newest {
+            self.feeds.note_end(partition, newest);
         }
     }
 
@@ -776,18 +748,12 @@ impl Subscriptions<'_> {
         }
     }
 
-    /// Decides what had to wait for the commits of the turn: subscriptions that seem to be ahead, the
+    /// Decides what had to wait for the commits of the turn: the checks of cursors, the
     /// requests of readers, broadcasts, and pages.
     pub(crate) fn after_commits(&mut self) {
-        self.state.is_end_final = true;
-        for (id, subscription) in std::mem::take(&mut self.state.seemingly_ahead) {
-            // The client may have left during the turn.
-            let Some(client) = self.clients.get(id) else { continue };
-            // The request is read first, because a refusal removes the cursors that have it.
-            let request = client.cursors.with_id(subscription).find_map(|(_, sub)| sub.request());
-            if let Err(code) = self.start(id, subscription) {
-                self.report_refusal(id, subscription, request, code);
-            }
+        self.feeds().advance_end_checks();
+        while let Some(slot) = self.feeds.poll_checked_log() {
+            self.state.starting.insert(slot, SubscriberRef::default());
         }
         // These start the subscriptions of crowded logs, wake the subscribers of the last message, announce
         // how far quiet logs have come, wake the subscribers of large logs, and answer the requests to
@@ -797,7 +763,6 @@ impl Subscriptions<'_> {
         self.announce_progress();
         self.advance_broadcasts();
         self.feeds().answer_requests();
-        self.state.is_end_final = false;
         // Other shards learn which partitions can be reached again, and the entries that they have handled
         // are freed.
         self.feeds().send_reachable();

@@ -398,28 +398,3 @@ fn conditional_publishes_are_appended_over_several_turns() {
     };
     check(history, &(VALUES, true), Mutation::WorkUnlimited);
 }
-
-#[test]
-fn proxy_of_a_follower_lets_the_leader_refuse_a_cursor_that_is_ahead() {
-    use multibeam_wire::{Start, Subscribe, SubscriptionId};
-    let mut nodes = Nodes::new(3);
-    nodes.set_link(1, 3, None);
-    nodes.set_replicas(1, 1, &[1, 2]);
-    nodes.follow(3, 0, &topic());
-    nodes.set_link(1, 3, Some(2));
-    nodes.store(1, entry(&partition().1.nth(1).unwrap(), 1));
-    nodes.run();
-    let client = nodes.connect(3);
-    // Returns the number of subscriptions that the client has then, and the upstream node.
-    let mut resume_at = |offset: u8| {
-        let start = Start::After(Position::new(1, offset.into()));
-        let subscribe =
-            Subscribe { subscription: SubscriptionId(offset.into()), topic: &topic(), start, presence: true };
-        nodes.shard(3).broker().subscribe(client, &subscribe, &[]);
-        nodes.run();
-        let shard = nodes.shard(3);
-        (shard.clients[client.slot].cursors.iter().count(), shard.feeds.upstream_node(partition().0))
-    };
-    assert_eq!(resume_at(1), (1, Some(NodeId(2))));
-    assert_eq!(resume_at(2), (1, Some(NodeId(1))));
-}
