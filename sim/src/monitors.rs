@@ -113,7 +113,10 @@ impl Monitors {
     fn process(&self, world: &World, incarnation: &Incarnation) -> RefMut<'_, Process> {
         let new = || Process {
             memory: Memory::default(),
-            connections: NodeConnections::new(world.nodes[incarnation.node].host.clock_rate_ppm),
+            connections: NodeConnections::new(
+                world.nodes[incarnation.node].host.clock_rate_ppm,
+                world.plan.changes_classes(),
+            ),
             refusals: 0,
             leftovers: BTreeMap::new(),
         };

@@ -136,6 +136,10 @@ fn subscribe_with_mqtt(plan: &mut Plan, index: usize, random: &mut Random) {
         // A longer message becomes a gap, which a production plan must not have.
         packet_bytes_max: (random.chance(25) && plan.kind() == PlanKind::Stress).then_some(400),
     };
+    // At QoS 2, each window of messages waits for a write of the session. With slow disks or long round
+    // trips, a subscriber with a small window would never catch up with the publishers.
+    let is_slow = knobs.qos == 2 && plan.cluster.round_trip_ms + plan.cluster.sync_ms >= 100;
+    let knobs = if is_slow { MqttKnobs { receive_max: u16::MAX, ..knobs } } else { knobs };
     // Those of a subscriber that was to use HTTP are distinct already.
     if plan.workload.subscribers[index].client.interface == Interface::Sdk {
         plan.workload.subscribers[index].subscriptions = distinct_subscriptions(plan, index, random);

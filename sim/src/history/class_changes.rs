@@ -38,7 +38,8 @@ impl History {
                 (id.number(), Parent { seal, children })
             };
             let parents = switch.seals.iter().map(|(id, seal)| parent((id, *seal))).collect();
-            self.splits.borrow_mut().all.push(Split { parents, layout: layout.clone() });
+            let emptied = switch.emptied.iter().map(|id| id.number()).collect();
+            self.splits.borrow_mut().all.push(Split { parents, emptied, layout: layout.clone() });
         }
     }
 }

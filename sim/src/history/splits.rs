@@ -15,6 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Debug)]
 pub struct Split {
     pub parents: BTreeMap<u32, Parent>,
+    /// The partitions whose topics have moved without their messages.
+    pub emptied: BTreeSet<u32>,
     /// The partitions after it.
     pub layout: Layout,
 }
@@ -46,11 +48,11 @@ impl Splits {
         self.follow(topic, partition, Position::default())
     }
 
-    /// Whether a split has left a parent with none of these topics.
+    /// Whether a switch has taken topics from a partition, and has left it with none of these.
     #[must_use]
     pub fn has_passed_on(&self, partition: u32, topics: &[&str]) -> bool {
         self.all.iter().any(|split| {
-            split.parents.contains_key(&partition)
+            (split.parents.contains_key(&partition) || split.emptied.contains(&partition))
                 && topics.iter().all(|topic| split.layout.partition_of(topic).number() != partition)
         })
     }

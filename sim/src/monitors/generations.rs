@@ -51,6 +51,9 @@ impl Processes {
         for (id, old) in before.records() {
             match metadata.records().get(id) {
                 None if metadata.classes().is_some_and(|classes| classes.last_seal(*id).is_some()) => {}
+                None if was_unused(world, before, metadata, *id) => {}
+                // A survivor or a backup may have earlier classes.
+                None if Excuse::ClusterRebuilt { period }.applies(&world.history.facts) => {}
                 None if Excuse::ClassesChanged { period }.applies(&world.history.facts) => {}
                 None => {
                     world.fail(ORACLE, format!("{id:?} was deleted, although no operator has allowed that"))
@@ -134,6 +137,15 @@ impl Processes {
                     .checked_sub(cluster.shortest_us(cluster.abandon_after_ms))
                     .is_some_and(is_abandoned))
     }
+}
+
+/// Whether a partition had no topic of the workload, and has gone with the split of another one of its class.
+/// A class whose pattern has a single key uses only one of its partitions.
+fn was_unused(world: &World, before: &ClusterMetadata, metadata: &ClusterMetadata, id: PartitionId) -> bool {
+    let Some((old, new)) = before.classes().zip(metadata.classes()) else { return false };
+    let mut parents = new.switches_since(old.version()).flat_map(|switch| switch.seals.keys());
+    parents.any(|parent| parent.class == id.class)
+        && world.plan.workload.topics.iter().all(|topic| old.partition_of(topic) != id)
 }
 
 /// When the monitors saw a generation begin, or 0 if it is the first one of its partition.

@@ -9,10 +9,12 @@ use crate::history::publish_of;
 use crate::history::{Failure, PublishId};
 use crate::oracles::p8_dead_peers::{self, Liveness};
 use crate::plan::NodeKnobs;
+use multibeam_testkit::core::SPLIT_ALLOWANCE;
 use multibeam_testkit::sockets::{SocketId, Sockets};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 const MQTT_CONNECT: u8 = 0x10;
 
@@ -20,6 +22,8 @@ const MQTT_CONNECT: u8 = 0x10;
 pub(super) struct NodeConnections {
     /// Rate of the node's clock, in millionths.
     clock_rate_ppm: u64,
+    /// How much longer than its deadline a publish may take.
+    allowance: Duration,
     connections: BTreeMap<u64, Connection>,
     failures: Vec<Failure>,
 }
@@ -38,8 +42,9 @@ struct Connection {
 
 impl NodeConnections {
     #[must_use]
-    pub(super) const fn new(clock_rate_ppm: u64) -> Self {
-        Self { clock_rate_ppm, connections: BTreeMap::new(), failures: Vec::new() }
+    pub(super) const fn new(clock_rate_ppm: u64, changes_classes: bool) -> Self {
+        let allowance = if changes_classes { SPLIT_ALLOWANCE } else { Duration::ZERO };
+        Self { clock_rate_ppm, allowance, connections: BTreeMap::new(), failures: Vec::new() }
     }
 
     /// What the node's clock has counted until a simulated time.
@@ -54,7 +59,7 @@ impl NodeConnections {
             id,
             to_node: FrameReader::default(),
             to_client: FrameReader::default(),
-            liveness: Liveness::new(self.on_node_clock(now_us)),
+            liveness: Liveness::new(self.on_node_clock(now_us)).with_allowance(self.allowance),
             accepted: false,
             has_input: false,
             drained_us: now_us,

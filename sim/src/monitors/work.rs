@@ -20,9 +20,16 @@ const FRAME_WORK_MAX: u64 = 2_400;
 /// subscriptions end in one step, which `subscriptions_max` limits.
 const CLOSE_WORK_MAX: u64 = 32_000;
 
+/// Most work of moving the subscriptions of such a client to the children of a split, which is one step too.
+/// Each cursor leaves a log, and joins those of at least two children.
+const MIGRATION_WORK_MAX: u64 = 4 * CLOSE_WORK_MAX;
+
 /// Most work of a part of a partition's state, which a replica applies at once: 64 KiB of messages, and their
 /// filters.
 const STATE_WORK_MAX: u64 = 10_000;
+
+/// Most work of such a part that lists 1,024 topics without messages, which only a flood of topics leaves.
+const EMPTIED_WORK_MAX: u64 = 1_024 * 32;
 
 /// Most work of one read of a connection with TLS or WebSocket: a handshake, or a socket buffer of the
 /// shortest frames.
@@ -41,7 +48,9 @@ const GROUP_LIST_WORK_MAX: u64 = 4 * 16 * 1024;
 
 /// Checks the work of all shards.
 pub(super) fn check(world: &World, incarnation: &Incarnation) {
-    let state = if world.plan.cluster.nodes > 1 { STATE_WORK_MAX } else { 0 };
+    let has_many_topics = world.plan.hostile.iter().any(|it| it.kind == HostileKind::Flood(Flood::Topics));
+    let emptied = if has_many_topics { EMPTIED_WORK_MAX } else { 0 };
+    let state = if world.plan.cluster.nodes > 1 { STATE_WORK_MAX + emptied } else { 0 };
     let has_transports = world.plan.node.tls.is_some() || world.plan.has_centrifuge_connections();
     let transport = if has_transports { TRANSPORT_WORK_MAX } else { 0 };
     let token = if world.plan.node.tokens.is_some() { TOKEN_WORK_MAX } else { 0 };
@@ -55,7 +64,8 @@ pub(super) fn check(world: &World, incarnation: &Incarnation) {
                 | HostileKind::Centrifuge
         )
     };
-    let close = if world.plan.hostile.iter().any(has_filters) { CLOSE_WORK_MAX } else { 0 };
+    let of_client = if world.plan.changes_classes() { MIGRATION_WORK_MAX } else { CLOSE_WORK_MAX };
+    let close = if world.plan.hostile.iter().any(has_filters) { of_client } else { 0 };
     let has_many_groups = world.plan.hostile.iter().any(|it| it.kind == HostileKind::Flood(Flood::Groups));
     let list = if has_many_groups { GROUP_LIST_WORK_MAX } else { 0 };
     let limit =

@@ -163,7 +163,7 @@ excuses! {
     /// An MQTT session repeats or drops a message, because its partition has meanwhile gone back to an
     /// earlier copy.
     SessionWentBack { partition: u32, period: Period },
-    oracles: "P3, P4", in_production: false,
+    oracles: "P2, P3, P4", in_production: false,
     permitted_by: "Messages near the end of that copy can be delivered again.";
 
     /// A message outlives its time to live, because a fault has held it between two nodes for at least as

@@ -171,6 +171,8 @@ struct Received {
     received_us: BTreeMap<PublishId, u64>,
     /// The highest position of a message at QoS 1 or 2.
     acknowledged: Position,
+    /// When it got that message.
+    acknowledged_us: u64,
     /// The present connection, and the position of its last message.
     connection: u64,
     last: Position,
@@ -225,26 +227,27 @@ fn check_subscribers(
                     .applies(facts)
             })
         };
-        if let Some(first_us) = first_us
-            && qos == Qos::ExactlyOnce
+        let went_back = |since_us| {
+            let period = Period::new(since_us, entry.time_us);
+            Excuse::SessionWentBack { partition: session_partitions[&subscription], period }.applies(facts)
+        };
+        if first_us.is_some_and(|first_us| qos == Qos::ExactlyOnce && !went_back(first_us) && !may_be_copy())
         {
-            let period = Period::new(first_us, entry.time_us);
-            let went_back = Excuse::SessionWentBack { partition: session_partitions[&subscription], period };
-            if !went_back.applies(facts) && !may_be_copy() {
-                return fail("P4", "twice at QoS 2");
-            }
+            return fail("P4", "twice at QoS 2");
         }
         let Some((_, position)) = place else { continue };
         if received.connection == connection && position <= received.last && !may_be_copy() {
             return fail("P2", &format!("at {position}, after {} on the same connection", received.last));
         }
-        if qos > Qos::AtMostOnce && is_new && position < received.acknowledged && !may_be_copy() {
+        let is_late = qos > Qos::AtMostOnce && is_new && position < received.acknowledged;
+        if is_late && !may_be_copy() && !went_back(received.acknowledged_us) {
             return fail("P2", &format!("at {position} for the first time, after {}", received.acknowledged));
         }
         received.connection = connection;
         received.last = position;
-        if qos > Qos::AtMostOnce {
-            received.acknowledged = received.acknowledged.max(position);
+        if qos > Qos::AtMostOnce && position > received.acknowledged {
+            received.acknowledged = position;
+            received.acknowledged_us = entry.time_us;
         }
     }
     Ok(())

@@ -6,6 +6,7 @@
 
 use crate::frames::{Frame, kind};
 use crate::plan::NodeKnobs;
+use std::time::Duration;
 
 pub(crate) const ORACLE: &str = "P8";
 
@@ -46,6 +47,8 @@ pub struct Liveness {
     acked: u32,
     requested: u32,
     answered: u32,
+    /// The last request that has come before `received_us`.
+    requested_earlier: u32,
     /// When the node last acknowledged requests. It may read them late, if the client causes much work.
     answered_us: u64,
     /// The last request before the last new acknowledgement. The node may not read that before it has
@@ -57,6 +60,8 @@ pub struct Liveness {
     ended_us: Option<u64>,
     /// When the node's process was last suspended. It reads what has arrived meanwhile only afterwards.
     suspended_us: u64,
+    /// How much longer than its deadline a publish may take, because the plan changes the classes.
+    allowance_us: u64,
 }
 
 impl Liveness {
@@ -74,11 +79,13 @@ impl Liveness {
             acked: 0,
             requested: 0,
             answered: 0,
+            requested_earlier: 0,
             answered_us: now_us,
             requested_before_ack: 0,
             unacked_since_us: None,
             ended_us: None,
             suspended_us: 0,
+            allowance_us: 0,
         }
     }
 
@@ -88,6 +95,11 @@ impl Liveness {
 
     pub const fn suspended(&mut self, now_us: u64) {
         self.suspended_us = now_us;
+    }
+
+    #[must_use]
+    pub const fn with_allowance(self, allowance: Duration) -> Self {
+        Self { allowance_us: allowance.as_micros() as u64, ..self }
     }
 
     /// Time-outs start when the connection is accepted.
@@ -104,7 +116,10 @@ impl Liveness {
 
     pub fn received(&mut self, frame: &Frame, now_us: u64) {
         self.pause_us = self.pause_us.max(now_us - self.received_us.min(now_us));
-        self.received_us = self.received_us.max(now_us);
+        if now_us > self.received_us {
+            self.requested_earlier = self.requested;
+            self.received_us = now_us;
+        }
         self.requested = frame.seq;
         if frame.kind == kind::HELLO {
             self.hello_us.get_or_insert(now_us);
@@ -123,7 +138,8 @@ impl Liveness {
         if self.answered != frame.ack {
             // While a request waits, the node does not read the acknowledgements after it, and so begins its
             // wait anew.
-            let has_waited = now_us > self.received_us;
+            let has_waited = now_us > self.received_us
+                || self.requested_earlier.wrapping_sub(self.answered).cast_signed() > 0;
             if has_waited || self.requested_before_ack.wrapping_sub(self.answered).cast_signed() > 0 {
                 self.unacked_since_us = None;
             }
@@ -151,7 +167,7 @@ impl Liveness {
         // The node need not read on while a request is unanswered, and answers a half-closed client first,
         // for which the deadline starts when it reads the end.
         let waits = self.ended_us.is_some() || self.awaits_answers();
-        let stalled = if waits { knobs.publish_deadline_ms * ms } else { 0 };
+        let stalled = if waits { knobs.publish_deadline_ms * ms + self.allowance_us } else { 0 };
         let heard_us = self.received_us.max(self.answered_us).max(self.ended_us.unwrap_or_default());
         let silent_us = now_us.saturating_sub(heard_us.max(self.suspended_us));
         // Subscriptions to an offline partition have no deadline. If they fill the window, the node can't

@@ -60,6 +60,11 @@ impl StoreKnobs {
 }
 
 impl Plan {
+    #[must_use]
+    pub fn changes_classes(&self) -> bool {
+        self.has_fault(|fault| matches!(fault, NodeFault::Classes { .. }))
+    }
+
     /// Whether each message of a backlog needs its own read from the disk. Users cannot make the step so
     /// small.
     pub(crate) const fn has_tiny_pages(&self) -> bool {

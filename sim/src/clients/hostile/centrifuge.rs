@@ -210,7 +210,6 @@ impl<'a> Attacker<'a> {
     async fn invented_positions(&mut self) -> Option<()> {
         let (mut link, _) = self.connect().await?;
         let Response::Subscribe(real) = self.call(&mut link, subscribe(TOPIC)).await? else { return None };
-        let is_on_leader = self.shared.plan.cluster.nodes == 1;
         let greatest = u64::MAX.to_string();
         let offset = u64::MAX;
         for epoch in ["_", "1", &greatest, &real.epoch] {
@@ -223,8 +222,6 @@ impl<'a> Attacker<'a> {
             };
             if let Response::Subscribe(result) = self.call(&mut link, Request::Subscribe(request)).await?
                 && result.recovered
-                // Any other node can't tell a position that is ahead of it from one that it will still reach.
-                && (is_on_leader || ["_", "1"].contains(&epoch))
             {
                 self.fail(p9_hostile_input::ORACLE, &format!("has recovered from {epoch}:{offset}"));
             }
