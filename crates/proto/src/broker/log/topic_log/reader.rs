@@ -110,7 +110,8 @@ impl TopicLog {
                 (self.position(offset), index + 1)
             }
         };
-        let has_more = self.next_index() > next_index || sent < self.passed();
+        // An uncertain range may be followed by evicted messages, which are a second loss.
+        let has_more = self.next_index() > next_index || sent < self.last().max(self.passed());
         let reader = &mut self.readers_mut()[at];
         reader.sent = sent;
         reader.next_index = next_index;
@@ -129,5 +130,45 @@ impl TopicLog {
     /// Removes all readers.
     pub(crate) fn take_readers(&mut self) -> Vec<ReaderCursor> {
         self.readers.take().map(|readers| *readers).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::log::topic_log::{Source, TopicLogName, TopicLogState};
+    use crate::class::PartitionId;
+    use multibeam_wire::{ChannelId, Generation, Offset};
+
+    /// The log of a filter is opened at the end of a partition that has evicted whole topics. A copy that was
+    /// told only of those would take a watermark for proof that it has all later messages.
+    #[test]
+    fn reader_that_continues_before_an_empty_log_learns_of_both_its_losses() {
+        let end = Offset(94);
+        let state = TopicLogState {
+            generation: Generation(1),
+            start: end,
+            head: end,
+            head_prev: end,
+            uncertain_to: Offset(90),
+            newest: None,
+        };
+        let name = TopicLogName::of_filter("a.>".into(), PartitionId::default());
+        let mut log = TopicLog::new(&name, ChannelId(0), ShardId(0), Source::Replica, state);
+        log.add_reader(ReaderCursor {
+            reader: Reader::Node(0),
+            topic_log: TopicLogId::default(),
+            share: UserKey::NONE,
+            sent: Position::new(1, 89),
+            next_index: 0,
+            queued: true,
+        });
+        let mut sent = Vec::new();
+        while log.readers()[0].queued {
+            let next = log.next_sent(&log.readers()[0]).unwrap();
+            log.record_sent(0, next);
+            sent.push(next);
+        }
+        assert_eq!(sent, [90, 94].map(|offset| NextSent::Lost(Position::new(1, offset))));
     }
 }
