@@ -265,11 +265,11 @@ impl Pools {
         }
         let unowed_pools = self.pools.keys().filter(|id| matches!(id.kind, PoolKind::Old | PoolKind::Young));
         let class = unowed_pools.map(|id| id.class).max_by_key(|class| self.unowed_bytes(*class))?;
-        self.next_victim_in(class, superseded_before(class))
+        self.next_victim_in(class, bytes_max, superseded_before(class))
     }
 
     /// As [`Pools::next_victim`], among the old and young logs of one class.
-    fn next_victim_in(&self, class: ClassId, superseded_before: Time) -> Option<LogSlot> {
+    fn next_victim_in(&self, class: ClassId, bytes_max: usize, superseded_before: Time) -> Option<LogSlot> {
         if mutations::on(Mutation::NewestEvicted)
             && let Some((_, slot)) = self.unowed(class).find_map(|pool| pool.by_age.last())
         {
@@ -292,11 +292,15 @@ impl Pools {
         let young = self.pools.get(&PoolId { kind: PoolKind::Young, class })?;
         // Two or three users who flood together would otherwise push out the recent history of all others.
         let flooder = young.owners.largest().filter(|owner| bytes_of(*owner) > total / 4);
-        match flooder.and_then(|owner| young.first_of(owner)) {
-            // Its newest messages are spared, so that its subscribers lose nothing as long as they keep up.
-            Some((rank, slot)) if Item::listed_at(rank) < superseded_before => Some(slot),
-            Some(_) | None => young.by_age.first().map(|(_, slot)| *slot),
-        }
+        // Its newest messages are spared, so that its subscribers lose nothing as long as they keep up. The
+        // more classes share the budget, the fewer can be spared.
+        let spared_bytes =
+            || bytes_max / LOG_SHARE / self.of_kind(PoolKind::Young).filter(|it| !it.logs.is_empty()).count();
+        let of_flooder = flooder.and_then(|owner| {
+            let (rank, slot) = young.first_of(owner)?;
+            (Item::listed_at(rank) < superseded_before || bytes_of(owner) > spared_bytes()).then_some(slot)
+        });
+        of_flooder.or_else(|| young.by_age.first().map(|(_, slot)| *slot))
     }
 
     /// The pools of a class whose logs are not owed, with the old ones first.
@@ -335,5 +339,32 @@ impl Pools {
             logs.map(|(_, item)| item.bytes).sum::<usize>(),
             "the memory of logs is miscounted"
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The budget is shared by `classes`, and no message is superseded. In the largest class, a neighbour has
+    /// the oldest log, and a flooder has two fifths of the bytes.
+    fn victim(classes: u16) -> Option<LogSlot> {
+        let mut pools = Pools::default();
+        let mut slots = 0..;
+        let mut add = |class, owner, bytes| {
+            let slot = slots.next().unwrap();
+            let pool = PoolId { kind: PoolKind::Young, class: ClassId(class) };
+            let item = Item { pool, owner: Owner(owner), rank: Item::rank_by_age(Time(slot.into())), bytes };
+            pools.update(slot, Item { bytes: 0, ..item }, item);
+        };
+        add(0, 1, 10);
+        [2, 2, 3, 4, 5].into_iter().for_each(|owner| add(0, owner, 1000));
+        (1..classes).for_each(|class| add(class, 6, 2000));
+        pools.next_victim(10_000, |_| Time(0))
+    }
+
+    #[test]
+    fn fewer_new_messages_of_a_flooder_are_spared_if_more_classes_share_the_budget() {
+        assert_eq!([1, 4].map(victim), [Some(0), Some(1)]);
     }
 }
