@@ -42,7 +42,7 @@ impl Site {
         let mut device =
             Device { peer: node.connect_from([10, 0, 0, host].into()), version: connect.version };
         let mut received = device.ask(node, &Packet::Connect(connect));
-        while received.is_empty() && !device.peer.ended(&mut self.node) {
+        while received.is_empty() && !device.peer.ended(&self.node) {
             self.answer_logins();
             received = device.receive(&mut self.node);
         }

@@ -1,8 +1,9 @@
 //! [`FailedLogins`]: counts wrong passwords, and says how long the next login has to wait.
 //!
 //! The wait comes before the password is checked, so a guesser learns nothing by leaving early. It also
-//! applies between the attempts for one name, so many connections guess no faster than one. Failures count
-//! only for the address that they come from, so a stranger cannot lock a user out.
+//! applies between the attempts for one name, so many connections of a shard guess no faster than one.
+//! Failures count only for the address that they come from, so a stranger at another one cannot lock a user
+//! out.
 
 use crate::broker::base::identity::UserId;
 use crate::time::Time;
@@ -72,12 +73,19 @@ impl FailedLogins {
     }
 
     /// When the password of this name may be checked again, if the wait after its last failure is not over.
+    /// `is_being_checked` says that another attempt has no answer yet, which counts as failing now.
     ///
     /// The counter of the address does not apply here. Otherwise one guesser would keep all devices behind
     /// that address from connecting.
-    pub(super) fn blocked_until(&self, source: LoginSource, now: Time) -> Option<Time> {
+    pub(super) fn blocked_until(
+        &self,
+        source: LoginSource,
+        is_being_checked: bool,
+        now: Time,
+    ) -> Option<Time> {
         let counter = self.counters.get(&source)?;
-        let until = counter.raised_at + delay_after(counter.failures.checked_sub(FREE_FAILURES)?);
+        let since = if is_being_checked { now } else { counter.raised_at };
+        let until = since + delay_after(counter.failures.checked_sub(FREE_FAILURES)?);
         (until > now).then_some(until)
     }
 

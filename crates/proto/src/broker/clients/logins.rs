@@ -12,6 +12,7 @@ use super::{Clients, ClientsState, Stall};
 use crate::broker::base::fair_queue::FairQueue;
 use crate::broker::base::identity::UserId;
 use crate::broker::base::stats::Stat;
+use crate::broker::base::work;
 use crate::broker::mail::command::RuntimeCommand;
 use crate::broker::mail::login::{Login, LoginResult};
 use crate::ids::ConnectionId;
@@ -73,6 +74,12 @@ impl Logins {
     /// Whether the login of a client was sent, and has no answer yet.
     pub(super) fn is_sent(&self, id: ConnectionId) -> bool {
         self.unanswered.contains_key(&id)
+    }
+
+    /// Until when a login that is about to be sent has to wait for the other attempts with its name.
+    fn blocked_until(&self, source: LoginSource, now: Time) -> Option<Time> {
+        let is_being_checked = self.unanswered.values().any(|other| *other == Some(source));
+        self.failed.blocked_until(source, is_being_checked, now)
     }
 
     /// When the next delayed login may go on.
@@ -190,9 +197,12 @@ impl Clients<'_> {
     /// It first queues the logins whose delay is over. It stops at [`LOGINS_MAX`] unanswered ones, or when
     /// the ring to that thread is full.
     pub(crate) fn send_logins(&mut self) {
+        let work_max = self.turn.end_of_share();
         while let Some(&(until, id)) = self.state.logins.delayed.first()
             && until <= self.turn.now
+            && self.turn.work < work_max
         {
+            self.turn.work += work::FRAME;
             self.state.logins.delayed.pop_first();
             self.state.queue_login(id);
         }
@@ -221,8 +231,8 @@ impl Clients<'_> {
             {
                 // Another connection may have failed with this name while the login waited.
                 let source = login.name().map(|name| LoginSource::new(self.state[id.slot].user_id(), &name));
-                let failed = &self.state.logins.failed;
-                let Some(until) = source.and_then(|source| failed.blocked_until(source, self.turn.now))
+                let Some(until) =
+                    source.and_then(|source| self.state.logins.blocked_until(source, self.turn.now))
                 else {
                     return Some((id, *login));
                 };
