@@ -17,6 +17,7 @@ pub(crate) mod session;
 pub use output::{FrameRange, Output, Staged};
 
 use crate::broker::base::columns::Column;
+use crate::broker::base::config::SPLIT_ALLOWANCE;
 use crate::broker::base::{ClientSlot, work};
 use crate::broker::clients::{ClientView, Phase};
 use crate::broker::interface::Broker;
@@ -151,7 +152,10 @@ impl SocketProtocol for Native<'_> {
         // deadline for answers is extended, but only once.
         let is_extended = session.heartbeat_at > session.received_at + client.config().publish_deadline;
         if phase == Phase::Ending && now >= session.heartbeat_at && !is_extended {
-            session.heartbeat_at = now + LAST_ANSWER_MAX;
+            // A publish has a later deadline during a change of the classes.
+            let allowance =
+                if client.request_deadline().is_some() { SPLIT_ALLOWANCE } else { Duration::ZERO };
+            session.heartbeat_at = now + allowance + LAST_ANSWER_MAX;
         }
         // The shard itself may be late, and the heartbeat of the client may be among the unread input.
         if is_unread && !matches!(phase, Phase::Connecting | Phase::Ending) {

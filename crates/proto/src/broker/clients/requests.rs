@@ -350,8 +350,8 @@ impl Requests {
     /// The earliest deadline.
     #[inline]
     pub(crate) fn next_deadline(&self) -> Option<Time> {
-        // Deadlines are in ascending order, except after a split, when a publish may get as long as the one
-        // before it. Requests without a deadline are answered by this node without delay.
+        // Deadlines are in ascending order, except just after a split. A later publish may then expire as
+        // late as the one before it. Requests without a deadline are answered by this node without delay.
         self.tables.as_ref()?.open.iter().find_map(|request| match request.state {
             State::Waiting(deadline) => deadline,
             State::Answered | State::Done => None,

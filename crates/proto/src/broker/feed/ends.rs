@@ -8,8 +8,8 @@
 //!  shard ──► home shard ──► upstream node, from a proxy ──► leader
 //! ```
 //!
-//! A shard has at most one open request for each partition, which bounds all queues here. That request serves
-//! all cursors that have come before it was sent.
+//! A shard has at most one open request for each partition, which bounds all queues here, as it does for
+//! pages. That request serves all cursors that have come before it was sent.
 
 use super::copies::Request;
 use super::pages::Requester;
@@ -62,14 +62,25 @@ struct Check {
     last_failed: u64,
     /// The request that has no reply yet.
     open: Option<EndRequest>,
-    /// The lowest cursor that waits for the next request. A replica that confirms it reports its own end,
-    /// which also confirms the other valid ones.
-    lowest: Option<Position>,
+    /// The lowest and the highest cursor that wait for the next request.
+    waiting: Option<(Position, Position)>,
+    /// A request usually names the lowest cursor, which a replica can confirm even if no leader answers. But
+    /// after a confirmation it names the highest, so that new valid cursors cannot keep that from the leader.
+    names_highest: bool,
     /// The topic logs whose subscribers wait for a reply. A slot may have been reused since, which only
     /// causes a needless attempt to start them.
-    logs: BTreeSet<LogSlot>,
+    pending: BTreeSet<LogSlot>,
+    /// The same for subscribers that have seen a failure. Another one with the same end tells them nothing.
+    unreachable: BTreeSet<LogSlot>,
     /// After a failure, the next request waits until then.
     not_before: Time,
+}
+
+impl Check {
+    fn add_waiting(&mut self, cursor: Position) {
+        let (lowest, highest) = self.waiting.unwrap_or((cursor, cursor));
+        self.waiting = Some((lowest.min(cursor), highest.max(cursor)));
+    }
 }
 
 #[derive(Debug, Default)]
@@ -161,15 +172,17 @@ impl Feeds<'_> {
         {
             self.state.note_end(partition, end);
         }
-        if matches!(self.state.verdict(partition, cursor, ticket), Verdict::Valid | Verdict::Ahead) {
-            return;
-        }
+        let verdict = self.state.verdict(partition, cursor, ticket);
         let ends = &mut self.state.ends;
         let check = ends.checks.entry(partition).or_default();
-        check.logs.insert(slot);
-        // Otherwise the reply to the open request brings the cursor back here.
+        match verdict {
+            Verdict::Valid | Verdict::Ahead => return,
+            Verdict::Pending => check.pending.insert(slot),
+            Verdict::Unreachable => check.unreachable.insert(slot),
+        };
+        // Otherwise the reply to the open request brings the cursor back here, or causes another request.
         if check.open.is_none() {
-            check.lowest = Some(check.lowest.map_or(cursor, |lowest| lowest.min(cursor)));
+            check.add_waiting(cursor);
             ends.due.insert((check.not_before, partition));
         }
     }
@@ -192,7 +205,8 @@ impl Feeds<'_> {
     fn request_end(&mut self, partition: PartitionId) {
         let number = self.state.ends.take_number();
         let check = self.state.ends.checks.get_mut(&partition).expect("a partition that is due has a check");
-        let cursor = check.lowest.take().expect("a partition that is due has a cursor");
+        let (lowest, highest) = check.waiting.take().expect("a partition that is due has a cursor");
+        let cursor = if check.names_highest { highest } else { lowest };
         let request = EndRequest { number, cursor, may_forward: true };
         check.open = Some(request);
         let home = partition.home(self.turn.setup.shards);
@@ -237,17 +251,30 @@ impl Feeds<'_> {
     /// Handles the reply to a request of this shard.
     pub(crate) fn handle_end(&mut self, partition: PartitionId, reply: EndReply) {
         // The class of the partition may have been removed.
-        let Some(check) = self.state.ends.checks.get_mut(&partition) else { return };
+        let ends = &mut self.state.ends;
+        let Some(check) = ends.checks.get_mut(&partition) else { return };
         let Some(request) = check.open.take_if(|request| request.number == reply.number) else { return };
+        let has_grown = reply.end > check.end;
         check.end = check.end.max(reply.end);
+        let has_failed = !reply.is_final && request.cursor > check.end;
+        check.names_highest = !reply.is_final && !has_failed;
+        ends.checked.extend(std::mem::take(&mut check.pending));
         if reply.is_final {
             check.last_final = reply.number;
-        } else if request.cursor > check.end {
-            debug!(%partition, cursor = %request.cursor, end = %check.end, "no leader can check a cursor");
-            check.last_failed = reply.number;
-            check.not_before = self.turn.now + RETRY;
         }
-        self.state.ends.checked.extend(std::mem::take(&mut check.logs));
+        if has_grown || !has_failed {
+            ends.checked.extend(std::mem::take(&mut check.unreachable));
+        }
+        if !has_failed {
+            return;
+        }
+        debug!(%partition, cursor = %request.cursor, end = %check.end, "no leader can check a cursor");
+        check.last_failed = reply.number;
+        check.not_before = self.turn.now + RETRY;
+        if !check.unreachable.is_empty() {
+            check.add_waiting(request.cursor);
+            ends.due.insert((check.not_before, partition));
+        }
     }
 
     /// Passes the reply of another node on to the requester that waits for it.

@@ -34,10 +34,7 @@ pub(crate) enum PeerMessage<E = Arc<Entry>> {
     /// To the leader's node: a publish from one of the sender's clients. Publishes are forwarded in order.
     Publish(ForwardedPublish<E>),
     /// The result of a publish.
-    Published {
-        number: u64,
-        result: ForwardResult,
-    },
+    Published { number: u64, result: ForwardResult },
     /// To a node with a replica: the topic logs that the sender starts or stops following.
     Follow(Vec<FollowChange>),
     /// The sender follows no topic log of the partition any more.
@@ -45,10 +42,7 @@ pub(crate) enum PeerMessage<E = Arc<Entry>> {
     /// Answer to [`PeerMessage::UnfollowAll`]: no more messages will be sent for those topic logs.
     Unfollowed,
     /// The state of a topic log, or an error code. The messages after the requested position are sent next.
-    Followed {
-        topic_log: TopicLogId,
-        result: Result<TopicLogState, u16>,
-    },
+    Followed { topic_log: TopicLogId, result: Result<TopicLogState, u16> },
     /// The next message of topic logs that the receiver follows.
     Delivered {
         position: Position,
@@ -61,19 +55,11 @@ pub(crate) enum PeerMessage<E = Arc<Entry>> {
     },
     /// A followed topic log was removed because its topic may have moved to another partition. The receiver
     /// has to follow it again.
-    Ended {
-        topic_log: TopicLogId,
-    },
+    Ended { topic_log: TopicLogId },
     /// A followed topic log has lost all messages up to that position, or begins a new generation.
-    Lost {
-        topic_log: TopicLogId,
-        to: Position,
-    },
+    Lost { topic_log: TopicLogId, to: Position },
     /// A followed topic log has no further message up to that position.
-    Progress {
-        topic_log: TopicLogId,
-        to: Position,
-    },
+    Progress { topic_log: TopicLogId, to: Position },
     /// To the upstream node: read a page for a subscription that catches up. Answered by
     /// [`PeerMessage::Page`] with the same number.
     ReadPage(u64, Box<PageRequest>),
@@ -90,12 +76,10 @@ pub(crate) enum PeerMessage<E = Arc<Entry>> {
     Watermark(Position),
     /// From the leader of a parent to the other nodes: the partition has committed up to here. With
     /// `is_answered`, the receiver has got the result of each of its publishes that is stored up to here.
-    Committed {
-        to: Position,
-        is_answered: bool,
-    },
+    Committed { to: Position, is_answered: bool },
     /// To a replica: has the partition reached a cursor? Answered by [`PeerMessage::End`].
     CheckEnd(EndRequest),
+    /// How far the partition is known to have come.
     End(EndReply),
 }
 

@@ -605,6 +605,8 @@ impl Subscriptions<'_> {
                 self.state.starting.insert(slot, next);
             }
             if let Some(subscriber) = first {
+                // Starting it looks at all cursors of the client.
+                self.turn.work += u64::from(self.clients[subscriber.client].cursors.end() / 4);
                 self.try_start(subscriber, Ok(()));
             }
             self.turn.work += work::SUBSCRIPTION;
@@ -752,8 +754,11 @@ impl Subscriptions<'_> {
     /// requests of readers, broadcasts, and pages.
     pub(crate) fn after_commits(&mut self) {
         self.feeds().advance_end_checks();
-        while let Some(slot) = self.feeds.poll_checked_log() {
-            self.state.starting.insert(slot, SubscriberRef::default());
+        // A pass over the waiting subscriptions ends before the next one begins, or low slots could starve
+        // it.
+        if self.state.starting.is_empty() {
+            let checked = std::iter::from_fn(|| self.feeds.poll_checked_log());
+            self.state.starting.extend(checked.map(|slot| (slot, SubscriberRef::default())));
         }
         // These start the subscriptions of crowded logs, wake the subscribers of the last message, announce
         // how far quiet logs have come, wake the subscribers of large logs, and answer the requests to
