@@ -56,9 +56,9 @@ impl<P: Platform> Ticker<P> {
                     has_cursor_ahead = true;
                     tracing::warn!(
                         node = %base.id(),
-                        "a subscriber has a cursor past the end of a partition on disk; if the volumes \
-                         were restored from snapshots, stop all nodes and run 'multibeam mark-restored' on \
-                         each, or positions will be used twice"
+                        "a subscriber has a cursor past the end of a partition on disk; it is probably \
+                         from another cluster, but if you have restored the volumes from snapshots, stop \
+                         all nodes and run 'multibeam mark-restored' on each, or positions will be used twice"
                     );
                 }
                 if counters_at <= now && base.total(Stat::MqttConnections) > 0 {

@@ -77,6 +77,9 @@ impl EventLog {
                 let peer = hex(id.0);
                 let address = &before.members()[id].address;
                 match metadata.departed().get(id).map(|gone| gone.reason) {
+                    Some(Departure::Failed) if peer == node => {
+                        tracing::info!(%node, epoch, "the cluster has missed this node, which will now join again")
+                    }
                     Some(Departure::Failed) => {
                         tracing::warn!(
                             %node,
