@@ -231,7 +231,9 @@ impl<'a> Rewriter<'a> {
                 // A child shares the part of the gap after the last message that the client has got from it.
                 let gap = |&partition: &u32| {
                     let range = (subscription, partition, from)..=(subscription, partition, to.max(from));
-                    let from = self.received.range(range).next_back().map_or(from, |(.., last)| *last);
+                    // A session without a position in the parent has none in the child either.
+                    let last = self.received.range(range).next_back().filter(|_| from != Position::default());
+                    let from = last.map_or(from, |(.., last)| *last);
                     (from < to).then_some(What::Mqtt(MqttEvent::Gap {
                         subscription,
                         partition,

@@ -106,7 +106,9 @@ impl Availability {
                 if is_answered.get() && stops.is_none_or(|node| !self.world.nodes[node].is_up()) {
                     self.stage = Stage::Steps;
                     self.step_ms = now_ms;
-                } else if now_ms - self.step_ms > self.limit_ms(COMMAND_MAX_MS) {
+                } else if now_ms - self.step_ms
+                    > self.limit_ms(COMMAND_MAX_MS + self.world.plan.workload.extra_patience_ms)
+                {
                     self.handle_late_command(sim, schedule, now_ms);
                 }
             }

@@ -42,10 +42,15 @@ async fn visit(user: &User, leave: impl AsyncFn(&User, u32) -> Option<()>) {
             visit_once().await;
         }
     };
+    let fill_four_times = async || tokio::join!(fill(), fill(), fill(), fill());
     // With five nodes and slow disks, fewer visitors would not fill a budget before their first sessions
     // expire.
-    let fill_twice = async || tokio::join!(fill(), fill());
-    tokio::join!(fill_twice(), fill_twice(), fill_twice(), fill_twice());
+    let fill_if_slow = async {
+        if user.shared().plan.cluster.is_slow() {
+            tokio::join!(fill_four_times(), fill_four_times());
+        }
+    };
+    tokio::join!(fill_four_times(), fill_four_times(), fill_if_slow);
     user.shared().world.wait_for_phase(Phase::Healing).await;
     for _ in 0..LATER_VISITORS {
         while !visit_once().await {}
