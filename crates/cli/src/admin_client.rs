@@ -3,7 +3,7 @@
 //! Each request has a time-out; each error names the address. A node that refuses a request gives the reason
 //! in the field `error` of its JSON response.
 //!
-//! Commands send the requests of [`multibeam_node::http::types`] with [`ask`], whose [`Reply`] has the
+//! Commands send the requests of [`multibeam_node::http::types`] with `ask`, whose `Reply` has the
 //! matching type of response.
 
 use super::{output, values};
