@@ -114,6 +114,10 @@ export class Stream {
       this.received = new Cursor([]);
       this.#unreachable = [];
     }
+    // After a restore, a split may use the number of a former partition for a new one.
+    for (const { partition, from } of parts) {
+      if (from.generation > (this.#former.get(partition) ?? from).generation) this.#former.delete(partition);
+    }
     // A partition that a split adds during a replay continues that, up to the head that the node reports for it.
     const isReplaying = (this.start as { replay?: Replay }).replay;
     const [wasUnreachable, notBegun] = [this.#unreachable, this.#notBegun];

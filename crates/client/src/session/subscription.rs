@@ -162,6 +162,13 @@ impl Subscription {
             self.handle_assignment(parts);
             return true;
         }
+        // After a restore, a split may use the number of a former partition for a new one.
+        for part in parts {
+            let partition = PartitionId(part.partition);
+            if self.former.get(&partition).is_some_and(|former| former.generation < part.from.generation) {
+                self.former.remove(&partition);
+            }
+        }
         let is_replaying = self.is_replaying();
         let waiting =
             parts.iter().copied().filter(|part| part.waits).map(|part| PartitionId(part.partition)).collect();
