@@ -25,6 +25,9 @@ const OVERHEAD_BYTES: u64 = 1 << 20;
 /// With MQTT clients also the first chunks of the tables for their connections and client ids.
 const MQTT_OVERHEAD_BYTES: u64 = 256 << 10;
 
+/// With Centrifugo's protocol also the first chunk of the table for its connections, and its buffers.
+const CENTRIFUGE_OVERHEAD_BYTES: u64 = 128 << 10;
+
 /// In a cluster also the buffers in which it encodes messages and snapshots for other nodes, and the first
 /// chunks of the tables that only some workloads use, such as those of consumer groups.
 const CLUSTER_OVERHEAD_BYTES: u64 = 2_560 << 10;
@@ -101,6 +104,8 @@ impl Memory {
         self.charged_max = self.charged_max.max(self.charged.values().sum());
         let of_shard = if world.plan.cluster.nodes > 1 { CLUSTER_OVERHEAD_BYTES } else { OVERHEAD_BYTES };
         let of_mqtt = if world.plan.has_devices || world.plan.is_aged { MQTT_OVERHEAD_BYTES } else { 0 };
+        let of_centrifuge =
+            if world.plan.has_centrifuge_connections() { CENTRIFUGE_OVERHEAD_BYTES } else { 0 };
         let held = incarnation.account.bytes();
         let charged = self.charged_max;
         let of_replicas = REPLICA_BYTES * shard.replicas().count() as u64;
@@ -111,7 +116,8 @@ impl Memory {
         let of_aging = if world.plan.is_aged { EVENT_CACHE_BYTES } else { 0 };
         let has_backlog = world.plan.is_aged || world.plan.cluster.nodes > 1;
         let of_staging = of_staging + if has_backlog { BACKLOG_STAGING_BYTES } else { 0 };
-        let overhead = (of_shard + of_aging + of_mqtt + of_replicas + of_staging) * stats.len() as u64;
+        let overhead =
+            (of_shard + of_aging + of_mqtt + of_centrifuge + of_replicas + of_staging) * stats.len() as u64;
         if held > charged + overhead {
             let detail =
                 format!("the shards of {name} hold {held} bytes, but have never charged more than {charged}");
