@@ -105,7 +105,12 @@ impl Replication {
 
     /// Handles HAVE: the replica has committed everything up to `commit`, and its log goes on to `log`.
     pub(super) fn handle_have(&mut self, from: Replica, commit: Offset, log: LogEnd, now: Time) {
-        // The answer to an ASK of an earlier generation says nothing about the present one.
+        // The answer to an ASK of an earlier generation says nothing about the present one. A snapshot in
+        // reply would make the replica discard a log that the next ASK lets it keep (D21).
+        if log.generation < self.generation {
+            debug!(partition = %self.partition, replica = %from.node, "ignoring HAVE: earlier generation");
+            return;
+        }
         let commit = if log.generation == self.generation { commit } else { Offset(0) };
         // An empty log has nothing that this leader could lack, whatever its epoch.
         let is_ahead = log.end > Offset(0) && log > self.log_end();
@@ -432,6 +437,28 @@ mod tests {
             now,
         );
         assert_eq!(leader.snapshot_needed(restarted.node), Some(Offset(0)));
+    }
+
+    #[test]
+    fn answer_from_an_earlier_generation_does_not_replace_the_ask() {
+        let [own, other] = [1, 2].map(|node| Replica { node: NodeId(node), incarnation: Incarnation(1) });
+        let mut leader = Replication::new(own);
+        let now = Time(1_000_000);
+        let info = PartitionInfo::of_two([own, other]);
+        leader.update(
+            PartitionInfo { generation: Generation(2), in_sync: vec![own], placed: vec![own, other], ..info },
+            now,
+        );
+        leader.connected(other);
+        let stale = ReplicaMessage::Have {
+            generation: Generation(1),
+            commit: Offset(8),
+            tail_epoch: 1,
+            end: Offset(8),
+        };
+        leader.handle(other, stale, now);
+        let next = leader.poll_message(other.node, |_| unreachable!("nothing is known of it"));
+        assert!(matches!(next, Some(ReplicaMessage::Ask { .. })), "{next:?}");
     }
 
     #[test]
