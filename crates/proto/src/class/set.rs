@@ -13,6 +13,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+/// More sets than an operator adds between a backup and its restore.
+const IDS_SKIPPED: u16 = 64;
+
 /// The switches that are remembered. A cursor from before them resumes with the oldest retained message.
 const SWITCHES_MAX: usize = 256;
 
@@ -195,6 +198,15 @@ impl ClassSet {
             switches: kept.iter().cloned().chain([Arc::new(switch)]).collect(),
             next: self.next,
         }
+    }
+
+    /// The same classes, whose next sets do not get the ids that a lost later state of the cluster has
+    /// probably used. A cursor from that state would otherwise count in a partition of other topics.
+    #[must_use]
+    pub(crate) fn with_ids_skipped(&self) -> Self {
+        // However often a cluster is restored, half of the ids are left for its changes.
+        let skipped = if self.next.0 < u16::MAX / 2 { IDS_SKIPPED } else { 0 };
+        Self { next: ClassId(self.next.0 + skipped), ..self.clone() }
     }
 
     /// The present classes without their pending plan. The ids of its sets are not used again.

@@ -706,6 +706,12 @@ impl ClusterMetadata {
         if !record.keeps_log {
             record.first_generation = record.generation;
         }
+        // A restore renews all partitions on disk, and a recovery all partitions. The first stands for them.
+        let may_have_gone_back =
+            |id: &&PartitionId| reason == RenewReason::Recovered || self.is_on_disk(**id);
+        if self.records.keys().find(may_have_gone_back) == Some(&partition) {
+            self.classes = self.classes.as_ref().map(|classes| classes.with_ids_skipped().into());
+        }
         Ok(true)
     }
 }

@@ -741,3 +741,29 @@ fn log_may_be_relabelled_only_while_its_replica_is_the_only_one_in_sync() {
     assert_eq!(apply(&mut metadata, change), None);
     assert!(!metadata.records()[&P].keeps_log);
 }
+
+/// A client may still have a cursor in a child that the lost state had.
+#[test]
+fn split_after_a_restore_uses_other_ids_than_the_one_that_was_undone() {
+    let classes =
+        |partitions| vec![Class { partitions, storage: Storage::Disk, ..crate::class::catch_all() }];
+    let next_plan = |metadata: &ClusterMetadata| {
+        metadata.classes().unwrap().replaced_by(classes(2), &[]).unwrap().plan().unwrap().id()
+    };
+    let first = crate::class::ClassSet::complete(classes(1)).unwrap();
+    let mut metadata = ClusterMetadata { classes: Some(first.into()), ..ClusterMetadata::default() };
+    let remove = Op::Remove { node: node(1), incarnation: Incarnation(1), reason: Departure::Failed };
+    let ops = vec![join(1, 1, 11), join(2, 1, 12), create(&[replica(1, 1)]), remove];
+    metadata.apply(&Batch { if_epoch: None, ops });
+    let undone = next_plan(&metadata);
+    let renew = Op::Renew {
+        partition: P,
+        if_epoch: metadata.records()[&P].partition_epoch,
+        leader: node(2),
+        in_sync: vec![replica(2, 1)],
+        kept: None,
+        reason: RenewReason::Away,
+    };
+    assert_eq!(apply(&mut metadata, renew), None);
+    assert_ne!(next_plan(&metadata), undone);
+}
