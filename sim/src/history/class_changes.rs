@@ -7,6 +7,9 @@ impl History {
     /// Records what the change from the classes `old` to the `new` ones has done during a period. `topics`
     /// are the names of the topics of the workload.
     pub(crate) fn note_classes(&self, topics: &[String], old: &ClassSet, new: &ClassSet, period: Period) {
+        if new.version() < old.version() {
+            self.facts.record(Fact::SplitUndone, period);
+        }
         self.note_splits(old, new, period.until_us);
         for (topic, name) in topics.iter().enumerate() {
             let (from, to) = (old.partition_of(name), new.partition_of(name));

@@ -123,8 +123,11 @@ impl Replicas {
             return Ok(());
         }
         let classes = &shard.config().classes;
-        // A pending child has no leader. It may have only what the leaders of its parent have committed.
-        let pending_parent = classes.plan().and_then(|plan| plan.parent_of(id));
+        // A pending child has no leader. It may have only what the leaders of its parent have committed. That
+        // also holds for one that a node finds on its disk, from a generation that ended before the switch.
+        let is_stale = |parent: &Parent| state.generation < parent.seal.generation;
+        let former_parent = || classes.parent_of(id).filter(is_stale).map(|parent| parent.partition);
+        let pending_parent = classes.plan().and_then(|plan| plan.parent_of(id)).or_else(former_parent);
         self.inherit_history(classes, pending_parent.unwrap_or(id));
         let history = self.histories.entry((pending_parent.unwrap_or(id), state.generation)).or_default();
         let name =

@@ -96,6 +96,11 @@ excuses! {
     oracles: "P1, P13", in_production: false,
     permitted_by: "The guarantees assume that a majority of the voting nodes keep their disks.";
 
+    /// Messages of a child come again in its parent, because a restore or a recovery has undone their split.
+    SplitUndone { period: Period },
+    oracles: "P3, P4", in_production: false,
+    permitted_by: "which goes back to an earlier state: some messages come again";
+
     /// A partition is removed with its messages, because an operator has let a change of the classes discard
     /// them.
     ClassesChanged { period: Period },
@@ -254,6 +259,9 @@ impl Excuse {
                     || facts.holds(Fact::NodeRemoved { node }, period)
             }
             Self::ClusterRebuilt { period } => was_rebuilt(facts, period),
+            Self::SplitUndone { period } => {
+                facts.holds(Fact::SplitUndone, period) && was_rebuilt(facts, period)
+            }
             Self::ClassesChanged { period } => facts.holds(Fact::DiscardAllowed, period),
             Self::PartitionRemoved { partition, period } => {
                 facts.holds(Fact::PartitionRemoved { partition }, period)

@@ -111,7 +111,12 @@ impl<'a> Checker<'a> {
             Excuse::RetryForgotten { partition, period }.applies(self.facts)
                 || Excuse::TopicLeft { topic, partition: Some(partition), period }.applies(self.facts)
         };
-        is_copy || (may_be_retried && is_forgotten())
+        let is_copy_in_parent = || {
+            first.offset == again.offset
+                && first.generation < again.generation
+                && Excuse::SplitUndone { period }.applies(self.facts)
+        };
+        is_copy || is_copy_in_parent() || (may_be_retried && is_forgotten())
     }
 }
 

@@ -83,6 +83,8 @@ pub(super) async fn leave_groups(shared: &Shared, random: &mut Random) -> Option
         let connect = Connect {
             version: Version::V5,
             is_clean: true,
+            // The model of the kernel has no TCP keep-alive that would end the connection.
+            keep_alive_s: 10,
             username: token.as_ref().map(|_| "token"),
             password: token.as_deref().map(str::as_bytes),
             ..Connect::default()

@@ -32,6 +32,7 @@ impl SubscriptionLog {
         // more.
         if let Some(kept) = goes_back_before(known, partition, from, to)
             && !(Excuse::PartitionRemoved { partition, period: Period::until(now_us) }).applies(known.facts)
+            && !(Excuse::SplitUndone { period: Period::until(now_us) }).applies(known.facts)
         {
             return Err(format!("was sent back from {from} to {to}, although the log was kept up to {kept}"));
         }

@@ -8,7 +8,7 @@ use crate::clients::workload::subscriber::wait_while_slow;
 use crate::plan::Channels;
 use multibeam_wire::centrifuge::{
     ChannelRequest, ConnectResult, Event, Push, Request, Response, SubRefreshRequest, SubscribeRequest,
-    error, unsubscribe,
+    SubscribeResult, error, unsubscribe,
 };
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -76,6 +76,9 @@ impl Subscriber {
                 channel.state = State::Waiting(Instant::now());
             } else if let Some(own) = result.subs.get(&channel.name) {
                 channel.handle_subscribed(&self.client, own);
+            } else if channel.position(&self.client).is_none() {
+                // Its partition is out of reach, and a push announces it later.
+                channel.state = State::Subscribing;
             } else {
                 // The SDKs forget its position.
                 self.client.give_up("server-side subscription", result);
@@ -153,6 +156,18 @@ impl Subscriber {
         match (channel, &push.event) {
             (Some(channel), Some(Event::Publication(publication))) => {
                 channel.handle_publication(&self.client, publication);
+            }
+            (Some(channel), Some(Event::Subscribe(start)))
+                if self.way == Channels::ServerSide && !channel.is_subscribed() =>
+            {
+                let result = SubscribeResult {
+                    recoverable: start.recoverable,
+                    positioned: start.positioned,
+                    epoch: start.epoch.clone(),
+                    offset: start.offset,
+                    ..SubscribeResult::default()
+                };
+                channel.handle_subscribed(&self.client, &result);
             }
             // The SDKs never repeat a server-side subscription.
             (Some(_), Some(Event::Unsubscribe(ending)))
