@@ -4,7 +4,7 @@ use crate::raw_client::RawClient;
 use crate::sockets::SocketId;
 use multibeam_proto::Time;
 use multibeam_wire::{
-    ChannelId, Frame, FrameType, Generation, Payload, Seq, SubscriptionId, WindowUnit, flow,
+    ChannelId, ErrorCode, Frame, FrameType, Generation, Payload, Seq, SubscriptionId, WindowUnit, flow,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -96,8 +96,11 @@ impl Connection {
             requests
                 .extend(receipts.iter().flat_map(|it| (0..it.count).map(move |index| it.seq.plus(index))));
         }
+        // A node without a lease accepts a subscription whose cursor it cannot check, and may refuse it later.
+        let may_be_late =
+            matches!(frame.payload, Payload::Error(refusal) if refusal.code == ErrorCode::CursorAhead as u16);
         for seq in requests {
-            if seq.0 <= self.acked.0 || seq.0 > sent.0 || !self.answered.insert(seq.0) {
+            if (seq.0 <= self.acked.0 && !may_be_late) || seq.0 > sent.0 || !self.answered.insert(seq.0) {
                 return Err(format!("{:?} answers {seq:?}, which is not open", frame.payload));
             }
         }
