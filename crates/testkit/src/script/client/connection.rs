@@ -96,7 +96,8 @@ impl Connection {
             requests
                 .extend(receipts.iter().flat_map(|it| (0..it.count).map(move |index| it.seq.plus(index))));
         }
-        // A node without a lease accepts a subscription whose cursor it cannot check, and may refuse it later.
+        // A node without a lease accepts a subscription whose cursor it cannot check, and may refuse it
+        // later.
         let may_be_late =
             matches!(frame.payload, Payload::Error(refusal) if refusal.code == ErrorCode::CursorAhead as u16);
         for seq in requests {
