@@ -8,8 +8,8 @@
 //!  shard ──► home shard ──► upstream node, from a proxy ──► leader
 //! ```
 //!
-//! A shard has at most one open request for each partition, which bounds all queues here, as it does for
-//! pages. That request serves all cursors that have come before it was sent.
+//! A shard has at most one open request for each partition, which bounds the queues here as long as the other
+//! nodes keep to that too. That request serves all cursors that have come before it was sent.
 
 use super::copies::Request;
 use super::pages::Requester;

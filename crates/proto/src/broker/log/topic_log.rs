@@ -58,8 +58,8 @@ pub struct TopicLogState {
     pub head_prev: Offset,
     /// Up to here whole topics were evicted, so that it is unknown whether there were messages.
     pub uncertain_to: Offset,
-    /// No message after this position was ever delivered. `None` if the home shard cannot know, because
-    /// another node leads.
+    /// No message after this position was ever delivered. It saves the check of the cursors up to here.
+    /// `None` if the home shard cannot know, because another node leads.
     pub newest: Option<Position>,
 }
 
