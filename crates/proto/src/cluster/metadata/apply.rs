@@ -706,13 +706,17 @@ impl ClusterMetadata {
         if !record.keeps_log {
             record.first_generation = record.generation;
         }
-        // A restore renews all partitions on disk, and a recovery all partitions. The first stands for them.
-        let may_have_gone_back =
-            |id: &&PartitionId| reason == RenewReason::Recovered || self.is_on_disk(**id);
-        if self.records.keys().find(may_have_gone_back) == Some(&partition) {
-            self.classes = self.classes.as_ref().map(|classes| classes.with_ids_skipped().into());
+        // A restore from snapshots of the volumes only shows in that it renews all partitions on disk. The
+        // first one stands for them.
+        if self.records.keys().find(|id| self.is_on_disk(**id)) == Some(&partition) {
+            self.skip_class_ids();
         }
         Ok(true)
+    }
+
+    /// Makes sure that later sets of partitions get other ids than those of a later state that is lost.
+    pub(super) fn skip_class_ids(&mut self) {
+        self.classes = self.classes.as_ref().map(|classes| classes.with_ids_skipped().into());
     }
 }
 

@@ -143,6 +143,7 @@ impl ClusterMetadata {
         if let Some(plan) = self.classes.as_ref().and_then(|classes| classes.plan()) {
             self.drop_plan(plan.id(), super::DropReason::Cancelled);
         }
+        self.skip_class_ids();
         let is_lost = |disk: &DiskId| !recovery.survivors.contains(disk);
         let members = self.members.iter().filter(|(_, member)| is_lost(&member.disk));
         let ops = members
@@ -227,10 +228,11 @@ impl ClusterMetadata {
     /// See [`BadBackup`].
     pub fn restored(backup: &Backup) -> Result<Self, BadBackup> {
         backup.verify()?;
+        let classes = ClassSet::restored(backup.classes.clone(), backup.sets.clone())?;
         Ok(Self {
             epoch: backup.epoch + 1,
             has_lost_progress: true,
-            classes: Some(Arc::new(ClassSet::restored(backup.classes.clone(), backup.sets.clone())?)),
+            classes: Some(Arc::new(classes.with_ids_skipped())),
             revoked: Arc::new(backup.revocations.clone()),
             ..Self::default()
         })
@@ -334,7 +336,7 @@ mod tests {
         let pending = switched.replaced_by(classes(4), &[]).unwrap();
         let json = serde_json::to_string(&Backup::of_classes(1, 1, &pending)).unwrap();
         let restored = ClusterMetadata::restored(&serde_json::from_str(&json).unwrap()).unwrap();
-        assert_eq!(restored.classes.as_deref(), Some(&pending.without_plan()));
+        assert_eq!(restored.classes.as_deref(), Some(&pending.without_plan().with_ids_skipped()));
     }
 
     #[test]

@@ -767,3 +767,19 @@ fn split_after_a_restore_uses_other_ids_than_the_one_that_was_undone() {
     assert_eq!(apply(&mut metadata, renew), None);
     assert_ne!(next_plan(&metadata), undone);
 }
+
+#[test]
+fn split_after_a_recovery_or_a_backup_uses_other_ids_than_the_one_that_was_undone() {
+    let classes = |partitions| vec![Class { partitions, ..crate::class::catch_all() }];
+    let next_plan = |metadata: &ClusterMetadata| {
+        metadata.classes().unwrap().replaced_by(classes(2), &[]).unwrap().plan().unwrap().id()
+    };
+    let first = crate::class::ClassSet::complete(classes(1)).unwrap();
+    let mut metadata = ClusterMetadata { classes: Some(first.into()), ..ClusterMetadata::default() };
+    let undone = next_plan(&metadata);
+    let cluster = multibeam_wire::link::ClusterId(1);
+    let restored = ClusterMetadata::restored(&metadata.backup(cluster).unwrap()).unwrap();
+    assert_ne!(next_plan(&restored), undone);
+    metadata.recover(&Recovery { cluster, survivors: [].into(), discards_messages: false, time_ms: 1 });
+    assert_ne!(next_plan(&metadata), undone);
+}
