@@ -207,10 +207,12 @@ impl Clients<'_> {
             self.state.queue_login(id);
         }
         let runtime = self.turn.setup.runtime_thread();
+        // This is a share of its own, so that logins are sent however many delays end.
+        let work_max = self.turn.end_of_share();
         while !self.state.logins.unsent.is_empty()
             && self.state.logins.unanswered.len() < LOGINS_MAX
             && self.outbox.quotas_mut().take(runtime)
-            && let Some((id, mut login)) = self.next_login()
+            && let Some((id, mut login)) = self.next_login(work_max)
         {
             let name = login.name();
             let source = name.as_ref().map(|name| LoginSource::new(self.state[id.slot].user_id(), name));
@@ -222,8 +224,9 @@ impl Clients<'_> {
         }
     }
 
-    /// Takes the next unsent login whose client still waits for it, and ends or delays those before it.
-    fn next_login(&mut self) -> Option<(ConnectionId, Login)> {
+    /// Takes the next unsent login whose client still waits for it, and ends or delays those before it. If
+    /// that takes more than `work_max`, it asks for another turn.
+    fn next_login(&mut self, work_max: u64) -> Option<(ConnectionId, Login)> {
         loop {
             let (_, id) = self.state.logins.unsent.pop_and_postpone()?;
             if self.state.get(id).is_some_and(|client| client.stalled == Some(Stall::Login))
@@ -240,6 +243,11 @@ impl Clients<'_> {
                 self.state.logins.delayed.insert((until, id));
             }
             self.state.release_login(id, LoginEnd::NotSent);
+            self.turn.work += work::FRAME;
+            if self.turn.work >= work_max {
+                self.outbox.quotas_mut().postpone(self.turn.setup.runtime_thread());
+                return None;
+            }
         }
     }
 }
