@@ -292,8 +292,8 @@ impl Pools {
         let young = self.pools.get(&PoolId { kind: PoolKind::Young, class })?;
         // Two or three users who flood together would otherwise push out the recent history of all others.
         let flooder = young.owners.largest().filter(|owner| bytes_of(*owner) > total / 4);
-        // Its newest messages are spared, so that its subscribers lose nothing as long as they keep up. The
-        // more classes share the budget, the fewer can be spared.
+        // Its newest messages are spared, so that its subscribers lose nothing as long as they keep up (K1).
+        // It usually has more than these bytes, unless owed messages take much of the budget.
         let spared_bytes =
             || bytes_max / LOG_SHARE / self.of_kind(PoolKind::Young).filter(|it| !it.logs.is_empty()).count();
         let of_flooder = flooder.and_then(|owner| {
@@ -346,25 +346,33 @@ impl Pools {
 mod tests {
     use super::*;
 
-    /// The budget is shared by `classes`, and no message is superseded. In the largest class, a neighbour has
-    /// the oldest log, and a flooder has two fifths of the bytes.
-    fn victim(classes: u16) -> Option<LogSlot> {
+    const BUDGET: usize = 10_000;
+
+    /// One class has half of a full budget, and three others have the rest in pools of the kind `others`. In
+    /// the first, a neighbour has the oldest log, and a flooder has two fifths of the bytes.
+    fn victim(others: PoolKind, superseded_before: Time) -> Option<LogSlot> {
         let mut pools = Pools::default();
         let mut slots = 0..;
-        let mut add = |class, owner, bytes| {
+        let mut add = |kind, class, owner, bytes| {
             let slot = slots.next().unwrap();
-            let pool = PoolId { kind: PoolKind::Young, class: ClassId(class) };
+            let pool = PoolId { kind, class: ClassId(class) };
             let item = Item { pool, owner: Owner(owner), rank: Item::rank_by_age(Time(slot.into())), bytes };
             pools.update(slot, Item { bytes: 0, ..item }, item);
         };
-        add(0, 1, 10);
-        [2, 2, 3, 4, 5].into_iter().for_each(|owner| add(0, owner, 1000));
-        (1..classes).for_each(|class| add(class, 6, 2000));
-        pools.next_victim(10_000, |_| Time(0))
+        add(PoolKind::Young, 0, 1, 10);
+        [2, 2, 3, 4, 5].into_iter().for_each(|owner| add(PoolKind::Young, 0, owner, 1000));
+        (1..4).for_each(|class| add(others, class, 6, 1700));
+        assert!(pools.exceeds(BUDGET));
+        pools.next_victim(BUDGET, |_| superseded_before)
     }
 
     #[test]
-    fn fewer_new_messages_of_a_flooder_are_spared_if_more_classes_share_the_budget() {
-        assert_eq!([1, 4].map(victim), [Some(0), Some(1)]);
+    fn flooder_gives_way_if_it_has_a_quarter_of_its_part_of_the_budget() {
+        assert_eq!(victim(PoolKind::Young, Time(0)), Some(1));
+    }
+
+    #[test]
+    fn smaller_flooder_gives_way_only_with_superseded_messages() {
+        assert_eq!([Time(0), Time(2)].map(|before| victim(PoolKind::Owed, before)), [Some(0), Some(1)]);
     }
 }
