@@ -78,7 +78,7 @@ impl EventLog {
                 let address = &before.members()[id].address;
                 match metadata.departed().get(id).map(|gone| gone.reason) {
                     Some(Departure::Failed) if peer == node => {
-                        tracing::info!(%node, epoch, "the cluster has missed this node, which will now join again")
+                        tracing::info!(%node, epoch, "this node was removed because it did not respond, and joins again")
                     }
                     Some(Departure::Failed) => {
                         tracing::warn!(

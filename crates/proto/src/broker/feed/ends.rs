@@ -65,12 +65,14 @@ struct Check {
     /// The lowest and the highest cursor that wait for the next request.
     waiting: Option<(Position, Position)>,
     /// A request usually names the lowest cursor, which a replica can confirm even if no leader answers. But
-    /// after a confirmation it names the highest, so that new valid cursors cannot keep that from the leader.
+    /// after a confirmation it names the highest, or a stream of new valid cursors could keep the leader from
+    /// ever seeing it.
     names_highest: bool,
     /// The topic logs whose subscribers wait for a reply. A slot may have been reused since, which only
     /// causes a needless attempt to start them.
     pending: BTreeSet<LogSlot>,
-    /// The same for subscribers that have seen a failure. Another one with the same end tells them nothing.
+    /// The same for subscribers that have seen a failure. They are only woken again by a success, or by a
+    /// later end of the partition.
     unreachable: BTreeSet<LogSlot>,
     /// After a failure, the next request waits until then.
     not_before: Time,
