@@ -306,7 +306,7 @@ fn accepted_sockets_inherit_options() {
     assert!(options.tcp_nodelay().unwrap());
     assert_eq!(options.tcp_user_timeout().unwrap(), Some(Duration::from_secs(30)));
     assert_eq!(options.tcp_notsent_lowat().unwrap(), 32 << 10);
-    assert!(options.keepalive().unwrap());
+    assert!(!options.keepalive().unwrap());
     assert!(options.nonblocking().unwrap());
     let flags = rustix::io::fcntl_getfd(&sock).unwrap();
     assert!(flags.contains(rustix::io::FdFlags::CLOEXEC));

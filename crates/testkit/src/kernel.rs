@@ -57,6 +57,10 @@ impl Io for ModelIo {
         self.0.borrow().buffered_bytes(sock)
     }
 
+    fn enable_keep_alive(&mut self, sock: &ModelSock) {
+        self.0.borrow_mut().enable_keep_alive(sock);
+    }
+
     fn shutdown(&mut self, sock: &ModelSock) {
         self.0.borrow_mut().shutdown(sock);
     }

@@ -84,6 +84,8 @@ struct Socket {
     sent: u64,
     /// The node has closed its half, after the bytes in `tx`.
     shut: bool,
+    /// The node has turned on TCP keep-alive. The model sends no probes, because no run lasts long enough.
+    has_keep_alive: bool,
     /// The node's close has reset the connection.
     destroyed: bool,
     token: Option<Token>,
@@ -108,6 +110,7 @@ impl Socket {
             tx: VecDeque::new(),
             sent: 0,
             shut: false,
+            has_keep_alive: false,
             destroyed: false,
             token: None,
             registered: None,

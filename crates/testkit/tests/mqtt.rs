@@ -536,6 +536,17 @@ fn silent_client_is_closed_after_one_and_a_half_keep_alive_intervals() {
     assert_eq!(device.receive(node), ["DISCONNECT 0x8d"]);
 }
 
+/// The probes would disconnect a device that sleeps for longer than the system waits for them.
+#[test]
+fn only_a_client_without_a_keep_alive_gets_that_of_tcp() {
+    let node = &mut node();
+    let has_keep_alive = [0, u16::MAX].map(|keep_alive_s| {
+        let (device, _) = Device::connect(node, Connect { keep_alive_s, ..clean("") });
+        node.sockets.borrow().has_keep_alive(device.peer.socket)
+    });
+    assert_eq!(has_keep_alive, [true, false]);
+}
+
 #[test]
 fn address_that_guesses_passwords_has_one_login_at_a_time() {
     let node = &mut node();

@@ -296,6 +296,7 @@ impl<K: Kernel> Loop<K> {
         self.stage(now);
         self.send(now);
         self.log_losses(now);
+        self.enable_keep_alives();
         self.adjust_loans();
         self.refresh_touched(now);
         self.advance_stop(now);

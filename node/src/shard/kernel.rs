@@ -150,6 +150,9 @@ pub trait Io {
     /// unread input.
     fn buffered_bytes(&self, sock: &Self::Sock) -> usize;
 
+    /// Turns on TCP keep-alive, so that the connection breaks some time after its peer has vanished.
+    fn enable_keep_alive(&mut self, sock: &Self::Sock);
+
     /// Closes the sending half; data sent before still arrives.
     fn shutdown(&mut self, sock: &Self::Sock);
 
@@ -272,6 +275,10 @@ impl<I: Io, M> Io for Joined<I, M> {
 
     fn buffered_bytes(&self, sock: &Self::Sock) -> usize {
         self.io.buffered_bytes(sock)
+    }
+
+    fn enable_keep_alive(&mut self, sock: &Self::Sock) {
+        self.io.enable_keep_alive(sock);
     }
 
     fn shutdown(&mut self, sock: &Self::Sock) {

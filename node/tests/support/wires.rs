@@ -118,6 +118,8 @@ impl Io for WiresIo {
         0
     }
 
+    fn enable_keep_alive(&mut self, _: &Sock) {}
+
     fn shutdown(&mut self, _: &Sock) {}
 
     fn close(&mut self, sock: Sock) {

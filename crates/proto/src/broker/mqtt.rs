@@ -93,6 +93,8 @@ pub(crate) struct MqttState {
     holds: Holds,
     /// `None` until the node has had an MQTT client.
     counters: Option<Arc<NodeCounters>>,
+    /// The connections that have asked for no keep-alive in this turn.
+    without_heartbeats: Vec<ConnectionId>,
     buffers: Buffers,
     merge: Merge,
 }
@@ -121,6 +123,10 @@ impl Index<ClientSlot> for MqttState {
 }
 
 impl MqttState {
+    pub(crate) fn poll_without_heartbeats(&mut self) -> Option<ConnectionId> {
+        self.without_heartbeats.pop()
+    }
+
     /// The client id of a connection for the log, if it speaks MQTT and has one.
     pub(crate) fn name_of(&self, id: ConnectionId) -> Option<SmolStr> {
         self.connections.at(id.slot).map(|connection| connection.name.clone()).filter(|name| !name.is_empty())
@@ -134,6 +140,7 @@ impl MqttState {
             restarts: Restarts::new(topics),
             holds: Holds::new(topics),
             counters: None,
+            without_heartbeats: Vec::new(),
             buffers: Buffers::default(),
             merge: Merge::default(),
         }

@@ -150,6 +150,12 @@ impl Sockets {
         self.sockets.get(&sock.id).map_or(0, |socket| socket.rx.len() + socket.tx.len())
     }
 
+    pub(crate) fn enable_keep_alive(&mut self, sock: &ModelSock) {
+        if let Some(socket) = self.sockets.get_mut(&sock.id) {
+            socket.has_keep_alive = true;
+        }
+    }
+
     pub(crate) fn shutdown(&mut self, sock: &ModelSock) {
         self.counts.calls += 1;
         if let Some(socket) = self.sockets.get_mut(&sock.id) {

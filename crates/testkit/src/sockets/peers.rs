@@ -103,6 +103,18 @@ impl Sockets {
         self.sockets.get(&id).is_some_and(|socket| socket.destroyed)
     }
 
+    /// Whether the node has turned on TCP keep-alive for the socket.
+    #[must_use]
+    pub fn has_keep_alive(&self, id: SocketId) -> bool {
+        self.sockets.get(&id).is_some_and(|socket| socket.has_keep_alive)
+    }
+
+    /// The memory that the send buffers of all sockets take.
+    #[must_use]
+    pub fn send_buffer_bytes(&self) -> usize {
+        self.sockets.values().map(|socket| socket.tx.capacity()).sum()
+    }
+
     /// Whether the node has ever registered the socket.
     #[must_use]
     pub fn registered(&self, id: SocketId) -> bool {

@@ -211,6 +211,11 @@ impl Io for EpollIo {
             + values[libc::SK_MEMINFO_WMEM_QUEUED as usize] as usize
     }
 
+    fn enable_keep_alive(&mut self, sock: &OwnedFd) {
+        // This can't fail for a TCP socket. The times are those of the system, two hours by default.
+        let _ = rustix::net::sockopt::set_socket_keepalive(sock, true);
+    }
+
     fn shutdown(&mut self, sock: &OwnedFd) {
         // Fails only if the connection is broken, which is also reported as an event.
         let _ = rustix::net::shutdown(sock, Shutdown::Write);

@@ -89,13 +89,11 @@ fn listen(address: SocketAddr) -> io::Result<Socket> {
 }
 
 /// Set on the listener: on Linux accepted sockets inherit the options, which saves two system calls per
-/// connection. TCP keep-alive is only for an MQTT client that has asked for no keep-alive of its own, and
-/// then vanishes. It uses the kernel's two hours, because earlier probes would wake the radio of a sleeping
-/// client.
+/// connection. TCP keep-alive is not among them, because its probes would disconnect a sleeping client whose
+/// heartbeats are rarer.
 pub(crate) fn set_connection_options(socket: &impl std::os::fd::AsFd) -> io::Result<()> {
     let socket = SockRef::from(socket);
     socket.set_tcp_nodelay(true)?;
-    socket.set_keepalive(true)?;
     socket.set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
     socket.set_tcp_user_timeout(Some(USER_TIMEOUT))
 }

@@ -106,6 +106,17 @@ impl<K: Kernel> Loop<K> {
         self.shard.close(self.connections.id(slot), code);
     }
 
+    /// Turns on TCP keep-alive for the new clients that send no heartbeats.
+    pub(super) fn enable_keep_alives(&mut self) {
+        while let Some(id) = self.shard.poll_without_heartbeats() {
+            if let Some(sock) = self.connections.sock(id.slot)
+                && self.connections.id(id.slot) == id
+            {
+                self.kernel.enable_keep_alive(sock);
+            }
+        }
+    }
+
     /// Logs the refusals that the shard has decided by itself.
     pub(super) fn log_denials(&mut self, now: Time) {
         while let Some(Denial { connection, code, detail }) = self.shard.poll_denial() {

@@ -159,6 +159,9 @@ impl Mqtt<'_> {
         };
         let request = Request { key, name, is_clean: connect.is_clean, expiry_s, will };
         let terms = Terms::of(connect, &self.broker.turn().config);
+        if terms.keep_alive_s == 0 {
+            self.state.without_heartbeats.push(id);
+        }
         let connection = self.connection(id);
         connection.terms = terms;
         connection.name = connect.client_id[..connect.client_id.floor_char_boundary(NAME_BYTES_MAX)].into();

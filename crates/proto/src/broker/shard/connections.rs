@@ -278,6 +278,12 @@ impl Shard {
         std::iter::from_fn(|| self.clients.poll_denial()).find(|denial| denial.connection.has_socket())
     }
 
+    /// The next new connection whose client will send no heartbeats, so that only TCP keep-alive can notice
+    /// if it vanishes. The connection may have ended already.
+    pub fn poll_without_heartbeats(&mut self) -> Option<ConnectionId> {
+        self.protocols.mqtt.poll_without_heartbeats()
+    }
+
     /// The next report of unread messages that the shard can't protect from eviction. There is at most one in
     /// five minutes.
     pub const fn poll_unprotected(&mut self) -> Option<UnprotectedBacklogs> {
