@@ -8,7 +8,12 @@ impl History {
     /// are the names of the topics of the workload.
     pub(crate) fn note_classes(&self, topics: &[String], old: &ClassSet, new: &ClassSet, period: Period) {
         if new.version() < old.version() {
-            self.facts.record(Fact::SplitUndone, period);
+            self.facts.record(Fact::ClassesWentBack, period);
+            let parents = old.switches_since(new.version()).flat_map(|switch| switch.seals.keys().copied());
+            let children = old.partitions().filter(|partition| !new.contains(*partition));
+            for partition in parents.chain(children) {
+                self.facts.record(Fact::SplitUndone { partition: partition.number() }, period);
+            }
         }
         self.note_splits(old, new, period.until_us);
         for (topic, name) in topics.iter().enumerate() {

@@ -62,8 +62,10 @@ pub enum Fact {
     TopicMoved { topic: usize, from: u32, to: u32 },
     /// A change of the classes has given some topics new partitions without any messages.
     TopicsBeganEmpty,
-    /// The cluster has gone back to classes from before a split.
-    SplitUndone,
+    /// The cluster has gone back to classes from before a split, of which this is a parent or a child.
+    SplitUndone { partition: u32 },
+    /// The cluster has gone back to classes of an earlier version.
+    ClassesWentBack,
     /// A node has closed the connection of a client with TOPICS_MOVED.
     ClosedByClassChange,
     /// A child has taken a topic of the workload over from its parent, with its messages.

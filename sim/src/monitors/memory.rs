@@ -18,8 +18,7 @@ use std::collections::BTreeMap;
 const RESERVED_BYTES: u64 = 16 << 10;
 
 /// What a shard may hold without a charge: the first chunks of its tables, which take about 600 KiB, its
-/// partitions, the buffers of its event loop, commands on their way, and the send buffers of the kernel
-/// model.
+/// partitions, the buffers of its event loop, and commands on their way.
 const OVERHEAD_BYTES: u64 = 1 << 20;
 
 /// With MQTT clients also the first chunks of the tables for their connections and client ids.
@@ -118,6 +117,14 @@ impl Memory {
         let of_staging = of_staging + if has_backlog { BACKLOG_STAGING_BYTES } else { 0 };
         let overhead =
             (of_shard + of_aging + of_mqtt + of_centrifuge + of_replicas + of_staging) * stats.len() as u64;
+        if held <= charged + overhead {
+            return;
+        }
+        // The send buffers of the kernel model grow in a turn of the shard, but real ones are not on the heap
+        // of the process. They are subtracted only now, because that visits all sockets.
+        let sockets = incarnation.sockets.borrow();
+        let of_kernel: usize = sockets.iter().map(|sockets| sockets.borrow().send_buffer_bytes()).sum();
+        let held = held.saturating_sub(of_kernel as u64);
         if held > charged + overhead {
             let detail =
                 format!("the shards of {name} hold {held} bytes, but have never charged more than {charged}");

@@ -90,7 +90,10 @@ fn read_offsets(
         if chunk.is_incomplete {
             return Ok(None);
         }
-        offsets.extend(chunk.retained.iter().filter(|it| is_compared(&it.entry)).map(|it| it.offset));
+        // No reader gets the messages of a topic that has left, and each replica frees them when it sweeps.
+        let is_here = |entry: &Entry| context.classes.belongs_to(&entry.topic, partition);
+        let compared = chunk.retained.iter().filter(|it| is_here(&it.entry) && is_compared(&it.entry));
+        offsets.extend(compared.map(|it| it.offset));
         after = chunk.to;
     }
     Ok(Some(offsets))

@@ -97,7 +97,7 @@ excuses! {
     permitted_by: "The guarantees assume that a majority of the voting nodes keep their disks.";
 
     /// Messages of a child come again in its parent, because a restore or a recovery has undone their split.
-    SplitUndone { period: Period },
+    SplitUndone { partition: u32, period: Period },
     oracles: "P3, P4", in_production: false,
     permitted_by: "which goes back to an earlier state: some messages come again";
 
@@ -259,8 +259,8 @@ impl Excuse {
                     || facts.holds(Fact::NodeRemoved { node }, period)
             }
             Self::ClusterRebuilt { period } => was_rebuilt(facts, period),
-            Self::SplitUndone { period } => {
-                facts.holds(Fact::SplitUndone, period) && was_rebuilt(facts, period)
+            Self::SplitUndone { partition, period } => {
+                facts.holds(Fact::SplitUndone { partition }, period) && was_rebuilt(facts, period)
             }
             Self::ClassesChanged { period } => facts.holds(Fact::DiscardAllowed, period),
             Self::PartitionRemoved { partition, period } => {

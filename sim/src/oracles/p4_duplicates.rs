@@ -111,10 +111,12 @@ impl<'a> Checker<'a> {
             Excuse::RetryForgotten { partition, period }.applies(self.facts)
                 || Excuse::TopicLeft { topic, partition: Some(partition), period }.applies(self.facts)
         };
+        // The parent may have split again since, so only one of the two has to be part of the undone split.
+        let was_undone = |partition| Excuse::SplitUndone { partition, period }.applies(self.facts);
         let is_copy_in_parent = || {
             first.offset == again.offset
                 && first.generation < again.generation
-                && Excuse::SplitUndone { period }.applies(self.facts)
+                && [partition, later_partition].into_iter().any(was_undone)
         };
         is_copy || is_copy_in_parent() || (may_be_retried && is_forgotten())
     }

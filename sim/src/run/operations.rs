@@ -28,7 +28,7 @@ pub(super) fn change_classes(world: &Rc<World>, node: usize, topic: usize, chang
     // Without classes on disk, a cluster does not notice a restore, and uses the ids of the lost children
     // again. Their generations differ, but the oracles could not tell them apart.
     let has_disk = plan.node.store.is_some() && plan.node.classes.iter().any(|class| class.is_on_disk);
-    if !has_disk && world.history.facts.holds(Fact::SplitUndone, Period::since(0)) {
+    if !has_disk && world.history.facts.holds(Fact::ClassesWentBack, Period::since(0)) {
         return;
     }
     // The topics that every session receives have to stay in their class.

@@ -32,7 +32,7 @@ impl SubscriptionLog {
         // more.
         if let Some(kept) = goes_back_before(known, partition, from, to)
             && !(Excuse::PartitionRemoved { partition, period: Period::until(now_us) }).applies(known.facts)
-            && !(Excuse::SplitUndone { period: Period::until(now_us) }).applies(known.facts)
+            && !(Excuse::SplitUndone { partition, period: Period::until(now_us) }).applies(known.facts)
         {
             return Err(format!("was sent back from {from} to {to}, although the log was kept up to {kept}"));
         }
@@ -41,17 +41,21 @@ impl SubscriptionLog {
             Some((Interface::Http | Interface::Centrifuge(_), _))
         );
         for (position, message) in self.between(known, partition, from, to) {
-            // A replay does not know of the messages that were evicted before it began.
-            let is_earlier = replays.may_omit(known, partition, position, message)
-                && !known.is_retained_for_filter(message, now_us);
             // The HTTP API's pages of history merge gaps in a row, and a failed recovery has no reason. So a
             // message that has expired may be in a gap with any reason.
-            let has_expired = merges_gaps && known.may_have_expired(message, now_us);
+            let has_expired =
+                (merges_gaps || reason == GapReason::Expired) && known.may_have_expired(message, now_us);
             // The subscription has passed this message in the generation before.
             let formerly = (partition, Position { offset: position.offset, ..from });
             let is_passed = position.offset <= from.offset
                 && known.by_position.get(&formerly).is_none_or(|former| *former == message);
-            if position.generation != to.generation || is_earlier || has_expired || is_passed {
+            // A replay does not know of the messages that were evicted before it began. This is asked last,
+            // because it may use an excuse, and a production plan must not use one that it does not need.
+            let is_earlier = || {
+                replays.may_omit(known, partition, position, message)
+                    && !known.is_retained_for_filter(message, now_us)
+            };
+            if position.generation != to.generation || has_expired || is_passed || is_earlier() {
                 continue;
             }
             let wrong = match reason {
