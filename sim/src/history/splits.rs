@@ -68,6 +68,13 @@ impl Splits {
         std::iter::successors(Some(partition), parent_of).any(|it| it == ancestor)
     }
 
+    /// Whether a topic has come to `partition` when or after a switch has discarded its messages in `former`.
+    #[must_use]
+    pub fn replaces(&self, partition: u32, topic: &str, former: u32) -> bool {
+        let mut since = self.all.iter().skip_while(|split| !split.emptied.contains(&former));
+        since.any(|split| split.layout.partition_of(topic).number() == partition)
+    }
+
     /// The history in terms of the last partitions. `topics` are the names of the topics of the workload.
     #[must_use]
     pub fn rewrite<'a>(&self, topics: &[String], history: &'a [Entry]) -> Cow<'a, [Entry]> {

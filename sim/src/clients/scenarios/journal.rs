@@ -94,7 +94,10 @@ impl Received {
         let is_in = |(of, from, to): &(PartitionId, Position, Position)| {
             // A restore from before a split brings the parent back, whose gap stands for its children too.
             let inherited = if position.generation < to.generation { Position::default() } else { position };
-            *from < position && position <= *to && splits.descends_from(partition.0, inherited, of.0)
+            // The gap for a discarded message comes in the new partition of its topic.
+            let is_related = splits.descends_from(partition.0, inherited, of.0)
+                || splits.replaces(of.0, topic, partition.0);
+            *from < position && position <= *to && is_related
         };
         self.has(topic, position) || self.gaps.iter().any(is_in)
     }
