@@ -101,7 +101,8 @@ fn voter_with_stalled_disk_keeps_its_lease() {
         let log = outcome.log.join("\n");
         let (_, stalled) = log.split_once("fault: DiskStalls").expect("a line for the fault");
         let (stalled, _) = stalled.split_once("healed").expect("a line for the end of the faults");
-        assert!(stalled.matches("topic classes changed").count() >= 6, "{log}");
+        // A controller with a stalled disk holds up the first change, so the second one may be refused.
+        assert!(stalled.matches("topic classes changed").count() >= 3, "{log}");
         assert!(!stalled.contains("lease lost"), "node {node}:\n{log}");
     }
 }
