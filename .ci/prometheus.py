@@ -48,11 +48,11 @@ def expressions():
         for target in panel.get("targets", []):
             yield panel["title"], target["expr"].replace("$instance", ".*").replace("$__rate_interval", "1m")
     runbook = Path("docs/operations/runbook.md").read_text()
-    alerts = re.findall(r"alert: (\w+)\n +expr: (.*) (?:>|<|==) [\w.]+\n", ALERTS.read_text())
+    alerts = re.findall(r"alert: (\w+)\n +expr: (.*?)(?: (?:>|<|==) [\w.]+)?\n", ALERTS.read_text())
     if [name for name, _ in alerts] != re.findall(r"^## (\w+)$", runbook, re.MULTILINE):
         sys.exit("docs/operations/runbook.md needs one section for each alert, in their order")
     for name, expression in alerts:
-        yield name, re.sub(r" > [\d.]+ and ", " and ", expression)
+        yield name, re.sub(r" > [\d.]+(?= and | or |\)$)", "", expression)
 
 
 def start(stack, *command):
