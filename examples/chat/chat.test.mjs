@@ -299,6 +299,8 @@ describe("chat", () => {
     await ann.waitForPerson("design", "Bob Baker", "online");
     await ann.say("design", "Welcome back.");
     await bob.waitForMessage("design", "Welcome back.");
+    // A new message can arrive before the history does.
+    await until("the history is shown", async () => (await bob.messages("design")).length > 1);
     assert.deepEqual(await bob.messages("design"), await ann.messages("design"));
     await bob.page.emulateMedia({ colorScheme: "dark" });
     await bob.screenshot("6-added-again");
