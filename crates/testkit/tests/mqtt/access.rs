@@ -146,3 +146,26 @@ fn many_connections_guess_no_faster_than_one() {
     // Three are free, and the next ones come after 0.25, 0.75 and 1.75 s.
     assert_eq!(site.node.stat(Stat::Logins), 6);
 }
+
+#[test]
+fn crowd_of_guessers_is_delayed_over_several_turns() {
+    let share = shard_config().connection_work_max;
+    let caps = Caps { descriptors: 4096, ..Caps::default() };
+    let node = Node::new(shard_config(), LoopLimits::default(), caps);
+    let mut site = Site { node, users: Arc::default() };
+    site.reload(Some(HASH), "topic door/#");
+    let connect = Connect { password: Some(b"guess"), is_clean: true, ..user("ann") };
+    let version = connect.version;
+    let mut bytes = Vec::new();
+    Packet::Connect(connect).encode(version, &mut bytes);
+    for _ in 0..3000 {
+        site.node.connect_from([10, 0, 0, 1].into()).send_raw(&mut site.node, &bytes);
+    }
+    assert!(site.node.stat(Stat::TurnWorkMax) < share);
+
+    // After the third wrong password, all other logins have to wait, which takes about three shares of work.
+    site.answer_logins();
+    assert_eq!(site.node.stat(Stat::Logins), 3);
+    let work = site.node.stat(Stat::TurnWorkMax);
+    assert!((share..2 * share).contains(&work), "{work} units of work in one turn");
+}
