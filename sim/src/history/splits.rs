@@ -71,7 +71,10 @@ impl Splits {
     /// Whether a topic has come to `partition` when or after a switch has discarded its messages in `former`.
     #[must_use]
     pub fn replaces(&self, partition: u32, topic: &str, former: u32) -> bool {
-        let mut since = self.all.iter().skip_while(|split| !split.emptied.contains(&former));
+        let discards = |split: &Split| {
+            split.emptied.contains(&former) && split.layout.partition_of(topic).number() != former
+        };
+        let mut since = self.all.iter().skip_while(|split| !discards(split));
         since.any(|split| split.layout.partition_of(topic).number() == partition)
     }
 

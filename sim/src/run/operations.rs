@@ -25,10 +25,11 @@ const STORY_TOPICS: [&str; 3] = ["ledger.1", "plant.d1.data", "room.1"];
 /// Lets a node change the class of a topic. `topic` is an index that wraps around.
 pub(super) fn change_classes(world: &Rc<World>, node: usize, topic: usize, change: ClassChange) {
     let plan = &world.plan;
-    // Without classes on disk, a cluster does not notice a restore, and uses the ids of the lost children
-    // again. Their generations differ, but the oracles could not tell them apart.
+    // Without classes on disk, a cluster does not notice a restore from snapshots, and uses the ids of the
+    // lost children again. Their generations differ, but the oracles could not tell them apart.
     let has_disk = plan.node.store.is_some() && plan.node.classes.iter().any(|class| class.is_on_disk);
-    if !has_disk && world.history.facts.holds(Fact::ClassesWentBack, Period::since(0)) {
+    let has_happened = |fact| world.history.facts.holds(fact, Period::since(0));
+    if !has_disk && has_happened(Fact::DisksRestored) && has_happened(Fact::ClassesWentBack) {
         return;
     }
     // The topics that every session receives have to stay in their class.

@@ -72,8 +72,11 @@ impl Sockets {
         let Some(socket) = self.sockets.get_mut(&id) else { return Vec::new() };
         let count = max.min(socket.tx.len());
         let bytes = socket.tx.drain(..count).collect();
-        // A kernel frees what it has sent, and the simulator counts this buffer as memory of the node.
-        socket.tx.shrink_to(2 * socket.tx.len());
+        // The buffer is freed but never shrunk, so that only the node allocates it. The simulator relies on
+        // that when it subtracts these buffers from the memory of the node.
+        if socket.tx.is_empty() {
+            socket.tx.shrink_to_fit();
+        }
         self.update_edges(id);
         self.forget(id);
         bytes

@@ -87,7 +87,7 @@ fn node_that_stutters_is_found_to_be_slow() {
 
 /// The metadata changes meanwhile.
 fn voter_with_stalled_disk_keeps_its_lease() {
-    // One of them is the controller.
+    let mut complete_runs = 0;
     for node in 0..3 {
         let other = (node + 1) % 3;
         let mut plan = plan([
@@ -101,8 +101,13 @@ fn voter_with_stalled_disk_keeps_its_lease() {
         let log = outcome.log.join("\n");
         let (_, stalled) = log.split_once("fault: DiskStalls").expect("a line for the fault");
         let (stalled, _) = stalled.split_once("healed").expect("a line for the end of the faults");
-        // A controller with a stalled disk holds up the first change, so the second one may be refused.
-        assert!(stalled.matches("topic classes changed").count() >= 3, "{log}");
+        // Each of the three nodes logs each change.
+        let changes = stalled.matches("topic classes changed").count() / 3;
+        assert!(changes >= 1, "{log}");
+        complete_runs += usize::from(changes >= 2);
         assert!(!stalled.contains("lease lost"), "node {node}:\n{log}");
     }
+    // In one run, the stalled node is the controller. It holds up the first change, so the second one may be
+    // refused.
+    assert!(complete_runs >= 2, "a voter that is not the controller has held up a change");
 }
