@@ -538,7 +538,7 @@ fn silent_client_is_closed_after_one_and_a_half_keep_alive_intervals() {
 
 /// The probes would disconnect a device that sleeps for longer than the system waits for them.
 #[test]
-fn only_a_client_without_a_keep_alive_gets_that_of_tcp() {
+fn tcp_keep_alive_is_only_enabled_for_mqtt_keep_alive_zero() {
     let node = &mut node();
     let has_keep_alive = [0, u16::MAX].map(|keep_alive_s| {
         let (device, _) = Device::connect(node, Connect { keep_alive_s, ..clean("") });

@@ -93,8 +93,8 @@ pub(crate) struct MqttState {
     holds: Holds,
     /// `None` until the node has had an MQTT client.
     counters: Option<Arc<NodeCounters>>,
-    /// The connections that have asked for no keep-alive in this turn.
-    without_heartbeats: Vec<ConnectionId>,
+    /// The clients that have connected with a keep-alive of 0 in this turn.
+    keep_alive_requests: Vec<ConnectionId>,
     buffers: Buffers,
     merge: Merge,
 }
@@ -123,8 +123,8 @@ impl Index<ClientSlot> for MqttState {
 }
 
 impl MqttState {
-    pub(crate) fn poll_without_heartbeats(&mut self) -> Option<ConnectionId> {
-        self.without_heartbeats.pop()
+    pub(crate) fn poll_keep_alive_request(&mut self) -> Option<ConnectionId> {
+        self.keep_alive_requests.pop()
     }
 
     /// The client id of a connection for the log, if it speaks MQTT and has one.
@@ -140,7 +140,7 @@ impl MqttState {
             restarts: Restarts::new(topics),
             holds: Holds::new(topics),
             counters: None,
-            without_heartbeats: Vec::new(),
+            keep_alive_requests: Vec::new(),
             buffers: Buffers::default(),
             merge: Merge::default(),
         }

@@ -108,7 +108,7 @@ impl<K: Kernel> Loop<K> {
 
     /// Turns on TCP keep-alive for the new clients that send no heartbeats.
     pub(super) fn enable_keep_alives(&mut self) {
-        while let Some(id) = self.shard.poll_without_heartbeats() {
+        while let Some(id) = self.shard.poll_keep_alive_request() {
             if let Some(sock) = self.connections.sock(id.slot)
                 && self.connections.id(id.slot) == id
             {

@@ -207,7 +207,7 @@ impl Clients<'_> {
             self.state.queue_login(id);
         }
         let runtime = self.turn.setup.runtime_thread();
-        // This is a share of its own, so that logins are sent however many delays end.
+        // Sending has its own work limit, so that many expired delays cannot starve it.
         let work_max = self.turn.end_of_share();
         while !self.state.logins.unsent.is_empty()
             && self.state.logins.unanswered.len() < LOGINS_MAX
@@ -225,7 +225,7 @@ impl Clients<'_> {
     }
 
     /// Takes the next unsent login whose client still waits for it, and ends or delays those before it. If
-    /// that takes more than `work_max`, it asks for another turn.
+    /// the work of the turn reaches `work_max` first, it asks for another turn.
     fn next_login(&mut self, work_max: u64) -> Option<(ConnectionId, Login)> {
         loop {
             let (_, id) = self.state.logins.unsent.pop_and_postpone()?;

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! A shard has at most one open request for each partition, which bounds the queues here as long as the other
-//! nodes keep to that too. That request serves all cursors that have come before it was sent.
+//! nodes observe the same limit. That request serves all cursors that have come before it was sent.
 
 use super::copies::Request;
 use super::pages::Requester;

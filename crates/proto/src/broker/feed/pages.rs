@@ -2,7 +2,7 @@
 //!
 //! A request goes to the home shard, and from a proxy on to its upstream node. Each one is answered: with a
 //! page, or with `None` if no replica can serve it at the moment. A shard has only a few requests open at a
-//! time, which bounds the queues here as long as the other nodes keep to that too.
+//! time, which bounds the queues here as long as the other nodes observe the same limit.
 //!
 //! A *page* is a batch of the retained messages of a topic or filter after a position, for a subscription
 //! that is before its topic log. A *replay* is the part of the stored messages that a subscription has asked

@@ -9,6 +9,7 @@
 //! 2. Then the class with the most bytes that are not owed gives way. If one user has over half of those,
 //!    only its logs do.
 //! 3. Old messages go first, from the largest log of the largest user. Young ones follow, the oldest first.
+//!    A user with over a quarter of the class loses young messages before the others, except its newest ones.
 //! 4. Owed messages go last, unless they have grown to five eighths of the budget.
 //!
 //! [`PoolKind`] says what caches are, and which messages are old, young or owed.
@@ -293,7 +294,7 @@ impl Pools {
         // Two or three users who flood together would otherwise push out the recent history of all others.
         let flooder = young.owners.largest().filter(|owner| bytes_of(*owner) > total / 4);
         // Its newest messages are spared, so that its subscribers lose nothing as long as they keep up (K1).
-        // It usually has more than these bytes, unless owed messages take much of the budget.
+        // The flooder usually has more than `spared_bytes`, unless owed messages take much of the budget.
         let spared_bytes =
             || bytes_max / LOG_SHARE / self.of_kind(PoolKind::Young).filter(|it| !it.logs.is_empty()).count();
         let of_flooder = flooder.and_then(|owner| {

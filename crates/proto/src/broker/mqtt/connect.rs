@@ -160,7 +160,7 @@ impl Mqtt<'_> {
         let request = Request { key, name, is_clean: connect.is_clean, expiry_s, will };
         let terms = Terms::of(connect, &self.broker.turn().config);
         if terms.keep_alive_s == 0 {
-            self.state.without_heartbeats.push(id);
+            self.state.keep_alive_requests.push(id);
         }
         let connection = self.connection(id);
         connection.terms = terms;

@@ -280,8 +280,8 @@ impl Shard {
 
     /// The next new connection whose client will send no heartbeats, so that only TCP keep-alive can notice
     /// if it vanishes. The connection may have ended already.
-    pub fn poll_without_heartbeats(&mut self) -> Option<ConnectionId> {
-        self.protocols.mqtt.poll_without_heartbeats()
+    pub fn poll_keep_alive_request(&mut self) -> Option<ConnectionId> {
+        self.protocols.mqtt.poll_keep_alive_request()
     }
 
     /// The next report of unread messages that the shard can't protect from eviction. There is at most one in

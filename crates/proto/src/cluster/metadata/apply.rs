@@ -706,7 +706,7 @@ impl ClusterMetadata {
         if !record.keeps_log {
             record.first_generation = record.generation;
         }
-        // A restore from snapshots of the volumes only shows in that it renews all partitions on disk. The
+        // The only sign of a restore from volume snapshots is that all partitions on disk are renewed. The
         // first one stands for them.
         if self.records.keys().find(|id| self.is_on_disk(**id)) == Some(&partition) {
             self.skip_class_ids();
@@ -714,7 +714,7 @@ impl ClusterMetadata {
         Ok(true)
     }
 
-    /// Makes sure that later sets of partitions get other ids than those of a later state that is lost.
+    /// Skips the ids that the lost state of the cluster may have given to sets of partitions.
     pub(super) fn skip_class_ids(&mut self) {
         self.classes = self.classes.as_ref().map(|classes| classes.with_ids_skipped().into());
     }
