@@ -15,7 +15,7 @@ impl History {
                 self.facts.record(Fact::SplitUndone { partition: partition.number() }, period);
             }
         }
-        self.note_splits(old, new, period.until_us);
+        self.note_splits(topics, old, new, period.until_us);
         for (topic, name) in topics.iter().enumerate() {
             let (from, to) = (old.partition_of(name), new.partition_of(name));
             if new.lineage(to).any(|parent| parent.partition == from) {
@@ -26,7 +26,7 @@ impl History {
         }
     }
 
-    fn note_splits(&self, old: &ClassSet, new: &ClassSet, now_us: u64) {
+    fn note_splits(&self, topics: &[String], old: &ClassSet, new: &ClassSet, now_us: u64) {
         let mut switches = new.switches_since(old.version()).peekable();
         while let Some(switch) = switches.next() {
             let layout = switches.peek().map_or(new.layout(), |next| &next.before);
@@ -47,7 +47,11 @@ impl History {
             };
             let parents = switch.seals.iter().map(|(id, seal)| parent((id, *seal))).collect();
             let emptied = switch.emptied.iter().map(|id| id.number()).collect();
-            self.splits.borrow_mut().all.push(Split { parents, emptied, layout: layout.clone() });
+            let is_unused = |id: &PartitionId| {
+                !layout.contains(*id) && topics.iter().all(|topic| switch.before.partition_of(topic) != *id)
+            };
+            let unused = switch.before.partitions().filter(is_unused).map(PartitionId::number).collect();
+            self.splits.borrow_mut().all.push(Split { parents, emptied, unused, layout: layout.clone() });
         }
     }
 }

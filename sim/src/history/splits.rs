@@ -17,6 +17,9 @@ pub struct Split {
     pub parents: BTreeMap<u32, Parent>,
     /// The partitions whose topics have moved without their messages.
     pub emptied: BTreeSet<u32>,
+    /// The partitions that it has removed, and that had no topic of the workload. They need not be parents,
+    /// because a class for a single topic uses only one of its partitions.
+    pub unused: BTreeSet<u32>,
     /// The partitions after it.
     pub layout: Layout,
 }
@@ -48,11 +51,13 @@ impl Splits {
         self.follow(topic, partition, Position::default())
     }
 
-    /// Whether a switch has taken topics from a partition, and has left it with none of these.
+    /// Whether a switch has taken topics from a partition and has left it with none of these, or has removed
+    /// it unused.
     #[must_use]
     pub fn has_passed_on(&self, partition: u32, topics: &[&str]) -> bool {
         self.all.iter().any(|split| {
-            (split.parents.contains_key(&partition) || split.emptied.contains(&partition))
+            let is_source = split.parents.contains_key(&partition) || split.emptied.contains(&partition);
+            (is_source || split.unused.contains(&partition))
                 && topics.iter().all(|topic| split.layout.partition_of(topic).number() != partition)
         })
     }

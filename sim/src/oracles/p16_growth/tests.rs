@@ -281,6 +281,19 @@ fn cursor_may_drop_only_a_parent_that_has_none_of_its_topics() {
 }
 
 #[test]
+fn cursor_may_drop_the_unused_partition_of_a_class_for_one_topic() {
+    let (mut run, _) = Run::split();
+    run.change(ClassChange::MorePartitions, 3);
+    let used = run.classes.partition_of("a");
+    let unused = run.classes.partitions().find(|it| it.class == used.class && *it != used).unwrap().number();
+    assert!(!run.history.splits.borrow().has_passed_on(unused, &["a"]));
+    run.change(ClassChange::MorePartitions, 4);
+    let splits = run.history.splits.borrow();
+    assert!(!splits.all[2].parents.contains_key(&unused));
+    assert!(splits.has_passed_on(unused, &["a"]));
+}
+
+#[test]
 fn topic_may_begin_empty_only_without_messages_or_with_discard() {
     let fails = |topic, other: Option<Fact>| {
         let Run { plan, history: History { facts, .. }, .. } = Run::new();
