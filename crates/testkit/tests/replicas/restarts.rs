@@ -298,7 +298,11 @@ impl World {
     }
 
     fn learn(&mut self, at: usize) -> Result<(), String> {
-        let Some(own) = self.own(at).filter(|_| self.seen[at] < self.metadata.len() - 1) else {
+        let has_deferred_record =
+            || self.network.processes[at].as_ref().unwrap().replication.has_deferred_record();
+        let Some(own) =
+            self.own(at).filter(|_| self.seen[at] < self.metadata.len() - 1 || has_deferred_record())
+        else {
             return Ok(());
         };
         self.seen[at] = self.metadata.len() - 1;
@@ -501,6 +505,12 @@ fn replicas_apply_only_committed_trims() {
         early_trims += world.early_trims;
     }
     assert!(early_trims > 0, "no disk was too full for a chunk");
+}
+
+/// The best copy gets a chunk from the leader that is given up, and crashes before it has synced the chunk.
+#[test]
+fn new_generation_does_not_begin_with_messages_that_a_crash_can_take() {
+    assert_eq!(World { has_trims: true, ..World::new(80840, false) }.run(), Ok(()));
 }
 
 /// Few histories depend on which copy is kept, and none of the first [`SEEDS`] does.

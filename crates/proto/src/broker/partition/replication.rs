@@ -209,6 +209,9 @@ impl Replication {
 
     /// Applies the present record of the partition. This replica may begin or cease to lead.
     pub fn update(&mut self, info: PartitionInfo, now: Time) {
+        if let Some(disk) = &mut self.disk {
+            disk.has_deferred_record = false;
+        }
         self.update_parent(&info);
         // These two only concern a replica on disk. The first notes whether it should ask the leader to
         // delete its log. The second makes it proven if the previous process of this node has closed it in
@@ -232,6 +235,9 @@ impl Replication {
             );
             self.stop_leading("the record is outdated");
             return;
+        }
+        if self.must_sync_before_relabel(&info) {
+            return self.defer_record(&info);
         }
         if self.leader_epoch() != Some(info.leader_epoch) {
             self.become_leader(&info, now);

@@ -82,6 +82,8 @@ impl QueuedRead {
 pub(crate) enum StoreNews {
     /// The reply was for the partitions themselves, and is handled.
     Nothing,
+    /// A write is synced, and these partitions have waited for that to apply their records.
+    Synced(Vec<PartitionId>),
     /// The page for the request with this number, or `None` if it can't be read now.
     Page(u64, Option<Box<Page>>),
 }
@@ -451,27 +453,28 @@ impl Partitions<'_> {
         }
     }
 
-    /// Handles the end of a write or of a read. Only a page is left to the caller.
+    /// Handles the end of a write or of a read. Pages and deferred records are left to the caller.
     pub(crate) fn handle_store_reply(&mut self, reply: StoreReply) -> StoreNews {
         match reply {
-            StoreReply::Written => {
-                self.end_write();
-                StoreNews::Nothing
-            }
+            StoreReply::Written => StoreNews::Synced(self.end_write()),
             StoreReply::Read(number, result) => self.end_read(number, result),
         }
     }
 
     /// Tells the replicas in the write that it is synced, so that they can acknowledge or commit its entries.
-    fn end_write(&mut self) {
+    /// Returns the partitions whose replicas have deferred their records.
+    fn end_write(&mut self) -> Vec<PartitionId> {
+        let mut deferred = Vec::new();
         self.state.storage.writing_bytes = 0;
         for id in self.state.storage.writing.take().expect("a write is in flight") {
             // A change of the classes may have removed it meanwhile.
             if let Some(partition) = self.state.table.get_mut(id) {
                 partition.replication.end_write();
+                deferred.extend(partition.replication.has_deferred_record().then_some(id));
                 self.state.queue_commit(id);
             }
         }
+        deferred
     }
 
     /// Passes the result of the read with this number to what has asked for it. Only a page is returned to

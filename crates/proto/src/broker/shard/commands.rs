@@ -101,11 +101,11 @@ impl Shard {
                 self.handle_peer_input(now);
             }
             ShardCommand::SentToPeer(messages) => self.outbox.handle_sent(messages),
-            ShardCommand::FromStore(reply) => {
-                if let StoreNews::Page(number, page) = self.partitions().handle_store_reply(*reply) {
-                    self.feeds().handle_stored_page(number, page);
-                }
-            }
+            ShardCommand::FromStore(reply) => match self.partitions().handle_store_reply(*reply) {
+                StoreNews::Nothing => {}
+                StoreNews::Synced(ids) => ids.iter().for_each(|id| self.update_partition(*id, false, now)),
+                StoreNews::Page(number, page) => self.feeds().handle_stored_page(number, page),
+            },
             ShardCommand::StoreStatus(status) => self.partitions.set_store_status(status, &self.turn),
             ShardCommand::Routes(routes) => {
                 if !self.turn.routes().have_overtaken(&routes) {

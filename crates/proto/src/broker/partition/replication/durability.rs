@@ -40,6 +40,8 @@ pub(super) struct Durability {
     pub(super) is_rebuilt: bool,
     /// The generation that this replica has last given to its log (D19).
     pub(super) relabelled_to: Generation,
+    /// See [`Replication::has_deferred_record`](super::Replication::has_deferred_record).
+    pub(super) has_deferred_record: bool,
     /// The leader that sends a snapshot, and is told after each write how much of it is synced.
     pub(super) copies_from: Option<NodeId>,
     /// The last committed entry, if it is known.

@@ -4,13 +4,43 @@
 //! When a partition has lost its in-sync replicas, the controller begins a new generation with the best copy
 //! that is left. To *relabel* a log is to keep its messages and offsets under that new generation.
 
-use super::{Ancestors, Committed, Replication, SnapshotChunk};
+use super::{Ancestors, Committed, PartitionInfo, Replication, SnapshotChunk};
 use crate::broker::mail::store::Change;
 use multibeam_wire::link::NodeId;
 use multibeam_wire::{Generation, Offset, Position};
 use tracing::debug;
 
 impl Replication {
+    /// Whether a record begins a generation with this log, which has committed messages that the record does
+    /// not know and that may not be synced. The former leader can send such messages after the controller has
+    /// asked for the log. Readers must not get them in the new generation yet, because other messages would
+    /// take their offsets after a crash.
+    pub(super) fn must_sync_before_relabel(&self, info: &PartitionInfo) -> bool {
+        let kept = info.ancestors.parent().filter(|_| info.keeps_log && info.generation > self.generation);
+        kept.is_some_and(|kept| kept.generation == self.generation && kept.offset < self.commit)
+            && self.unsynced_bytes() > 0
+    }
+
+    /// Leaves the log as it is until its writes are synced. It takes nothing more from the former leader.
+    pub(super) fn defer_record(&mut self, info: &PartitionInfo) {
+        debug!(
+            partition = %self.partition,
+            generation = info.generation.0,
+            commit = self.commit.0,
+            "waiting for a sync before relabelling the log"
+        );
+        self.stop_leading("a new generation begins");
+        self.raise_accepted_epoch(info.leader_epoch);
+        self.disk.as_mut().expect("only a replica on disk has unsynced messages").has_deferred_record = true;
+    }
+
+    /// Whether the last record makes this replica the leader of a new generation, which can't begin before
+    /// the log is synced. The caller has to call [`Replication::update`] again after each write.
+    #[must_use]
+    pub fn has_deferred_record(&self) -> bool {
+        self.disk.as_ref().is_some_and(|disk| disk.has_deferred_record)
+    }
+
     /// Begins a generation with the log of this replica, which the record says is committed up to `kept`. The
     /// rest of the tail stays uncommitted.
     pub(super) fn relabel_as_leader(&mut self, generation: Generation, kept: Position) {

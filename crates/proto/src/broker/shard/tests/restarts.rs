@@ -1,6 +1,7 @@
 //! Replicas that start with messages whose commit the store has not recorded (D20).
 
 use super::*;
+use crate::broker::base::ancestors::Ancestors;
 use crate::broker::clients::Credentials;
 use crate::broker::mail::command::StoreCommand;
 use crate::broker::mail::replica_message::{EntryId, SnapshotChunk};
@@ -123,4 +124,35 @@ fn follower_that_has_not_restarted_repairs_a_block_of_its_leader_from_its_tail()
         }
     }
     assert!(is_read);
+}
+
+/// The controller has chosen this replica before it got its second message. After a crash, the new generation
+/// would use the offset of that message again.
+#[test]
+fn best_copy_begins_its_generation_only_once_its_messages_are_synced() {
+    let mut nodes = Nodes::new(1);
+    start_on_disk(&mut nodes, Restored::default(), &[2, 1]);
+    nodes.command(1, LINKS, ShardCommand::PeerLink { peer: replica(2), link: Some(1) });
+    let (partition, generation) = (nodes.partition, Generation(1));
+    let entries = (1..=2).map(|number| Arc::new(entry(&topic(), number))).collect();
+    let open = ReplicaMessage::Open { generation, leader_epoch: 2, commit: Offset(0), entries };
+    let commit = ReplicaMessage::Entries { commit: Offset(2), entries: Vec::new() };
+    let mut commands = Vec::from([open, commit].map(|it| from_peer(2, partition, &PeerMessage::Replica(it))));
+
+    // The record comes in the same turn, before the messages are applied.
+    let ancestors = Ancestors::default().continued(generation, Position::new(1, 1));
+    let renewed = PartitionInfo { keeps_log: true, ancestors, ..partition_info(3, 3, &[1], &[1]) };
+    let classes = Arc::clone(&nodes.shard(1).turn.config.classes);
+    let routes = Routes::new(replica(1), 3, Some(classes), [(partition, renewed)].into());
+    commands.push((LINKS, ShardCommand::PeerLink { peer: replica(2), link: None }));
+    commands.push((RUNTIME, ShardCommand::Routes(routes.into())));
+    let now = nodes.now;
+    turn(nodes.shard(1), commands, 1000, now);
+    let state = |nodes: &mut Nodes| {
+        let (_, replica) = nodes.shard(1).replicas().find(|(id, _)| *id == partition).unwrap();
+        (replica.generation().0, replica.applied().0, replica.leader_epoch())
+    };
+    assert_eq!(state(&mut nodes), (1, 2, None));
+    sync_write(&mut nodes);
+    assert_eq!(state(&mut nodes), (3, 2, Some(3)));
 }
