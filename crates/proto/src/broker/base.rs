@@ -220,12 +220,18 @@ impl Turn {
             && self.config.classes.is_later(PartitionId::from_number(partition).class)
     }
 
-    /// Whether any of these positions, each with the number of its partition, is in a child of a split that
-    /// this shard has not switched to yet (G5).
+    /// Whether any of these positions, each with the number of its partition, may be in a child of a split
+    /// that this shard has not switched to yet (G5).
     ///
     /// A child has the generation of its parent. That tells it from a partition of another cluster, whose
     /// positions would otherwise be refused for ever.
-    pub(crate) fn has_later_child(&self, positions: impl Iterator<Item = (u32, Position)>) -> bool {
+    pub(crate) fn may_have_later_child(&self, mut positions: impl Iterator<Item = (u32, Position)>) -> bool {
+        // A node that has just started knows neither the classes of its cluster nor any generation, so any
+        // position may be in a child.
+        let routes = self.routes();
+        if routes.classes.is_none() && routes.members != [routes.own] {
+            return positions.next().is_some();
+        }
         let classes = &self.config.classes;
         let mut generations = BTreeSet::new();
         for (number, position) in positions {
@@ -237,8 +243,7 @@ impl Turn {
                 generations.insert(position.generation);
             }
         }
-        !generations.is_empty()
-            && self.routes().iter().any(|(_, record)| generations.contains(&record.generation))
+        !generations.is_empty() && routes.iter().any(|(_, record)| generations.contains(&record.generation))
     }
 
     /// Whether a class of the cluster is on disk. Before the node has the cluster's classes, no partition has

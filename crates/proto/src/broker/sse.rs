@@ -397,7 +397,7 @@ impl Sse<'_> {
 fn is_from_later_classes(positions: &BTreeMap<PartitionId, Position>, turn: &Turn) -> bool {
     let positions = || positions.iter().map(|(partition, position)| (partition.0, *position));
     positions().any(|(partition, position)| turn.is_unknown_yet(partition, position))
-        || turn.has_later_child(positions())
+        || turn.may_have_later_child(positions())
 }
 
 impl SocketProtocol for Sse<'_> {

@@ -2,11 +2,13 @@
 
 use super::{Subscriber, World, class};
 use crate::support::subscribe;
+use multibeam_proto::Replica;
 use multibeam_proto::class::{ClassSet, Overflow};
-use multibeam_proto::shard::ShardConfig;
+use multibeam_proto::commands::ShardCommand;
+use multibeam_proto::shard::{Routes, ShardConfig};
 use multibeam_proto::stats::Stat;
 use multibeam_testkit::{example_class_set, shard_config};
-use multibeam_wire::{GapReason, Start};
+use multibeam_wire::{CloseCode, Cursor, Cursors, GapReason, Position, Start};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -200,4 +202,18 @@ fn client_at_its_limit_of_subscriptions_gets_them_all_again_after_a_split() {
     };
     assert!(!(1..=8).any(&mut is_refused));
     assert!(is_refused(9));
+}
+
+/// The classes of its configuration may lack children that the cursor names. The subscription would later
+/// inherit its positions in them from the parent, and get their messages again.
+#[test]
+fn node_without_the_classes_of_its_cluster_refuses_the_cursor_of_a_filter() {
+    let (mut world, _) = world(shard_config());
+    let routes = Routes::new(Replica::default(), 0, None, BTreeMap::new());
+    world.node.command(ShardCommand::Routes(Arc::new(routes)));
+    // A cursor is refused anyway if its generation has begun within a minute of the node's time.
+    let generation = 1 << 40;
+    let in_child = [Cursor { partition: 40 << 16, position: Position::new(generation, 7), replay_to: None }];
+    let mut subscriber = world.subscribe("t.>", Start::AfterEach(Cursors::new(&in_child)));
+    assert_eq!(subscriber.peer.bye(&mut world.node), Some(CloseCode::TopicsMoved as u16));
 }

@@ -206,5 +206,5 @@ fn are_from_later_classes(cursors: &BTreeMap<u32, Cursor>, partitions: &[Partiti
             && !partitions.contains(&PartitionId::from_number(cursor.partition))
     };
     cursors.values().any(is_in_later_generation)
-        || turn.has_later_child(cursors.values().map(|cursor| (cursor.partition, cursor.position)))
+        || turn.may_have_later_child(cursors.values().map(|cursor| (cursor.partition, cursor.position)))
 }
