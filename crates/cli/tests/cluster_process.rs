@@ -5,8 +5,9 @@ use crate::command_line::{PROGRAM, fails, interrupt, multibeam, node, output, wa
 use crate::node_process::NodeProcess;
 use crate::ports::{free_addresses, free_base};
 use crate::processes::{agree, cluster, config, http, ready, start, status, three};
+use crate::wire_client::BlockingClient;
 use rustix::process::{Pid, Signal, kill_process};
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
@@ -30,14 +31,24 @@ fn drained_node_leaves_the_cluster_and_ends() {
     }
 }
 
+/// Browsers and health checks open such connections. They can't be asked to move.
+#[test]
+fn stop_does_not_wait_for_a_connection_that_has_sent_nothing() {
+    let mut nodes = three("drain_ms = 3600000\n[limits]\nhello_timeout_ms = 60000");
+    let mut client = std::net::TcpStream::connect(nodes[0].clients()).unwrap();
+    wait_until("it is accepted", || nodes[0].metric("multibeam_connections{", "") > 0);
+    let (ended, _) = nodes.remove(0).stop();
+    assert!(ended.success(), "{ended}");
+    // A stop is announced with a BYE, but a connection that hits the handshake timeout gets nothing.
+    assert_ne!(client.read(&mut [0; 64]).unwrap(), 0);
+}
+
 /// R11: the operator deletes the disks of drained nodes.
 #[test]
 fn draining_node_keeps_running_while_no_other_can_take_over() {
-    let mut nodes = three("[limits]\nhello_timeout_ms = 60000");
+    let mut nodes = three("");
     // A client that ignores the redirect keeps the drain from ending at once.
-    let mut client = std::net::TcpStream::connect(nodes[0].clients()).unwrap();
-    client.write_all(b"M").unwrap();
-    wait_until("it is accepted", || nodes[0].metric("multibeam_connections{", "") > 0);
+    let client = BlockingClient::start(nodes[0].clients(), "news");
     let id = status(&nodes[0])["node"].as_str().unwrap().to_owned();
     wait_until("it drains", || {
         cluster(&nodes[1], &["drain", &id, "--within", "1s"]);

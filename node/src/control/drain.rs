@@ -15,6 +15,7 @@ use crate::platform::Platform;
 use multibeam_proto::cluster::metadata::{Departure, MemberState, Op};
 use multibeam_proto::cluster::{Contact, Isolation};
 use multibeam_proto::commands::Redirect;
+use multibeam_proto::stats::Stat;
 use multibeam_proto::{NodeId, Time};
 use std::cell::Cell;
 use std::rc::Rc;
@@ -255,7 +256,9 @@ impl<P: Platform> Drain<P> {
         let staying = metadata.members().values().filter(|member| member.state == MemberState::Up).count();
         let records = || metadata.records_of(own).map(|(_, record)| record);
         Left {
-            clients: self.base.clients(),
+            // A connection without a handshake can't be asked to move, and may stay silent for longer than
+            // the drain takes.
+            clients: self.base.total(Stat::Sessions),
             leads: records().filter(|record| record.leader == Some(own)).count(),
             replicas: records()
                 .filter(|record| hand_over == HandOver::All || usize::from(record.min_in_sync) <= staying)
