@@ -68,7 +68,9 @@ impl Node {
 
     fn link(&self, peer: Replica, stream: DuplexStream) -> JoinHandle<LinkEnd> {
         let links = Arc::clone(&self.links);
-        spawn_local(async move { links.run(peer, MaybeTls::Plain(stream), Vec::new()).await })
+        spawn_local(async move {
+            links.run(peer, MaybeTls::Plain(stream), Vec::new(), std::future::pending()).await
+        })
     }
 
     fn push(&mut self, command: LinksCommand) {

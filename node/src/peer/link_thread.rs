@@ -71,6 +71,8 @@ pub enum LinkEnd {
     MessageTooLong(u32),
     #[error("the peer sent a message that cannot be decoded")]
     MalformedMessage,
+    #[error("the peer may have missed a revocation of tokens")]
+    PeerOutdated,
     #[error("this node is stopping")]
     Stopping,
 }
@@ -89,6 +91,8 @@ struct DataLink<S> {
     stream: MaybeTls<S>,
     input: Vec<u8>,
     ended: oneshot::Sender<LinkEnd>,
+    /// The runtime thread sends the reason if it wants the connection to end.
+    close: oneshot::Receiver<LinkEnd>,
 }
 
 /// Hands data connections over to the link thread.
@@ -114,11 +118,28 @@ pub fn data_links<S>() -> (DataLinks<S>, NewLinks<S>) {
 
 impl<S> DataLinks<S> {
     /// Hands over a connection whose handshake is complete, with the bytes that were received after it.
-    /// Returns when the connection has ended.
-    pub async fn run(&self, peer: Replica, stream: MaybeTls<S>, input: Vec<u8>) -> LinkEnd {
-        let (ended, end) = oneshot::channel();
-        let _ = self.links.send(DataLink { peer, stream, input, ended }).await;
-        end.await.unwrap_or(LinkEnd::Stopping)
+    /// Returns when the connection has ended. It is closed with [`LinkEnd::PeerOutdated`] if `outdated`
+    /// completes first.
+    pub async fn run(
+        &self,
+        peer: Replica,
+        stream: MaybeTls<S>,
+        input: Vec<u8>,
+        outdated: impl Future<Output = ()>,
+    ) -> LinkEnd {
+        let (ended, mut end) = oneshot::channel();
+        let (closer, close) = oneshot::channel();
+        let _ = self.links.send(DataLink { peer, stream, input, ended, close }).await;
+        let end = tokio::select! {
+            biased;
+            end = &mut end => end,
+            () = outdated => {
+                // The connection may just have ended for another reason.
+                let _ = closer.send(LinkEnd::PeerOutdated);
+                end.await
+            }
+        };
+        end.unwrap_or(LinkEnd::Stopping)
     }
 
     #[must_use]
@@ -212,7 +233,7 @@ pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
 
 /// Runs one data connection on this thread, and then tells the runtime thread why it has ended.
 async fn run_link<T: LinkThread>(thread: T, link: DataLink<T::Stream>, port: Rc<Port>, shared: Rc<Shared>) {
-    let DataLink { mut stream, input, ended, .. } = link;
+    let DataLink { mut stream, input, ended, close, .. } = link;
     let node = shared.setup.node.clone();
     let peer = super::hex(port.peer.node.0);
     let number = port.number;
@@ -220,7 +241,7 @@ async fn run_link<T: LinkThread>(thread: T, link: DataLink<T::Stream>, port: Rc<
     let adopted = thread.adopt(stream.transport());
     let connection = Connection::new(thread, stream, port, shared);
     let end = match adopted {
-        Ok(()) => connection.run(&input).await,
+        Ok(()) => connection.run(&input, close).await,
         Err(error) => connection.end(error.into()),
     };
     if end.is_violation() {

@@ -414,6 +414,7 @@ mod tests {
         let reason = "a reason".to_owned();
         links.last_rejected = Some(RejectedPeer { from, peer, reason, at: now });
         let established = |disk| Established {
+            own_epoch: Default::default(),
             peer: Identity {
                 feature_level: 1,
                 cluster: ClusterId(1),

@@ -90,9 +90,11 @@ impl<P: Platform> Operator<P> {
     /// Waits until all members have applied the revocations that this node has to all their clients. Returns
     /// false if one has not confirmed that in time.
     pub async fn await_enforcement(&self) -> bool {
-        let query = Query::Enforced { epoch: self.base.metadata().epoch() };
         let confirmed = async {
             loop {
+                // A node that was removed meanwhile is not asked again. The others have to know of that
+                // removal, because only then do they stop sending it messages.
+                let query = Query::Enforced { epoch: self.base.metadata().epoch() };
                 let answer = self.queries.query(&query).await;
                 if answer.silent.is_empty() && answer.result == Some(QueryResult::Enforced(true)) {
                     return;

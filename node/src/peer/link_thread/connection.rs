@@ -16,6 +16,7 @@ use std::rc::Rc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::oneshot;
 
 /// Buffers of one write: enough for a full socket buffer of small ones.
 const SLICES_MAX: usize = 16;
@@ -77,10 +78,15 @@ impl<T: LinkThread> Connection<T> {
         }
     }
 
-    /// Exchanges messages until the connection ends. `input` was received with the handshake.
-    pub(super) async fn run(mut self, input: &[u8]) -> LinkEnd {
+    /// Exchanges messages until the connection ends, or `close` brings a reason to end it. `input` was
+    /// received with the handshake.
+    pub(super) async fn run(mut self, input: &[u8], close: oneshot::Receiver<LinkEnd>) -> LinkEnd {
         let end = match self.take_input(input) {
-            Ok(()) => self.exchange().await,
+            Ok(()) => tokio::select! {
+                biased;
+                Ok(end) = close => end,
+                end = self.exchange() => end,
+            },
             Err(end) => end,
         };
         self.end(end)

@@ -45,6 +45,8 @@ const BYE_MAX: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(super) struct Established {
     pub(super) peer: Identity,
+    /// The epoch of the metadata that this node has stated in the handshake.
+    pub(super) own_epoch: Epoch,
     pub(super) purpose: LinkPurpose,
     pub(super) dialled: bool,
     /// Where this node dialled the peer, or where the peer says that other nodes reach it.

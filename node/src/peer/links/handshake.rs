@@ -153,6 +153,7 @@ pub(super) async fn dial<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
     }
     let established = Established {
         peer: received.identity,
+        own_epoch: identity.epoch,
         purpose,
         dialled,
         address: address.to_owned(),
@@ -225,6 +226,7 @@ pub(super) async fn accept<C: ControlPlane, S: AsyncRead + AsyncWrite + Unpin>(
     }
     Ok(Established {
         peer: received.identity,
+        own_epoch: welcome.identity.epoch,
         purpose,
         dialled,
         address,

@@ -2,7 +2,7 @@
 
 use super::{Case, cases};
 use crate::plan::ClusterPlan;
-use crate::plan::{ClassChange, FaultEvent, NodeFault, Plan};
+use crate::plan::{ClassChange, Disaster, FaultEvent, NodeFault, Plan};
 use crate::run::{Options, run_plan};
 use multibeam_node::config::LogFilter;
 
@@ -13,6 +13,7 @@ pub(super) const CASES: &[Case] = cases![
     pause_of_all_nodes_closes_no_link,
     node_that_stutters_is_found_to_be_slow,
     voter_with_stalled_disk_keeps_its_lease,
+    node_that_has_not_joined_again_loses_its_data_links_by_a_revocation,
 ];
 
 /// Three voters with only these faults.
@@ -110,4 +111,16 @@ fn voter_with_stalled_disk_keeps_its_lease() {
     // In one run, the stalled node is the controller. It holds up the first change, so the second one may be
     // refused.
     assert!(complete_runs >= 2, "a voter that is not the controller has held up a change");
+}
+
+/// Only members are asked to confirm a revocation. The node has its links back 300 ms before it joins, and
+/// must not get newer messages on them (P13).
+fn node_that_has_not_joined_again_loses_its_data_links_by_a_revocation() {
+    let closes = |revoked_ms: u64| {
+        let pause = (5_000, NodeFault::Pause { node: 2, for_ms: 2_000 });
+        let revocation = (revoked_ms, NodeFault::Disaster(Disaster::Revoke { node: 0 }));
+        log_during_faults(&plan([pause, revocation])).contains("may have missed a revocation")
+    };
+    assert!(closes(7_200));
+    assert!(!closes(9_000), "a member has lost its links");
 }

@@ -205,3 +205,29 @@ fn new_controller_removes_a_member_that_was_silent_before_the_election() {
         assert_eq!(operations(&mut agent), removed);
     }
 }
+
+#[test]
+fn revocation_covers_only_the_peers_that_stay_members() {
+    let revocation = multibeam_token::Revocation::new("42", 5, 5, std::time::Duration::from_secs(1));
+    let (joins, revoke, removal) = ([join(2, 1, 102)], [Op::Revoke(revocation)], [remove(2)]);
+    // The peer has the metadata of the first `known` batches.
+    let may_miss = |batches: &[&[Op]], known: usize| {
+        let mut agent = agent();
+        (1..=batches.len()).for_each(|count| agent.handle_metadata(metadata(&batches[..count]), ms(0)));
+        let peer = Replica { node: NodeId(2), incarnation: Incarnation(1) };
+        agent.may_miss_revocation(peer, Epoch(metadata(&batches[..known]).epoch()))
+    };
+    assert!(!may_miss(&[&joins, &revoke], 1));
+    assert!(!may_miss(&[&joins, &removal, &joins, &revoke], 1));
+    assert!(may_miss(&[&joins, &removal, &revoke], 2));
+    assert!(may_miss(&[&joins, &revoke, &removal], 1));
+    assert!(may_miss(&[&joins, &removal, &revoke, &joins], 2));
+    assert!(!may_miss(&[&joins, &removal, &revoke], 3));
+    assert!(!may_miss(&[&joins, &removal], 1));
+
+    // An excluded node has closed its connections after a while.
+    let (exclusion, revoke_later) = ([exclude(2)], [revoke[0].clone(), Op::AdvanceEpoch { to: 60_000 }]);
+    assert!(may_miss(&[&joins, &exclusion, &revoke], 2));
+    assert!(!may_miss(&[&joins, &exclusion, &revoke_later], 2));
+    assert!(may_miss(&[&joins, &removal, &revoke_later], 2));
+}
