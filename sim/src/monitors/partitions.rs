@@ -6,6 +6,7 @@ use crate::history::{Fact, Period};
 use crate::platform::World;
 use multibeam_testkit::core::PartitionId;
 use multibeam_testkit::core::metadata::{ClusterMetadata, PartitionRecord};
+use multibeam_wire::Position;
 
 pub(super) fn note_changes(world: &World, before: &ClusterMetadata, metadata: &ClusterMetadata) {
     let facts = &world.history.facts;
@@ -35,10 +36,12 @@ pub(super) fn note_changes(world: &World, before: &ClusterMetadata, metadata: &C
                 if let Some(kept) = record.ancestors.parent() {
                     facts.record(Fact::LogKept { partition, next: record.generation, kept }, last_step);
                 }
-                // The clients name the partition in which their sessions were at the start of the run.
-                for ancestor in ended_ancestors(metadata, *id) {
-                    let ended =
-                        Fact::GenerationEnded { partition: ancestor, next: record.generation, has_copy };
+                // The clients name the partition in which their sessions were at the start of the run, or
+                // after a split that a restore has undone.
+                for other in
+                    ended_ancestors(metadata, *id).into_iter().chain(undone_children(world, metadata, *id))
+                {
+                    let ended = Fact::GenerationEnded { partition: other, next: record.generation, has_copy };
                     facts.record(ended, last_step);
                 }
             }
@@ -72,6 +75,21 @@ fn ended_ancestors(metadata: &ClusterMetadata, id: PartitionId) -> Vec<u32> {
     let Some(classes) = metadata.classes() else { return Vec::new() };
     let ancestors = classes.lineage(id).map(|parent| parent.partition);
     ancestors.filter(|ancestor| !classes.contains(*ancestor)).map(PartitionId::number).collect()
+}
+
+/// The children of a partition that do not exist any more, because the cluster has gone back to the time
+/// before their split.
+fn undone_children(world: &World, metadata: &ClusterMetadata, id: PartitionId) -> Vec<u32> {
+    let undone = world
+        .history
+        .facts
+        .find(|fact| if let Fact::SplitUndone { partition } = fact { Some(partition) } else { None });
+    let splits = world.history.splits.borrow();
+    let is_lost_child = |child: &u32| {
+        !metadata.records().contains_key(&PartitionId::from_number(*child))
+            && splits.descends_from(*child, Position::default(), id.number())
+    };
+    undone.into_iter().map(|(partition, _)| partition).filter(is_lost_child).collect()
 }
 
 /// Whether a partition has a leader, and enough in-sync replicas on members.

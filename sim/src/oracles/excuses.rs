@@ -178,6 +178,12 @@ excuses! {
     permitted_by: "The time that a message spends on its way between two nodes does not count towards its \
         age.";
 
+    /// A message on disk outlives its time to live, because a voter's clock was wrong after another voter was
+    /// lost. The two that are left can't outvote each other.
+    AgedByWrongClock { period: Period },
+    oracles: "P3", in_production: true,
+    permitted_by: "tokens and ages on disk follow the wall clock";
+
     /// A publish fails in a production plan, because its partition had too few replicas while it waited for
     /// its result.
     TooFewReplicas { partition: u32, period: Period },
@@ -286,6 +292,10 @@ impl Excuse {
                 facts.any(period, |fact| copy_of(fact, partition).is_some())
             }
             Self::HeldBetweenNodes { period, late_us } => held_us(facts, period) >= late_us,
+            Self::AgedByWrongClock { period } => {
+                facts.any(period, |fact| matches!(fact, Fact::ClockWrong { .. }))
+                    && facts.any(Period::until(period.until_us), is_loss_of_vote)
+            }
             Self::TooFewReplicas { partition, period } => {
                 facts.holds(Fact::PartitionUnavailable { partition }, period)
             }

@@ -24,6 +24,7 @@ struct Published {
     /// The times of the call and of its result.
     invoked_us: u64,
     ended_us: Option<u64>,
+    ttl_ms: Option<u64>,
     /// The sessions that its publisher had begun by then.
     session: usize,
     repeats: usize,
@@ -37,11 +38,11 @@ impl Publishes {
         let mut all = BTreeMap::<PublishId, Published>::new();
         let mut sessions = BTreeMap::<usize, usize>::new();
         for (invoked, entry) in history.iter().enumerate() {
-            if let What::Invoke { publish, .. } = entry.what {
+            if let What::Invoke { publish, ttl_ms, .. } = entry.what {
                 let session = sessions.get(&publish.publisher).copied().unwrap_or_default();
                 all.insert(
                     publish,
-                    Published { invoked, invoked_us: entry.time_us, session, ..Published::default() },
+                    Published { invoked, invoked_us: entry.time_us, ttl_ms, session, ..Published::default() },
                 );
             } else if let What::Ended { publish, end, .. } = entry.what {
                 let published = all.entry(publish).or_default();
@@ -239,7 +240,15 @@ fn check_subscribers(
         if received.connection == connection && position <= received.last && !may_be_copy() {
             return fail("P2", &format!("at {position}, after {} on the same connection", received.last));
         }
-        let is_late = qos > Qos::AtMostOnce && is_new && position < received.acknowledged;
+        // Nodes differ in the age of a message. One may have skipped it as expired, before another sends the
+        // unacknowledged messages around it again. The order on each connection is checked above.
+        let Published { invoked_us, ttl_ms, .. } = publishes.get(publish);
+        let expires_us =
+            |ttl_ms| invoked_us + p3_gaps::earliest_us(plan, plan.class(topic).is_on_disk, ttl_ms);
+        let may_have_expired = plan.cluster.nodes > 1
+            && ttl_ms.is_some_and(|ttl_ms| expires_us(ttl_ms) <= received.acknowledged_us);
+        let is_late =
+            qos > Qos::AtMostOnce && is_new && position < received.acknowledged && !may_have_expired;
         if is_late && !may_be_copy() && !went_back(received.acknowledged_us) {
             return fail("P2", &format!("at {position} for the first time, after {}", received.acknowledged));
         }

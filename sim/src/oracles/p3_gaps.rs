@@ -14,6 +14,7 @@ mod retention;
 
 use crate::history::{Entry, Facts, Failure, Places, What};
 use crate::plan::{Plan, StartPlan, Target};
+pub(super) use expiry::earliest_us;
 pub(super) use known::{Known, MessageId};
 use multibeam_wire::{GapReason, Position};
 use std::collections::{BTreeMap, BTreeSet};

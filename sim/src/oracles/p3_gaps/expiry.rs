@@ -37,8 +37,9 @@ pub(super) fn check(known: &Known<'_>, history: &[Entry]) -> Option<String> {
         let over_us =
             ended_us + lifetime_us + on_the_way_us(plan) + clock_error_us(plan, asked.is_on_disk) + COARSE_US;
         let late_us = after_us.checked_sub(over_us).filter(|late_us| *late_us > 0)?;
-        let held = Excuse::HeldBetweenNodes { period: Period::new(ended_us, *after_us), late_us };
-        let is_excused = held.applies(known.facts);
+        let period = Period::new(ended_us, *after_us);
+        let is_excused = Excuse::HeldBetweenNodes { period, late_us }.applies(known.facts)
+            || (asked.is_on_disk && Excuse::AgedByWrongClock { period }.applies(known.facts));
         (!is_excused).then(|| {
             format!(
                 "{publish:?} was sent after {after_us} us; its time was over at {over_us} us at the latest"
@@ -65,7 +66,7 @@ fn stored_again(history: &[Entry]) -> BTreeMap<PublishId, u64> {
 }
 
 /// The shortest simulated time after which a node may take a message to be `age_ms` old.
-pub(super) fn earliest_us(plan: &Plan, is_on_disk: bool, age_ms: u64) -> u64 {
+pub(in crate::oracles) fn earliest_us(plan: &Plan, is_on_disk: bool, age_ms: u64) -> u64 {
     // A time to live also runs on the clock of the publisher, which may be faster than those of all nodes.
     let shortest_us = plan.cluster.shortest_us(age_ms).min(age_ms * 1000);
     shortest_us.saturating_sub(clock_error_us(plan, is_on_disk))
