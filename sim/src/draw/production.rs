@@ -5,8 +5,8 @@ use super::cluster::{self, failover_ms};
 use super::features::{self, Feature};
 use super::{Times, class_changes, disasters, faults, hostile, interfaces, workload};
 use crate::plan::{
-    ClassChange, ClientKnobs, Interface, Network, Plan, Procedure, PublisherPlan, Settings, Target, Workload,
-    aged,
+    ClassChange, ClientFault, ClientKnobs, FaultEvent, Interface, Network, Plan, Procedure, PublisherPlan,
+    Settings, Target, Workload, aged,
 };
 use crate::random::Random;
 
@@ -122,6 +122,7 @@ fn add_workload(plan: &mut Plan, random: &mut Random) {
         .for_each(|client| client.backoff_ms_max = 1_000);
     if plan.is_aged {
         keep_users_small(&mut plan.workload);
+        keep_floods_small(plan);
     } else if random.chance(15) {
         add_bursts(plan);
     }
@@ -141,6 +142,18 @@ fn keep_users_small(workload: &mut Workload) {
     while workload.publishers.iter().map(rate).sum::<u64>() > aged::WORKLOAD_BYTES_PER_SECOND_MAX {
         let heaviest = workload.publishers.iter_mut().max_by_key(|publisher| rate(publisher));
         heaviest.expect("the sum is not zero").pause_ms *= 2;
+    }
+}
+
+/// Ends the floods of an aged plan once they have sent what the whole workload may send in two seconds, for
+/// the same reason. A flood sends a burst each millisecond.
+fn keep_floods_small(plan: &mut Plan) {
+    for (_, fault) in &mut plan.faults {
+        if let FaultEvent::Client(ClientFault::Flood { publisher, for_ms }) = fault {
+            let PublisherPlan { burst, body_bytes, .. } = plan.workload.publishers[*publisher];
+            let burst_bytes = burst.div_ceil(2) * (body_bytes as u64 + MESSAGE_OVERHEAD_BYTES);
+            *for_ms = (2 * aged::WORKLOAD_BYTES_PER_SECOND_MAX).div_ceil(burst_bytes).min(*for_ms);
+        }
     }
 }
 

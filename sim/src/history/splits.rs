@@ -112,11 +112,23 @@ impl Split {
         parent.map_or(&[], |parent| &parent.children)
     }
 
+    fn last_seal(&self) -> Position {
+        self.parents.values().map(|parent| parent.seal).max().unwrap_or_default()
+    }
+
     fn rewrite(&self, topics: &[String], history: &[Entry]) -> Vec<Entry> {
         let mut rewriter = Rewriter::new(self, topics, history);
         let mut rewritten = Vec::with_capacity(history.len());
+        let mut child_gaps = BTreeSet::new();
         for (index, entry) in history.iter().enumerate() {
-            let events = rewriter.rewrite(index, &entry.what);
+            let mut events = rewriter.rewrite(index, &entry.what);
+            // After a restore, a child may get the number of a lost one, which has inherited this gap already.
+            events.retain(|what| {
+                let What::Gap { subscription, partition, from, to, .. } = *what else { return true };
+                let is_child = self.parents.values().any(|parent| parent.children.contains(&partition));
+                let is_new = child_gaps.insert((entry.time_us, subscription, partition, from, to));
+                is_new || !is_child || to > self.last_seal()
+            });
             rewritten.extend(events.into_iter().map(|what| Entry { time_us: entry.time_us, what }));
         }
         rewritten

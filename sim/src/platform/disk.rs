@@ -9,6 +9,10 @@ use std::time::Duration;
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::sync::watch;
 
+/// A node repairs its blocks one after the other. Thousands of repairs would hold up a copy of their
+/// partition for longer than a run waits.
+const DAMAGED_BLOCKS_MAX: u64 = 100;
+
 /// File of a node. It outlives the process.
 #[derive(Clone, Debug)]
 pub struct SimDisk {
@@ -98,13 +102,15 @@ impl SimDisk {
         self.faults().delay_ms = delay_ms;
     }
 
-    /// Flips a bit in about every third block of a file of messages. Returns whether it has found one.
+    /// Flips a bit in about every third block of a file of messages, or in about [`DAMAGED_BLOCKS_MAX`] of a
+    /// long one. Returns whether it has found one.
     #[must_use]
     pub fn damage_blocks(&self, seed: u64) -> bool {
         let bytes = self.file.copy();
         let mut random = Random::new(seed, "bits");
         let blocks = multibeam_store::stored_blocks(&bytes).unwrap_or_default();
-        let chosen: Vec<_> = blocks.into_iter().filter(|_| random.chance(33)).collect();
+        let percent = (100 * DAMAGED_BLOCKS_MAX).div_ceil(blocks.len().max(1) as u64).min(33);
+        let chosen: Vec<_> = blocks.into_iter().filter(|_| random.chance(percent)).collect();
         for (block, offsets) in chosen.iter().zip(find_all(&bytes, &chosen)) {
             // A page that was freed may have the same bytes.
             for offset in offsets {
