@@ -7,9 +7,13 @@
 //! - A subscription has no duplicate and no silent gap, however often it is renewed or resumed.
 //! - In the end the users who stay get new messages, and presence and its summary list exactly them, each
 //!   with its `info`.
+//! - So does a phone that follows the room with the protocol of Centrifugo's SDKs, in plans with such
+//!   clients.
 //! - A user who only subscribes without presence gets new messages too, and is never listed.
 //! - In the scenario, closing one of two tabs is no leave, and the connection events add up to the
 //!   connections that are open.
+
+mod phone;
 
 use super::{Stage, eventually};
 use crate::history::Period;
@@ -38,7 +42,7 @@ pub(super) const ORACLE: &str = "rooms";
 const ROOM: &str = "room.1";
 const USERS: usize = 4;
 /// The connections that its clients may have at one node.
-pub(crate) const CONNECTIONS: usize = 4 * USERS + 2;
+pub(crate) const CONNECTIONS: usize = 4 * USERS + 3;
 
 /// The first users stay in the end, and the others leave.
 const STAYING: usize = 2;
@@ -94,6 +98,7 @@ pub(super) struct Run {
     summary: Rc<RefCell<Value>>,
     /// The publish time of the newest message that [`COUNTER`] has got.
     counted_ms: Rc<Cell<u64>>,
+    phone: Rc<RefCell<phone::Screen>>,
 }
 
 /// Runs until the faults are over, and the room has settled. The plan's recovery waits for that.
@@ -105,6 +110,7 @@ pub(super) async fn run(stage: Rc<Stage>) -> Run {
         left: Rc::default(),
         summary: Rc::default(),
         counted_ms: Rc::default(),
+        phone: Rc::default(),
     };
     for user in 0..USERS {
         spawn_local(run.clone().visit(user));
@@ -112,6 +118,9 @@ pub(super) async fn run(stage: Rc<Stage>) -> Run {
     }
     for watcher in 0..2 {
         spawn_local(run.clone().watch(watcher));
+    }
+    if run.has_phone() {
+        spawn_local(phone::run(run.clone()));
     }
     spawn_local(run.clone().follow_summary());
     spawn_local(run.clone().count_unread());
@@ -206,6 +215,10 @@ fn lock(accounts: &Mutex<[Account; USERS]>) -> MutexGuard<'_, [Account; USERS]> 
 impl Run {
     fn is_over(&self) -> bool {
         self.stage.shared.phase() >= Phase::Healing
+    }
+
+    fn has_phone(&self) -> bool {
+        self.stage.shared.plan.has_centrifuge_workload()
     }
 
     fn node(&self) -> usize {
@@ -402,6 +415,10 @@ impl Run {
         let listed: BTreeMap<_, _> = summary["users"].as_array().into_iter().flatten().map(member).collect();
         if summary["count"] != STAYING || listed != expected {
             return Err(format!("the summary of the presence is {summary}"));
+        }
+        let phone = self.phone.borrow();
+        if self.has_phone() && (phone.users() != expected || phone.count != STAYING) {
+            return Err(format!("the phone shows {phone:?}"));
         }
         let lists = self.lists.borrow();
         lists
