@@ -122,7 +122,8 @@ impl Split {
         let mut child_gaps = BTreeSet::new();
         for (index, entry) in history.iter().enumerate() {
             let mut events = rewriter.rewrite(index, &entry.what);
-            // After a restore, a child may get the number of a lost one, which has inherited this gap already.
+            // After a restore, a child may get the number of a lost one, which has inherited this gap
+            // already.
             events.retain(|what| {
                 let What::Gap { subscription, partition, from, to, .. } = *what else { return true };
                 let is_child = self.parents.values().any(|parent| parent.children.contains(&partition));

@@ -59,6 +59,7 @@ async fn back_up(operator: &Operator, saved: &BTreeMap<Place, String>) -> Result
 
 /// Gets a backup in the way of `multibeam backup`.
 async fn download(operator: &Operator, node: usize) -> Result<(Manifest, Vec<u8>), String> {
+    operator.call(node, "POST /backup/prepare", Value::Null).await?;
     let frame = operator.call(node, "POST /backup", Value::Null).await?.body;
     let manifest: Manifest = read_frame(&mut &frame[..]).map_err(|error| error.to_string())?;
     let mut file = [MAGIC, &frame].concat();

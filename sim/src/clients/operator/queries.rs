@@ -8,6 +8,7 @@ use super::{HOST, Operator, operator_token, request};
 use crate::history::{Fact, Period};
 use crate::plan::CLIENT_HOSTS;
 use multibeam_client::{Client, Start};
+use multibeam_testkit::core::Assessment;
 use serde_json::{Value, json};
 
 const TOPIC: &str = "operator.watched";
@@ -23,6 +24,9 @@ const REQUESTS: &[(&str, &[u16])] = &[
     ("GET /metrics", &[200]),
     ("GET /cluster", &[200]),
     ("GET /classes", &[200]),
+    ("GET /classes/sets", &[200]),
+    ("GET /classes/topic?topic=operator.watched", &[200]),
+    ("GET /classes/change", &[200]),
     ("GET /alerts", &[200]),
     ("GET /timeseries", &[200]),
     ("GET /timeseries?seconds=60", &[200]),
@@ -55,7 +59,9 @@ const REQUESTS: &[(&str, &[u16])] = &[
     ("POST /v1/disconnect", &[400]),
     ("POST /v1/unsubscribe", &[400]),
     ("POST /publish", &[400]),
+    ("GET /classes/topic?topic=a..b", &[400]),
     ("POST /classes", &[400]),
+    ("POST /classes/plan", &[400]),
     ("POST /cluster/remove", &[400]),
     ("POST /cluster/drain", &[400]),
     ("POST /cluster/recover", &[400]),
@@ -161,9 +167,39 @@ async fn repeat_commands(operator: &Operator, node: usize) -> Result<(), String>
     // A change of the classes that began during the faults may still be in progress.
     if !operator.shared().facts().holds(Fact::ClassChangeRequested, Period::since(0)) {
         let classes = operator.call(node, "GET /classes", Value::Null).await?.json();
+        assess_own_class(operator, node, &classes).await?;
         operator.call(node, "POST /classes", classes).await?;
         let backup = operator.call(node, "POST /cluster/backup", Value::Null).await?.json();
         operator.call(node, "POST /cluster/restore", backup).await?;
+    }
+    Ok(())
+}
+
+/// Asks what a class of its own would do to the operator's topic, as `classes apply --dry-run` does. The
+/// topic has to move without a loss, and has to stay where it is because this was only a question.
+async fn assess_own_class(operator: &Operator, node: usize, classes: &Value) -> Result<(), String> {
+    let location = format!("GET /classes/topic?topic={TOPIC}");
+    let before = operator.call(node, &location, Value::Null).await?.json();
+    let mut proposed = classes.as_array().cloned().unwrap_or_default();
+    let Some(mut own) = proposed.iter().find(|class| class["pattern"] == before["class"]).cloned() else {
+        operator.fail(format!("the topic is in {before}, but the classes are {classes}"));
+        return Ok(());
+    };
+    own["pattern"] = TOPIC.into();
+    own["partitions"] = 1.into();
+    proposed.insert(0, own);
+    let answer = operator.call(node, "POST /classes/plan", proposed.into()).await?;
+    let assessment: Assessment = serde_json::from_slice(&answer.body).map_err(|error| error.to_string())?;
+    // A node that is silent or short of memory can cause a refusal.
+    let is_refused = !assessment.refusals.is_empty();
+    if !is_refused
+        && (!assessment.to_string().contains(&format!("Move {TOPIC}\n")) || !assessment.losses.is_empty())
+    {
+        operator.fail(format!("a class for {TOPIC} is assessed as: {assessment}"));
+    }
+    let after = operator.call(node, &location, Value::Null).await?.json();
+    if after != before {
+        operator.fail(format!("an assessment has moved the topic from {before} to {after}"));
     }
     Ok(())
 }
