@@ -17,3 +17,17 @@ pub(crate) fn topic_for_log(text: &str) -> &str {
         &text[..text.floor_char_boundary(TOPIC_BYTES_MAX)]
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn log_gets_neither_the_secret_of_the_console_nor_an_overlong_name() {
+        for text in ["$.console-secret", "$/console-secret", "$share/group/$/console-secret"] {
+            assert_eq!(topic_for_log(text), CONSOLE_PREFIX);
+        }
+        assert_eq!(topic_for_log("chat.1"), "chat.1");
+        assert!(topic_for_log(&"é".repeat(TOPIC_BYTES_MAX)).len() <= TOPIC_BYTES_MAX);
+    }
+}
