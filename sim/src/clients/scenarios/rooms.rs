@@ -7,8 +7,8 @@
 //! - A subscription has no duplicate and no silent gap, however often it is renewed or resumed.
 //! - In the end the users who stay get new messages, and presence and its summary list exactly them, each
 //!   with its `info`.
-//! - So does a phone that follows the room with the protocol of Centrifugo's SDKs, in plans with such
-//!   clients.
+//! - In plans with clients of Centrifugo's protocol, a phone follows the presence with that protocol, and
+//!   lists the same users in the end.
 //! - A user who only subscribes without presence gets new messages too, and is never listed.
 //! - In the scenario, closing one of two tabs is no leave, and the connection events add up to the
 //!   connections that are open.
