@@ -30,6 +30,7 @@ mod placement;
 mod proof;
 mod reachability;
 mod readiness;
+mod revocations;
 mod standing;
 mod standstill;
 mod survivors;
@@ -54,6 +55,7 @@ pub use placement::{MEMBERS_MAX, Placement, PlacementError, WEIGHT_MAX};
 pub use proof::{LinkCheck, PeerLink, Proof};
 pub use reachability::LinkReport;
 pub use readiness::{Readiness, StopRisk};
+pub use revocations::RevocationWatch;
 pub use standing::{OwnState, Standing, Witness};
 pub use survivors::NotRecoverable;
 

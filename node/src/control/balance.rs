@@ -84,7 +84,7 @@ impl<P: Platform> Balancer<P> {
     /// leave, and the other nodes with capacity. Returns `None` if no controller has answered.
     async fn report_clients(&self, room: u32) -> Option<(Surplus, SpareCapacity)> {
         let node = self.base.own().node;
-        let clients = self.base.clients();
+        let clients = self.base.connections();
         if self.base.is_controller() {
             return Some(self.assign_clients(node, clients, room));
         }

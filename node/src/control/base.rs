@@ -87,8 +87,8 @@ impl<P: Platform> Base<P> {
         self.metrics.iter().map(|shard| shard.load(stat)).sum()
     }
 
-    /// Number of connected clients.
-    pub(super) fn clients(&self) -> u64 {
+    /// Number of connections of clients, including those that have not completed a handshake.
+    pub(super) fn connections(&self) -> u64 {
         self.total(Stat::Connections)
     }
 

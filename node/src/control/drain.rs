@@ -282,7 +282,7 @@ impl<P: Platform> Drain<P> {
     /// connect elsewhere.
     fn redirect_within(&self, until: Time) -> Duration {
         let rate = f64::from(self.base.settings.redirect_rate.max(1));
-        Duration::from_secs_f64(self.base.clients() as f64 / rate).min(until.since(self.base.now()) / 2)
+        Duration::from_secs_f64(self.base.connections() as f64 / rate).min(until.since(self.base.now()) / 2)
     }
 
     /// Whether this process has left the cluster for good.

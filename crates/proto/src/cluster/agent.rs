@@ -13,7 +13,8 @@ use super::lease::{DamagedFences, FenceRequest, FenceTarget, FenceVote, GrantBas
 use super::peers::{Contact, PeerState, PeerStatus, Peers};
 use super::proof::{LinkCheck, PeerLink, check_link};
 use super::reachability::{LinkReport, REPORT_HEARTBEATS, Reachability};
-use crate::cluster::metadata::{ClusterMetadata, Departure, Outcome};
+use super::revocations::RevocationWatch;
+use crate::cluster::metadata::{ClusterMetadata, Outcome};
 use crate::ids::Replica;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -90,8 +91,8 @@ pub struct Agent {
     own: NodeIdentity,
     config: ClusterConfig,
     metadata: Arc<ClusterMetadata>,
-    /// The revocations have last changed after the first of these epochs, and at the latest in the second.
-    revoked_between: (Epoch, Epoch),
+    /// The first epoch in which this node saw the present revocations.
+    revoked_in: Epoch,
     assignment: Assignment,
     raft: RaftState,
     peers: Peers,
@@ -161,7 +162,7 @@ impl Agent {
             requests: LeaseRequests::default(),
             outputs: VecDeque::new(),
             metadata: Arc::default(),
-            revoked_between: Default::default(),
+            revoked_in: Epoch(0),
             assignment: Assignment::default(),
             raft: RaftState::default(),
             peers: Peers::new(config.heartbeat, config.silent_after),
@@ -398,7 +399,7 @@ impl Agent {
             return;
         }
         if metadata.revoked() != self.metadata.revoked() {
-            self.revoked_between = (self.epoch(), Epoch(metadata.epoch()));
+            self.revoked_in = Epoch(metadata.epoch());
         }
         self.grantor.handle_metadata(&metadata, now);
         self.metadata = metadata;
@@ -406,24 +407,11 @@ impl Agent {
         self.update(now);
     }
 
-    /// Whether a revocation may be confirmed although a peer has not applied it, so that the peer must get no
-    /// further messages (P13). `known` is an epoch whose metadata the peer is sure to have.
-    ///
-    /// The confirmation asks all members. It therefore covers a peer only if that has been a member without
-    /// interruption since before the revocation.
+    /// Whether a revocation may be confirmed although the peer of `watch` has not applied it, so that the
+    /// peer must get no further messages (P13).
     #[must_use]
-    pub fn may_miss_revocation(&self, peer: Replica, known: Epoch) -> bool {
-        let (before, latest) = self.revoked_between;
-        let member = self.metadata.members().get(&peer.node).filter(|it| it.incarnation == peer.incarnation);
-        // A node that has been excluded for long has no clients. It returns only after a time without any
-        // broken link (R12), so frequent revocations would otherwise keep it out.
-        let closed_ms = 2 * self.config.close_after.as_millis() as u64;
-        let has_no_clients = self.metadata.departed().get(&peer.node).is_some_and(|gone| {
-            gone.incarnation == peer.incarnation
-                && gone.reason == Departure::Excluded
-                && gone.at + closed_ms < latest.0
-        });
-        known < latest && !has_no_clients && member.is_none_or(|member| member.joined > before.max(known).0)
+    pub fn may_miss_revocation(&self, watch: &mut RevocationWatch) -> bool {
+        watch.update(&self.metadata, self.revoked_in)
     }
 
     /// A controller asks this voter to fence members. Returns a vote for each. [`Agent::fences`] must be
@@ -837,8 +825,7 @@ impl Agent {
     /// by an exclusion.
     fn update_lease(&mut self, now: Time) {
         let has_lease = self.lease_until(now).is_some();
-        let is_excluded = self.metadata.is_excluded(self.own.node);
-        let changed = self.isolation.update(&self.config, has_lease, is_excluded, now);
+        let changed = self.isolation.update(&self.config, &self.metadata, self.own.node, has_lease, now);
         self.outputs.extend(changed.map(Output::Isolation));
     }
 

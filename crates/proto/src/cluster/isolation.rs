@@ -2,7 +2,13 @@
 //! R12).
 
 use super::config::ClusterConfig;
+use super::metadata::{ClusterMetadata, Departure};
 use crate::time::Time;
+use multibeam_wire::link::{Epoch, NodeId};
+
+/// Age of an exclusion, in epochs, from which the excluded node has no clients. This is no setting, because
+/// all nodes have to agree on it.
+const OVERDUE_MS: u64 = 30_000;
 
 /// How far a node is cut off from its cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -36,16 +42,18 @@ impl IsolationTimer {
     pub(super) fn update(
         &mut self,
         config: &ClusterConfig,
+        metadata: &ClusterMetadata,
+        own: NodeId,
         has_lease: bool,
-        is_excluded: bool,
         now: Time,
     ) -> Option<Isolation> {
         if has_lease {
             self.last_lease = now;
         }
-        self.excluded_since = is_excluded.then(|| self.excluded_since.unwrap_or(now));
+        self.excluded_since = metadata.is_excluded(own).then(|| self.excluded_since.unwrap_or(now));
+        let is_overdue = has_long_been_excluded(metadata, own, Epoch(metadata.epoch()));
         let isolation = match self.excluded_since {
-            Some(since) if now.since(since) >= config.close_after => Isolation::Closed,
+            Some(since) if is_overdue || now.since(since) >= config.close_after => Isolation::Closed,
             Some(_) => Isolation::Excluded,
             None if now.since(self.last_lease) >= config.isolated_after => Isolation::NoLease,
             None => Isolation::None,
@@ -56,4 +64,15 @@ impl IsolationTimer {
     pub(super) const fn isolation(&self) -> Isolation {
         self.isolation
     }
+}
+
+/// Whether `epoch` is at least [`OVERDUE_MS`] later than the exclusion of `node`. Epochs follow the agreed
+/// time in milliseconds.
+///
+/// A node that has the metadata of such an epoch is [closed](Isolation::Closed) at once, even if it has only
+/// just learnt of its exclusion. Its peers rely on that when they keep its data links open after a
+/// revocation.
+pub(super) fn has_long_been_excluded(metadata: &ClusterMetadata, node: NodeId, epoch: Epoch) -> bool {
+    let departed = metadata.departed().get(&node);
+    departed.is_some_and(|gone| gone.reason == Departure::Excluded && gone.at + OVERDUE_MS <= epoch.0)
 }

@@ -257,6 +257,13 @@ impl ClusterMetadata {
         &self.departed
     }
 
+    /// The epoch in which a node last joined or was removed.
+    #[must_use]
+    pub fn members_changed_in(&self) -> u64 {
+        let joins = self.members.values().map(|member| member.joined);
+        joins.chain(self.departed.values().map(|gone| gone.at)).max().unwrap_or(0)
+    }
+
     /// The [feature level](FEATURE_LEVEL) that all nodes use. A new cluster has level 1.
     #[must_use]
     pub const fn feature_level(&self) -> u16 {

@@ -90,13 +90,17 @@ impl<P: Platform> Operator<P> {
     /// Waits until all members have applied the revocations that this node has to all their clients. Returns
     /// false if one has not confirmed that in time.
     pub async fn await_enforcement(&self) -> bool {
+        let mut epoch = self.base.metadata().epoch();
         let confirmed = async {
             loop {
-                // A node that was removed meanwhile is not asked again. The others have to know of that
-                // removal, because only then do they stop sending it messages.
-                let query = Query::Enforced { epoch: self.base.metadata().epoch() };
-                let answer = self.queries.query(&query).await;
-                if answer.silent.is_empty() && answer.result == Some(QueryResult::Enforced(true)) {
+                let answer = self.queries.query(&Query::Enforced { epoch }).await;
+                // A node that was removed meanwhile may not have been asked. The others have to know of that
+                // removal, because only then do they stop sending it messages. Other changes do not count,
+                // since a stream of revocations would then leave some member behind at each attempt.
+                let changed_in = self.base.metadata().members_changed_in();
+                if changed_in > epoch {
+                    epoch = changed_in;
+                } else if answer.silent.is_empty() && answer.result == Some(QueryResult::Enforced(true)) {
                     return;
                 }
                 self.base.platform.sleep(ENFORCED_PAUSE).await;

@@ -6,7 +6,7 @@ use crate::peer::link_thread::LinkEnd;
 use crate::peer::link_tls::MaybeTls;
 use crate::platform::Platform;
 use multibeam_proto::Replica;
-use multibeam_proto::cluster::Agent;
+use multibeam_proto::cluster::{Agent, RevocationWatch};
 
 /// Hands a connection over to the link thread, and waits until it has ended. It first waits until this node
 /// has the peer's epoch of the metadata, and closes the connection if that takes too long. It also closes it
@@ -27,10 +27,10 @@ pub(super) async fn run<C: ControlPlane>(
         tracing::debug!(peer = %peer.node, epoch, "closing a data link to a peer with later metadata");
         return Ended::ByThisNode;
     }
-    // The peer waits for this node's epoch in the same way, so a new connection brings it up to date.
-    let known = own_epoch.max(peer.epoch);
     let replica = Replica { node: peer.node, incarnation: peer.incarnation };
-    let is_outdated = |agent: &Agent| agent.may_miss_revocation(replica, known);
+    // The peer waits for this node's epoch in the same way, so a new connection brings it up to date.
+    let mut watch = RevocationWatch::new(replica, own_epoch.max(peer.epoch));
+    let mut is_outdated = |agent: &Agent| agent.may_miss_revocation(&mut watch);
     if is_outdated(&control.agent().borrow()) {
         return Ended::Data(LinkEnd::PeerOutdated);
     }
@@ -49,7 +49,7 @@ pub(super) async fn run<C: ControlPlane>(
     Ended::Data(end)
 }
 
-async fn wait_until<C: ControlPlane>(control: &C, condition: impl Fn(&Agent) -> bool) {
+async fn wait_until<C: ControlPlane>(control: &C, mut condition: impl FnMut(&Agent) -> bool) {
     loop {
         let progress = control.progress().notified();
         if condition(&control.agent().borrow()) {

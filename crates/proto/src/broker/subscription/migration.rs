@@ -302,8 +302,7 @@ impl Subscriptions<'_> {
             let waiting = waiting(&part);
             search_from = self.attach(id, search_from, subscription, part, waiting);
         }
-        // The start may have to wait, but the other subscriptions of the client may no longer be blocked by
-        // the deliveries of this one.
+        // The start may have to wait. The move may still have unblocked the client's other subscriptions.
         self.clients.touch(id.slot);
         if let Err(code) = self.start(id, subscription) {
             self.report_refusal(id, subscription, request, code);

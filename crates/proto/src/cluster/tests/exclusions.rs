@@ -195,3 +195,11 @@ fn excluded_node_redirects_its_clients_at_once_and_closes_them_later() {
     agent.tick(ms(12_000));
     assert_eq!(agent.isolation(), Isolation::Closed);
 }
+
+#[test]
+fn node_that_learns_of_its_exclusion_late_closes_its_clients_at_once() {
+    let mut agent = agent();
+    let later = [join(3, 1, 103), Op::AdvanceEpoch { to: 60_000 }];
+    agent.handle_metadata(metadata(&[&[join(1, 1, 101), join(2, 1, 102)], &[exclude(1)], &later]), ms(0));
+    assert_eq!(agent.isolation(), Isolation::Closed);
+}

@@ -1,7 +1,7 @@
 //! Fencing and removal of members.
 
 use super::*;
-use crate::cluster::{FenceRequest, FenceTarget, FenceVote};
+use crate::cluster::{FenceRequest, FenceTarget, FenceVote, RevocationWatch};
 
 fn target(node: u64, joined: u64) -> FenceTarget {
     FenceTarget { node: NodeId(node), incarnation: Incarnation(1), joined }
@@ -206,17 +206,26 @@ fn new_controller_removes_a_member_that_was_silent_before_the_election() {
     }
 }
 
+fn revoke(subject: &str) -> Op {
+    Op::Revoke(multibeam_token::Revocation::new(subject, 5, 5, std::time::Duration::from_secs(1)))
+}
+
+/// Whether a data link to node 2 is closed in the end. Node 2 has the first `peer_has` batches, and the link
+/// first checks it when this node has `opened_after` of them.
+fn may_miss_revocation(batches: &[&[Op]], peer_has: usize, opened_after: usize) -> bool {
+    let mut agent = agent();
+    let peer = Replica { node: NodeId(2), incarnation: Incarnation(1) };
+    let mut watch = RevocationWatch::new(peer, Epoch(metadata(&batches[..peer_has]).epoch()));
+    (1..=batches.len()).any(|count| {
+        agent.handle_metadata(metadata(&batches[..count]), ms(0));
+        count >= opened_after && agent.may_miss_revocation(&mut watch)
+    })
+}
+
 #[test]
 fn revocation_covers_only_the_peers_that_stay_members() {
-    let revocation = multibeam_token::Revocation::new("42", 5, 5, std::time::Duration::from_secs(1));
-    let (joins, revoke, removal) = ([join(2, 1, 102)], [Op::Revoke(revocation)], [remove(2)]);
-    // The peer has the metadata of the first `known` batches.
-    let may_miss = |batches: &[&[Op]], known: usize| {
-        let mut agent = agent();
-        (1..=batches.len()).for_each(|count| agent.handle_metadata(metadata(&batches[..count]), ms(0)));
-        let peer = Replica { node: NodeId(2), incarnation: Incarnation(1) };
-        agent.may_miss_revocation(peer, Epoch(metadata(&batches[..known]).epoch()))
-    };
+    let (joins, revoke, removal) = ([join(2, 1, 102)], [revoke("42")], [remove(2)]);
+    let may_miss = |batches: &[&[Op]], peer_has| may_miss_revocation(batches, peer_has, peer_has);
     assert!(!may_miss(&[&joins, &revoke], 1));
     assert!(!may_miss(&[&joins, &removal, &joins, &revoke], 1));
     assert!(may_miss(&[&joins, &removal, &revoke], 2));
@@ -224,10 +233,38 @@ fn revocation_covers_only_the_peers_that_stay_members() {
     assert!(may_miss(&[&joins, &removal, &revoke, &joins], 2));
     assert!(!may_miss(&[&joins, &removal, &revoke], 3));
     assert!(!may_miss(&[&joins, &removal], 1));
+}
 
-    // An excluded node has closed its connections after a while.
-    let (exclusion, revoke_later) = ([exclude(2)], [revoke[0].clone(), Op::AdvanceEpoch { to: 60_000 }]);
-    assert!(may_miss(&[&joins, &exclusion, &revoke], 2));
-    assert!(!may_miss(&[&joins, &exclusion, &revoke_later], 2));
-    assert!(may_miss(&[&joins, &removal, &revoke_later], 2));
+#[test]
+fn later_revocation_does_not_hide_one_that_the_peer_missed_during_the_handshake() {
+    let joins = [join(2, 1, 102)];
+    assert!(may_miss_revocation(&[&joins, &[remove(2)], &[revoke("42")], &joins, &[revoke("43")]], 2, 5));
+}
+
+#[test]
+fn link_to_an_excluded_node_stays_open_only_if_that_is_sure_to_have_closed_its_clients() {
+    let (joins, later) = ([join(2, 1, 102)], [revoke("42"), Op::AdvanceEpoch { to: 60_000 }]);
+    let excluded: [&[Op]; 4] = [&joins, &[exclude(2)], &later, &[revoke("43")]];
+    assert!(!may_miss_revocation(&excluded, 3, 3));
+    // The peer may have learnt of its exclusion only a moment ago, or not at all.
+    assert!(may_miss_revocation(&excluded, 2, 2));
+    assert!(may_miss_revocation(&excluded, 1, 1));
+    assert!(may_miss_revocation(&[&joins, &[remove(2)], &later, &[revoke("43")]], 3, 3));
+}
+
+#[test]
+fn revocations_do_not_keep_out_an_excluded_node_that_was_restarted() {
+    let later = [revoke("42"), Op::AdvanceEpoch { to: 60_000 }];
+    let mut agent = agent();
+    agent.handle_metadata(metadata(&[&[join(2, 1, 102)], &[exclude(2)], &later, &[revoke("43")]]), ms(0));
+    let restarted = Replica { node: NodeId(2), incarnation: Incarnation(2) };
+    assert!(!agent.may_miss_revocation(&mut RevocationWatch::new(restarted, Epoch(60_000))));
+}
+
+#[test]
+fn only_joins_and_removals_count_as_changes_of_the_members() {
+    let (joins, revoke, removal) = ([join(2, 1, 102)], [revoke("42")], [remove(2)]);
+    assert_eq!(metadata(&[&joins, &revoke]).members_changed_in(), 1);
+    assert_eq!(metadata(&[&joins, &revoke, &removal]).members_changed_in(), 3);
+    assert_eq!(metadata(&[&joins, &removal, &joins, &revoke]).members_changed_in(), 3);
 }
