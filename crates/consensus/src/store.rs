@@ -42,7 +42,7 @@ use std::time::Duration;
 use tokio::sync::{oneshot, watch};
 
 /// Format of keys and values. Increase it with any change, and keep reading the earlier ones.
-const FORMAT: u8 = 2;
+const FORMAT: u8 = 3;
 
 /// Cache of redb. It holds the whole of a usual file; a larger one is read from the disk, which happens only
 /// when a node starts or lags behind.

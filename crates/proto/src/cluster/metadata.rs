@@ -22,7 +22,7 @@ mod tests;
 mod tickets;
 
 pub use crate::class::DropReason;
-pub use apply::{Batch, Op, Outcome, Refusal, RenewReason};
+pub use apply::{Batch, KeptLog, Op, Outcome, Refusal, RenewReason};
 pub use changes::RecentChanges;
 pub use classes::{ConfiguredClasses, PlanState};
 pub use codec::{BATCH_BYTES_MAX, Undecodable};
@@ -166,6 +166,8 @@ pub struct PartitionRecord {
     /// Whether the only in-sync replica keeps the log that it has from an earlier generation (D19). This ends
     /// when the set changes.
     pub keeps_log: bool,
+    /// See [`KeptLog::tail_epoch`]. It counts only while `keeps_log` is set.
+    pub kept_tail_epoch: Option<u64>,
     /// The last generation that began empty. The logs of all later ones are copies of it with the same
     /// offsets (D19).
     pub first_generation: Generation,
@@ -392,6 +394,7 @@ impl ClusterMetadata {
             dead: record.in_sync.iter().filter(|replica| self.is_dead(id, replica)).count(),
             is_elsewhere,
             keeps_log: record.keeps_log,
+            kept_tail_epoch: record.kept_tail_epoch,
             ancestors: record.ancestors.clone(),
             predecessor: member.and_then(|member| member.predecessor),
             split: self.plan_of_parent(id).map(|plan| SplitInfo {

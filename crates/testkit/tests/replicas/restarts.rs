@@ -288,7 +288,7 @@ impl World {
             if_epoch: record.partition_epoch,
             leader: in_sync[0].node,
             in_sync,
-            kept: best.map(|(_, committed)| committed),
+            kept: best.map(|(_, kept)| kept),
             reason: RenewReason::Away,
         };
         if self.apply(renew) {

@@ -65,6 +65,9 @@ pub struct PartitionInfo {
     pub is_elsewhere: bool,
     /// Whether the only in-sync replica keeps the log that it has from an earlier generation (D19).
     pub keeps_log: bool,
+    /// The lowest epoch with which the tail of that log has the messages that `ancestors` counts as
+    /// committed. `None` if no tail can be trusted to have them.
+    pub kept_tail_epoch: Option<u64>,
     pub ancestors: Ancestors,
     /// The process of this node that was a member before this one, if it had the same store (D18).
     pub predecessor: Option<multibeam_wire::link::Incarnation>,

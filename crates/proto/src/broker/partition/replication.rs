@@ -270,7 +270,7 @@ impl Replication {
         if info.keeps_log
             && let Some(kept) = info.ancestors.parent()
         {
-            self.relabel_as_leader(info.generation, kept);
+            self.relabel_as_leader(info.generation, kept, info.kept_tail_epoch);
         }
         self.discard_if_new_generation(info.generation);
         if mutations::on(Mutation::InheritedTailCommitted) {

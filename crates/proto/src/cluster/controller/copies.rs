@@ -1,10 +1,9 @@
 //! [`Copies`]: finds the best copy of a partition on disk whose in-sync replicas are given up (D19).
 
 use crate::class::PartitionId;
-use crate::cluster::metadata::{ClusterMetadata, PartitionRecord};
+use crate::cluster::metadata::{ClusterMetadata, KeptLog, PartitionRecord};
 use crate::store::{LogExtent, LogExtents};
 use crate::time::Time;
-use multibeam_wire::Position;
 use multibeam_wire::link::NodeId;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -59,14 +58,14 @@ impl Copies {
     }
 }
 
-/// The member with the most complete copy of a partition, if any has one, and the position up to which that
-/// copy is known to be committed. The end of that part may be in its tail.
+/// The member with the most complete copy of a partition, if any has one, and how far that copy is known to
+/// be committed.
 #[must_use]
 pub fn best_copy(
     partition: PartitionId,
     record: &PartitionRecord,
     logs: &MemberLogs,
-) -> Option<(NodeId, Position)> {
+) -> Option<(NodeId, KeptLog)> {
     // A log from before the last generation that began empty has other messages at the same offsets.
     let is_copy = |(_, log): &(NodeId, &LogExtent)| log.generation >= record.first_generation;
     let copies =
@@ -79,8 +78,9 @@ pub fn best_copy(
         |log: &LogExtent| log.commit == longest.commit || (!longest.is_copying && log.end >= longest.commit);
     let complete = copies().filter(|(_, log)| log.generation == longest.generation && is_comparable(log));
     // A log that a salvage has rebuilt may lack topics and last values that an equally long one still has.
-    let (node, _) = complete.max_by_key(|(_, log)| (log.tail_epoch, log.end, !log.is_rebuilt))?;
-    Some((node, longest.committed()))
+    let (node, best) = complete.max_by_key(|(_, log)| (log.tail_epoch, log.end, !log.is_rebuilt))?;
+    let tail_epoch = (!longest.is_copying).then_some(best.tail_epoch);
+    Some((node, KeptLog { committed: longest.committed(), tail_epoch }))
 }
 
 #[cfg(test)]
@@ -93,9 +93,13 @@ mod tests {
         LogExtent { generation, commit, tail_epoch, end, ..LogExtent::default() }
     }
 
-    /// The index of the best of these logs, for a partition that began empty in generation 2 and was
-    /// relabelled as 3.
+    /// The index of the best of these logs.
     fn best(logs: [LogExtent; 2]) -> Option<u64> {
+        choose(logs).map(|(node, _)| node.0)
+    }
+
+    /// The best copy of a partition that began empty in generation 2 and was relabelled as 3.
+    fn choose(logs: [LogExtent; 2]) -> Option<(NodeId, KeptLog)> {
         let partition = PartitionId::from_number(0);
         let record = PartitionRecord {
             split: Default::default(),
@@ -108,10 +112,11 @@ mod tests {
             in_sync: Vec::new(),
             min_in_sync: 2,
             keeps_log: false,
+            kept_tail_epoch: None,
             ancestors: Default::default(),
         };
         let logs = (0..).zip(logs).map(|(node, log)| (NodeId(node), [(partition, log)].into())).collect();
-        best_copy(partition, &record, &logs).map(|(node, _)| node.0)
+        best_copy(partition, &record, &logs)
     }
 
     #[test]
@@ -126,6 +131,15 @@ mod tests {
             best([log(3, 50, 3, 110), LogExtent { is_copying: true, ..log(3, 100, 0, 100) }]),
             Some(1)
         );
+    }
+
+    /// The snapshot has replaced messages of the leader of epoch 3, and a disk that goes back has them again.
+    #[test]
+    fn tail_epoch_of_the_best_copy_is_recorded_unless_a_snapshot_has_outdated_it() {
+        let tail_epoch = |logs| choose(logs).unwrap().1.tail_epoch;
+        assert_eq!(tail_epoch([log(3, 90, 5, 110), log(3, 100, 4, 100)]), Some(5));
+        let copying = LogExtent { is_copying: true, ..log(3, 100, 3, 110) };
+        assert_eq!(tail_epoch([copying, log(3, 50, 3, 50)]), None);
     }
 
     #[test]

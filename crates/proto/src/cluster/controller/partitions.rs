@@ -4,7 +4,7 @@ use super::copies::{Copies, MemberLogs, best_copy};
 use super::{ControllerInput, OPS_MAX};
 use crate::class::PartitionId;
 use crate::cluster::assignment::Assignment;
-use crate::cluster::metadata::{Batch, ClusterMetadata, Op, PartitionRecord, Refusal, RenewReason};
+use crate::cluster::metadata::{Batch, ClusterMetadata, KeptLog, Op, PartitionRecord, Refusal, RenewReason};
 use crate::ids::Replica;
 use crate::mutations::{self, Mutation};
 use crate::store::LogExtent;
@@ -251,7 +251,8 @@ fn renew_at_survivor(
         if_epoch: record.partition_epoch,
         leader,
         in_sync: record.in_sync.iter().filter(|replica| replica.node == leader).copied().collect(),
-        kept: Some(kept),
+        // The survivor has committed all of that itself, so its tail is not needed.
+        kept: Some(KeptLog { committed: kept, tail_epoch: None }),
         reason: RenewReason::Recovered,
     })
 }
@@ -262,7 +263,7 @@ fn renew(
     assignment: &Assignment,
     partition: PartitionId,
     record: &PartitionRecord,
-    best: Option<(NodeId, Position)>,
+    best: Option<(NodeId, KeptLog)>,
 ) -> Option<Op> {
     let in_sync = match best {
         Some((node, _)) => vec![Replica { node, incarnation: metadata.members().get(&node)?.incarnation }],
@@ -276,7 +277,7 @@ fn renew(
         if_epoch: record.partition_epoch,
         leader,
         in_sync,
-        kept: best.map(|(_, committed)| committed),
+        kept: best.map(|(_, kept)| kept),
         reason,
     })
 }

@@ -17,6 +17,16 @@ use multibeam_wire::link::{DiskId, Incarnation, NodeId};
 use multibeam_wire::{Generation, Position};
 use smol_str::SmolStr;
 
+/// What the controller knows of the log with which a new generation begins (D19).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+pub struct KeptLog {
+    /// The log is known to be committed up to here. The end of that part may be in its tail.
+    pub committed: Position,
+    /// A tail with at least this epoch has the committed messages. `None` if no epoch shows that, in which
+    /// case the log has committed all of them itself.
+    pub tail_epoch: Option<u64>,
+}
+
 /// One change of the metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub enum Op {
@@ -102,9 +112,8 @@ pub enum Op {
         leader: NodeId,
         /// Initial in-sync replicas. Their logs are empty, unless `kept` is set.
         in_sync: Vec<Replica>,
-        /// Set if the leader is the only replica, and keeps its log (D19). That log is known to be committed
-        /// up to this position.
-        kept: Option<Position>,
+        /// Set if the leader is the only replica, and keeps its log (D19).
+        kept: Option<KeptLog>,
         reason: RenewReason,
     },
     /// All nodes use the formats and rules of that level from now on. Refused unless all members support it.
@@ -316,6 +325,7 @@ impl ClusterMetadata {
                     in_sync,
                     min_in_sync: self.min_in_sync(*partition).min(self.copies_max()),
                     keeps_log: false,
+                    kept_tail_epoch: None,
                     first_generation: Generation(self.epoch),
                     ancestors: Ancestors::default(),
                     split: SplitStage::Copying,
@@ -664,7 +674,7 @@ impl ClusterMetadata {
         if_epoch: u64,
         leader: NodeId,
         in_sync: &[Replica],
-        kept: Option<Position>,
+        kept: Option<KeptLog>,
         reason: RenewReason,
     ) -> Result<bool, Refusal> {
         let record = self.expected(partition, if_epoch)?;
@@ -695,14 +705,16 @@ impl ClusterMetadata {
         let min_in_sync = self.min_in_sync(partition);
         let record = self.records.get_mut(&partition).ok_or(Refusal::NoSuchPartition)?;
         let kept = kept.filter(|_| in_sync.len() == 1);
-        record.ancestors =
-            kept.map(|kept| record.ancestors.continued(record.generation, kept)).unwrap_or_default();
+        record.ancestors = kept
+            .map(|kept| record.ancestors.continued(record.generation, kept.committed))
+            .unwrap_or_default();
         record.generation = generation;
         record.is_renewed = true;
         record.begin_epoch();
         record.set_leader(Some(leader));
         record.set_in_sync(in_sync, min_in_sync);
         record.keeps_log = kept.is_some();
+        record.kept_tail_epoch = kept.and_then(|kept| kept.tail_epoch);
         if !record.keeps_log {
             record.first_generation = record.generation;
         }

@@ -725,10 +725,12 @@ fn log_may_be_relabelled_only_while_its_replica_is_the_only_one_in_sync() {
     let if_epoch = metadata.records()[&P].partition_epoch;
     let leader = node(2);
     let in_sync = vec![replica(2, 1)];
-    let kept = Some(multibeam_wire::Position::new(metadata.records()[&P].generation.0, 5));
+    let committed = multibeam_wire::Position::new(metadata.records()[&P].generation.0, 5);
+    let kept = Some(KeptLog { committed, tail_epoch: Some(4) });
     let renew = Op::Renew { partition: P, if_epoch, leader, in_sync, kept, reason: RenewReason::Away };
     assert_eq!(apply(&mut metadata, renew), None);
-    assert!(metadata.records()[&P].keeps_log);
+    let info = metadata.partition_info(replica(2, 1), P, &metadata.records()[&P], Vec::new());
+    assert_eq!((info.keeps_log, info.kept_tail_epoch), (true, Some(4)));
     let in_sync = vec![replica(2, 1), replica(3, 1)];
     let change = Op::Change {
         partition: P,

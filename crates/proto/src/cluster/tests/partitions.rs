@@ -88,7 +88,7 @@ fn recovery_continues_with_the_log_of_a_survivor_that_is_heard() {
     agent.handle_logs(logs, ms(450));
     let (_, ops) = proposal(&mut agent, 500, 700).expect("a new generation");
     let [Op::Renew { leader, kept, .. }] = ops[..] else { panic!("{ops:?}") };
-    assert_eq!((leader, kept), (NodeId(3), Some(log.committed())));
+    assert_eq!((leader, kept.map(|kept| kept.committed)), (NodeId(3), Some(log.committed())));
 }
 
 /// Another controller may have seen the replica among the members.

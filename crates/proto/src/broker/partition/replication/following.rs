@@ -247,7 +247,7 @@ impl Replication {
     }
 
     /// Removes the entries after an offset, which must not be below the commit offset.
-    fn truncate_tail(&mut self, kept_to: Offset) {
+    pub(super) fn truncate_tail(&mut self, kept_to: Offset) {
         while self.end() > kept_to
             && let Some(entry) = self.tail.pop_back()
         {

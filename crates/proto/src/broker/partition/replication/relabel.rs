@@ -42,13 +42,22 @@ impl Replication {
     }
 
     /// Begins a generation with the log of this replica, which the record says is committed up to `kept`. The
-    /// rest of the tail stays uncommitted.
-    pub(super) fn relabel_as_leader(&mut self, generation: Generation, kept: Position) {
+    /// rest of the tail stays uncommitted. For `tail_epoch_min`, see [`PartitionInfo::kept_tail_epoch`].
+    pub(super) fn relabel_as_leader(
+        &mut self,
+        generation: Generation,
+        kept: Position,
+        tail_epoch_min: Option<u64>,
+    ) {
         // This replica has led the generation before, and has relabelled its log then.
         if generation <= self.generation {
             return;
         }
         if self.generation == kept.generation {
+            let is_tail_trusted = tail_epoch_min.is_some_and(|epoch| self.log_end().tail_epoch >= epoch);
+            if self.commit < kept.offset && !is_tail_trusted {
+                self.discard_tail();
+            }
             self.relabel_unless_empty(generation);
         }
         // This discards the log only if it was not relabelled, because it is not the one that was chosen.
@@ -58,6 +67,21 @@ impl Replication {
         } else {
             self.skip_to(kept.offset);
         }
+    }
+
+    /// Discards the uncommitted entries, because the disk has gone back since the controller asked for the
+    /// log. They may come from a deposed leader, and differ from what other replicas have committed.
+    fn discard_tail(&mut self) {
+        let epoch = self.log_end().tail_epoch;
+        debug!(
+            partition = %self.partition,
+            tail_epoch = epoch,
+            commit = self.commit.0,
+            end = self.end().0,
+            "discarding a tail that is older than that of the chosen log"
+        );
+        self.truncate_tail(self.commit);
+        self.queue_for_store(Change::Open { epoch, after: self.commit, entries: Vec::new() });
     }
 
     /// Treats the messages up to an offset as lost, because this log has become shorter since the controller

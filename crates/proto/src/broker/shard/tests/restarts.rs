@@ -5,7 +5,7 @@ use crate::broker::base::ancestors::Ancestors;
 use crate::broker::clients::Credentials;
 use crate::broker::mail::command::StoreCommand;
 use crate::broker::mail::replica_message::{EntryId, SnapshotChunk};
-use crate::broker::mail::store::{Damage, Restored, RestoredReplica, StoreReply, StoreRequest};
+use crate::broker::mail::store::{Change, Damage, Restored, RestoredReplica, StoreReply, StoreRequest};
 use crate::class::Storage;
 use crate::ids::ConnectionId;
 use multibeam_wire::{Start, Subscribe, SubscriptionId, SystemStart};
@@ -29,12 +29,16 @@ fn restarted_node() -> Nodes {
 
 /// Starts node 1 with a class on disk. The first node of `in_sync` leads.
 fn start_on_disk(nodes: &mut Nodes, restored: Restored, in_sync: &[u64]) {
+    start_with_record(nodes, restored, partition_info(2, 1, in_sync, in_sync));
+}
+
+fn start_with_record(nodes: &mut Nodes, restored: Restored, record: PartitionInfo) {
     let class =
         crate::class::Class { storage: Storage::Disk, ..classes().class(nodes.partition.class).clone() };
     let classes = Arc::new(ClassSet::new(vec![class]).unwrap());
     let config = ShardConfig { classes: Arc::clone(&classes), ..config() };
     *nodes.shard(1) = shard(config, routes(1, 0, [])).with_restored(restored);
-    let records = [(nodes.partition, partition_info(2, 1, in_sync, in_sync))];
+    let records = [(nodes.partition, record)];
     let routes = Routes::new(replica(1), 2, Some(classes), records.into());
     nodes.command(1, RUNTIME, ShardCommand::Routes(routes.into()));
     let store_thread = nodes.shard(1).turn.setup.store_thread();
@@ -155,4 +159,56 @@ fn best_copy_begins_its_generation_only_once_its_messages_are_synced() {
     assert_eq!(state(&mut nodes), (1, 2, None));
     sync_write(&mut nodes);
     assert_eq!(state(&mut nodes), (3, 2, Some(3)));
+}
+
+/// Starts the replica that was chosen as the best copy. It has committed up to `commit`, and its tail from
+/// the leader of `tail_epoch` ends at 4. The record says that the log is committed up to 3. Returns the
+/// offsets of the messages that the store keeps of that tail, and the commit offset in the new generation.
+fn restart_best_copy(commit: u64, tail_epoch: u64, kept_tail_epoch: Option<u64>) -> (Vec<u64>, u64) {
+    let mut nodes = Nodes::new(1);
+    let (partition, generation) = (nodes.partition, Generation(1));
+    let restored = RestoredReplica {
+        is_rebuilt: false,
+        generation,
+        tail_epoch,
+        committed: SnapshotChunk { to: Offset(commit), ..SnapshotChunk::default() },
+        tail: (commit + 1..=4).map(|number| Arc::new(entry(&topic(), number))).collect(),
+        closed_by: None,
+    };
+    let ancestors = Ancestors::default().continued(generation, Position::new(1, 3));
+    let renewed =
+        PartitionInfo { keeps_log: true, kept_tail_epoch, ancestors, ..partition_info(5, 5, &[1], &[1]) };
+    start_with_record(&mut nodes, [(partition, restored)].into(), renewed);
+
+    let mut stored: Vec<u64> = (commit + 1..=4).collect();
+    let now = nodes.now;
+    for (_, command) in turn(nodes.shard(1), Vec::new(), 1000, now) {
+        let Command::Store(StoreCommand::ToStore(request)) = command else { continue };
+        let StoreRequest::Write(write) = *request else { continue };
+        for (_, change) in write.changes.iter().filter(|(id, _)| *id == partition) {
+            match change {
+                Change::Open { after, .. } => stored.retain(|offset| *offset <= after.0),
+                Change::Snapshot(chunk) => stored.retain(|offset| *offset > chunk.to.0),
+                _ => {}
+            }
+        }
+    }
+    sync_write(&mut nodes);
+    let (_, replica) = nodes.shard(1).replicas().find(|(id, _)| *id == partition).unwrap();
+    assert_eq!(replica.generation(), Generation(5));
+    (stored, replica.applied().0)
+}
+
+/// Other replicas may have committed other messages up to 3, so those offsets have to become a gap.
+#[test]
+fn best_copy_whose_disk_has_gone_back_does_not_commit_the_tail_of_a_deposed_leader() {
+    assert_eq!(restart_best_copy(1, 1, Some(2)), (vec![], 3));
+    assert_eq!(restart_best_copy(0, 1, Some(2)), (vec![], 3));
+    assert_eq!(restart_best_copy(1, 1, None), (vec![], 3), "a snapshot had replaced the tail");
+}
+
+#[test]
+fn best_copy_keeps_its_tail_after_a_crash() {
+    assert_eq!(restart_best_copy(1, 2, Some(2)), (vec![2, 3, 4], 4));
+    assert_eq!(restart_best_copy(3, 2, None), (vec![4], 4));
 }
