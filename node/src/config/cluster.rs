@@ -184,9 +184,10 @@ impl ClusterSettings {
                 "initial_voters and join together have more than {SEEDS_MAX} addresses: list fewer"
             ));
         }
-        if self.advertise.is_none() && (listen.ip().is_unspecified() || listen.port() == 0) {
+        let advertised = self.advertise.as_ref().map_or(Some(listen), |address| address.parse().ok());
+        if let Some(address) = advertised.filter(|it| it.ip().is_unspecified() || it.port() == 0) {
             return wrong(format!(
-                "other nodes can't connect to {listen}: set advertise in [cluster] to a host and port that \
+                "other nodes can't connect to {address}: set advertise in [cluster] to a host and port that \
                  they can reach"
             ));
         }
@@ -439,6 +440,25 @@ mod tests {
         settings = ClusterSettings { listen: Some("0.0.0.0:1".parse().unwrap()), ..settings };
         settings.tls = None;
         assert_eq!(dials(&settings), [true; 7]);
+    }
+
+    #[test]
+    fn address_that_no_node_can_dial_is_not_advertised() {
+        let check = |addresses: &str| {
+            let tls = "[cluster.tls]\nca = \"ca\"\ncertificate = \"certificate\"\nkey = \"key\"\n";
+            parse(&format!("[cluster]\n{addresses}\n{tls}")).unwrap().cluster.check()
+        };
+        for addresses in [
+            "listen = '0.0.0.0:7500'",
+            "listen = '[::]:7500'",
+            "listen = '10.0.0.1:0'",
+            "listen = '10.0.0.1:7500'\nadvertise = '0.0.0.0:7500'",
+        ] {
+            let error = check(addresses).expect_err(addresses).to_string();
+            assert!(error.contains("set advertise in [cluster]"), "{error}");
+        }
+        check("listen = '10.0.0.1:7500'").unwrap();
+        check("listen = '0.0.0.0:7500'\nadvertise = 'node-1:7500'").unwrap();
     }
 
     #[test]
