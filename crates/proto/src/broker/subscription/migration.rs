@@ -183,6 +183,8 @@ impl Subscriptions<'_> {
                 Change::Ends | Change::BeginsAnew => self.end(id, subscription),
             }
         }
+        // The client may get no answer yet, but the change may have unblocked its other subscriptions.
+        self.clients.touch(id.slot);
         Checked::Affected
     }
 
@@ -302,8 +304,6 @@ impl Subscriptions<'_> {
             let waiting = waiting(&part);
             search_from = self.attach(id, search_from, subscription, part, waiting);
         }
-        // The start may have to wait. The move may still have unblocked the client's other subscriptions.
-        self.clients.touch(id.slot);
         if let Err(code) = self.start(id, subscription) {
             self.report_refusal(id, subscription, request, code);
         }
