@@ -10,6 +10,7 @@
 //! | --- | --- |
 //! | `parts` | finds the partitions of a subscription, and where it is to start in each |
 //! | `start` | waits until the state of a subscription's topic logs is known, and then places its cursors |
+//! | `start_passes` | the order in which waiting subscriptions are tried over several turns |
 //! | `migration` | lets subscriptions continue in the children of a split |
 //! | `early_logs` | wakes cursors from an earlier generation when the routes say where they go on |
 //! | `fan_out` | adds messages to topic logs, and wakes their subscribers |
@@ -44,6 +45,7 @@ mod parts;
 pub(crate) mod prefetch;
 mod progress;
 mod start;
+mod start_passes;
 mod unlisted;
 
 pub(crate) use catch_up::Unavailable;
@@ -104,8 +106,8 @@ fn is_exempt(is_filter: bool, partition: PartitionId, turn: &Turn) -> bool {
 pub(crate) struct SubscriptionsState {
     /// Subscriptions that wait for the state of a topic log, each with how it is to begin.
     waiting: BTreeMap<(LogSlot, SubscriberRef), parts::Beginning>,
-    /// Topic logs whose waiting subscriptions are started over several turns, each with the next one to try.
-    starting: BTreeMap<LogSlot, SubscriberRef>,
+    /// Topic logs whose waiting subscriptions are started over several turns.
+    starting: start_passes::StartPasses,
     /// A topic log whose subscribers were not woken for its last messages. Consecutive messages wake them
     /// only once.
     unwoken: Option<(LogSlot, UserId)>,

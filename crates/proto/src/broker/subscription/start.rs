@@ -583,7 +583,7 @@ impl Subscriptions<'_> {
     pub(super) fn start_waiting(&mut self, slot: LogSlot, result: Result<(), ErrorCode>) {
         // Starting many subscriptions at once would make one turn very long.
         if result.is_ok() && self.iter_waiting(slot).nth(self.turn.config.small_fan_out_max).is_some() {
-            self.state.starting.insert(slot, SubscriberRef::default());
+            self.state.starting.request(slot);
             return;
         }
         self.collect_waiting(slot).into_iter().for_each(|subscriber| self.try_start(subscriber, result));
@@ -594,17 +594,10 @@ impl Subscriptions<'_> {
     fn advance_starts(&mut self) {
         let work_max = self.turn.end_of_share();
         for _ in 0..self.turn.output_capacity {
-            let Some((slot, from)) = self.state.starting.pop_first() else { return };
-            let entries = self.state.waiting.range((slot, from)..);
-            let mut waiting =
-                entries.map_while(|((log, subscriber), _)| (*log == slot).then_some(*subscriber));
-            let first = waiting.next();
-            // A subscription may go on waiting for another log, so the place to continue is noted instead of
-            // taking the first one each time.
-            if let Some(next) = waiting.next() {
-                self.state.starting.insert(slot, next);
+            if self.state.starting.is_empty() {
+                return;
             }
-            if let Some(subscriber) = first {
+            if let Some(subscriber) = self.state.starting.step(&self.state.waiting) {
                 // Starting it looks at all cursors of the client.
                 self.turn.work += u64::from(self.clients[subscriber.client].cursors.end() / 4);
                 self.try_start(subscriber, Ok(()));
@@ -754,11 +747,8 @@ impl Subscriptions<'_> {
     /// requests of readers, broadcasts, and pages.
     pub(crate) fn after_commits(&mut self) {
         self.feeds().advance_end_checks();
-        // A pass over the waiting subscriptions ends before the next one begins, or low slots could starve
-        // it.
-        if self.state.starting.is_empty() {
-            let checked = std::iter::from_fn(|| self.feeds.poll_checked_log());
-            self.state.starting.extend(checked.map(|slot| (slot, SubscriberRef::default())));
+        while let Some(slot) = self.feeds.poll_checked_log() {
+            self.state.starting.request(slot);
         }
         // These start the subscriptions of crowded logs, wake the subscribers of the last message, announce
         // how far quiet logs have come, wake the subscribers of large logs, and answer the requests to
