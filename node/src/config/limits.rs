@@ -115,6 +115,7 @@ limits! {
     /// Longest period in milliseconds over which clients are told to reconnect when their node is cut off
     /// from the cluster. It keeps them from all reaching the other nodes at once. The period is shorter if
     /// admissions_per_second allows it.
+    /// An excluded node closes the remaining connections after 30 s at the latest.
     goaway_spread_ms: 1 to 600_000 => shard.goaway_spread;
     /// Maximum size in bytes of the body of a message that a client publishes through this node. It may be at
     /// most an eighth of a shard's part of `messages_bytes_max`, and the default is lowered to that on a very

@@ -400,6 +400,9 @@ impl Agent {
         }
         if metadata.revoked() != self.metadata.revoked() {
             self.revoked_in = Epoch(metadata.epoch());
+            if metadata.is_excluded(self.own.node) {
+                self.reachability.expect_closes(&self.config, now);
+            }
         }
         self.grantor.handle_metadata(&metadata, now);
         self.metadata = metadata;

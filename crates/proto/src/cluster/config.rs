@@ -32,6 +32,7 @@ pub struct ClusterConfig {
     /// excluded (R12).
     pub exclude_after: Duration,
     /// An excluded node closes the connections of its clients after this time, in which it redirects them.
+    /// It never waits for more than 30 s after its exclusion.
     pub close_after: Duration,
     /// Shortest time for which a majority of voters must have heard no leader before one of them starts an
     /// election.

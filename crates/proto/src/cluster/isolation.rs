@@ -6,9 +6,9 @@ use super::metadata::{ClusterMetadata, Departure};
 use crate::time::Time;
 use multibeam_wire::link::{Epoch, NodeId};
 
-/// Age of an exclusion, in epochs, from which the excluded node has no clients. This is no setting, because
-/// all nodes have to agree on it.
-const OVERDUE_MS: u64 = 30_000;
+/// The longest time for which an excluded node keeps clients, in the agreed time that epochs follow. This is
+/// not configurable, because all nodes have to agree on it.
+const EXCLUDED_CLIENTS_MS_MAX: u64 = 30_000;
 
 /// How far a node is cut off from its cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,7 +20,8 @@ pub enum Isolation {
     NoLease,
     /// The metadata says that it is excluded, so other nodes serve. It redirects its clients.
     Excluded,
-    /// It has been excluded for `close_after`. It closes the connections that are left, and refuses new ones.
+    /// It has been excluded for `close_after`, or its metadata shows that the exclusion is 30 s old. It
+    /// closes the connections that are left, and refuses new ones.
     Closed,
 }
 
@@ -66,13 +67,15 @@ impl IsolationTimer {
     }
 }
 
-/// Whether `epoch` is at least [`OVERDUE_MS`] later than the exclusion of `node`. Epochs follow the agreed
-/// time in milliseconds.
+/// Whether `epoch` is at least [`EXCLUDED_CLIENTS_MS_MAX`] later than the exclusion of `node`. Epochs follow
+/// the agreed time in milliseconds.
 ///
 /// A node that has the metadata of such an epoch is [closed](Isolation::Closed) at once, even if it has only
 /// just learnt of its exclusion. Its peers rely on that when they keep its data links open after a
 /// revocation.
 pub(super) fn has_long_been_excluded(metadata: &ClusterMetadata, node: NodeId, epoch: Epoch) -> bool {
     let departed = metadata.departed().get(&node);
-    departed.is_some_and(|gone| gone.reason == Departure::Excluded && gone.at + OVERDUE_MS <= epoch.0)
+    departed.is_some_and(|gone| {
+        gone.reason == Departure::Excluded && gone.at + EXCLUDED_CLIENTS_MS_MAX <= epoch.0
+    })
 }

@@ -4,7 +4,11 @@
 //! A link is *broken* if it has been down without a break for `exclude_after`. It is *unstable* if it has
 //! kept failing for twice that time, although it could be opened again in between. A network that drops large
 //! packets causes that, but so does an overloaded node, and the controller treats the two kinds differently.
+//!
+//! Members close their data connections to an excluded node when a token is revoked. The node does not count
+//! that as a failure if the connection is soon open again, or frequent revocations would keep it out.
 
+use super::config::ClusterConfig;
 use super::controller::ControllerInput;
 use super::metadata::Member;
 use crate::ids::Replica;
@@ -53,6 +57,10 @@ pub(super) struct Reachability {
     data_links: Vec<Replica>,
     /// Outages by member and the epoch in which it joined.
     outages: BTreeMap<(NodeId, u64), Outage>,
+    /// Until this time, members may close their data connections to this node because of revocations.
+    expects_closes_until: Time,
+    /// The members that have done so a moment ago, each with the time of the close.
+    reopening: BTreeMap<NodeId, Time>,
     lacks_majority_since: Option<Time>,
     updated_at: Time,
     report: LinkReport,
@@ -70,9 +78,19 @@ impl Reachability {
         if let Some(at) = self.data_links.iter().position(|link| *link == peer) {
             self.data_links.swap_remove(at);
         }
-        if let Some(member) = member {
-            self.mark_down(peer.node, member.joined, now);
+        match member {
+            Some(_) if now < self.expects_closes_until => _ = self.reopening.insert(peer.node, now),
+            Some(member) => self.mark_down(peer.node, member.joined, now),
+            None => {}
         }
+    }
+
+    /// This node is excluded, and has learnt of a revocation for which members close their data connections.
+    ///
+    /// The close for this revocation may already have counted as a failure. The next ones are tolerated for
+    /// longer than the node needs to return after one failure.
+    pub(super) fn expect_closes(&mut self, config: &ClusterConfig, now: Time) {
+        self.expects_closes_until = now + config.exclude_after * 2;
     }
 
     fn mark_down(&mut self, node: NodeId, joined: u64, now: Time) {
@@ -139,10 +157,13 @@ impl Reachability {
     /// Marks the link to each other member as down unless both its data and its control connection work. It
     /// drops the outages of former members, and of links that have recovered.
     fn update_outages(&mut self, input: &ControllerInput<'_>, now: Time) {
+        // A link that fails again within this time has not recovered.
+        let calm = input.config.exclude_after / 2;
+        self.reopening.retain(|_, closed_at| now.since(*closed_at) < calm);
         let members = input.metadata.members();
         for (node, member) in members.iter().filter(|(node, _)| **node != input.own.node) {
-            let has_data =
-                self.data_links.contains(&Replica { node: *node, incarnation: member.incarnation });
+            let has_data = self.reopening.contains_key(node)
+                || self.data_links.contains(&Replica { node: *node, incarnation: member.incarnation });
             // Heartbeats and requests go over the control connection that their sender has dialled.
             let has_control = |peer: &super::PeerState| {
                 (peer.dialled || peer.sends_since.is_none())
@@ -154,8 +175,6 @@ impl Reachability {
                 outage.down_since = None;
             }
         }
-        // A link that fails again within this time has not recovered.
-        let calm = input.config.exclude_after / 2;
         self.outages.retain(|(node, joined), outage| {
             members.get(node).is_some_and(|member| member.joined == *joined) && now.since(outage.last) < calm
         });

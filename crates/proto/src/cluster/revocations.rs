@@ -40,8 +40,8 @@ impl RevocationWatch {
             .members()
             .get(&node)
             .is_some_and(|member| member.incarnation == incarnation && member.joined <= self.complete_to.0);
-        // An excluded node returns only after a time without any broken link (R12), so frequent revocations
-        // would keep it out if they went on closing its links.
+        // An excluded node can't tell whether its links work while revocations keep closing them (R12). So
+        // they stay open as soon as that is safe.
         let has_no_clients = has_long_been_excluded(metadata, node, self.peer_epoch_min);
         !is_asked && !has_no_clients
     }

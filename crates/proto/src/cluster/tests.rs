@@ -126,6 +126,10 @@ fn metadata(batches: &[&[Op]]) -> Arc<ClusterMetadata> {
     Arc::new(metadata)
 }
 
+fn revoke(subject: &str) -> Op {
+    Op::Revoke(multibeam_token::Revocation::new(subject, 5, 5, std::time::Duration::from_secs(1)))
+}
+
 /// Raft state of node 1 as controller.
 fn as_controller(present: VoterSet, before: VoterSet) -> RaftState {
     RaftState {

@@ -96,7 +96,7 @@ impl<P: Platform> Operator<P> {
                 let answer = self.queries.query(&Query::Enforced { epoch }).await;
                 // A node that was removed meanwhile may not have been asked. The others have to know of that
                 // removal, because only then do they stop sending it messages. Other changes do not count,
-                // since a stream of revocations would then leave some member behind at each attempt.
+                // or with frequent revocations some member would always lack the newest epoch.
                 let changed_in = self.base.metadata().members_changed_in();
                 if changed_in > epoch {
                     epoch = changed_in;

@@ -188,6 +188,32 @@ fn node_that_keeps_standing_still_does_not_report_the_links_that_its_peers_close
     }
 }
 
+/// The report of an excluded node after five seconds with a revocation every 500 ms. Node 3 closes its data
+/// connection each time, which is opened again 300 ms later, unless the time is after `reopens_until`.
+fn report_during_revocations(reopens_until: u64) -> LinkReport {
+    let mut agent = controller_of(3, &[1, 2, 3], &[exclude(1)]);
+    let mut batches = vec![(1..=3).map(|node| join(node, 1, 100 + node)).collect(), vec![exclude(1)]];
+    for now in (0..5000).step_by(500) {
+        if now <= reopens_until + 500 {
+            agent.handle_data_link_closed(process(3), ms(now));
+        }
+        batches.push(vec![revoke(&now.to_string())]);
+        agent.handle_metadata(metadata(&batches.iter().map(Vec::as_slice).collect::<Vec<_>>()), ms(now));
+        run(&mut agent, &[], now..now + 300);
+        if now <= reopens_until {
+            agent.handle_data_link_opened(process(3));
+        }
+        run(&mut agent, &[], now + 300..now + 500);
+    }
+    agent.link_report().clone()
+}
+
+#[test]
+fn excluded_node_reports_a_link_that_revocations_close_only_if_it_stays_closed() {
+    assert_eq!(report_during_revocations(5000), LinkReport::default());
+    assert_eq!(report_during_revocations(2000), broken(&[3]));
+}
+
 #[test]
 fn excluded_node_redirects_its_clients_at_once_and_closes_them_later() {
     let mut agent = controller_of(3, &[1, 2, 3], &[exclude(1)]);

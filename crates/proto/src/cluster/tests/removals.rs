@@ -206,10 +206,6 @@ fn new_controller_removes_a_member_that_was_silent_before_the_election() {
     }
 }
 
-fn revoke(subject: &str) -> Op {
-    Op::Revoke(multibeam_token::Revocation::new(subject, 5, 5, std::time::Duration::from_secs(1)))
-}
-
 /// Whether a data link to node 2 is closed in the end. Node 2 has the first `peer_has` batches, and the link
 /// first checks it when this node has `opened_after` of them.
 fn may_miss_revocation(batches: &[&[Op]], peer_has: usize, opened_after: usize) -> bool {
