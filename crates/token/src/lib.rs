@@ -32,7 +32,9 @@ pub use key_scope::{KeyScope, ScopeError};
 pub use passwords::{LineError, PasswordVersion, Passwords};
 pub use policy::{Authorization, DeferredRight, KEYS_MAX, Policy, Token, TokenError, UserLogin};
 pub use proofs::{Proof, Proofs};
-pub use revocations::{MERGED_BYTES_MAX, REVOCATIONS_BYTES, Revocation, Revocations, subject_id};
+pub use revocations::{
+    MERGED_BYTES_MAX, REVOCATIONS_BYTES, Revocation, RevocationLimit, Revocations, Revoker, subject_id,
+};
 pub use rights::{Action, Filters, GROUP_PREFIX, Manage, Rights, RightsError};
 pub use signing::SigningKey;
 pub use users::Users;

@@ -4,6 +4,9 @@
 //! A revocation is forgotten when its tokens have expired. A longer `lifetime_max` or a clock that is set
 //! back would make them valid again, so the time of the newest forgotten revocation stays, and applies to all
 //! subjects.
+//!
+//! Each entry is charged to a [`Revoker`]. An application may add entries only while it uses less than what
+//! is still free, so it always leaves capacity for the operator and for the other applications.
 
 mod table;
 
@@ -24,6 +27,9 @@ pub const MERGED_BYTES_MAX: usize = 2 * *REVOCATIONS_BYTES.end();
 /// Maximum number of removals of one subject. Each of its requests is compared with all of them.
 const REMOVALS_PER_SUBJECT_MAX: usize = 256;
 
+/// Buckets of each table that one call of [`Revocations::forget_expired`] clears. 16 calls clear all.
+const FORGOTTEN_BUCKETS_MAX: usize = 64;
+
 /// Stands for all subjects. No subject has this fingerprint.
 const ALL_SUBJECTS: u64 = 0;
 
@@ -31,6 +37,30 @@ const ALL_SUBJECTS: u64 = 0;
 #[must_use]
 pub fn subject_id(subject: &str) -> u64 {
     crate::fingerprint(subject.as_bytes())
+}
+
+/// The party that a revocation is charged to: the operator, or one application of a shared cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Revoker(u32);
+
+impl Revoker {
+    /// May use all the capacity that is free.
+    pub const OPERATOR: Self = Self(0);
+
+    /// An application is identified by the subject prefix of its keys, so a new key gets no new share.
+    #[must_use]
+    pub fn application(subject_prefix: &str) -> Self {
+        Self(((crate::fingerprint(subject_prefix.as_bytes()) >> u32::BITS) as u32).max(1))
+    }
+}
+
+/// The limit that a revocation would exceed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RevocationLimit {
+    /// The table is full, or the subject has too many removals.
+    Capacity,
+    /// The application would use more than it leaves free.
+    Share,
 }
 
 /// Revokes the tokens that were issued to one subject up to some time.
@@ -42,6 +72,8 @@ pub struct Revocation {
     /// The limit for all removals if it is a removal, and otherwise for all revocations of subjects. The
     /// nodes of a cluster may have different limits, but all have to come to the same result.
     bytes_max: usize,
+    /// An operator copies it from another table, so the share of its revoker does not limit it.
+    is_restored: bool,
 }
 
 impl Revocation {
@@ -50,8 +82,13 @@ impl Revocation {
     pub fn new(subject: &str, issued_up_to_s: u64, now_s: u64, lifetime_max: Duration) -> Self {
         // The clocks of other nodes may be behind.
         let forget_before_s = now_s.saturating_sub(lifetime_max.as_secs() + 60);
-        let entry = Entry { subject_id: subject_id(subject), topic: None, at_s: issued_up_to_s };
-        Self { entry, forget_before_s, bytes_max: usize::MAX }
+        let entry = Entry {
+            subject_id: subject_id(subject),
+            topic: None,
+            at_s: issued_up_to_s,
+            revoker: Revoker::OPERATOR,
+        };
+        Self { entry, forget_before_s, bytes_max: usize::MAX, is_restored: false }
     }
 
     /// Makes it a removal from a valid topic or filter. With `None` it applies to all topics.
@@ -60,11 +97,23 @@ impl Revocation {
         Self { entry: Entry { topic, ..self.entry }, ..self }
     }
 
+    /// Sets the revoker, which is the operator by default.
+    #[must_use]
+    pub fn charged_to(self, revoker: Revoker) -> Self {
+        Self { entry: Entry { revoker, ..self.entry }, ..self }
+    }
+
     /// Lowers the limit that it has to fit into. A value outside of [`REVOCATIONS_BYTES`] counts as the
     /// nearest end of that range.
     #[must_use]
     pub fn with_limit(self, bytes_max: usize) -> Self {
         Self { bytes_max, ..self }
+    }
+
+    /// Tokens that were issued before this time, in seconds since 1970, have expired.
+    #[must_use]
+    pub const fn forget_before_s(&self) -> u64 {
+        self.forget_before_s
     }
 
     #[must_use]
@@ -151,25 +200,53 @@ impl Revocations {
         self.all_subjects_s
     }
 
-    #[must_use]
-    pub fn has_capacity_for(&self, revocation: &Revocation) -> bool {
-        let Revocation { entry, forget_before_s, bytes_max } = revocation;
-        let table = if revocation.is_removal() { &self.removals } else { &self.subjects };
-        let own = table.of(entry.subject_id);
-        if entry.subject_id == ALL_SUBJECTS || own.iter().any(|own| own.topic == entry.topic) {
-            return true;
+    /// Entries whose tokens have expired count until they are [forgotten](Self::forget_expired).
+    ///
+    /// # Errors
+    /// The revocation does not fit.
+    pub fn check_capacity(&self, revocation: &Revocation) -> Result<(), RevocationLimit> {
+        let Revocation { entry, bytes_max, is_restored, .. } = revocation;
+        if entry.subject_id == ALL_SUBJECTS || self.has(revocation) {
+            return Ok(());
         }
+        let table = if revocation.is_removal() { &self.removals } else { &self.subjects };
         let bytes_max = (*bytes_max).clamp(*REVOCATIONS_BYTES.start(), *REVOCATIONS_BYTES.end());
-        let forgotten_bytes: usize = table.next_to_forget(*forget_before_s).map(Entry::bytes).sum();
-        own.iter().filter(|own| own.at_s >= *forget_before_s).count() < REMOVALS_PER_SUBJECT_MAX
-            && table.bytes() + entry.bytes() <= bytes_max + forgotten_bytes
+        let of_subject = table.of(entry.subject_id);
+        let replaced = of_subject.iter().find(|present| present.topic == entry.topic);
+        let bytes_after = table.bytes() + if replaced.is_some() { 0 } else { entry.bytes() };
+        if replaced.is_none() && (of_subject.len() >= REMOVALS_PER_SUBJECT_MAX || bytes_after > bytes_max) {
+            return Err(RevocationLimit::Capacity);
+        }
+        // Extending the entry of another revoker needs a share too. Otherwise an application could keep any
+        // number of entries from expiring.
+        let needs_share = entry.revoker != Revoker::OPERATOR
+            && !is_restored
+            && replaced.is_none_or(|replaced| replaced.revoker != entry.revoker);
+        if needs_share
+            && table.bytes_of(entry.revoker) + entry.bytes() > bytes_max.saturating_sub(bytes_after)
+        {
+            return Err(RevocationLimit::Share);
+        }
+        Ok(())
     }
 
-    /// Adds a revocation that [fits](Self::has_capacity_for), and forgets some of those whose tokens have all
+    /// Adds a revocation that [fits](Self::check_capacity), and forgets some of those whose tokens have all
     /// expired.
     pub fn add(&mut self, revocation: &Revocation) {
         self.forget_some(revocation.forget_before_s);
         self.insert(revocation.entry.clone());
+    }
+
+    /// Whether there are entries from before a time, in seconds since 1970.
+    #[must_use]
+    pub fn has_expired(&self, before_s: u64) -> bool {
+        self.subjects.has_entry_before(before_s) || self.removals.has_entry_before(before_s)
+    }
+
+    /// Forgets entries from before a time, to free capacity for a revocation that does not fit. One call
+    /// clears only a part of the tables, which bounds the work.
+    pub fn forget_expired(&mut self, before_s: u64) {
+        (0..FORGOTTEN_BUCKETS_MAX).for_each(|_| self.forget_some(before_s));
     }
 
     fn forget_some(&mut self, before_s: u64) {
@@ -191,9 +268,19 @@ impl Revocations {
 
     /// Returns each revocation, to be added to another table. Adding it removes nothing from that table.
     pub fn iter(&self) -> impl Iterator<Item = Revocation> + '_ {
-        let all = self.all_subjects_s.map(|at_s| Entry { subject_id: ALL_SUBJECTS, topic: None, at_s });
+        let all = self.all_subjects_s.map(|at_s| Entry {
+            subject_id: ALL_SUBJECTS,
+            topic: None,
+            at_s,
+            revoker: Revoker::OPERATOR,
+        });
         let entries = all.into_iter().chain(self.subjects.iter().chain(self.removals.iter()).cloned());
-        entries.map(|entry| Revocation { entry, forget_before_s: 0, bytes_max: usize::MAX })
+        entries.map(|entry| Revocation {
+            entry,
+            forget_before_s: 0,
+            bytes_max: usize::MAX,
+            is_restored: true,
+        })
     }
 
     /// Adds the revocations of another table, also beyond [`REVOCATIONS_BYTES`]. Beyond [`MERGED_BYTES_MAX`],
@@ -252,8 +339,8 @@ mod tests {
         assert!(revoked.time_of(id).is_none());
 
         (1..REMOVALS_PER_SUBJECT_MAX).for_each(|room| revoked.add(&removal(&room.to_string(), 1010)));
-        assert!(!revoked.has_capacity_for(&removal("more", 1010)));
-        assert!(revoked.has_capacity_for(&removal("1", 1020)));
+        assert_eq!(revoked.check_capacity(&removal("more", 1010)), Err(RevocationLimit::Capacity));
+        assert_eq!(revoked.check_capacity(&removal("1", 1020)), Ok(()));
         revoked.add(&removal("more", 1161));
         assert_eq!(revoked.issued_up_to_s("b"), Some(1000), "a forgotten removal applies to all subjects");
         revoked.add(&removal("more", 1161).for_topic(None));
@@ -266,10 +353,16 @@ mod tests {
         let small = |subject, seconds| at(subject, seconds).with_limit(0);
         let mut revoked = table(1..32 * 1024, 1000);
         revoked.add(&small("a", 1050));
-        assert!(!revoked.has_capacity_for(&small("b", 1160)));
-        assert!(revoked.has_capacity_for(&small("a", 1160)));
-        assert!(revoked.has_capacity_for(&at("b", 1160)), "a node with more memory has a higher limit");
-        assert!(revoked.has_capacity_for(&small("b", 1161)));
+        assert_eq!(revoked.check_capacity(&small("b", 1160)), Err(RevocationLimit::Capacity));
+        assert_eq!(revoked.check_capacity(&small("a", 1160)), Ok(()));
+        assert_eq!(
+            revoked.check_capacity(&at("b", 1160)),
+            Ok(()),
+            "a node with more memory has a higher limit"
+        );
+        assert!(!revoked.has_expired(small("b", 1160).forget_before_s));
+        revoked.forget_expired(small("b", 1161).forget_before_s);
+        assert_eq!(revoked.check_capacity(&small("b", 1161)), Ok(()));
         (0..1024).for_each(|_| revoked.add(&small("b", 1161)));
         assert_eq!(revoked.len(), 2);
         assert!(revoked.has(&at("a", 1050)));
@@ -283,7 +376,9 @@ mod tests {
             let topic = format!("chat.{user:036}.>");
             let removal = at(&user.to_string(), 1000).for_topic(Some(topic.into())).with_limit(8 << 20);
             revoked.insert(removal.entry.clone());
-            assert!(user % 1000 != 999 || revoked.has_capacity_for(&removal.for_topic(Some("x".into()))));
+            assert!(
+                user % 1000 != 999 || revoked.check_capacity(&removal.for_topic(Some("x".into()))).is_ok()
+            );
         }
     }
 

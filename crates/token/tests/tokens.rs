@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use multibeam_token::{
     Action, Audience, Authorization, Claims, Key, KeyError, KeyScope, Manage, Policy, Revocation,
-    Revocations, SigningKey, Token, TokenError,
+    RevocationLimit, Revocations, Revoker, SigningKey, Token, TokenError,
 };
 use proptest::prelude::*;
 use ring::hmac;
@@ -318,6 +318,73 @@ fn limits_of_a_key_also_apply_to_tokens_that_were_verified_before() {
     for text in [">", "*.a", "shopping.a", "user.*.msg", "$presence.game.a", "$connections.>"] {
         assert!(!allows(text), "{text}");
     }
+}
+
+/// A revocation at a node with the lowest limit, which is 32,768 subjects.
+fn revocation_by(revoker: Revoker, subject: &str, now_s: u64) -> Revocation {
+    Revocation::new(subject, now_s, now_s, Duration::from_secs(60)).with_limit(0).charged_to(revoker)
+}
+
+/// Revokes the subjects of a prefix until one is refused, and returns their number and the reason.
+fn fill(revoked: &mut Revocations, prefix: &str, topic: Option<&str>) -> (usize, RevocationLimit) {
+    let refusal = (0..).find_map(|count| {
+        let revocation = revocation_by(Revoker::application(prefix), &format!("{prefix}{count}"), NOW_S)
+            .for_topic(topic.map(Into::into));
+        revoked.check_capacity(&revocation).map(|()| revoked.add(&revocation)).err().map(|it| (count, it))
+    });
+    refusal.unwrap()
+}
+
+#[test]
+fn application_leaves_capacity_for_the_revocations_of_others() {
+    let mut revoked = Revocations::default();
+    // Each of these removals is charged 256 bytes.
+    let long_topic = "t".repeat(233);
+    for (topic, half) in [(Some(long_topic.as_str()), 4096), (None, 16_384)] {
+        assert_eq!(fill(&mut revoked, "shop-", topic), (half, RevocationLimit::Share));
+        assert_eq!(fill(&mut revoked, "game-", topic), (half / 2, RevocationLimit::Share));
+        let of_operator = revocation_by(Revoker::OPERATOR, "thief", NOW_S).for_topic(topic.map(Into::into));
+        assert_eq!(revoked.check_capacity(&of_operator), Ok(()));
+    }
+}
+
+#[test]
+fn share_of_revocations_follows_updates_restores_and_expiry() {
+    let (shop, mut revoked) = (Revoker::application("shop-"), Revocations::default());
+    fill(&mut revoked, "shop-", None);
+    let check =
+        |revoked: &Revocations, subject| revoked.check_capacity(&revocation_by(shop, subject, NOW_S + 2));
+    assert_eq!(check(&revoked, "shop-1"), Ok(()), "extending an own entry needs no share");
+
+    revoked.add(&revocation_by(Revoker::OPERATOR, "shop-a", NOW_S));
+    assert_eq!(check(&revoked, "shop-a"), Err(RevocationLimit::Share));
+    let decoded = serde_json::from_str(&serde_json::to_string(&revoked).unwrap()).unwrap();
+    assert_eq!(check(&decoded, "shop-b"), Err(RevocationLimit::Share));
+
+    let mut restored = Revocations::default();
+    revoked.iter().for_each(|revocation| restored.add(&revocation));
+    assert_eq!(check(&restored, "shop-b"), Err(RevocationLimit::Share));
+    let mut other = Revocations::default();
+    other.add(&revocation_by(shop, "shop-b", NOW_S));
+    assert_eq!(restored.check_capacity(&other.iter().next().unwrap()), Ok(()), "a restore needs no share");
+
+    for subject in ["shop-1", "shop-2", "shop-3"] {
+        revoked.add(&revocation_by(Revoker::OPERATOR, subject, NOW_S + 1));
+    }
+    assert_eq!(check(&revoked, "shop-b"), Ok(()), "the operator has taken over three entries");
+
+    (0..16).for_each(|_| restored.forget_expired(NOW_S + 1));
+    assert!(restored.is_empty());
+    assert_eq!(check(&restored, "shop-b"), Ok(()));
+}
+
+#[test]
+fn revocations_are_charged_to_the_subject_prefix_of_a_limited_key() {
+    let signed =
+        SigningKey::parse(SECRET).unwrap().sign(None, &Claims { sub: "shop-1".to_owned(), ..claims() });
+    let token = verify(&limited_to_shop(), &signed).unwrap();
+    assert_eq!(limited_to_shop().revoker(&token), Revoker::application("shop-"));
+    assert_eq!(policy("shop", SECRET).revoker(&token), Revoker::OPERATOR);
 }
 
 #[test]

@@ -28,7 +28,7 @@ use multibeam_proto::class::{Assessment, Class, Pattern, PlanId};
 use multibeam_proto::cluster::metadata::Backup;
 use multibeam_proto::query::Query;
 use multibeam_store::backup::{Cursor, Manifest};
-use multibeam_token::Revocations;
+use multibeam_token::{Revocations, Revoker};
 use smol_str::SmolStr;
 use std::cell::Cell;
 use std::pin::pin;
@@ -80,7 +80,7 @@ pub enum Request {
     Query(Query, Reply<ClusterAnswer>),
     Overviews(Reply<Overviews>),
     Recordings(Duration, Reply<Recordings>),
-    Revoke(String, Option<SmolStr>, Option<u64>, Reply<Result<u64, RevokeError>>),
+    Revoke(String, Option<SmolStr>, Option<u64>, Revoker, Reply<Result<u64, RevokeError>>),
     AwaitEnforcement(Reply<bool>),
     /// A token has named a key that this node does not have.
     UnknownKey(Reply<()>),
@@ -168,9 +168,9 @@ async fn serve<P: Platform>(server: Rc<RequestServer<P>>, mut requests: mpsc::Re
             Request::Recordings(span, reply) => {
                 answer_later(&server.platform, async move { own.monitoring.recordings(span).await }, reply)
             }
-            Request::Revoke(subject, topic, issued_up_to_s, reply) => answer_later(
+            Request::Revoke(subject, topic, issued_up_to_s, revoker, reply) => answer_later(
                 &server.platform,
-                async move { own.operator.revoke(&subject, topic, issued_up_to_s).await },
+                async move { own.operator.revoke(&subject, topic, issued_up_to_s, revoker).await },
                 reply,
             ),
             Request::AwaitEnforcement(reply) => {

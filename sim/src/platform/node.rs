@@ -6,6 +6,7 @@ use crate::random::{self, Random};
 use multibeam_node::control::Cluster;
 use multibeam_node::storage::{JOURNAL_FILE, MESSAGES_FILE};
 use multibeam_testkit::core::Replica;
+use multibeam_token::Revoker;
 use multibeam_wire::link::{DiskId, Voters};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -217,7 +218,9 @@ impl Node {
     pub(crate) fn revoke(&self, subject: &str) {
         let subject = subject.to_owned();
         // It may fail because of other faults.
-        self.command(async move |cluster| drop(cluster.operator().revoke(&subject, None, None).await));
+        self.command(async move |cluster| {
+            drop(cluster.operator().revoke(&subject, None, None, Revoker::OPERATOR).await)
+        });
     }
 
     /// The process is about to exit by itself, and restarts `for_ms` after that.

@@ -11,7 +11,7 @@ use crate::key::{Key, KeyId};
 use crate::key_scope::KeyScope;
 use crate::passwords::PasswordVersion;
 use crate::proofs::{Proof, Proofs};
-use crate::revocations::Revocations;
+use crate::revocations::{Revocations, Revoker};
 use crate::rights::{Action, GROUP_PREFIX, Manage, Rights};
 use serde::{Deserialize, Serialize};
 
@@ -167,6 +167,16 @@ impl Policy {
     #[must_use]
     pub fn has_subject_in_scope(&self, token: &Authorization, subject: &str) -> bool {
         self.scope_of(token).is_none_or(|scope| scope.has_subject(subject))
+    }
+
+    /// The party that is charged for the revocations that the holder of a token requests. A key that may give
+    /// the right `admin` belongs to the operator.
+    #[must_use]
+    pub fn revoker(&self, token: &Authorization) -> Revoker {
+        let scope = self.scope_of(token).filter(|scope| !scope.manage.contains(&Manage::Admin));
+        scope.map_or(Revoker::OPERATOR, |scope| {
+            Revoker::application(scope.subject_prefix.as_deref().unwrap_or_default())
+        })
     }
 
     /// Whether the key of a token lets its holder use all topics of a topic or filter.

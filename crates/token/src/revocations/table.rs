@@ -4,16 +4,18 @@
 //! former one. Versions share the buckets that have not changed. So a change copies a thousandth of the
 //! table, and a shard finds it by comparing pointers.
 
+use super::Revoker;
 use serde::ser::SerializeSeq;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use smol_str::SmolStr;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// The highest bits of a subject's id choose its bucket. A full table then has a few hundred entries in each.
 const BUCKET_BITS: u32 = 10;
 
 /// Size of a removal in the encoded metadata, without its topic.
-const REMOVAL_BYTES: usize = 18;
+const REMOVAL_BYTES: usize = 23;
 
 /// The charge for a revocation of a whole subject. It is about its size in memory, and so limits their
 /// number.
@@ -26,6 +28,8 @@ pub(super) struct Entry {
     pub(super) topic: Option<SmolStr>,
     /// The latest `iat` that is revoked, in seconds since 1970.
     pub(super) at_s: u64,
+    /// The entry is charged to the revoker that has set its present time.
+    pub(super) revoker: Revoker,
 }
 
 /// It is encoded as the list of its entries.
@@ -35,6 +39,8 @@ pub(super) struct Table {
     buckets: Vec<Bucket>,
     len: usize,
     bytes: usize,
+    /// The parts of `bytes`. None of them is zero.
+    bytes_by_revoker: BTreeMap<Revoker, usize>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -68,6 +74,10 @@ impl Table {
         self.bytes
     }
 
+    pub(super) fn bytes_of(&self, revoker: Revoker) -> usize {
+        self.bytes_by_revoker.get(&revoker).copied().unwrap_or(0)
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = &Entry> {
         (0..self.buckets.len()).flat_map(|bucket| self.entries(bucket))
     }
@@ -99,24 +109,25 @@ impl Table {
         pairs.filter(|(own, others)| !std::ptr::eq(*own, *others))
     }
 
-    /// Adds an entry, or raises the time of the one with the same subject and topic.
+    /// Adds an entry, or replaces an earlier one with the same subject and topic.
     pub(super) fn insert(&mut self, entry: Entry) {
         self.buckets.resize_with(1 << BUCKET_BITS, Bucket::default);
         let bucket = &mut self.buckets[bucket_of(entry.subject_id)];
         let entries = Arc::make_mut(bucket.entries.get_or_insert_default());
         match entries.binary_search_by_key(&entry.key(), Entry::key) {
+            Ok(index) if entries[index].at_s >= entry.at_s => return,
             Ok(index) => {
-                entries[index].at_s = entries[index].at_s.max(entry.at_s);
+                let replaced = std::mem::replace(&mut entries[index], entry.clone());
                 bucket.oldest_s = entries.iter().map(|entry| entry.at_s).min();
+                self.release(&replaced);
             }
             Err(index) => {
-                self.len += 1;
-                self.bytes += entry.bytes();
                 bucket.oldest_s = bucket.oldest_s.into_iter().chain([entry.at_s]).min();
                 entries.reserve_exact(1);
-                entries.insert(index, entry);
+                entries.insert(index, entry.clone());
             }
         }
+        self.charge(&entry);
     }
 
     /// Removes the entries of a subject up to a time.
@@ -124,10 +135,8 @@ impl Table {
         self.remove(bucket_of(subject_id), |entry| entry.subject_id == subject_id && entry.at_s <= at_s);
     }
 
-    /// The entries that [`Table::forget_some`] would remove.
-    pub(super) fn next_to_forget(&self, before_s: u64) -> impl Iterator<Item = &Entry> {
-        let entries = self.oldest_bucket().into_iter().flat_map(|bucket| self.entries(bucket));
-        entries.filter(move |entry| entry.at_s < before_s)
+    pub(super) fn has_entry_before(&self, before_s: u64) -> bool {
+        self.buckets.iter().filter_map(|bucket| bucket.oldest_s).any(|oldest_s| oldest_s < before_s)
     }
 
     /// Removes the entries from before a time, but only in the bucket with the oldest one, which bounds the
@@ -163,11 +172,27 @@ impl Table {
         let entries = self.entries(bucket);
         let newest_s = entries.iter().filter(|entry| is_removed(entry)).map(|entry| entry.at_s).max()?;
         let (removed, kept): (Vec<_>, Vec<_>) = entries.iter().cloned().partition(is_removed);
-        self.len -= removed.len();
-        self.bytes -= removed.iter().map(Entry::bytes).sum::<usize>();
+        for entry in &removed {
+            self.release(entry);
+        }
         let oldest_s = kept.iter().map(|entry| entry.at_s).min();
         self.buckets[bucket] = Bucket { entries: Some(Arc::new(kept)), oldest_s };
         Some(newest_s)
+    }
+
+    fn charge(&mut self, entry: &Entry) {
+        self.len += 1;
+        self.bytes += entry.bytes();
+        *self.bytes_by_revoker.entry(entry.revoker).or_default() += entry.bytes();
+    }
+
+    fn release(&mut self, entry: &Entry) {
+        self.len -= 1;
+        self.bytes -= entry.bytes();
+        match self.bytes_of(entry.revoker) - entry.bytes() {
+            0 => self.bytes_by_revoker.remove(&entry.revoker),
+            left => self.bytes_by_revoker.insert(entry.revoker, left),
+        };
     }
 }
 

@@ -181,7 +181,8 @@ fn may_propose(op: &Op, node: NodeId) -> bool {
         | Op::DropPlan { .. }
         | Op::Drain { .. }
         | Op::DeclareLost { .. }
-        | Op::Revoke(_) => true,
+        | Op::Revoke(_)
+        | Op::ForgetRevocations { .. } => true,
         Op::Join { .. }
         | Op::Remove { .. }
         | Op::RaiseFeatureLevel { .. }

@@ -4,9 +4,9 @@ use super::Operator;
 use crate::control::proposals::APPLIED_MAX;
 use crate::platform::Platform;
 use multibeam_proto::Time;
-use multibeam_proto::cluster::metadata::{ClusterMetadata, Op, Refusal};
+use multibeam_proto::cluster::metadata::{ClusterMetadata, Refusal};
 use multibeam_proto::query::{Query, QueryResult};
-use multibeam_token::{Revocation, Revocations};
+use multibeam_token::{Revocation, Revocations, Revoker};
 use multibeam_wire::link::ClusterId;
 use smol_str::SmolStr;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ pub enum RevokeError {
 impl<P: Platform> Operator<P> {
     /// Revokes the tokens that were issued to `subject` up to a time, in seconds since 1970, and returns that
     /// time. By default these are all that a node would accept now. With `topic`, a valid topic or filter,
-    /// they are revoked only for that. Works at each node.
+    /// they are revoked only for that. The entry is charged to `revoker`. Works at each node.
     ///
     /// # Errors
     /// See [`RevokeError`]. With [`RevokeError::NotAgreed`] the revocation may still follow.
@@ -52,6 +52,7 @@ impl<P: Platform> Operator<P> {
         subject: &str,
         topic: Option<SmolStr>,
         issued_up_to_s: Option<u64>,
+        revoker: Revoker,
     ) -> Result<u64, RevokeError> {
         let deadline = self.base.now() + APPLIED_MAX;
         // The time comes from the clocks of the voters. It is unknown while too few of them have answered, or
@@ -75,6 +76,7 @@ impl<P: Platform> Operator<P> {
             return Err(RevokeError::TooFarAhead(latest_s));
         }
         let revocation = Revocation::new(subject, issued_up_to_s, now_ms / 1000, policy.lifetime_max)
+            .charged_to(revoker)
             .with_limit(crate::config::capacity::revocations_bytes_max(&self.reloader.current().config));
         self.add_revocations(&[revocation.for_topic(topic.clone())], deadline).await?;
         tracing::info!(
@@ -133,12 +135,7 @@ impl<P: Platform> Operator<P> {
         revocations: &[Revocation],
         deadline: Time,
     ) -> Result<(), RevokeError> {
-        let agreed = self.proposer.propose_until(deadline, |metadata| {
-            let mut missing =
-                revocations.iter().filter(|revocation| !metadata.revoked().has(revocation)).peekable();
-            missing.peek().map_or(Ok(()), |first| metadata.check_revocation(first))?;
-            Ok::<_, Refusal>(missing.cloned().map(Op::Revoke).collect())
-        });
+        let agreed = self.proposer.propose_until(deadline, |metadata| metadata.revocation_ops(revocations));
         agreed.await?.then_some(()).ok_or(RevokeError::NotAgreed)
     }
 }

@@ -10,7 +10,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use multibeam_token::{SUBJECT_BYTES_MAX, subject_of};
+use multibeam_token::{Revoker, SUBJECT_BYTES_MAX, subject_of};
 use multibeam_wire::limits::TOPIC_BYTES_MAX;
 use multibeam_wire::{ErrorCode, TopicFilter};
 use smol_str::SmolStr;
@@ -73,8 +73,9 @@ async fn revoke(
             format!("{sub:?} does not begin with the subject_prefix of the key that has signed the token");
         return Err(Problem::refused(ErrorCode::Forbidden, detail));
     }
+    let revoker = caller.authorization().map_or(Revoker::OPERATOR, |token| caller.policy.revoker(token));
     let revoked =
-        admin.cluster.ask(|reply| Request::Revoke(sub.to_owned(), topic, issued_up_to, reply)).await;
+        admin.cluster.ask(|reply| Request::Revoke(sub.to_owned(), topic, issued_up_to, revoker, reply)).await;
     revoked.map_err(Problem::unavailable)?.map_err(|error| match error {
         RevokeError::TooFarAhead(_) => Problem::malformed(error),
         RevokeError::Refused(_) => Problem::new(StatusCode::CONFLICT, error),

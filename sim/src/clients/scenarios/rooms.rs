@@ -25,7 +25,7 @@ use crate::plan::tokens::{sign, wall_ms};
 use crate::platform::Phase;
 use multibeam_client::{Client, Event, Presence, PresenceEvent, Publish, Start, TokenSource};
 use multibeam_node::config::NodeConfig;
-use multibeam_token::Claims;
+use multibeam_token::{Claims, Revoker};
 use serde_json::{Value, json};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -383,7 +383,7 @@ impl Run {
             self.stage.shared.world.nodes[self.node()].command(async move |cluster| {
                 let is_stored = cluster
                     .operator()
-                    .revoke(&subject(user), Some("room.*".into()), Some(issued_up_to_s))
+                    .revoke(&subject(user), Some("room.*".into()), Some(issued_up_to_s), Revoker::OPERATOR)
                     .await
                     .is_ok();
                 let _ = reply.send(is_stored && cluster.operator().await_enforcement().await);

@@ -129,6 +129,8 @@ pub enum Op {
     SetDiskState { node: NodeId, incarnation: Incarnation, state: DiskState },
     /// The classes in the configuration of a standalone node, which have this hash, have come into force.
     RecordConfigured { hash: u64 },
+    /// Forgets some of the revocations from before a time, in seconds since 1970, whose tokens have expired.
+    ForgetRevocations { before_s: u64 },
 }
 
 /// Why a partition begins a new generation (R3).
@@ -238,6 +240,11 @@ pub enum Refusal {
          tokens instead (/v1/disconnect), or lower auth.lifetime_max_ms"
     )]
     RemovalsFull,
+    #[error(
+        "the application of this key has used up its share of the space for revocations or removals; retry \
+         when older ones have expired, or ask an operator to send the request"
+    )]
+    RevocationShareUsed,
 }
 
 impl ClusterMetadata {
@@ -306,6 +313,7 @@ impl ClusterMetadata {
             Op::RaiseFeatureLevel { to } => self.raise_feature_level(*to),
             Op::AddTicketKey(key) => Ok(self.add_ticket_key(key)),
             Op::Revoke(revocation) => self.revoke(revocation),
+            Op::ForgetRevocations { before_s } => Ok(self.forget_revocations(*before_s)),
             Op::AdvanceEpoch { .. } => Ok(false),
             Op::Create { partition, leader, in_sync } => {
                 if self.records.contains_key(partition) {

@@ -8,7 +8,7 @@ use super::{Batch, ClusterMetadata};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-const VERSION: u8 = 13;
+const VERSION: u8 = 14;
 
 /// Most bytes of an encoded batch, far below the limit of a Raft message. 4,096 records with three replicas
 /// each have 37 KB.

@@ -19,7 +19,7 @@ use std::sync::Arc;
 const PARTITION_EPOCHS_SKIPPED: u64 = 1 << 20;
 
 /// Format of a [`Backup`].
-const BACKUP_FORMAT: u32 = 3;
+const BACKUP_FORMAT: u32 = 4;
 
 /// The last recovery of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]

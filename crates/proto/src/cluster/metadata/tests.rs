@@ -438,6 +438,7 @@ impl Model {
             | Op::RaiseFeatureLevel { .. }
             | Op::AddTicketKey(_)
             | Op::Revoke(_)
+            | Op::ForgetRevocations { .. }
             | Op::AdvanceEpoch { .. } => {}
         }
     }
