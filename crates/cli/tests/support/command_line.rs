@@ -51,7 +51,10 @@ pub(crate) fn wait_until(what: &str, mut is_so: impl FnMut() -> bool) {
 /// Runs the command, which must exit by itself.
 #[track_caller]
 pub(crate) fn output(mut command: Command) -> Ended {
-    ended(command.spawn().unwrap())
+    match command.spawn() {
+        Ok(child) => ended(child),
+        Err(error) => panic!("can't run {:?}: {error}; is it installed?", command.get_program()),
+    }
 }
 
 /// As [`output`], with a standard input.
