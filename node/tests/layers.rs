@@ -178,6 +178,7 @@ fn code(path: &Path) -> String {
 fn unsafe_code_is_only_in_the_listed_files() {
     let allowed = [
         "crates/cli/src/doctor/machine.rs",
+        "crates/cli/tests/monitor.rs",
         "crates/rings/src/",
         "loom-tests/src/",
         "loom-tests/snapshot/src/",

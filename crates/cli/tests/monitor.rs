@@ -8,9 +8,10 @@ use multibeam_proto::identity::{ClientId, bound_producer};
 use multibeam_wire::ProducerId;
 use rustix::thread::CapabilitySet;
 use serde_json::Value;
-use socket2::{Domain, SockFilter, Socket, Type};
+use socket2::{Domain, Socket, Type};
 use std::io::Write;
 use std::net::Shutdown;
+use std::os::fd::AsRawFd;
 use std::process::Command;
 
 /// The clients of these tests send no heartbeats.
@@ -31,6 +32,25 @@ fn client(node: &NodeProcess, producer: u8, topic: &str) -> (Socket, String) {
     (&socket).write_all(&bytes).unwrap();
     wait_until("it has subscribed", || connections(node, &["--topic", topic]).len() == 1);
     (socket, ClientId::from(bound_producer(None, ProducerId(producer.into()))).to_string())
+}
+
+/// Makes the kernel drop the packets for a socket, by demanding a higher time to live than they have. A socket
+/// filter would need privileges on recent kernels.
+#[allow(unsafe_code, reason = "neither rustix nor socket2 has the option")]
+fn drop_incoming_packets(socket: &Socket) {
+    let ttl: libc::c_int = 255;
+    let length = size_of::<libc::c_int>() as libc::socklen_t;
+    // SAFETY: the descriptor is open, and the call reads `length` bytes of `ttl`.
+    let result = unsafe {
+        libc::setsockopt(
+            socket.as_raw_fd(),
+            libc::IPPROTO_IP,
+            libc::IP_MINTTL,
+            (&raw const ttl).cast(),
+            length,
+        )
+    };
+    assert_eq!(result, 0, "{}", std::io::Error::last_os_error());
 }
 
 fn run(node: &NodeProcess, arguments: &[&str]) -> String {
@@ -68,8 +88,7 @@ fn clients_in_trouble_are_named(capabilities: &str, source: &str) {
         output(multibeam(&["pub", topic, body, "--server", &node.clients().to_string()])).good()
     };
 
-    // A filter that accepts no packet: the kernel of the client answers nothing any more.
-    cut.attach_filter(&[SockFilter::new(6, 0, 0, 0)]).unwrap();
+    drop_incoming_packets(&cut);
     publish("bulk.cut", "x");
     logged(&["WARN", "does not acknowledge retransmissions", &cut_off]);
 
