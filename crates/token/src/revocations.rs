@@ -5,8 +5,8 @@
 //! back would make them valid again, so the time of the newest forgotten revocation stays, and applies to all
 //! subjects.
 //!
-//! Each entry is charged to a [`Revoker`]. An application may add entries only while it uses less than what
-//! is still free, so it always leaves capacity for the operator and for the other applications.
+//! Each entry is charged to a [`Revoker`]. An application may add entries only while it uses no more than
+//! it leaves free, so it always leaves capacity for the operator and for the other applications.
 
 mod table;
 
@@ -72,7 +72,7 @@ pub struct Revocation {
     /// The limit for all removals if it is a removal, and otherwise for all revocations of subjects. The
     /// nodes of a cluster may have different limits, but all have to come to the same result.
     bytes_max: usize,
-    /// An operator copies it from another table, so the share of its revoker does not limit it.
+    /// Whether the entry is restored from another table. The revoker's share does not limit such an entry.
     is_restored: bool,
 }
 

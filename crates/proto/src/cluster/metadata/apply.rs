@@ -22,8 +22,8 @@ use smol_str::SmolStr;
 pub struct KeptLog {
     /// The log is known to be committed up to here. The end of that part may be in its tail.
     pub committed: Position,
-    /// A tail with at least this epoch has the committed messages. `None` if no epoch shows that, in which
-    /// case the log has committed all of them itself.
+    /// A tail with at least this epoch has the committed messages. `None` if the tail cannot be trusted. The
+    /// chosen replica had then committed all of these messages itself.
     pub tail_epoch: Option<u64>,
 }
 

@@ -11,10 +11,10 @@ use multibeam_wire::{Generation, Offset, Position};
 use tracing::debug;
 
 impl Replication {
-    /// Whether a record begins a generation with this log, which has committed messages that the record does
-    /// not know and that may not be synced. The former leader can send such messages after the controller has
-    /// asked for the log. Readers must not get them in the new generation yet, because other messages would
-    /// take their offsets after a crash.
+    /// Whether the log has to be synced before it is relabelled. That is the case if it has unsynced writes
+    /// and is committed beyond the offset in the record, because the former leader has sent more messages
+    /// after the controller asked for the log. Readers must not get those in the new generation yet, since
+    /// other messages would take their offsets after a crash.
     pub(super) fn must_sync_before_relabel(&self, info: &PartitionInfo) -> bool {
         let kept = info.ancestors.parent().filter(|_| info.keeps_log && info.generation > self.generation);
         kept.is_some_and(|kept| kept.generation == self.generation && kept.offset < self.commit)

@@ -186,10 +186,10 @@ fn restart_best_copy(commit: u64, tail_epoch: u64, kept_tail_epoch: Option<u64>)
         let Command::Store(StoreCommand::ToStore(request)) = command else { continue };
         let StoreRequest::Write(write) = *request else { continue };
         for (_, change) in write.changes.iter().filter(|(id, _)| *id == partition) {
-            match change {
-                Change::Open { after, .. } => stored.retain(|offset| *offset <= after.0),
-                Change::Snapshot(chunk) => stored.retain(|offset| *offset > chunk.to.0),
-                _ => {}
+            if let Change::Open { after, .. } = change {
+                stored.retain(|offset| *offset <= after.0);
+            } else if let Change::Snapshot(chunk) = change {
+                stored.retain(|offset| *offset > chunk.to.0);
             }
         }
     }
