@@ -34,8 +34,8 @@ fn client(node: &NodeProcess, producer: u8, topic: &str) -> (Socket, String) {
     (socket, ClientId::from(bound_producer(None, ProducerId(producer.into()))).to_string())
 }
 
-/// Makes the kernel drop the packets for a socket, by demanding a higher time to live than they have. A socket
-/// filter would need privileges on recent kernels.
+/// Makes the kernel drop the packets for a socket, by demanding a higher time to live than they have. A
+/// socket filter would need privileges on recent kernels.
 #[allow(unsafe_code, reason = "neither rustix nor socket2 has the option")]
 fn drop_incoming_packets(socket: &Socket) {
     let ttl: libc::c_int = 255;
