@@ -310,6 +310,27 @@ fn two_addresses_of_one_node_are_not_two_voters() {
 }
 
 #[test]
+fn two_nodes_with_one_name_are_not_two_voters() {
+    let links = free_addresses(3);
+    let start = |(own, name): (&SocketAddr, &str)| {
+        let config = format!(
+            "shards = 1\n[cluster]\nname = '{name}'\nlisten = '{own}'\ninitial_voters = ['{}', '{}', '{}']\n",
+            links[0], links[1], links[2],
+        );
+        NodeProcess::start(Command::new(PROGRAM), &config)
+    };
+    let nodes: Vec<NodeProcess> = links.iter().zip(["one", "two", "two"]).map(start).collect();
+    wait_until("it names the two", || {
+        let refused = cluster(&nodes[0], &["bootstrap"]);
+        assert_eq!(refused.code, Some(1), "{refused:?}");
+        refused
+            .stderr
+            .contains(&format!("{} and {} in initial_voters have the same name", links[1], links[2]))
+    });
+    assert_eq!(status(&nodes[0])["cluster"], "");
+}
+
+#[test]
 fn plain_links_are_limited_to_loopback() {
     let (node, links, _peer) = linked();
     let far = "192.0.2.1:7401";

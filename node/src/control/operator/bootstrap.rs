@@ -12,7 +12,7 @@ use crate::peer::links::LinkTable;
 use crate::platform::Platform;
 use multibeam_proto::cluster::metadata::ClusterMetadata;
 use multibeam_wire::limits::VOTERS_MAX;
-use multibeam_wire::link::{ClusterId, DiskId};
+use multibeam_wire::link::{ClusterId, DiskId, NodeId};
 use std::collections::BTreeMap;
 
 /// Why a bootstrap was rejected.
@@ -43,6 +43,12 @@ pub enum BootstrapError {
          address"
     )]
     DuplicateVoter { one: String, other: String },
+    /// Two nodes with one name, of which only one could become a member.
+    #[error(
+        "{one} and {other} in initial_voters have the same name: give each node its own name in [cluster] \
+         and an empty data directory"
+    )]
+    DuplicateName { one: String, other: String },
     /// Too many, or an even number.
     #[error(
         "initial_voters lists {0} nodes: list an odd number, at most {VOTERS_MAX}; other nodes join later"
@@ -187,11 +193,18 @@ impl<P: Platform> Operator<P> {
         let own = self.base.own();
         let links = self.base.links.table.borrow();
         let mut voters: BTreeMap<DiskId, &String> = BTreeMap::new();
+        let mut nodes: BTreeMap<NodeId, &String> = BTreeMap::new();
         for address in &self.base.settings.initial_voters {
-            let disk =
-                if self.is_own(address) { own.disk } else { self.clusterless_disk_at(address, &links)? };
+            let (node, disk) = if self.is_own(address) {
+                (own.node, own.disk)
+            } else {
+                self.clusterless_node_at(address, &links)?
+            };
             if let Some(one) = voters.insert(disk, address) {
                 return Err(BootstrapError::DuplicateVoter { one: one.clone(), other: address.clone() });
+            }
+            if let Some(one) = nodes.insert(node, address) {
+                return Err(BootstrapError::DuplicateName { one: one.clone(), other: address.clone() });
             }
         }
         if !can_vote(voters.len()) {
@@ -200,8 +213,12 @@ impl<P: Platform> Operator<P> {
         Ok(voters.into_keys().collect())
     }
 
-    /// The disk id of the node at `address`. Fails unless that node is linked and belongs to no cluster.
-    fn clusterless_disk_at(&self, address: &str, links: &LinkTable) -> Result<DiskId, BootstrapError> {
+    /// The ids of the node at `address`. Fails unless that node is linked and belongs to no cluster.
+    fn clusterless_node_at(
+        &self,
+        address: &str,
+        links: &LinkTable,
+    ) -> Result<(NodeId, DiskId), BootstrapError> {
         let Some(peer) = links.at(address) else {
             let reason =
                 links.connection_errors().find(|(dialled, _)| *dialled == address).and_then(|(_, why)| why);
@@ -209,7 +226,7 @@ impl<P: Platform> Operator<P> {
             return Err(BootstrapError::NotLinked { address: address.to_owned(), reason });
         };
         if peer.cluster == ClusterId::default() {
-            Ok(peer.disk)
+            Ok((peer.node, peer.disk))
         } else {
             Err(BootstrapError::InOtherCluster { address: address.to_owned(), cluster: peer.cluster })
         }
