@@ -90,6 +90,12 @@ fn short(value: &Value) -> String {
     text.char_indices().nth(VALUE_CHARS_MAX).map_or(text.clone(), |(end, _)| format!("{}…", &text[..end]))
 }
 
+/// Long values are cut, unless that would hide their difference.
+fn describe_change(from: &Value, to: &Value) -> String {
+    let (short_from, short_to) = (short(from), short(to));
+    if short_from == short_to { format!("{from} -> {to}") } else { format!("{short_from} -> {short_to}") }
+}
+
 fn tuning_warnings(config: &NodeConfig, cores: usize) -> Vec<String> {
     let NodeConfig { shard, cluster, .. } = config;
     let all = [
@@ -123,7 +129,7 @@ fn tuning_warnings(config: &NodeConfig, cores: usize) -> Vec<String> {
 pub(super) fn reload(args: &ReloadArgs) -> Result<()> {
     let line = |SettingChange { key, from, to, restart }| {
         let pending = restart.map(|why| format!(" (not applied, needs a restart: {why})"));
-        format!("{key}: {} -> {}{}\n", short(&from), short(&to), pending.unwrap_or_default())
+        format!("{key}: {}{}\n", describe_change(&from, &to), pending.unwrap_or_default())
     };
     ask(&args.admin, &ReloadRequest {})?.print(args.json, |Reloaded { changes }| {
         if changes.is_empty() {
@@ -132,4 +138,16 @@ pub(super) fn reload(args: &ReloadArgs) -> Result<()> {
             changes.into_iter().map(line).collect()
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn change_at_the_end_of_a_long_value_is_shown() {
+        let value = |end: &str| Value::from("x".repeat(VALUE_CHARS_MAX) + end);
+        let change = describe_change(&value("old"), &value("new"));
+        assert!(change.contains("old") && change.contains("new"), "{change}");
+    }
 }

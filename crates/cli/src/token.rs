@@ -123,7 +123,8 @@ fn read_or_create(path: &Path) -> io::Result<Vec<u8>> {
         let line = secret.map(|byte: u8| format!("{byte:02x}")).concat();
         writeln!(OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?, "{line}")?;
         eprintln!(
-            "created a new secret; to make a node accept the token, start it with --token-key {}",
+            "created a new secret; to make a node accept the token, start it with --token-key {}, or list \
+             the file in [[auth.limited_key]] to limit its rights",
             path.display()
         );
     }
