@@ -261,7 +261,11 @@ impl<'a> Rewriter<'a> {
                     let range = (subscription, partition, from)..=(subscription, partition, to.max(from));
                     // A session without a position in the parent has none in the child either.
                     let last = self.received.range(range).next_back().filter(|_| from != Position::default());
-                    let from = last.map_or(from, |(.., last)| *last);
+                    // After a restore, the session may resume before that message. The gap into the next
+                    // generation must not then appear to send the client back.
+                    let goes_back =
+                        |last: &Position| last.generation < to.generation && last.offset > to.offset;
+                    let from = last.map(|(.., last)| *last).filter(|last| !goes_back(last)).unwrap_or(from);
                     (from < to).then_some(What::Mqtt(MqttEvent::Gap {
                         subscription,
                         partition,
