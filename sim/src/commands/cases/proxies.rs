@@ -110,14 +110,17 @@ fn node_that_stops_leaves_nothing_behind() {
 fn leaders_die_during_publishes_to_many_keys() {
     let kills =
         [0, 1, 2, 3, 4].map(|node| (3_500 + 900 * node as u64, NodeFault::Kill { node, for_ms: 400 }));
-    // The leaders are away for so long that the retries are refused.
-    let cuts = [0, 1, 2, 3, 4].map(|node| (4_000, NodeFault::CutOff { node, for_ms: 4_000 }));
-    let plans =
-        [(7, 3, cuts), (20, 1, kills), (17, 3, kills), (7, 3, kills)].map(|(seed, replicas, faults)| {
-            let mut plan = plan(seed, replicas, &faults);
-            plan.workload.publishers.iter_mut().for_each(|publisher| publisher.many_percent = 100);
-            plan
-        });
+    // A partition whose only replica is cut off goes offline, so the retries are refused, although that
+    // replica has stored some of their messages.
+    let cuts =
+        [(3_500, 3), (6_000, 4)].map(|(at_ms, node)| (at_ms, NodeFault::CutOff { node, for_ms: 2_000 }));
+    let all_cut = [0, 1, 2, 3, 4].map(|node| (4_000, NodeFault::CutOff { node, for_ms: 4_000 }));
+    let variants = [(7, 1, &cuts[..]), (7, 3, &all_cut), (20, 1, &kills), (17, 3, &kills), (7, 3, &kills)];
+    let plans = variants.map(|(seed, replicas, faults)| {
+        let mut plan = plan(seed, replicas, faults);
+        plan.workload.publishers.iter_mut().for_each(|publisher| publisher.many_percent = 100);
+        plan
+    });
     assert_pass(&plans);
     assert_detect(&plans, Mutation::RetryRefusedAsDefinite);
 }
