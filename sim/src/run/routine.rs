@@ -100,13 +100,14 @@ pub(crate) enum Step {
 }
 
 impl Step {
-    /// The longest time that the step may take.
-    fn limit_ms(self, plan: &Plan) -> u64 {
+    /// The longest time that the step may take, if so many Raft terms have begun during it.
+    fn limit_ms(self, plan: &Plan, terms: u64) -> u64 {
         if let Self::AwaitTakeover { within_ms, .. } = self {
             // The disk may be that of the controller. An election and each change then take several syncs and
             // round trips.
             let is_slow = plan.cluster.sync_ms + plan.cluster.round_trip_ms > plan.cluster.heartbeat_ms;
-            if is_slow { within_ms.max(SERVED_WITHIN_MS) } else { within_ms }
+            // A split vote costs a further election, for which only the bound of P12 has time.
+            if is_slow || terms > 1 { within_ms.max(SERVED_WITHIN_MS) } else { within_ms }
         } else if matches!(self, Self::AwaitExit(_)) && !plan.hostile.is_empty() {
             HELD_STOP_MAX_MS
         } else if let Self::AwaitWrite(_) = self {
@@ -115,6 +116,11 @@ impl Step {
             STEP_MAX_MS
         }
     }
+}
+
+fn highest_term(world: &World) -> u64 {
+    let terms = world.nodes.iter().filter_map(|node| Some(node.cluster.borrow().as_ref()?.status().term));
+    terms.max().unwrap_or(0)
 }
 
 fn steps_of(procedure: Procedure) -> Vec<Step> {
@@ -209,6 +215,8 @@ pub(super) struct Routine {
     steps: VecDeque<Step>,
     /// When the present step began.
     began_ms: u64,
+    /// The highest Raft term at that time.
+    began_term: u64,
     /// Set when a command has completed, and cleared by [`Step::AwaitReport`].
     has_report: Rc<Cell<bool>>,
 }
@@ -220,14 +228,24 @@ impl Routine {
     }
 
     pub(super) fn with_steps(world: &Rc<World>, steps: Vec<Step>, now_ms: u64) -> Self {
-        Self { world: Rc::clone(world), steps: steps.into(), began_ms: now_ms, has_report: Rc::default() }
+        Self {
+            world: Rc::clone(world),
+            steps: steps.into(),
+            began_ms: now_ms,
+            began_term: highest_term(world),
+            has_report: Rc::default(),
+        }
     }
 
     /// Returns whether all procedures are done. Fails the run if a step takes too long.
     pub(super) fn advance(&mut self, sim: &mut Sim<'_>, schedule: &mut Schedule, now_ms: u64) -> bool {
         let is_done = self.take_steps(sim, schedule, now_ms);
-        if let Some(&step) = self.steps.front() {
-            let within_ms = step.limit_ms(&self.world.plan);
+        // Building the status of all nodes takes time, so the terms are only read for a step that seems late.
+        if let Some(&step) = self.steps.front()
+            && self.waited_ms(now_ms) > step.limit_ms(&self.world.plan, 0)
+        {
+            let terms = highest_term(&self.world).saturating_sub(self.began_term);
+            let within_ms = step.limit_ms(&self.world.plan, terms);
             if self.waited_ms(now_ms) > within_ms {
                 self.world
                     .fail(ORACLE, format!("at {now_ms} ms, {step:?} has taken more than {within_ms} ms"));
@@ -250,6 +268,7 @@ impl Routine {
             self.world.log(now_ms, &format!("operator: {step:?}"));
             self.steps.pop_front();
             self.began_ms = now_ms;
+            self.began_term = highest_term(&self.world);
             // The nodes have to run before the effect of this step can be seen.
             if !matches!(step, Step::AwaitExit(_) | Step::AwaitReady(_)) {
                 return false;
