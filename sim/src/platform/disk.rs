@@ -102,7 +102,7 @@ impl SimDisk {
         self.faults().delay_ms = delay_ms;
     }
 
-    /// Flips a bit in about every third block of a file of messages, or in about [`DAMAGED_BLOCKS_MAX`] of a
+    /// Flips a bit in about every third block of a file of messages, or in about `DAMAGED_BLOCKS_MAX` of a
     /// long one. Returns whether it has found one.
     #[must_use]
     pub fn damage_blocks(&self, seed: u64) -> bool {
