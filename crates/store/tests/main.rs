@@ -348,6 +348,24 @@ fn repaired_messages_are_displaced_like_others() {
     }
 }
 
+/// The first repair can't count the later messages of its topics, because some are in a damaged block.
+#[test]
+fn repaired_messages_are_displaced_if_later_blocks_were_damaged_too() {
+    for blocks in [&[0, 1][..], &[0, 3], &[0, 1, 3]] {
+        let [mut node, mut other] = [Retention { messages: 20, ..KEEP_ALL }; 2].map(Node::new);
+        for node in [&mut node, &mut other] {
+            node.run(60, 3).unwrap();
+            node.settle();
+        }
+        blocks.iter().for_each(|block| node.damage_block(*block, |block| block.len() - 10));
+        blocks.iter().for_each(|_| node.repair_from(&other));
+        for number in 0..60 {
+            node.publish(&format!("topic.{}", number % 3)).unwrap();
+            assert_eq!(node.messages().unwrap(), Some(node.expected()), "blocks {blocks:?}");
+        }
+    }
+}
+
 /// The other replica has deleted the head of the topic, and so names the message of another topic as the one
 /// before.
 #[test]

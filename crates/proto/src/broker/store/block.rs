@@ -124,6 +124,11 @@ impl<'a> Record<'a> {
         Self { totals: totals.with(&self), run, ..self }
     }
 
+    /// Whether its totals are [`Totals::UNKNOWN`].
+    pub(super) fn lacks_totals(&self) -> bool {
+        self.totals == Totals::UNKNOWN
+    }
+
     /// The run of its topic, up to and including this record.
     pub(super) fn run_so_far(&self) -> Run {
         self.run.unwrap_or_else(|| Run::default().with(self))

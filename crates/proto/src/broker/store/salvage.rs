@@ -5,7 +5,7 @@
 //! the *recent* ones take precedence over the *base* ones.
 
 use super::archive::{HeadBlock, HeadBlockId, Level};
-use super::block::{Block, Record, Totals};
+use super::block::{Block, Record};
 use super::stored_log::StoredLog;
 use super::summary::{Head, ReplicaState, Summary};
 use crate::broker::base::entry::Clock;
@@ -147,7 +147,7 @@ impl SalvagedLog {
         if record.properties.is_purge() {
             head.start = head.start.max(record.prev);
         }
-        if record.totals != Totals::UNKNOWN {
+        if !record.lacks_totals() {
             head.totals = record.totals;
             head.run = record.run_so_far();
         }

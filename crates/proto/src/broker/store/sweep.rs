@@ -3,7 +3,8 @@
 //! A sweep goes through the blocks from the oldest on, a few at a time. One for age ends at the first message
 //! that is young enough. A complete one runs when about half of the records have been displaced by newer ones
 //! and may no longer be young, when about half have outlived their time to live, and once a week to find
-//! damaged blocks. One also runs after a change of the classes has moved topics away.
+//! damaged blocks. One also runs after a change of the classes has moved topics away, and after a repair that
+//! could not count the messages that follow the repaired ones.
 //!
 //! What is retained follows from the *trims*, which the leader appends to the log. A record is *displaced*
 //! when later messages of its topic fill the limits, but stays as *surplus* while it is young, that is,
@@ -16,6 +17,7 @@ use super::archive::{FetchedHeads, with_heads};
 use super::block::{Block, Blocks, Record};
 use super::expiry::Expiring;
 use super::reader::{BLOCK_OVERHEAD, LOOKUP_BYTES, Source};
+use super::repair::with_missing_totals;
 use super::stored_log::{Removal, StoredLog};
 use crate::broker::base::entry::WRONG_LEAD_MS;
 use crate::class::{BURST_BYTES_MAX, GROUP_KEY_PREFIX, Residence, is_internal, is_session_record};
@@ -62,6 +64,18 @@ pub(super) struct Sweep {
     moved_version: Option<u32>,
 }
 
+impl Sweep {
+    /// Reads the next block. A complete sweep also derives the totals that a repair has left unknown, and the
+    /// second result says whether there were any.
+    fn next_block<S: Source>(&self, source: &mut S) -> Result<(Arc<Block>, bool), S::Error> {
+        let block = source.block(Offset(self.reached.0 + 1))?;
+        if self.complete_to.is_some() && block.records().any(|record| record.lacks_totals()) {
+            return Ok((Arc::new(with_missing_totals(source, &block)?), true));
+        }
+        Ok((block, false))
+    }
+}
+
 /// Blocks that replace others. It has to be stored together with the next flush of its replica, which has the
 /// new log start offsets.
 #[derive(Debug, Default)]
@@ -89,6 +103,13 @@ impl StoredLog {
     #[must_use]
     pub const fn is_sweeping(&self) -> bool {
         self.sweep.is_some()
+    }
+
+    /// Makes sure that a complete sweep reads the block after `from` up to `to` soon, also after a restart.
+    pub(super) fn request_sweep_of(&mut self, from: Offset, to: Offset) {
+        // A sweep that will still get there goes on. Otherwise it would begin again for each damaged block.
+        self.sweep = self.sweep.filter(|sweep| sweep.reached <= from && sweep.complete_to >= Some(to));
+        self.header.sweeps.is_unfinished = true;
     }
 
     /// Begins a sweep if one is due at the time `wall_ms`. Returns whether one is in progress.
@@ -250,8 +271,8 @@ pub fn sweep<S: Source>(
     let mut freed_bytes = 0;
     let mut result = Ok(());
     while !is_done(&sweep) && read_bytes.max(2 * kept_bytes) < limits.step_bytes {
-        let block = match source.block(Offset(sweep.reached.0 + 1)) {
-            Ok(block) => block,
+        let (block, is_recounted) = match sweep.next_block(source) {
+            Ok(next) => next,
             Err(error) => {
                 // The heads already reflect the earlier blocks of this step, so their result is still stored
                 // below.
@@ -270,10 +291,15 @@ pub fn sweep<S: Source>(
         sweep.oldest_ms = sweep.oldest_ms.or_else(|| times.find(|ms| *ms <= wall_ms + WRONG_LEAD_MS));
         sweep.reached = block.to;
         read_bytes += BLOCK_OVERHEAD + block.bytes();
+        // Deriving the totals may have taken many reads of other blocks, so it ends the step.
+        if is_recounted {
+            read_bytes = limits.step_bytes;
+        }
         // A block that is less than half full is rewritten even if all its records stay, to merge it with its
         // neighbours. An incomplete block is never merged.
-        let is_unchanged =
-            !stays.contains(&false) && (block.is_incomplete || block.bytes() >= limits.block_bytes / 2);
+        let is_unchanged = !is_recounted
+            && !stays.contains(&false)
+            && (block.is_incomplete || block.bytes() >= limits.block_bytes / 2);
         if is_unchanged {
             kept.seal();
             // The ranges of blocks must not overlap, so the next new one begins after the block that stays.
