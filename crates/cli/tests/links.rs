@@ -320,7 +320,7 @@ fn two_nodes_with_one_name_are_not_two_voters() {
         NodeProcess::start(Command::new(PROGRAM), &config)
     };
     let nodes: Vec<NodeProcess> = links.iter().zip(["one", "two", "two"]).map(start).collect();
-    wait_until("it names the two", || {
+    wait_until("the error names both addresses", || {
         let refused = cluster(&nodes[0], &["bootstrap"]);
         assert_eq!(refused.code, Some(1), "{refused:?}");
         refused

@@ -15,13 +15,14 @@ use multibeam_proto::class::{Class, ClassSet, PartitionId, Retention, Storage, b
 use multibeam_proto::identity::UserId;
 use multibeam_proto::replication::{Entry, Retained, SnapshotChunk};
 use multibeam_proto::store::{
-    Change, Clock, Context, Limits, Read, ReadKind, ReadResult, Restored, Space, SweepLimits, Trim, Write,
+    Change, Clock, Context, Damage, Limits, Read, ReadKind, ReadResult, Restored, Space, SweepLimits, Trim,
+    Write,
 };
 use multibeam_proto::topics::Properties;
 use multibeam_random::Random;
 use multibeam_store::{Disk, Entropy, MemoryDisk, MessageStore, StorageError, StoreSettings, stored_blocks};
 use multibeam_wire::link::{Incarnation, StoreId};
-use multibeam_wire::{Generation, Offset};
+use multibeam_wire::{Generation, Headers, Offset};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -260,6 +261,22 @@ impl Node {
         self.settle();
     }
 
+    /// Finds its damaged block, and replaces it by an empty one, as if no other replica had a copy.
+    fn give_up_block(&mut self) -> Damage {
+        assert_eq!(self.messages().unwrap(), None);
+        let damage = *self.store().status().damaged.first().unwrap();
+        let lost = SnapshotChunk {
+            from: damage.from,
+            to: damage.to,
+            evicted_to: damage.to,
+            ..SnapshotChunk::default()
+        };
+        let repairs = vec![(damage, lost)];
+        self.store().write(vec![Write { context: self.context(), changes: Vec::new(), repairs }]).unwrap();
+        self.settle();
+        damage
+    }
+
     /// Flips a bit at an index of the block that has this number, wherever the file has its bytes.
     fn damage_block(&self, number: usize, index: impl Fn(&[u8]) -> usize) {
         let file = self.files[1].copy();
@@ -358,12 +375,54 @@ fn repaired_messages_are_displaced_if_later_blocks_were_damaged_too() {
             node.settle();
         }
         blocks.iter().for_each(|block| node.damage_block(*block, |block| block.len() - 10));
-        blocks.iter().for_each(|_| node.repair_from(&other));
+        for _ in blocks {
+            node.repair_from(&other);
+            node.start().unwrap();
+        }
         for number in 0..60 {
             node.publish(&format!("topic.{}", number % 3)).unwrap();
             assert_eq!(node.messages().unwrap(), Some(node.expected()), "blocks {blocks:?}");
         }
     }
+}
+
+/// A replica with one message, and then 60 with QoS 0 in the same topic, which all stay as long as that one.
+fn node_with_a_long_run() -> Node {
+    let mut headers = Vec::new();
+    Headers::encode([("$qos", "0")], &mut headers);
+    let mut node = Node::new(Retention { messages: 5, ..KEEP_ALL });
+    node.publish("a").unwrap();
+    for _ in 0..60 {
+        let properties = Properties { headers: headers.clone(), ..Properties::default() };
+        node.commit(vec![Arc::new(Entry { properties, ..Entry::clone(&node.entry("a")) })]).unwrap();
+    }
+    node.settle();
+    assert_eq!(node.messages().unwrap().unwrap().len(), 61);
+    node
+}
+
+#[test]
+fn repaired_messages_with_qos_0_do_not_displace_a_message_in_another_damaged_block() {
+    let (mut node, other) = (node_with_a_long_run(), node_with_a_long_run());
+    for block in [0, 1] {
+        node.damage_block(block, |block| block.len() - 10);
+    }
+    node.repair_from(&other);
+    node.repair_from(&other);
+    assert_eq!(node.messages().unwrap(), other.messages().unwrap());
+}
+
+#[test]
+fn repaired_messages_with_qos_0_do_not_displace_a_message_before_a_lost_block() {
+    let (mut node, other) = (node_with_a_long_run(), node_with_a_long_run());
+    for block in [1, 2] {
+        node.damage_block(block, |block| block.len() - 10);
+    }
+    let lost = node.give_up_block();
+    node.repair_from(&other);
+    let mut expected = other.messages().unwrap().unwrap();
+    expected.retain(|(offset, _)| *offset <= lost.from.0 || *offset > lost.to.0);
+    assert_eq!(node.messages().unwrap(), Some(expected));
 }
 
 /// The other replica has deleted the head of the topic, and so names the message of another topic as the one
@@ -397,14 +456,7 @@ fn block_that_no_replica_has_loses_only_its_own_messages() {
     node.run(60, 3).unwrap();
     node.settle();
     node.damage_block(2, |_| 0);
-    assert_eq!(node.messages().unwrap(), None);
-    let damage = *node.store().status().damaged.first().unwrap();
-    let lost =
-        SnapshotChunk { from: damage.from, to: damage.to, evicted_to: damage.to, ..SnapshotChunk::default() };
-    node.store()
-        .write(vec![Write { context: node.context(), changes: Vec::new(), repairs: vec![(damage, lost)] }])
-        .unwrap();
-    node.settle();
+    let damage = node.give_up_block();
     let mut expected = node.expected();
     expected.retain(|(offset, _)| *offset <= damage.from.0 || *offset > damage.to.0);
     assert_eq!((node.messages().unwrap(), node.store().metrics().lost_blocks), (Some(expected), 1));

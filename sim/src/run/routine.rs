@@ -100,13 +100,14 @@ pub(crate) enum Step {
 }
 
 impl Step {
-    /// The longest time that the step may take, if so many Raft terms have begun during it.
+    /// The longest time that the step may take, given the number of Raft terms that have begun
+    /// during it.
     fn limit_ms(self, plan: &Plan, terms: u64) -> u64 {
         if let Self::AwaitTakeover { within_ms, .. } = self {
             // The disk may be that of the controller. An election and each change then take several syncs and
             // round trips.
             let is_slow = plan.cluster.sync_ms + plan.cluster.round_trip_ms > plan.cluster.heartbeat_ms;
-            // A split vote costs a further election, for which only the bound of P12 has time.
+            // A split vote needs another election, so the longer limit of P12 applies.
             if is_slow || terms > 1 { within_ms.max(SERVED_WITHIN_MS) } else { within_ms }
         } else if matches!(self, Self::AwaitExit(_)) && !plan.hostile.is_empty() {
             HELD_STOP_MAX_MS

@@ -43,9 +43,9 @@ pub fn repair<S: Source>(source: &mut S, chunk: &SnapshotChunk, wall_ms: u64) ->
     let retained = chunk.retained.iter();
     let mut records =
         Vec::from_iter(retained.map(|Retained { offset, prev, entry }| Record::of(entry, *offset, *prev)));
-    // Blocks are repaired one at a time, so this can't wait for a neighbour that is damaged too.
-    let has_all_totals = Neighbours::new(source).derive_totals(&mut records)?;
-    if !has_all_totals {
+    let obstacles = Neighbours::new(source).derive_totals(&mut records)?;
+    // A repair can't wait for a damaged neighbour, because blocks are repaired one at a time.
+    if obstacles.iter().any(Obstacle::is_temporary) {
         source.with_log(|log| log.request_sweep_of(chunk.from, chunk.to))?;
     }
 
@@ -64,10 +64,10 @@ pub fn repair<S: Source>(source: &mut S, chunk: &SnapshotChunk, wall_ms: u64) ->
 /// Those of the source. If a neighbour is damaged, the caller should try again once that is repaired.
 pub(super) fn with_missing_totals<S: Source>(source: &mut S, block: &Block) -> Result<Block, S::Error> {
     let mut records = Vec::from_iter(block.records());
-    let mut neighbours = Neighbours::new(source);
-    neighbours.derive_totals(&mut records)?;
-    if let Some(error) = neighbours.error {
-        return Err(error);
+    for obstacle in Neighbours::new(source).derive_totals(&mut records)? {
+        if let Obstacle::Unreadable(error) = obstacle {
+            return Err(error);
+        }
     }
     let mut copy = Block::at(block.from);
     records.iter().for_each(|record| copy.push(record));
@@ -76,95 +76,118 @@ pub(super) fn with_missing_totals<S: Source>(source: &mut S, block: &Block) -> R
     Ok(copy)
 }
 
+/// Why the totals of some repaired records can't be derived.
+enum Obstacle<E> {
+    /// A block with other records of their topic is damaged, or the source has failed.
+    Unreadable(E),
+    /// The record before them is waiting for its own totals.
+    PredecessorLacksTotals,
+    /// Some messages of their topic are lost, or the later ones are in too many blocks.
+    Permanent,
+}
+
+impl<E> Obstacle<E> {
+    const fn is_temporary(&self) -> bool {
+        match self {
+            Self::Unreadable(_) | Self::PredecessorLacksTotals => true,
+            Self::Permanent => false,
+        }
+    }
+}
+
 /// Reads the records around a repaired block.
-struct Neighbours<'a, S: Source> {
+struct Neighbours<'a, S> {
     source: &'a mut S,
     /// The block that was read last.
     block: Arc<Block>,
     reads_left: usize,
-    /// The first error of a block that could not be read.
-    error: Option<S::Error>,
 }
 
 impl<'a, S: Source> Neighbours<'a, S> {
     fn new(source: &'a mut S) -> Self {
-        Self { source, block: Arc::default(), reads_left: BLOCKS_READ_MAX, error: None }
+        Self { source, block: Arc::default(), reads_left: BLOCKS_READ_MAX }
     }
 
-    /// Adds the totals to those records of one block that lack them, as far as they can be found out. The
-    /// others keep [`Totals::UNKNOWN`], so no limit by count or size removes them too early. Returns whether
-    /// all records that may be retained have totals now.
-    fn derive_totals(&mut self, records: &mut [Record<'_>]) -> Result<bool, S::Error> {
+    /// Derives the totals of those records of one block that lack them. Returns an obstacle for each topic
+    /// for which that fails. Its records keep [`Totals::UNKNOWN`], so no limit removes them too early.
+    fn derive_totals(&mut self, records: &mut [Record<'_>]) -> Result<Vec<Obstacle<S::Error>>, S::Error> {
         let mut topics: BTreeMap<&str, Vec<&mut Record<'_>>> = BTreeMap::new();
         for record in records.iter_mut().filter(|record| record.lacks_totals()) {
             topics.entry(record.topic).or_default().push(record);
         }
-        let mut has_all_totals = true;
+        let mut obstacles = Vec::new();
         for (topic, mut records) in topics {
             let Some(head) = read_head(self.source, topic)? else { continue };
-            let Some((mut totals, mut run)) = self.state_before(&head, &mut records) else {
-                has_all_totals &= records.iter().all(|record| record.offset <= head.start);
-                continue;
-            };
-            for record in records {
-                *record = record.after(totals, run);
-                totals = record.totals;
-                run = record.run_so_far();
+            match self.state_before(&head, &mut records) {
+                Ok((mut totals, mut run)) => {
+                    for record in records {
+                        *record = record.after(totals, run);
+                        totals = record.totals;
+                        run = record.run_so_far();
+                    }
+                }
+                Err(obstacle) => obstacles.push(obstacle),
             }
         }
-        Ok(has_all_totals)
+        Ok(obstacles)
     }
 
-    /// The totals and the run that a topic had before its repaired records, if those can be found out.
-    fn state_before(&mut self, head: &Head, records: &mut [&mut Record<'_>]) -> Option<(Totals, Run)> {
+    /// The totals and the run that a topic had before its repaired records, of which there is at least one.
+    fn state_before(
+        &mut self,
+        head: &Head,
+        records: &mut [&mut Record<'_>],
+    ) -> Result<(Totals, Run), Obstacle<S::Error>> {
         // With a hole among them, some would seem to have more successors than they have, and be removed too
         // early.
         if !records.windows(2).all(|pair| pair[0].offset == pair[1].prev) {
-            return None;
+            return Err(Obstacle::Permanent);
         }
-        let first = records.first_mut()?;
-        if first.prev > head.start
-            && let Some(before) = self.read(first.prev).filter(|before| !before.lacks_totals())
-        {
-            if before.topic == first.topic {
-                return Some((before.totals, before.run_so_far()));
+        let first = &mut records[0];
+        // A predecessor that exists has to be waited for, because only it knows the run. Without the run,
+        // records with QoS 0 would be displaced, and would take the first message of the run with them.
+        if first.prev > head.start {
+            match self.read(first.prev)? {
+                // The other replica had deleted the head of the topic, and begun it anew at an offset that
+                // belongs to any topic.
+                Some(before) if before.topic != first.topic => first.prev = head.start,
+                Some(before) if before.lacks_totals() => return Err(Obstacle::PredecessorLacksTotals),
+                Some(before) => return Ok((before.totals, before.run_so_far())),
+                None => {
+                    // The run may have begun before the block that was lost.
+                    if self.block.is_incomplete && first.properties.is_at_most_once() {
+                        return Err(Obstacle::Permanent);
+                    }
+                }
             }
-            // The other replica had deleted the head of the topic, and begun it anew at an offset that
-            // belongs to any topic.
-            first.prev = head.start;
         }
         // Without a predecessor, only the head leads to these records.
         // So the totals are computed backwards: from the head to the last repaired record, and then before
         // the first one.
-        let last = records.last()?.offset;
+        let last = records[records.len() - 1].offset;
         let mut offset = head.last;
         let mut totals = head.totals;
         while offset > last.max(head.start) {
-            let record = self.read(offset)?;
+            let record = self.read(offset)?.ok_or(Obstacle::Permanent)?;
             offset = record.prev;
-            // A later record may have been repaired without totals too.
+            // A later record may be waiting for the totals of these.
             if !record.lacks_totals() {
                 totals = record.totals;
             }
             totals = totals.without(&record);
         }
-        let totals = records.iter().fold(totals, |totals, record| totals.without(record));
-        (offset == last).then(|| (totals, Run::default()))
+        if offset != last {
+            return Err(Obstacle::Permanent);
+        }
+        Ok((records.iter().fold(totals, |totals, record| totals.without(record)), Run::default()))
     }
 
-    /// The record at an offset, if it can be read. If the disk has failed, the flush of the repair reports
-    /// that.
-    fn read(&mut self, offset: Offset) -> Option<Record<'_>> {
+    /// The record at an offset, or `None` if it was removed or lost.
+    fn read(&mut self, offset: Offset) -> Result<Option<Record<'_>>, Obstacle<S::Error>> {
         if offset <= self.block.from || offset > self.block.to {
-            self.reads_left = self.reads_left.checked_sub(1)?;
-            match self.source.block(offset) {
-                Ok(block) => self.block = block,
-                Err(error) => {
-                    self.error.get_or_insert(error);
-                    return None;
-                }
-            }
+            self.reads_left = self.reads_left.checked_sub(1).ok_or(Obstacle::Permanent)?;
+            self.block = self.source.block(offset).map_err(Obstacle::Unreadable)?;
         }
-        self.block.records().find(|record| record.offset == offset)
+        Ok(self.block.records().find(|record| record.offset == offset))
     }
 }

@@ -152,7 +152,8 @@ pub(super) struct Sweeps {
     pub(super) complete: Option<(u64, Limits)>,
     /// The bursts had ended up to here when it began.
     pub(super) burst_to: Offset,
-    /// That sweep has not ended, so it begins again after a restart. A repair sets this to ask for one.
+    /// That sweep has not ended, so it begins again after a restart. A repair that needs a complete sweep
+    /// sets this too.
     pub(super) is_unfinished: bool,
 }
 

@@ -4,7 +4,7 @@
 //! that is young enough. A complete one runs when about half of the records have been displaced by newer ones
 //! and may no longer be young, when about half have outlived their time to live, and once a week to find
 //! damaged blocks. One also runs after a change of the classes has moved topics away, and after a repair that
-//! could not count the messages that follow the repaired ones.
+//! could not derive the totals of its records.
 //!
 //! What is retained follows from the *trims*, which the leader appends to the log. A record is *displaced*
 //! when later messages of its topic fill the limits, but stays as *surplus* while it is young, that is,
@@ -64,15 +64,21 @@ pub(super) struct Sweep {
     moved_version: Option<u32>,
 }
 
+/// The block that a sweep has reached.
+struct NextBlock {
+    block: Arc<Block>,
+    /// The stored block lacks totals after its repair, and this is a copy with those that could be derived.
+    is_copy: bool,
+}
+
 impl Sweep {
-    /// Reads the next block. A complete sweep also derives the totals that a repair has left unknown, and the
-    /// second result says whether there were any.
-    fn next_block<S: Source>(&self, source: &mut S) -> Result<(Arc<Block>, bool), S::Error> {
+    /// Reads the next block. A complete sweep also derives the totals that a repair has left unknown.
+    fn next_block<S: Source>(&self, source: &mut S) -> Result<NextBlock, S::Error> {
         let block = source.block(Offset(self.reached.0 + 1))?;
         if self.complete_to.is_some() && block.records().any(|record| record.lacks_totals()) {
-            return Ok((Arc::new(with_missing_totals(source, &block)?), true));
+            return Ok(NextBlock { block: Arc::new(with_missing_totals(source, &block)?), is_copy: true });
         }
-        Ok((block, false))
+        Ok(NextBlock { block, is_copy: false })
     }
 }
 
@@ -105,10 +111,13 @@ impl StoredLog {
         self.sweep.is_some()
     }
 
-    /// Makes sure that a complete sweep reads the block after `from` up to `to` soon, also after a restart.
+    /// Makes sure that a complete sweep soon reads the offsets `from + 1..=to`, also after a restart.
     pub(super) fn request_sweep_of(&mut self, from: Offset, to: Offset) {
-        // A sweep that will still get there goes on. Otherwise it would begin again for each damaged block.
-        self.sweep = self.sweep.filter(|sweep| sweep.reached <= from && sweep.complete_to >= Some(to));
+        // A complete sweep that will still get there goes on, so that it does not begin again for each
+        // damaged block. Any other sweep is cancelled, because its end would clear the request.
+        let gets_there =
+            |sweep: &Sweep| sweep.reached <= from && sweep.complete_to.is_some_and(|end| end >= to);
+        self.sweep = self.sweep.filter(gets_there);
         self.header.sweeps.is_unfinished = true;
     }
 
@@ -271,7 +280,7 @@ pub fn sweep<S: Source>(
     let mut freed_bytes = 0;
     let mut result = Ok(());
     while !is_done(&sweep) && read_bytes.max(2 * kept_bytes) < limits.step_bytes {
-        let (block, is_recounted) = match sweep.next_block(source) {
+        let NextBlock { block, is_copy } = match sweep.next_block(source) {
             Ok(next) => next,
             Err(error) => {
                 // The heads already reflect the earlier blocks of this step, so their result is still stored
@@ -291,13 +300,9 @@ pub fn sweep<S: Source>(
         sweep.oldest_ms = sweep.oldest_ms.or_else(|| times.find(|ms| *ms <= wall_ms + WRONG_LEAD_MS));
         sweep.reached = block.to;
         read_bytes += BLOCK_OVERHEAD + block.bytes();
-        // Deriving the totals may have taken many reads of other blocks, so it ends the step.
-        if is_recounted {
-            read_bytes = limits.step_bytes;
-        }
         // A block that is less than half full is rewritten even if all its records stay, to merge it with its
         // neighbours. An incomplete block is never merged.
-        let is_unchanged = !is_recounted
+        let is_unchanged = !is_copy
             && !stays.contains(&false)
             && (block.is_incomplete || block.bytes() >= limits.block_bytes / 2);
         if is_unchanged {
@@ -318,6 +323,10 @@ pub fn sweep<S: Source>(
         } else {
             records.for_each(|record| kept_bytes += kept.push(&record));
             kept.open.to = block.to;
+        }
+        // The next block may need the new totals, and can only read them once they are stored.
+        if is_copy {
+            break;
         }
     }
     kept.seal();
