@@ -261,10 +261,10 @@ impl<S: Source> Reader<'_, S> {
                 continue;
             }
             let waypoint = self.source.with_log(|log| log.waypoints.next(&topic, after))?;
-            let mut walk = self.follow_topic(&head, after, waypoint.unwrap_or(head.last))?;
+            let mut walk = self.follow_topic(&topic, &head, after, waypoint.unwrap_or(head.last))?;
             if waypoint.is_some() && walk.records.is_empty() {
                 // The waypoint is not retained any more, and only the head leads to the end of what is lost.
-                walk = self.follow_topic(&head, after, head.last)?;
+                walk = self.follow_topic(&topic, &head, after, head.last)?;
             }
             // An abandoned walk leaves waypoints too, so that the next one gets further back.
             let page_bytes = self.page_bytes_max();
@@ -291,9 +291,15 @@ impl<S: Source> Reader<'_, S> {
     }
 
     /// Follows a topic back from its record at `from` to an offset.
-    fn follow_topic(&mut self, head: &Head, after: Offset, from: Offset) -> Result<Walk, S::Error> {
+    fn follow_topic(
+        &mut self,
+        topic: &str,
+        head: &Head,
+        after: Offset,
+        from: Offset,
+    ) -> Result<Walk, S::Error> {
         let mut records = Vec::new();
-        let end = self.follow(head, after, from, ChainPart::Whole, |record| {
+        let end = self.follow(topic, head, after, from, ChainPart::Whole, |record| {
             records.push((record.offset, size_of::<Entry>() + record.bytes() as usize));
             Continue(())
         })?;
@@ -506,10 +512,10 @@ impl<S: Source> Reader<'_, S> {
         let Followed::Found(heads) = self.few_heads(name, Offset(0))? else { return Ok(Followed::NeedsScan) };
         let mut offsets = Vec::new();
         let wall_ms = self.horizon_ms;
-        for (_, head) in heads {
+        for (topic, head) in heads {
             // All of the last messages may be from this topic, so each one contributes up to `count`.
             let enough = offsets.len() + count as usize;
-            let end = self.follow(&head, Offset(0), head.last, ChainPart::Newest, |record| {
+            let end = self.follow(&topic, &head, Offset(0), head.last, ChainPart::Newest, |record| {
                 if record.offset <= to && !record.has_expired(wall_ms) {
                     offsets.push(record.offset);
                 }

@@ -128,7 +128,7 @@ pub(super) enum ChainEnd {
     Done,
     /// The message at this offset and those before it are not retained.
     Removed(Offset),
-    /// There are too many records, or one of them is lost, so the blocks have to be scanned.
+    /// There are too many records, or the chain is broken, so the blocks have to be scanned.
     Abandoned,
 }
 
@@ -138,6 +138,7 @@ impl<S: Source> Reader<'_, S> {
     /// abandoned early. The result says why it has ended.
     pub(super) fn follow(
         &mut self,
+        topic: &str,
         head: &Head,
         after: Offset,
         from: Offset,
@@ -179,6 +180,8 @@ impl<S: Source> Reader<'_, S> {
                 // The record was lost to damage. Earlier ones may still be retained, and only a scan finds
                 // them.
                 None if block.is_incomplete => return Ok(ChainEnd::Abandoned),
+                // A repaired record may name a message of another topic, until a sweep has corrected that.
+                Some(record) if record.topic != topic => return Ok(ChainEnd::Abandoned),
                 Some(record) if self.rule.retains(head, &record) => {
                     if visit(&record).is_break() {
                         break;

@@ -18,7 +18,7 @@ use multibeam_wire::Offset;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The blocks that may be read for the totals of one repaired block. Flushes wait meanwhile.
+/// The later blocks that may be read for the totals of one repaired block. Flushes wait meanwhile.
 const BLOCKS_READ_MAX: usize = 4096;
 
 /// Builds the replacement for the damaged block that begins where the chunk does. The chunk may end before
@@ -144,18 +144,20 @@ impl<'a, S: Source> Neighbours<'a, S> {
             return Err(Obstacle::Permanent);
         }
         let first = &mut records[0];
-        // A predecessor that exists has to be waited for, because only it knows the run. Without the run,
-        // records with QoS 0 would be displaced, and would take the first message of the run with them.
+        // The run of a record with QoS 0 can only be derived from its predecessor. Without the run it would
+        // be displaced, and removing it would also remove the first message of the run.
+        let needs_run = first.properties.is_at_most_once();
         if first.prev > head.start {
             match self.read(first.prev)? {
                 // The other replica had deleted the head of the topic, and begun it anew at an offset that
                 // belongs to any topic.
                 Some(before) if before.topic != first.topic => first.prev = head.start,
-                Some(before) if before.lacks_totals() => return Err(Obstacle::PredecessorLacksTotals),
-                Some(before) => return Ok((before.totals, before.run_so_far())),
+                Some(before) if !before.lacks_totals() => return Ok((before.totals, before.run_so_far())),
+                Some(_) if needs_run => return Err(Obstacle::PredecessorLacksTotals),
+                Some(_) => {}
                 None => {
-                    // The run may have begun before the block that was lost.
-                    if self.block.is_incomplete && first.properties.is_at_most_once() {
+                    // The run may have begun before a block that was lost.
+                    if needs_run && self.block.is_incomplete {
                         return Err(Obstacle::Permanent);
                     }
                 }
@@ -168,9 +170,12 @@ impl<'a, S: Source> Neighbours<'a, S> {
         let mut offset = head.last;
         let mut totals = head.totals;
         while offset > last.max(head.start) {
+            if !self.has_read(offset) {
+                self.reads_left = self.reads_left.checked_sub(1).ok_or(Obstacle::Permanent)?;
+            }
             let record = self.read(offset)?.ok_or(Obstacle::Permanent)?;
             offset = record.prev;
-            // A later record may be waiting for the totals of these.
+            // A later record may lack totals too, if it was repaired before these.
             if !record.lacks_totals() {
                 totals = record.totals;
             }
@@ -182,10 +187,14 @@ impl<'a, S: Source> Neighbours<'a, S> {
         Ok((records.iter().fold(totals, |totals, record| totals.without(record)), Run::default()))
     }
 
+    /// Whether the block that was read last covers an offset.
+    fn has_read(&self, offset: Offset) -> bool {
+        self.block.from < offset && offset <= self.block.to
+    }
+
     /// The record at an offset, or `None` if it was removed or lost.
     fn read(&mut self, offset: Offset) -> Result<Option<Record<'_>>, Obstacle<S::Error>> {
-        if offset <= self.block.from || offset > self.block.to {
-            self.reads_left = self.reads_left.checked_sub(1).ok_or(Obstacle::Permanent)?;
+        if !self.has_read(offset) {
             self.block = self.source.block(offset).map_err(Obstacle::Unreadable)?;
         }
         Ok(self.block.records().find(|record| record.offset == offset))

@@ -113,8 +113,8 @@ impl StoredLog {
 
     /// Makes sure that a complete sweep soon reads the offsets `from + 1..=to`, also after a restart.
     pub(super) fn request_sweep_of(&mut self, from: Offset, to: Offset) {
-        // A complete sweep that will still get there goes on, so that it does not begin again for each
-        // damaged block. Any other sweep is cancelled, because its end would clear the request.
+        // A complete sweep continues if these offsets are still ahead of it, so that it does not restart for
+        // each damaged block. Any other sweep is cancelled, because its end would clear the request.
         let gets_there =
             |sweep: &Sweep| sweep.reached <= from && sweep.complete_to.is_some_and(|end| end >= to);
         self.sweep = self.sweep.filter(gets_there);

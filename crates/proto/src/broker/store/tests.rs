@@ -7,6 +7,7 @@
 mod inherited;
 mod trims;
 
+use super::block::Record;
 use super::{
     Block, Change, Clock, Context, FetchedHeads, HeadBlock, HeadBlockId, MissingHeads, NextTrim, Read,
     ReadKind, ReadResult, Rewrite, Source, StoredLog, Summary, SweepLimits, archive_heads, matches, read,
@@ -877,4 +878,23 @@ fn messages_at_qos_0_displace_only_each_other() {
     assert_eq!(publish("0 0 0"), [Offset(2); 2]);
     assert_eq!(publish("2 0 0 0 2 0 0 0"), [Offset(4); 2]);
     assert_eq!(publish("2"), [Offset(8); 2]);
+}
+
+/// The other replica has begun the topic anew, and so names a message of another topic as the one before. A
+/// repair can't correct that while the block of that message is damaged too.
+#[test]
+fn repaired_message_does_not_lead_a_reader_into_another_topic() {
+    let retention = Retention { messages: 10, bytes: 1 << 20, age: None, burst: Duration::ZERO };
+    let mut replicas = Replicas::new(retention, 4_000);
+    for topic in [1, 0] {
+        replicas.publish(topic, Properties::default(), Vec::new());
+        replicas.disk.flush();
+    }
+    let mut repaired = Block::at(Offset(1));
+    repaired.push(&Record::of(replicas.entry(Offset(2)), Offset(2), Offset(1)));
+    replicas.disk.blocks.insert(Offset(2), Arc::new(repaired)).unwrap();
+
+    let request = PageRequest::new(name_of("b.0"), position(Offset(0)), None);
+    let page = replicas.read_disk(&request, 4096);
+    assert_eq!(Vec::from_iter(page.messages.iter().map(|message| message.0)), [Offset(2)]);
 }
