@@ -39,7 +39,7 @@ const SHORTENED_MAX: usize = 4096;
 /// The result of an attempt to answer a read topic by topic.
 enum Followed<T> {
     Found(T),
-    /// There are too many topics or records, or a record is lost, so the blocks have to be scanned.
+    /// There are too many topics or records, or a chain is broken, so the blocks have to be scanned.
     NeedsScan,
 }
 

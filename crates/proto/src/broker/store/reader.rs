@@ -180,7 +180,8 @@ impl<S: Source> Reader<'_, S> {
                 // The record was lost to damage. Earlier ones may still be retained, and only a scan finds
                 // them.
                 None if block.is_incomplete => return Ok(ChainEnd::Abandoned),
-                // A repaired record may name a message of another topic, until a sweep has corrected that.
+                // A repaired record names a message of another topic if the replica that it came from had
+                // nothing earlier of this one.
                 Some(record) if record.topic != topic => return Ok(ChainEnd::Abandoned),
                 Some(record) if self.rule.retains(head, &record) => {
                     if visit(&record).is_break() {

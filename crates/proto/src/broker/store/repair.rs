@@ -82,7 +82,7 @@ enum Obstacle<E> {
     Unreadable(E),
     /// The record before them is waiting for its own totals.
     PredecessorLacksTotals,
-    /// Some messages of their topic are lost, or the later ones are in too many blocks.
+    /// The chain of their topic is broken, or its later records are in too many blocks.
     Permanent,
 }
 
@@ -116,9 +116,9 @@ impl<'a, S: Source> Neighbours<'a, S> {
             topics.entry(record.topic).or_default().push(record);
         }
         let mut obstacles = Vec::new();
-        for (topic, mut records) in topics {
+        for (topic, records) in topics {
             let Some(head) = read_head(self.source, topic)? else { continue };
-            match self.state_before(&head, &mut records) {
+            match self.state_before(&head, &records) {
                 Ok((mut totals, mut run)) => {
                     for record in records {
                         *record = record.after(totals, run);
@@ -136,22 +136,22 @@ impl<'a, S: Source> Neighbours<'a, S> {
     fn state_before(
         &mut self,
         head: &Head,
-        records: &mut [&mut Record<'_>],
+        records: &[&mut Record<'_>],
     ) -> Result<(Totals, Run), Obstacle<S::Error>> {
         // With a hole among them, some would seem to have more successors than they have, and be removed too
         // early.
         if !records.windows(2).all(|pair| pair[0].offset == pair[1].prev) {
             return Err(Obstacle::Permanent);
         }
-        let first = &mut records[0];
+        let first = &records[0];
         // The run of a record with QoS 0 can only be derived from its predecessor. Without the run it would
         // be displaced, and removing it would also remove the first message of the run.
         let needs_run = first.properties.is_at_most_once();
         if first.prev > head.start {
             match self.read(first.prev)? {
-                // The other replica had deleted the head of the topic, and begun it anew at an offset that
-                // belongs to any topic.
-                Some(before) if before.topic != first.topic => first.prev = head.start,
+                // The other replica had no head for the topic, and began it at an offset that belongs to any
+                // topic. The link stays, because this replica may have earlier messages that a scan finds.
+                Some(before) if before.topic != first.topic => {}
                 Some(before) if !before.lacks_totals() => return Ok((before.totals, before.run_so_far())),
                 Some(_) if needs_run => return Err(Obstacle::PredecessorLacksTotals),
                 Some(_) => {}
@@ -163,9 +163,8 @@ impl<'a, S: Source> Neighbours<'a, S> {
                 }
             }
         }
-        // Without a predecessor, only the head leads to these records.
-        // So the totals are computed backwards: from the head to the last repaired record, and then before
-        // the first one.
+        // Without the totals of a predecessor, they are computed backwards: from the head to the last
+        // repaired record, and then before the first one.
         let last = records[records.len() - 1].offset;
         let mut offset = head.last;
         let mut totals = head.totals;
@@ -173,7 +172,8 @@ impl<'a, S: Source> Neighbours<'a, S> {
             if !self.has_read(offset) {
                 self.reads_left = self.reads_left.checked_sub(1).ok_or(Obstacle::Permanent)?;
             }
-            let record = self.read(offset)?.ok_or(Obstacle::Permanent)?;
+            let record = self.read(offset)?.filter(|record| record.topic == first.topic);
+            let record = record.ok_or(Obstacle::Permanent)?;
             offset = record.prev;
             // A later record may lack totals too, if it was repaired before these.
             if !record.lacks_totals() {
