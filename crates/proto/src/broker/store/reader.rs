@@ -176,13 +176,10 @@ impl<S: Source> Reader<'_, S> {
             if offset <= block.from || offset > block.to {
                 block = self.source.block(offset)?;
             }
-            match block.records().find(|record| record.offset == offset) {
-                // The record was lost to damage. Earlier ones may still be retained, and only a scan finds
-                // them.
-                None if block.is_incomplete => return Ok(ChainEnd::Abandoned),
-                // A repaired record names a message of another topic if the replica that it came from had
-                // nothing earlier of this one.
-                Some(record) if record.topic != topic => return Ok(ChainEnd::Abandoned),
+            match block.records().find(|record| record.offset == offset && record.topic == topic) {
+                // The record was lost to damage, or has just been swept, or a repair has not yet found the true
+                // predecessor. Earlier ones may still be retained, and only a scan finds them.
+                None => return Ok(ChainEnd::Abandoned),
                 Some(record) if self.rule.retains(head, &record) => {
                     if visit(&record).is_break() {
                         break;
@@ -190,8 +187,8 @@ impl<S: Source> Reader<'_, S> {
                     sampled_bytes += record.bytes();
                     offset = record.prev;
                 }
-                // A sweep has removed it since the head was read, or will do so.
-                Some(_) | None => return Ok(ChainEnd::Removed(offset)),
+                // The record only waits for a sweep.
+                Some(_) => return Ok(ChainEnd::Removed(offset)),
             }
         }
         Ok(ChainEnd::Done)

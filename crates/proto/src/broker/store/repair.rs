@@ -2,7 +2,8 @@
 //!
 //! Retention needs the [`Totals`] of each record. Those are not the same on all replicas, because each counts
 //! only the messages that it has stored. So they are derived from the neighbours that the records have here.
-//! If a neighbour is damaged too, a sweep derives them after all repairs.
+//! If a neighbour is damaged too, a sweep derives them after all repairs. The predecessor of a record may differ
+//! between replicas as well, and is corrected at the same time.
 //!
 //! The totals of a record count the messages and bytes of its topic up to it. The *head* of a topic names its
 //! last record, and has its present totals. A *run* is a message without QoS 0, together with those with QoS
@@ -15,11 +16,11 @@ use super::summary::Head;
 use super::sweep::Rewrite;
 use crate::broker::mail::replica_message::{Retained, SnapshotChunk};
 use multibeam_wire::Offset;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// The later blocks that may be read for the totals of one repaired block. Flushes wait meanwhile.
-const BLOCKS_READ_MAX: usize = 4096;
+/// The blocks that may be read in each direction for one repaired block. Flushes wait meanwhile.
+pub(super) const BLOCKS_READ_MAX: usize = 4096;
 
 /// Builds the replacement for the damaged block that begins where the chunk does. The chunk may end before
 /// the block, which then stays as the damaged block of the remaining offsets. No heads may be archived
@@ -82,6 +83,8 @@ enum Obstacle<E> {
     Unreadable(E),
     /// The record before them is waiting for its own totals.
     PredecessorLacksTotals,
+    /// The search for the record before them has used its budget, and the next one continues it.
+    PredecessorNotFound,
     /// The chain of their topic is broken, or its later records are in too many blocks.
     Permanent,
 }
@@ -89,10 +92,16 @@ enum Obstacle<E> {
 impl<E> Obstacle<E> {
     const fn is_temporary(&self) -> bool {
         match self {
-            Self::Unreadable(_) | Self::PredecessorLacksTotals => true,
+            Self::Unreadable(_) | Self::PredecessorLacksTotals | Self::PredecessorNotFound => true,
             Self::Permanent => false,
         }
     }
+}
+
+/// The repaired records of one topic that lack totals. There is at least one.
+struct Repaired<'a, 'b> {
+    head: Head,
+    records: Vec<&'a mut Record<'b>>,
 }
 
 /// Reads the records around a repaired block.
@@ -115,9 +124,16 @@ impl<'a, S: Source> Neighbours<'a, S> {
         for record in records.iter_mut().filter(|record| record.lacks_totals()) {
             topics.entry(record.topic).or_default().push(record);
         }
-        let mut obstacles = Vec::new();
+        let mut repaired = Vec::new();
         for (topic, records) in topics {
-            let Some(head) = read_head(self.source, topic)? else { continue };
+            if let Some(head) = read_head(self.source, topic)? {
+                repaired.push(Repaired { head, records });
+            }
+        }
+        self.correct_predecessors(&mut repaired);
+
+        let mut obstacles = Vec::new();
+        for Repaired { head, records } in repaired {
             match self.state_before(&head, &records) {
                 Ok((mut totals, mut run)) => {
                     for record in records {
@@ -130,6 +146,39 @@ impl<'a, S: Source> Neighbours<'a, S> {
             }
         }
         Ok(obstacles)
+    }
+
+    /// Links the first repaired record of each topic to the message that precedes it on this replica.
+    ///
+    /// A replica without a head for a topic begins the topic at an offset that may belong to another one.
+    /// The true predecessor is never later, so one search goes backwards from there for all topics. If the
+    /// search can't finish, the record names the offset that it has reached.
+    fn correct_predecessors(&mut self, repaired: &mut [Repaired<'_, '_>]) {
+        let mut pending = Vec::from_iter(repaired);
+        pending.retain(|topic| topic.records[0].prev > topic.head.start);
+        // Each topic needs one read even if its predecessor is right.
+        for _ in 0..pending.len() + BLOCKS_READ_MAX {
+            let Some(latest) = pending.iter().map(|topic| topic.records[0].prev).max() else { return };
+            let Ok(block) = self.source.block(latest) else {
+                // The derivation of their totals meets the same error, and reports it.
+                pending.retain(|topic| topic.records[0].prev < latest);
+                continue;
+            };
+            let records = BTreeSet::from_iter(block.records().map(|record| (record.topic, record.offset)));
+            pending.retain_mut(|Repaired { head, records: repaired }| {
+                let first = &mut repaired[0];
+                if first.prev <= block.from {
+                    return true;
+                }
+                // The predecessor may have been lost here, and its readers have to meet this block.
+                if block.is_incomplete {
+                    return false;
+                }
+                let found = records.range((first.topic, block.from)..=(first.topic, first.prev)).next_back();
+                first.prev = found.map_or(block.from, |(_, offset)| *offset).max(head.start);
+                found.is_none() && first.prev > head.start
+            });
+        }
     }
 
     /// The totals and the run that a topic had before its repaired records, of which there is at least one.
@@ -148,16 +197,16 @@ impl<'a, S: Source> Neighbours<'a, S> {
         // be displaced, and removing it would also remove the first message of the run.
         let needs_run = first.properties.is_at_most_once();
         if first.prev > head.start {
-            match self.read(first.prev)? {
-                // The other replica had no head for the topic, and began it at an offset that belongs to any
-                // topic. The link stays, because this replica may have earlier messages that a scan finds.
-                Some(before) if before.topic != first.topic => {}
+            match self.read(first.prev)?.filter(|before| before.topic == first.topic) {
                 Some(before) if !before.lacks_totals() => return Ok((before.totals, before.run_so_far())),
                 Some(_) if needs_run => return Err(Obstacle::PredecessorLacksTotals),
                 Some(_) => {}
                 None => {
+                    if !self.block.is_incomplete {
+                        return Err(Obstacle::PredecessorNotFound);
+                    }
                     // The run may have begun before a block that was lost.
-                    if needs_run && self.block.is_incomplete {
+                    if needs_run {
                         return Err(Obstacle::Permanent);
                     }
                 }

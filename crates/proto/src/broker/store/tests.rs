@@ -5,12 +5,13 @@
 //! over all pages.
 
 mod inherited;
+mod repairs;
 mod trims;
 
 use super::{
     Block, Change, Clock, Context, FetchedHeads, HeadBlock, HeadBlockId, MissingHeads, NextTrim, Read,
     ReadKind, ReadResult, Rewrite, Source, StoredLog, Summary, SweepLimits, archive_heads, matches, read,
-    repair, sweep,
+    sweep,
 };
 use crate::broker::base::config::ShardConfig;
 use crate::broker::base::entry::{Entry, Properties};
@@ -19,7 +20,6 @@ use crate::broker::log::losses::Done;
 use crate::broker::log::pages::{Replay, ReplayKind};
 use crate::broker::log::topic_log::Arrival;
 use crate::broker::log::{Logs, Page, PageRequest, TopicLogName};
-use crate::broker::mail::replica_message::{Retained, SnapshotChunk};
 use crate::class::{Class, ClassSet, Lane, PartitionId, Retention, built_in};
 use crate::ids::ShardId;
 use crate::time::Time;
@@ -878,49 +878,4 @@ fn messages_at_qos_0_displace_only_each_other() {
     assert_eq!(publish("0 0 0"), [Offset(2); 2]);
     assert_eq!(publish("2 0 0 0 2 0 0 0"), [Offset(4); 2]);
     assert_eq!(publish("2"), [Offset(8); 2]);
-}
-
-/// Returns replicas with one message for each of these topics, each in a block of its own.
-fn replicas_with_a_block_for_each(topics: &[usize]) -> Replicas {
-    let retention = Retention { messages: 10, bytes: 1 << 20, age: None, burst: Duration::ZERO };
-    let mut replicas = Replicas::new(retention, 4_000);
-    for topic in topics {
-        replicas.publish(*topic, Properties::default(), Vec::new());
-        replicas.disk.flush();
-    }
-    replicas
-}
-
-/// Repairs the block of one message from a replica that names the offset before it as its predecessor. A
-/// replica does so if it has begun the topic at that offset, because it had nothing earlier of it.
-fn repair_as_first_of_its_topic(replicas: &mut Replicas, offset: Offset) -> Arc<Block> {
-    let prev = Offset(offset.0 - 1);
-    let entry = Arc::new(replicas.entry(offset).clone());
-    let retained = vec![Retained { offset, prev, entry }];
-    let chunk = SnapshotChunk { from: prev, to: offset, retained, ..SnapshotChunk::default() };
-    let Ok(rewrite) = repair(&mut replicas.disk, &chunk, START_MS);
-    let block = Arc::clone(&rewrite.blocks[0]);
-    replicas.disk.blocks.insert(offset, Arc::clone(&block)).unwrap();
-    block
-}
-
-#[test]
-fn repaired_message_leads_a_reader_to_the_earlier_messages_of_its_own_topic() {
-    let mut replicas = replicas_with_a_block_for_each(&[0, 1, 0]);
-    repair_as_first_of_its_topic(&mut replicas, Offset(3));
-
-    let request = PageRequest::new(name_of("b.0"), position(Offset(0)), None);
-    let page = replicas.read_disk(&request, 4096);
-    assert_eq!(Vec::from_iter(page.messages.iter().map(|message| message.0)), [Offset(1), Offset(3)]);
-}
-
-/// The predecessors lead from the last message to the first one, but through the other topic.
-#[test]
-fn repair_does_not_count_the_later_messages_of_another_topic() {
-    let mut replicas = replicas_with_a_block_for_each(&[0, 1, 0]);
-    repair_as_first_of_its_topic(&mut replicas, Offset(3));
-    repair_as_first_of_its_topic(&mut replicas, Offset(2));
-
-    let block = repair_as_first_of_its_topic(&mut replicas, Offset(1));
-    assert!(block.records().next().unwrap().lacks_totals());
 }

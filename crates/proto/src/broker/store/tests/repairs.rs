@@ -1,0 +1,113 @@
+//! Repairs from a replica that had no earlier message of a topic. Such a replica names an offset as the
+//! predecessor that may belong to another topic.
+
+use super::*;
+use crate::broker::base::entry::QOS_HEADER;
+use crate::broker::mail::replica_message::{Retained, SnapshotChunk};
+use crate::broker::store::block::Record;
+use crate::broker::store::repair;
+use crate::broker::store::repair::BLOCKS_READ_MAX;
+
+const RETENTION: Retention = Retention { messages: 2, bytes: 1 << 20, age: None, burst: Duration::ZERO };
+
+/// Returns replicas with one message for each of these topics, each in a block of its own.
+fn replicas_with_a_block_for_each(topics: &[usize]) -> Replicas {
+    let mut replicas = Replicas::new(RETENTION, 1);
+    for topic in topics {
+        replicas.publish(*topic, Properties::default(), Vec::new());
+        replicas.disk.flush();
+    }
+    replicas
+}
+
+/// Repairs the block of one message from a replica that names the offset before it as its predecessor.
+fn repair_as_first_of_its_topic(replicas: &mut Replicas, offset: Offset) -> Arc<Block> {
+    let prev = Offset(offset.0 - 1);
+    let entry = Arc::new(replicas.entry(offset).clone());
+    let retained = vec![Retained { offset, prev, entry }];
+    let chunk = SnapshotChunk { from: prev, to: offset, retained, ..SnapshotChunk::default() };
+    let Ok(rewrite) = repair(&mut replicas.disk, &chunk, START_MS);
+    let block = Arc::clone(&rewrite.blocks[0]);
+    replicas.disk.blocks.insert(offset, Arc::clone(&block)).unwrap();
+    block
+}
+
+/// Leaves the block of one message as a repair does that could not yet correct its predecessor.
+fn store_with_wrong_predecessor(replicas: &mut Replicas, offset: Offset) {
+    let prev = Offset(offset.0 - 1);
+    let mut block = Block::at(prev);
+    block.push(&Record::of(replicas.entry(offset), offset, prev));
+    replicas.disk.blocks.insert(offset, Arc::new(block)).unwrap();
+}
+
+/// The offsets that a reader of the first topic gets from the disk.
+fn read_first_topic(replicas: &mut Replicas) -> Vec<Offset> {
+    let request = PageRequest::new(name_of(&topic_name(0)), position(Offset(0)), None);
+    replicas.read_disk(&request, 4096).messages.iter().map(|message| message.0).collect()
+}
+
+#[test]
+fn copy_of_a_repaired_replica_keeps_the_earlier_messages_of_a_topic() {
+    let mut replicas = replicas_with_a_block_for_each(&[0, 1, 1, 0]);
+    repair_as_first_of_its_topic(&mut replicas, Offset(4));
+
+    let clock = replicas.clock();
+    let result = replicas.disk.read(&replicas.classes, clock, 4096, ReadKind::Snapshot(Offset(0)));
+    let ReadResult::Chunk(chunk) = result else { panic!("it is not a chunk") };
+    replicas.disk = Disk::new(1);
+    replicas.disk.apply(&Change::Snapshot(chunk));
+    assert_eq!(read_first_topic(&mut replicas), [Offset(1), Offset(4)]);
+}
+
+#[test]
+fn repaired_message_with_qos_0_does_not_displace_the_message_before_it() {
+    let mut replicas = replicas_with_a_block_for_each(&[0, 1]);
+    let mut headers = Vec::new();
+    multibeam_wire::Headers::encode([(QOS_HEADER, "0")], &mut headers);
+    for _ in 0..3 {
+        replicas.publish(0, Properties { headers: headers.clone(), ..Properties::default() }, Vec::new());
+        replicas.disk.flush();
+    }
+    repair_as_first_of_its_topic(&mut replicas, Offset(3));
+
+    replicas.apply(&[Event::Flush, Event::Sweep]);
+    assert_eq!(read_first_topic(&mut replicas)[0], Offset(1));
+}
+
+#[test]
+fn sweep_continues_a_long_search_for_the_predecessor() {
+    let topics = [vec![0], vec![1; BLOCKS_READ_MAX + 10], vec![0]].concat();
+    let mut replicas = replicas_with_a_block_for_each(&topics);
+    let last = replicas.end();
+    let block = repair_as_first_of_its_topic(&mut replicas, last);
+    assert!(block.records().all(|record| record.lacks_totals()));
+
+    replicas.disk.sweep(START_MS);
+    let Ok(block) = replicas.disk.block(last);
+    let record = block.records().last().unwrap();
+    assert_eq!((record.prev, record.totals.messages), (Offset(1), 2));
+}
+
+#[test]
+fn wrong_predecessor_does_not_hide_the_earlier_messages_of_a_topic() {
+    let mut replicas = replicas_with_a_block_for_each(&[0, 1, 0]);
+    store_with_wrong_predecessor(&mut replicas, Offset(3));
+    assert_eq!(read_first_topic(&mut replicas), [Offset(1), Offset(3)]);
+
+    // A sweep has removed the message of the other topic.
+    let mut swept = Block::at(Offset(1));
+    swept.to = Offset(2);
+    replicas.disk.blocks.insert(Offset(2), Arc::new(swept)).unwrap();
+    assert_eq!(read_first_topic(&mut replicas), [Offset(1), Offset(3)]);
+}
+
+/// The predecessors lead from the last message to the first one, but through the other topic.
+#[test]
+fn repair_does_not_count_the_later_messages_of_another_topic() {
+    let mut replicas = replicas_with_a_block_for_each(&[0, 1, 0]);
+    store_with_wrong_predecessor(&mut replicas, Offset(3));
+    store_with_wrong_predecessor(&mut replicas, Offset(2));
+
+    let block = repair_as_first_of_its_topic(&mut replicas, Offset(1));
+    assert!(block.records().all(|record| record.lacks_totals()));
+}
