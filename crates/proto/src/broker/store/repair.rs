@@ -83,7 +83,7 @@ enum Obstacle<E> {
     Unreadable(E),
     /// The record before them is waiting for its own totals.
     PredecessorLacksTotals,
-    /// The search for the record before them has used its budget, and the next one continues it.
+    /// The search for the record before them has used its budget, and a later sweep continues it.
     PredecessorNotFound,
     /// The chain of their topic is broken, or its later records are in too many blocks.
     Permanent,
@@ -99,7 +99,7 @@ impl<E> Obstacle<E> {
 }
 
 /// The repaired records of one topic that lack totals. There is at least one.
-struct Repaired<'a, 'b> {
+struct RepairedTopic<'a, 'b> {
     head: Head,
     records: Vec<&'a mut Record<'b>>,
 }
@@ -127,13 +127,13 @@ impl<'a, S: Source> Neighbours<'a, S> {
         let mut repaired = Vec::new();
         for (topic, records) in topics {
             if let Some(head) = read_head(self.source, topic)? {
-                repaired.push(Repaired { head, records });
+                repaired.push(RepairedTopic { head, records });
             }
         }
         self.correct_predecessors(&mut repaired);
 
         let mut obstacles = Vec::new();
-        for Repaired { head, records } in repaired {
+        for RepairedTopic { head, records } in repaired {
             match self.state_before(&head, &records) {
                 Ok((mut totals, mut run)) => {
                     for record in records {
@@ -150,23 +150,23 @@ impl<'a, S: Source> Neighbours<'a, S> {
 
     /// Links the first repaired record of each topic to the message that precedes it on this replica.
     ///
-    /// A replica without a head for a topic begins the topic at an offset that may belong to another one.
+    /// A replica without a head for a topic begins the topic at an offset that may belong to another topic.
     /// The true predecessor is never later, so one search goes backwards from there for all topics. If the
     /// search can't finish, the record names the offset that it has reached.
-    fn correct_predecessors(&mut self, repaired: &mut [Repaired<'_, '_>]) {
+    fn correct_predecessors(&mut self, repaired: &mut [RepairedTopic<'_, '_>]) {
         let mut pending = Vec::from_iter(repaired);
         pending.retain(|topic| topic.records[0].prev > topic.head.start);
         // Each topic needs one read even if its predecessor is right.
         for _ in 0..pending.len() + BLOCKS_READ_MAX {
             let Some(latest) = pending.iter().map(|topic| topic.records[0].prev).max() else { return };
             let Ok(block) = self.source.block(latest) else {
-                // The derivation of their totals meets the same error, and reports it.
+                // The error is reported when their totals are derived.
                 pending.retain(|topic| topic.records[0].prev < latest);
                 continue;
             };
-            let records = BTreeSet::from_iter(block.records().map(|record| (record.topic, record.offset)));
-            pending.retain_mut(|Repaired { head, records: repaired }| {
-                let first = &mut repaired[0];
+            let offsets = BTreeSet::from_iter(block.records().map(|record| (record.topic, record.offset)));
+            pending.retain_mut(|RepairedTopic { head, records }| {
+                let first = &mut records[0];
                 if first.prev <= block.from {
                     return true;
                 }
@@ -174,7 +174,7 @@ impl<'a, S: Source> Neighbours<'a, S> {
                 if block.is_incomplete {
                     return false;
                 }
-                let found = records.range((first.topic, block.from)..=(first.topic, first.prev)).next_back();
+                let found = offsets.range((first.topic, block.from)..=(first.topic, first.prev)).next_back();
                 first.prev = found.map_or(block.from, |(_, offset)| *offset).max(head.start);
                 found.is_none() && first.prev > head.start
             });
@@ -202,6 +202,7 @@ impl<'a, S: Source> Neighbours<'a, S> {
                 Some(_) if needs_run => return Err(Obstacle::PredecessorLacksTotals),
                 Some(_) => {}
                 None => {
+                    // `read` has just loaded the block that should have the predecessor.
                     if !self.block.is_incomplete {
                         return Err(Obstacle::PredecessorNotFound);
                     }
