@@ -104,6 +104,11 @@ impl SalvagedLog {
     /// The records that stay are counted for their users. If summaries are lost, the records also restore the
     /// heads and last values.
     pub fn copy(&mut self, block: &Block, after: Offset) -> Block {
+        if self.lacks_summaries {
+            // A sweep may have removed a message there, and only a lost summary would say of which topic.
+            let evicted_to = &mut self.summary.header.evicted_to;
+            *evicted_to = last_offset_without_record(block).unwrap_or_default().max(*evicted_to);
+        }
         let mut copy = Block::at(after);
         for record in block.records().filter(|record| record.offset > after) {
             if self.lacks_summaries {
@@ -186,6 +191,11 @@ impl SalvagedLog {
         self.summary.trim(wall_ms, numbers_max, Duration::ZERO);
         self.summary
     }
+}
+
+fn last_offset_without_record(block: &Block) -> Option<Offset> {
+    let present = BTreeSet::from_iter(block.records().map(|record| record.offset));
+    (block.from.0 + 1..=block.to.0).rev().map(Offset).find(|offset| !present.contains(offset))
 }
 
 fn count_head(header: &mut ReplicaState, topic: &str, head: &Head) {

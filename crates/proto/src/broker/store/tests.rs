@@ -879,3 +879,24 @@ fn messages_at_qos_0_displace_only_each_other() {
     assert_eq!(publish("2 0 0 0 2 0 0 0"), [Offset(4); 2]);
     assert_eq!(publish("2"), [Offset(8); 2]);
 }
+
+/// Only the lost summaries said that the topic begins after its first message.
+#[test]
+fn replica_without_summaries_reports_a_gap_for_a_swept_message() {
+    let retention = Retention { messages: 2, bytes: 1 << 20, age: None, burst: Duration::ZERO };
+    let mut replicas = Replicas::new(retention, 4_000);
+    for _ in 0..3 {
+        replicas.publish(0, Properties::default(), Vec::new());
+    }
+    replicas.apply(&[Event::Flush, Event::Sweep]);
+
+    let mut salvaged = super::SalvagedLog::incomplete(Summary::default(), GENERATION, super::CellKey(1));
+    for block in replicas.disk.blocks.values() {
+        salvaged.copy(block, block.from);
+    }
+    let mut checkpoint = salvaged.into_checkpoint(replicas.end());
+    replicas.disk.log = StoredLog::restore(&mut checkpoint, 4_000, super::CellKey(1));
+
+    let page = replicas.read_disk(&PageRequest::new(name_of("b.0"), position(Offset(0)), None), 4096);
+    assert_eq!((page.losses.uncertain_to, page.messages.len()), (Offset(1), 2));
+}
