@@ -177,8 +177,8 @@ impl<S: Source> Reader<'_, S> {
                 block = self.source.block(offset)?;
             }
             match block.records().find(|record| record.offset == offset && record.topic == topic) {
-                // The record was lost to damage, or has just been swept, or a repair has not yet found the true
-                // predecessor. Earlier ones may still be retained, and only a scan finds them.
+                // The record was lost to damage, or has just been swept, or a repair has not yet found the
+                // true predecessor. Earlier ones may still be retained, and only a scan finds them.
                 None => return Ok(ChainEnd::Abandoned),
                 Some(record) if self.rule.retains(head, &record) => {
                     if visit(&record).is_break() {

@@ -2,8 +2,8 @@
 //!
 //! Retention needs the [`Totals`] of each record. Those are not the same on all replicas, because each counts
 //! only the messages that it has stored. So they are derived from the neighbours that the records have here.
-//! If a neighbour is damaged too, a sweep derives them after all repairs. The predecessor of a record may differ
-//! between replicas as well, and is corrected at the same time.
+//! If a neighbour is damaged too, a sweep derives them after all repairs. The predecessor of a record may
+//! differ between replicas as well, and is corrected at the same time.
 //!
 //! The totals of a record count the messages and bytes of its topic up to it. The *head* of a topic names its
 //! last record, and has its present totals. A *run* is a message without QoS 0, together with those with QoS
