@@ -425,20 +425,26 @@ fn repaired_messages_with_qos_0_do_not_displace_a_message_before_a_lost_block() 
     assert_eq!(node.messages().unwrap(), Some(expected));
 }
 
-/// The other replica has deleted the head of the topic, and so names the message of another topic as the one
-/// before.
-#[test]
-fn repair_takes_no_totals_from_another_topic() {
+/// A replica with 40 messages of one topic. A message of another topic follows, and then one more of the
+/// first, each in a block of its own.
+fn node_with_an_interrupted_topic() -> Node {
     let mut node = Node::new(Retention { messages: 20, ..KEEP_ALL });
     node.run(40, 1).unwrap();
-    node.publish("other").unwrap();
     node.settle();
-    node.publish("topic.0").unwrap();
-    node.settle();
-    let last_block = stored_blocks(&node.files[MESSAGES].copy()).unwrap().len() - 1;
-    node.damage_block(last_block, |block| block.len() - 10);
-    assert_eq!(node.messages().unwrap(), None);
-    let damage = *node.store().status().damaged.first().unwrap();
+    for topic in ["other", "topic.0"] {
+        node.publish(topic).unwrap();
+        node.settle();
+    }
+    node
+}
+
+/// Damages the last `blocks` of that replica, and repairs only the very last. The other replica has deleted
+/// the head of the topic, and so names the message of the other topic as the one before.
+fn repair_with_a_wrong_predecessor(node: &mut Node, blocks: usize) {
+    let count = stored_blocks(&node.files[MESSAGES].copy()).unwrap().len();
+    (count - blocks..count).for_each(|block| node.damage_block(block, |block| block.len() - 10));
+    assert!(matches!(node.read(ReadKind::Snapshot(Offset(41)), Offset(42)), Ok(ReadResult::Damaged)));
+    let damage = *node.store().status().damaged.last().unwrap();
     let retained =
         vec![Retained { offset: Offset(42), prev: Offset(41), entry: Arc::clone(&node.acknowledged[41]) }];
     let chunk = SnapshotChunk { from: Offset(41), to: Offset(42), retained, ..SnapshotChunk::default() };
@@ -446,8 +452,36 @@ fn repair_takes_no_totals_from_another_topic() {
     let repairs = vec![(damage, chunk)];
     node.store().write(vec![Write { context: node.context(), changes: Vec::new(), repairs }]).unwrap();
     node.settle();
+}
+
+#[test]
+fn repair_takes_no_totals_from_another_topic() {
+    let mut node = node_with_an_interrupted_topic();
+    repair_with_a_wrong_predecessor(&mut node, 1);
     node.publish("topic.0").unwrap();
     assert_eq!(node.messages().unwrap(), Some(node.expected()));
+}
+
+/// The predecessor that a read of this kind states for the last message of that replica, or `None` if it
+/// meets a damaged block.
+fn stated_predecessor(node: &Node, kind: fn(Offset) -> ReadKind) -> Option<Offset> {
+    match node.read(kind(Offset(41)), Offset(42)).unwrap() {
+        ReadResult::Chunk(chunk) => Some(chunk.retained[0].prev),
+        ReadResult::Damaged => None,
+        other => panic!("{other:?} is not a chunk"),
+    }
+}
+
+#[test]
+fn copy_waits_for_a_damaged_block_that_hides_a_predecessor() {
+    let mut node = node_with_an_interrupted_topic();
+    repair_with_a_wrong_predecessor(&mut node, 2);
+    assert_eq!(stated_predecessor(&node, ReadKind::Snapshot), None);
+    assert_eq!(stated_predecessor(&node, ReadKind::Repair), Some(Offset(41)));
+
+    // The predecessor may have been in the block that is lost, so the copy still has to lead there.
+    node.give_up_block();
+    assert_eq!(stated_predecessor(&node, ReadKind::Snapshot), Some(Offset(41)));
 }
 
 #[test]

@@ -45,6 +45,7 @@ impl<S: Source> Reader<'_, S> {
         let mut chunk = SnapshotChunk { from, trims, ..SnapshotChunk::default() };
         let mut bytes = 0;
         let mut removed: BTreeMap<SmolStr, Offset> = BTreeMap::new();
+        let mut unverified = Vec::new();
         chunk.to = self.scan(
             from,
             self.end,
@@ -61,6 +62,10 @@ impl<S: Source> Reader<'_, S> {
                         return Break(());
                     }
                     Scanned::Record(record, head) if is_copied(head, &record) => {
+                        // A repair derives the totals only once its search for the predecessor has ended.
+                        if record.lacks_totals() && record.prev > head.start {
+                            unverified.push((chunk.retained.len(), head.start));
+                        }
                         let entry = record.to_entry(clock);
                         bytes += entry.bytes();
                         chunk.retained.push(Retained { offset: record.offset, prev: record.prev, entry });
@@ -73,8 +78,26 @@ impl<S: Source> Reader<'_, S> {
                 Continue(())
             },
         )?;
+        for (index, log_start) in unverified {
+            self.withdraw_predecessor(&mut chunk.retained[index], log_start)?;
+        }
         self.add_removals(&mut chunk, removed)?;
         Ok(chunk)
+    }
+
+    /// Replaces the predecessor of a repaired message, which may belong to another topic, by the log start
+    /// offset of its topic. The receiver then links the message to the last one that it has of the topic.
+    /// With a predecessor that it lacks, it would discard all earlier ones.
+    fn withdraw_predecessor(&mut self, message: &mut Retained, log_start: Offset) -> Result<(), S::Error> {
+        // The receiver of a repair searches backwards from the stated offset, so that must not be too low.
+        if matches!(self.read.kind, ReadKind::Repair(_)) {
+            return Ok(());
+        }
+        // The readers of the copy have to meet an incomplete block too, so that they report its loss.
+        if !self.source.block(message.prev)?.is_incomplete {
+            message.prev = log_start;
+        }
+        Ok(())
     }
 
     /// Adds to a chunk up to where its topics have lost messages, so that the receiver can report the same

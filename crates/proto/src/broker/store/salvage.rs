@@ -105,7 +105,8 @@ impl SalvagedLog {
     /// heads and last values.
     pub fn copy(&mut self, block: &Block, after: Offset) -> Block {
         if self.lacks_summaries {
-            // A sweep may have removed a message there, and only a lost summary would say of which topic.
+            // At an offset without a record, a sweep may have removed a message. Only a lost summary would
+            // say of which topic.
             let evicted_to = &mut self.summary.header.evicted_to;
             *evicted_to = last_offset_without_record(block).unwrap_or_default().max(*evicted_to);
         }

@@ -46,17 +46,40 @@ fn read_first_topic(replicas: &mut Replicas) -> Vec<Offset> {
     replicas.read_disk(&request, 4096).messages.iter().map(|message| message.0).collect()
 }
 
+/// Replaces the disk by a copy that is made with reads of this kind.
+fn replace_by_copy(replicas: &mut Replicas, kind: fn(Offset) -> ReadKind) {
+    let mut copy = Disk::new(1);
+    let mut from = Offset(0);
+    while from < replicas.end() {
+        let clock = replicas.clock();
+        let result = replicas.disk.read(&replicas.classes, clock, 4096, kind(from));
+        let ReadResult::Chunk(chunk) = result else { panic!("it is not a chunk") };
+        from = chunk.to;
+        copy.apply(&Change::Snapshot(chunk));
+    }
+    replicas.disk = copy;
+}
+
 #[test]
 fn copy_of_a_repaired_replica_keeps_the_earlier_messages_of_a_topic() {
     let mut replicas = replicas_with_a_block_for_each(&[0, 1, 1, 0]);
     repair_as_first_of_its_topic(&mut replicas, Offset(4));
 
-    let clock = replicas.clock();
-    let result = replicas.disk.read(&replicas.classes, clock, 4096, ReadKind::Snapshot(Offset(0)));
-    let ReadResult::Chunk(chunk) = result else { panic!("it is not a chunk") };
-    replicas.disk = Disk::new(1);
-    replicas.disk.apply(&Change::Snapshot(chunk));
+    replace_by_copy(&mut replicas, ReadKind::Snapshot);
     assert_eq!(read_first_topic(&mut replicas), [Offset(1), Offset(4)]);
+}
+
+#[test]
+fn copy_keeps_the_earlier_messages_of_a_topic_if_the_repair_has_not_found_them() {
+    for kind in [ReadKind::Snapshot, ReadKind::Backup] {
+        let topics = [vec![0], vec![1; BLOCKS_READ_MAX + 10], vec![0]].concat();
+        let mut replicas = replicas_with_a_block_for_each(&topics);
+        let last = replicas.end();
+        repair_as_first_of_its_topic(&mut replicas, last);
+
+        replace_by_copy(&mut replicas, kind);
+        assert_eq!(read_first_topic(&mut replicas), [Offset(1), last]);
+    }
 }
 
 #[test]
