@@ -478,10 +478,6 @@ fn copy_waits_for_a_damaged_block_that_hides_a_predecessor() {
     repair_with_a_wrong_predecessor(&mut node, 2);
     assert_eq!(stated_predecessor(&node, ReadKind::Snapshot), None);
     assert_eq!(stated_predecessor(&node, ReadKind::Repair), Some(Offset(41)));
-
-    // The predecessor may have been in the block that is lost, so the copy still has to lead there.
-    node.give_up_block();
-    assert_eq!(stated_predecessor(&node, ReadKind::Snapshot), Some(Offset(41)));
 }
 
 #[test]

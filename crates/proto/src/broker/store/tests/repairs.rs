@@ -82,6 +82,21 @@ fn copy_keeps_the_earlier_messages_of_a_topic_if_the_repair_has_not_found_them()
     }
 }
 
+/// The predecessor may have been in the lost block, so the readers of the copy have to get there.
+#[test]
+fn copy_keeps_a_predecessor_in_an_incomplete_block() {
+    let mut replicas = replicas_with_a_block_for_each(&[0, 0, 0]);
+    let mut lost = Block::at(Offset(1));
+    lost.to = Offset(2);
+    lost.is_incomplete = true;
+    replicas.disk.blocks.insert(Offset(2), Arc::new(lost)).unwrap();
+    store_with_wrong_predecessor(&mut replicas, Offset(3));
+
+    replace_by_copy(&mut replicas, ReadKind::Snapshot);
+    let Ok(block) = replicas.disk.block(Offset(3));
+    assert_eq!(block.records().last().unwrap().prev, Offset(2));
+}
+
 #[test]
 fn repaired_message_with_qos_0_does_not_displace_the_message_before_it() {
     let mut replicas = replicas_with_a_block_for_each(&[0, 1]);
