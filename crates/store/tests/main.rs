@@ -468,7 +468,9 @@ fn stated_predecessor(node: &Node, kind: fn(Offset) -> ReadKind) -> Option<Offse
     match node.read(kind(Offset(41)), Offset(42)).unwrap() {
         ReadResult::Chunk(chunk) => Some(chunk.retained[0].prev),
         ReadResult::Damaged => None,
-        other => panic!("{other:?} is not a chunk"),
+        other @ (ReadResult::Page(_) | ReadResult::Trim(_) | ReadResult::Missing) => {
+            panic!("{other:?} is not a chunk")
+        }
     }
 }
 
