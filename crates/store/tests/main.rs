@@ -462,24 +462,20 @@ fn repair_takes_no_totals_from_another_topic() {
     assert_eq!(node.messages().unwrap(), Some(node.expected()));
 }
 
-/// The predecessor that a read of this kind states for the last message of that replica, or `None` if it
-/// meets a damaged block.
-fn stated_predecessor(node: &Node, kind: fn(Offset) -> ReadKind) -> Option<Offset> {
-    match node.read(kind(Offset(41)), Offset(42)).unwrap() {
-        ReadResult::Chunk(chunk) => Some(chunk.retained[0].prev),
-        ReadResult::Damaged => None,
-        other @ (ReadResult::Page(_) | ReadResult::Trim(_) | ReadResult::Missing) => {
-            panic!("{other:?} is not a chunk")
-        }
-    }
+/// The predecessor that a read of this kind states for the last message of that replica.
+fn stated_predecessor(node: &Node, kind: fn(Offset) -> ReadKind) -> Offset {
+    let result = node.read(kind(Offset(41)), Offset(42)).unwrap();
+    let ReadResult::Chunk(chunk) = result else { panic!("{result:?} is not a chunk") };
+    chunk.retained[0].prev
 }
 
 #[test]
-fn copy_waits_for_a_damaged_block_that_hides_a_predecessor() {
+fn only_a_repair_is_told_a_predecessor_that_a_damaged_block_hides() {
     let mut node = node_with_an_interrupted_topic();
     repair_with_a_wrong_predecessor(&mut node, 2);
-    assert_eq!(stated_predecessor(&node, ReadKind::Snapshot), None);
-    assert_eq!(stated_predecessor(&node, ReadKind::Repair), Some(Offset(41)));
+    let log_start = Offset(21);
+    assert_eq!(stated_predecessor(&node, ReadKind::Snapshot), log_start);
+    assert_eq!(stated_predecessor(&node, ReadKind::Repair), Offset(41));
 }
 
 #[test]

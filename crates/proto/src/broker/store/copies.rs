@@ -39,13 +39,14 @@ impl<S: Source> Reader<'_, S> {
             }
             rule.retains(head, record)
         };
+        let is_repair = matches!(self.read.kind, ReadKind::Repair(_));
+        let incomplete_to = self.source.with_log(|log| log.header.incomplete_to)?;
         let clock = self.read.context.clock;
         let bytes_max = CHUNK_BYTES_PER_STEP * self.read.step as usize;
         let trims = Some(Box::new(self.rule.trims.clone()));
         let mut chunk = SnapshotChunk { from, trims, ..SnapshotChunk::default() };
         let mut bytes = 0;
         let mut removed: BTreeMap<SmolStr, Offset> = BTreeMap::new();
-        let mut unverified = Vec::new();
         chunk.to = self.scan(
             from,
             self.end,
@@ -62,13 +63,14 @@ impl<S: Source> Reader<'_, S> {
                         return Break(());
                     }
                     Scanned::Record(record, head) if is_copied(head, &record) => {
-                        // A repair derives the totals only once its search for the predecessor has ended.
-                        if record.lacks_totals() && record.prev > head.start {
-                            unverified.push((chunk.retained.len(), head.start));
-                        }
+                        let prev = if is_repair {
+                            predecessor_for_repair(&record, incomplete_to.min(from))
+                        } else {
+                            predecessor_for_copy(&record, head)
+                        };
                         let entry = record.to_entry(clock);
                         bytes += entry.bytes();
-                        chunk.retained.push(Retained { offset: record.offset, prev: record.prev, entry });
+                        chunk.retained.push(Retained { offset: record.offset, prev, entry });
                     }
                     // The record only waits for a sweep, so the receiver is told that it is removed.
                     Scanned::Record(record, _) => {
@@ -78,26 +80,8 @@ impl<S: Source> Reader<'_, S> {
                 Continue(())
             },
         )?;
-        for (index, log_start) in unverified {
-            self.withdraw_predecessor(&mut chunk.retained[index], log_start)?;
-        }
         self.add_removals(&mut chunk, removed)?;
         Ok(chunk)
-    }
-
-    /// Replaces the predecessor of a repaired message, which may belong to another topic, by the log start
-    /// offset of its topic. The receiver then links the message to the last one that it has of the topic.
-    /// With a predecessor that it lacks, it would discard all earlier ones.
-    fn withdraw_predecessor(&mut self, message: &mut Retained, log_start: Offset) -> Result<(), S::Error> {
-        // The receiver of a repair searches backwards from the stated offset, so that must not be too low.
-        if matches!(self.read.kind, ReadKind::Repair(_)) {
-            return Ok(());
-        }
-        // The readers of the copy have to meet an incomplete block too, so that they report its loss.
-        if !self.source.block(message.prev)?.is_incomplete {
-            message.prev = log_start;
-        }
-        Ok(())
     }
 
     /// Adds to a chunk up to where its topics have lost messages, so that the receiver can report the same
@@ -156,4 +140,21 @@ impl<S: Source> Reader<'_, S> {
         }
         Ok(())
     }
+}
+
+/// The predecessor to state for a replica that catches up, or for a backup. It must not be too high, because
+/// a receiver that lacks the predecessor discards all earlier messages of the topic.
+///
+/// A repaired record has totals only once its predecessor was found. Until then it may name an offset of
+/// another topic. With the log start offset instead, the receiver links it to the last message that it has.
+fn predecessor_for_copy(record: &Record<'_>, head: &Head) -> Offset {
+    if record.lacks_totals() { record.prev.min(head.start) } else { record.prev }
+}
+
+/// The predecessor to state for a repair. It must not be too low, because the receiver searches backwards
+/// from there, and its readers would skip a later one.
+///
+/// Up to `missed_to`, the receiver may have messages that this replica never had, and has linked past.
+fn predecessor_for_repair(record: &Record<'_>, missed_to: Offset) -> Offset {
+    record.prev.max(missed_to)
 }

@@ -150,7 +150,7 @@ impl<'a, S: Source> Neighbours<'a, S> {
 
     /// Links the first repaired record of each topic to the message that precedes it on this replica.
     ///
-    /// A replica without a head for a topic begins the topic at an offset that may belong to another topic.
+    /// A replica that may lack earlier messages of a topic states an offset that may belong to another topic.
     /// The true predecessor is never later, so one search goes backwards from there for all topics. If the
     /// search can't finish, the record names the offset that it has reached.
     fn correct_predecessors(&mut self, repaired: &mut [RepairedTopic<'_, '_>]) {
@@ -202,14 +202,11 @@ impl<'a, S: Source> Neighbours<'a, S> {
                 Some(_) if needs_run => return Err(Obstacle::PredecessorLacksTotals),
                 Some(_) => {}
                 None => {
-                    // `read` has just loaded the block that should have the predecessor.
-                    if !self.block.is_incomplete {
-                        return Err(Obstacle::PredecessorNotFound);
-                    }
-                    // The run may have begun before a block that was lost.
-                    if needs_run {
-                        return Err(Obstacle::Permanent);
-                    }
+                    // `read` has just loaded the block that should have the predecessor. If that block is
+                    // incomplete, the record may name another topic for good. Its missing totals tell copies
+                    // not to rely on that.
+                    let is_lost = self.block.is_incomplete;
+                    return Err(if is_lost { Obstacle::Permanent } else { Obstacle::PredecessorNotFound });
                 }
             }
         }

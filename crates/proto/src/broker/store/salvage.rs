@@ -137,7 +137,9 @@ impl SalvagedLog {
     pub fn skip(&mut self, to: Offset) {
         // No head may lead to the messages in them, so readers would not notice that they are missing.
         if self.lacks_summaries {
-            self.summary.header.evicted_to = self.summary.header.evicted_to.max(to);
+            let header = &mut self.summary.header;
+            header.evicted_to = header.evicted_to.max(to);
+            header.incomplete_to = header.incomplete_to.max(to);
         }
     }
 

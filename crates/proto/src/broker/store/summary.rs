@@ -105,8 +105,8 @@ pub(super) struct ReplicaState {
     pub(super) evicted_to: Offset,
     /// The same, but only for topics without a head, see [`SnapshotChunk::inherited_to`].
     pub(super) inherited_to: Offset,
-    /// The end of the last incomplete chunk of a snapshot. Up to here, a topic may lack a message and still
-    /// retain earlier ones.
+    /// The end of the last incomplete chunk of a snapshot, or of the last block that was lost together with
+    /// its heads. Up to here, a topic may lack a message and still retain earlier ones.
     pub(super) incomplete_to: Offset,
     pub(super) trims: Trims,
     /// The leader's last trim while the disk is too full to catch up. Its limits apply in addition, until the

@@ -1,4 +1,4 @@
-//! Repairs from a replica that had no earlier message of a topic. Such a replica names an offset as the
+//! Repairs from a replica that lacks earlier messages of a topic. Such a replica names an offset as the
 //! predecessor that may belong to another topic.
 
 use super::*;
@@ -20,16 +20,28 @@ fn replicas_with_a_block_for_each(topics: &[usize]) -> Replicas {
     replicas
 }
 
+/// Replaces the block of one message by what a repair makes of this chunk.
+fn repair_from(replicas: &mut Replicas, chunk: &SnapshotChunk) -> Arc<Block> {
+    let Ok(rewrite) = repair(&mut replicas.disk, chunk, START_MS);
+    let block = Arc::clone(&rewrite.blocks[0]);
+    replicas.disk.blocks.insert(chunk.to, Arc::clone(&block)).unwrap();
+    block
+}
+
 /// Repairs the block of one message from a replica that names the offset before it as its predecessor.
 fn repair_as_first_of_its_topic(replicas: &mut Replicas, offset: Offset) -> Arc<Block> {
     let prev = Offset(offset.0 - 1);
     let entry = Arc::new(replicas.entry(offset).clone());
     let retained = vec![Retained { offset, prev, entry }];
-    let chunk = SnapshotChunk { from: prev, to: offset, retained, ..SnapshotChunk::default() };
-    let Ok(rewrite) = repair(&mut replicas.disk, &chunk, START_MS);
-    let block = Arc::clone(&rewrite.blocks[0]);
-    replicas.disk.blocks.insert(offset, Arc::clone(&block)).unwrap();
-    block
+    repair_from(replicas, &SnapshotChunk { from: prev, to: offset, retained, ..SnapshotChunk::default() })
+}
+
+/// Leaves the block of one message as it is after damage that no other replica could repair.
+fn lose_block(replicas: &mut Replicas, offset: Offset) {
+    let mut lost = Block::at(Offset(offset.0 - 1));
+    lost.to = offset;
+    lost.is_incomplete = true;
+    replicas.disk.blocks.insert(offset, Arc::new(lost)).unwrap();
 }
 
 /// Leaves the block of one message as a repair does that could not yet correct its predecessor.
@@ -46,18 +58,25 @@ fn read_first_topic(replicas: &mut Replicas) -> Vec<Offset> {
     replicas.read_disk(&request, 4096).messages.iter().map(|message| message.0).collect()
 }
 
+fn read_chunk(replicas: &mut Replicas, kind: ReadKind) -> Box<SnapshotChunk> {
+    let clock = replicas.clock();
+    let result = replicas.disk.read(&replicas.classes, clock, 4096, kind);
+    let ReadResult::Chunk(chunk) = result else { panic!("it is not a chunk") };
+    chunk
+}
+
+/// Replaces the disk by another one, which first catches up with reads of this kind.
+fn replace_after_catching_up(replicas: &mut Replicas, mut other: Disk, kind: fn(Offset) -> ReadKind) {
+    while other.log.commit() < replicas.end() {
+        let chunk = read_chunk(replicas, kind(other.log.commit()));
+        other.apply(&Change::Snapshot(chunk));
+    }
+    replicas.disk = other;
+}
+
 /// Replaces the disk by a copy that is made with reads of this kind.
 fn replace_by_copy(replicas: &mut Replicas, kind: fn(Offset) -> ReadKind) {
-    let mut copy = Disk::new(1);
-    let mut from = Offset(0);
-    while from < replicas.end() {
-        let clock = replicas.clock();
-        let result = replicas.disk.read(&replicas.classes, clock, 4096, kind(from));
-        let ReadResult::Chunk(chunk) = result else { panic!("it is not a chunk") };
-        from = chunk.to;
-        copy.apply(&Change::Snapshot(chunk));
-    }
-    replicas.disk = copy;
+    replace_after_catching_up(replicas, Disk::new(1), kind);
 }
 
 #[test]
@@ -82,19 +101,38 @@ fn copy_keeps_the_earlier_messages_of_a_topic_if_the_repair_has_not_found_them()
     }
 }
 
-/// The predecessor may have been in the lost block, so the readers of the copy have to get there.
 #[test]
-fn copy_keeps_a_predecessor_in_an_incomplete_block() {
+fn replica_that_still_has_a_lost_block_keeps_its_messages_when_it_catches_up() {
+    let absent = replicas_with_a_block_for_each(&[0, 1, 1]);
+    let mut replicas = replicas_with_a_block_for_each(&[0, 1, 1, 0]);
+    lose_block(&mut replicas, Offset(3));
+    repair_as_first_of_its_topic(&mut replicas, Offset(4));
+
+    replace_after_catching_up(&mut replicas, absent.disk, ReadKind::Snapshot);
+    assert_eq!(read_first_topic(&mut replicas), [Offset(1), Offset(4)]);
+}
+
+#[test]
+fn copy_reports_a_gap_for_a_lost_predecessor_of_a_repaired_message() {
     let mut replicas = replicas_with_a_block_for_each(&[0, 0, 0]);
-    let mut lost = Block::at(Offset(1));
-    lost.to = Offset(2);
-    lost.is_incomplete = true;
-    replicas.disk.blocks.insert(Offset(2), Arc::new(lost)).unwrap();
-    store_with_wrong_predecessor(&mut replicas, Offset(3));
+    lose_block(&mut replicas, Offset(2));
+    repair_as_first_of_its_topic(&mut replicas, Offset(3));
 
     replace_by_copy(&mut replicas, ReadKind::Snapshot);
-    let Ok(block) = replicas.disk.block(Offset(3));
-    assert_eq!(block.records().last().unwrap().prev, Offset(2));
+    let request = PageRequest::new(name_of(&topic_name(0)), position(Offset(1)), None);
+    assert_eq!(replicas.read_disk(&request, 4096).losses.uncertain_to, Offset(2));
+}
+
+#[test]
+fn repair_does_not_skip_a_message_that_the_other_replica_never_had() {
+    let mut other = replicas_with_a_block_for_each(&[0, 0]);
+    lose_block(&mut other, Offset(2));
+    replace_by_copy(&mut other, ReadKind::Snapshot);
+    other.publish(0, Properties::default(), Vec::new());
+
+    let mut replicas = replicas_with_a_block_for_each(&[0, 0, 0]);
+    repair_from(&mut replicas, &read_chunk(&mut other, ReadKind::Repair(Offset(2))));
+    assert_eq!(read_first_topic(&mut replicas), [Offset(2), Offset(3)]);
 }
 
 #[test]
