@@ -32,7 +32,10 @@ use crate::settings::{BACKLOG_JOURNALS_MAX, StoreSettings};
 use heads::Pressure;
 use multibeam_proto::Time;
 use multibeam_proto::class::ClassId;
-use multibeam_proto::store::{self, Change, LogExtents, Read, ReadResult, Space, StoreStatus, Write};
+use multibeam_proto::replication::SnapshotChunk;
+use multibeam_proto::store::{
+    self, Change, Damage, LogExtents, Read, ReadKind, ReadResult, Space, StoreStatus, Write,
+};
 use multibeam_wire::link::StoreId;
 use redb::Database;
 use source::{ReplicaSource, Unreadable};
@@ -192,7 +195,7 @@ impl MessageStore {
         match store::read(&mut source, read, horizon_ms) {
             Ok(result) => Ok(result),
             // The status now lists the block, so that its shard asks other replicas for it.
-            Err(Unreadable::NeedsRepair) => Ok(ReadResult::Damaged),
+            Err(Unreadable::NeedsRepair(damage)) => self.read_despite(damage, read),
             Err(Unreadable::Gone) => {
                 debug!(
                     partition = %read.partition,
@@ -203,6 +206,16 @@ impl MessageStore {
             }
             Err(Unreadable::Fatal(error)) => Err(error),
         }
+    }
+
+    /// Answers a read that has met a damaged block. The blocks of another replica may have other ranges, so
+    /// its repair has to learn which part is missing here. It would otherwise give up all of its block.
+    fn read_despite(&self, damage: Damage, read: &Read) -> Result<ReadResult, StorageError> {
+        let ReadKind::Repair(from) = read.kind else { return Ok(ReadResult::Damaged) };
+        if damage.from > from {
+            return self.read(&Read { end: damage.from, ..read.clone() });
+        }
+        Ok(ReadResult::Chunk(Box::new(SnapshotChunk::lost(from, damage.to.min(read.end)))))
     }
 
     /// Whether these writes have to wait for a flush, which bounds the memory of unflushed messages and of

@@ -249,14 +249,18 @@ impl Node {
         });
     }
 
+    /// What it sends to a replica whose block with this range is damaged.
+    fn read_repair(&self, from: Offset, to: Offset) -> SnapshotChunk {
+        let result = self.read(ReadKind::Repair(from), to).unwrap();
+        let ReadResult::Chunk(chunk) = result else { panic!("{result:?} is not a chunk") };
+        *chunk
+    }
+
     /// Finds its damaged block, and repairs it from another replica.
     fn repair_from(&mut self, other: &Self) {
         assert_eq!(self.messages().unwrap(), None);
         let damage = *self.store().status().damaged.first().unwrap();
-        let ReadResult::Chunk(chunk) = other.read(ReadKind::Repair(damage.from), damage.to).unwrap() else {
-            panic!("the other replica is damaged too")
-        };
-        let repairs = vec![(damage, *chunk)];
+        let repairs = vec![(damage, other.read_repair(damage.from, damage.to))];
         self.store().write(vec![Write { context: self.context(), changes: Vec::new(), repairs }]).unwrap();
         self.settle();
     }
@@ -265,13 +269,7 @@ impl Node {
     fn give_up_block(&mut self) -> Damage {
         assert_eq!(self.messages().unwrap(), None);
         let damage = *self.store().status().damaged.first().unwrap();
-        let lost = SnapshotChunk {
-            from: damage.from,
-            to: damage.to,
-            evicted_to: damage.to,
-            ..SnapshotChunk::default()
-        };
-        let repairs = vec![(damage, lost)];
+        let repairs = vec![(damage, SnapshotChunk::lost(damage.from, damage.to))];
         self.store().write(vec![Write { context: self.context(), changes: Vec::new(), repairs }]).unwrap();
         self.settle();
         damage
@@ -348,6 +346,27 @@ fn damaged_block_is_reported_and_repaired() {
 }
 
 /// The first block has the oldest records of its topics, and the other one has records with predecessors.
+/// The other replica has one block for each message, and has lost only the second one.
+#[test]
+fn repair_from_a_damaged_replica_loses_only_what_both_lack() {
+    let (mut node, mut other) = (Node::new(KEEP_ALL), Node::new(KEEP_ALL));
+    for _ in 0..3 {
+        node.publish("topic.0").unwrap();
+        other.publish("topic.0").unwrap();
+        other.settle();
+    }
+    node.settle();
+    node.damage_block(0, |block| block.len() - 10);
+    other.damage_block(1, |block| block.len() - 10);
+
+    for _ in 0..3 {
+        node.repair_from(&other);
+    }
+    let mut expected = node.expected();
+    expected.remove(1);
+    assert_eq!(node.messages().unwrap(), Some(expected));
+}
+
 #[test]
 fn repaired_messages_are_displaced_like_others() {
     for block in [0, 2] {
@@ -470,7 +489,7 @@ fn stated_predecessor(node: &Node, kind: fn(Offset) -> ReadKind) -> Offset {
 }
 
 #[test]
-fn only_a_repair_is_told_a_predecessor_that_a_damaged_block_hides() {
+fn unverified_predecessor_is_sent_only_in_repairs() {
     let mut node = node_with_an_interrupted_topic();
     repair_with_a_wrong_predecessor(&mut node, 2);
     let log_start = Offset(21);

@@ -164,7 +164,7 @@ fn rebuilt_replica_admits_that_any_topic_may_have_had_messages_in_a_lost_block()
     assert!(chunk.to > Offset(0));
 }
 
-/// Without the heads of that block, the rebuilt replica may link later messages past it.
+/// Without the heads of that block, the rebuilt replica may name predecessors from before it.
 #[test]
 fn repair_from_a_rebuilt_replica_searches_its_lost_block_for_predecessors() {
     let mut node = Node::new(KEEP_ALL);
@@ -173,9 +173,19 @@ fn repair_from_a_rebuilt_replica_searches_its_lost_block_for_predecessors() {
     node.damage_block(1, |block| block.len() / 2);
     damage_summaries(&mut node);
     let [lost] = node.salvage().unwrap().lost[..] else { panic!("one block is lost") };
-    let after = node.read(ReadKind::Repair(lost.to), Offset(lost.to.0 + 1)).unwrap();
-    let ReadResult::Chunk(chunk) = after else { panic!("{after:?} is not a chunk") };
-    assert_eq!(chunk.retained[0].prev, lost.to);
+    assert_eq!(node.read_repair(lost.to, Offset(lost.to.0 + 1)).retained[0].prev, lost.to);
+}
+
+#[test]
+fn repair_from_a_rebuilt_replica_searches_a_block_that_it_had_given_up() {
+    let mut node = Node::new(KEEP_ALL);
+    node.run(200, 7).unwrap();
+    node.settle();
+    node.damage_block(1, |block| block.len() / 2);
+    let lost = node.give_up_block();
+    damage_summaries(&mut node);
+    node.salvage().unwrap();
+    assert_eq!(node.read_repair(lost.to, Offset(lost.to.0 + 1)).retained[0].prev, lost.to);
 }
 
 #[test]

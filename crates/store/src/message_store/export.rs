@@ -105,10 +105,7 @@ impl MessageStore {
                 result => return result,
             }
             // A repair without messages replaces the block by an empty one, which readers report as a gap.
-            let give_up = |damage: &Damage| {
-                let Damage { from, to, .. } = *damage;
-                (*damage, SnapshotChunk { from, to, evicted_to: to, ..SnapshotChunk::default() })
-            };
+            let give_up = |damage: &Damage| (*damage, SnapshotChunk::lost(damage.from, damage.to));
             let repairs = self.status().damaged.iter().map(give_up).collect();
             self.write(vec![Write { context: context.clone(), changes: Vec::new(), repairs }])?;
             self.maintain(context.clock.now)?;

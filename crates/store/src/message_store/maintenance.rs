@@ -315,7 +315,7 @@ impl MessageStore {
             let kept_bytes: usize = rewrite.blocks.iter().map(|block| block.bytes()).sum();
             match result {
                 // The blocks before one that needs a repair are swept, and their heads already say so.
-                Ok(()) | Err(Unreadable::NeedsRepair) if !rewrite.removed.is_empty() => {
+                Ok(()) | Err(Unreadable::NeedsRepair(_)) if !rewrite.removed.is_empty() => {
                     debug!(
                         %partition,
                         blocks = rewrite.removed.len(),
@@ -325,7 +325,7 @@ impl MessageStore {
                     );
                     rewrites.push((source.number, rewrite))
                 }
-                Ok(()) | Err(Unreadable::NeedsRepair | Unreadable::Gone) => {}
+                Ok(()) | Err(Unreadable::NeedsRepair(_) | Unreadable::Gone) => {}
                 Err(Unreadable::Fatal(error)) => return Err(error),
             }
             read_bytes += source.read_bytes.max(2 * kept_bytes);

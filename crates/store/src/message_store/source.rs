@@ -19,7 +19,7 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub(super) enum Unreadable {
     /// The block has a wrong checksum. The status of the store now asks for a repair, and the store goes on.
-    NeedsRepair,
+    NeedsRepair(Damage),
     /// The replica has been deleted, or has begun another generation.
     Gone,
     /// The disk has failed or the structure of the file is damaged, so the node has to stop.
@@ -37,7 +37,7 @@ impl Unreadable {
     /// Returns an error only if the store can't go on.
     pub(super) fn fail_if_fatal(self) -> Result<(), StorageError> {
         match self {
-            Self::NeedsRepair | Self::Gone => Ok(()),
+            Self::NeedsRepair(_) | Self::Gone => Ok(()),
             Self::Fatal(error) => Err(error),
         }
     }
@@ -132,7 +132,7 @@ impl Source for ReplicaSource<'_> {
             return Err(Unreadable::Fatal(StorageError::fatal_damage("the key of a block is wrong")));
         }
         state.add_damage(damage);
-        Err(Unreadable::NeedsRepair)
+        Err(Unreadable::NeedsRepair(damage))
     }
 
     /// Returns a block of archived heads of topics, or `None` if it has been replaced. It is fatal if both of

@@ -68,7 +68,7 @@ pub(crate) enum PeerMessage<E = Arc<Entry>> {
     /// To another replica: the sender needs the messages of a block that is damaged on its disk. It also
     /// names its last committed entry.
     ReadRepair(Damage, Option<EntryId>),
-    /// The messages of that block, or `None` if the sender has no intact copy either.
+    /// The messages of that block or of a first part of it, or `None` if the sender has none of them.
     Repair(Damage, Option<Box<SnapshotChunk<E>>>),
     /// To the upstream node: send a [`PeerMessage::Progress`] to the readers of this topic log.
     RequestProgress(TopicLogName),

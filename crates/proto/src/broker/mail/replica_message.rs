@@ -233,6 +233,12 @@ impl<E> ReplicaMessage<E> {
 }
 
 impl SnapshotChunk {
+    /// The chunk that says in a repair that the messages after `from` and up to `to` are lost.
+    #[must_use]
+    pub fn lost(from: Offset, to: Offset) -> Self {
+        Self { from, to, evicted_to: to, ..Self::default() }
+    }
+
     /// The size of its messages and last values.
     pub(crate) fn entry_bytes(&self) -> usize {
         let retained = self.retained.iter().map(|retained| &retained.entry);

@@ -119,7 +119,8 @@ pub enum ReadKind {
     Page(PageRequest),
     /// The messages after an offset, for a replica that catches up.
     Snapshot(Offset),
-    /// The messages after an offset, for a replica whose copy of them is damaged.
+    /// The messages after an offset, for a replica whose copy of them is damaged. The chunk ends before a
+    /// block that is damaged here too. If that is the first one, the chunk reports its range as lost.
     Repair(Offset),
     /// The messages after an offset, for a backup. They include those that only messages after [`Read::end`]
     /// have displaced.

@@ -1,8 +1,8 @@
 //! Repairs: a replica whose block is damaged gets the messages of that block from another replica (D16).
 //!
 //! Committed messages are the same on all replicas, so the replica stays in sync, and readers of the block
-//! wait. Its messages are given up only when all other in-sync replicas have said that they have no intact
-//! copy either.
+//! wait. A message is given up only when all other in-sync replicas have said that they have no intact copy
+//! of it either. An answer may cover only a first part of the block. The rest is then a new damaged block.
 
 use super::Partitions;
 use super::storage::{AT_ONCE, Reader};
@@ -11,8 +11,8 @@ use crate::broker::mail::replica_message::{EntryId, SnapshotChunk};
 use crate::broker::mail::store::{Damage, ReadKind, ReadResult};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
-use multibeam_wire::Position;
 use multibeam_wire::link::NodeId;
+use multibeam_wire::{Offset, Position};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tracing::debug;
@@ -29,8 +29,35 @@ pub(super) struct Repairs {
 #[derive(Debug, Default)]
 struct Repair {
     next_request: Time,
-    /// The nodes that have no intact copy either.
-    refused_by: Vec<NodeId>,
+    /// The nodes that have no intact copy either, each with the offset up to which it has none.
+    refused_by: BTreeMap<NodeId, Offset>,
+}
+
+impl Repair {
+    /// Returns the chunk in the answer of another replica, or records the answer as a refusal.
+    fn accept(
+        &mut self,
+        peer: NodeId,
+        damage: Damage,
+        chunk: Option<Box<SnapshotChunk>>,
+    ) -> Option<Box<SnapshotChunk>> {
+        // The store relies on the order and the range of the messages, and they come from another node.
+        let chunk =
+            chunk.filter(|chunk| chunk.from == damage.from && chunk.to <= damage.to && chunk.is_ordered());
+        let refused_to = match chunk {
+            // That replica has lost these messages too, while a third one may still have them.
+            Some(chunk) if chunk.evicted_to > chunk.from && chunk.retained.is_empty() => chunk.to,
+            Some(chunk) => return Some(chunk),
+            None => damage.to,
+        };
+        self.refused_by.insert(peer, refused_to);
+        None
+    }
+
+    /// The offset up to which none of the nodes that have answered has the messages of the block.
+    fn lost_to(&self, damage: Damage) -> Offset {
+        self.refused_by.values().copied().fold(damage.to, Offset::min)
+    }
 }
 
 impl Repairs {
@@ -58,8 +85,8 @@ impl Partitions<'_> {
     }
 
     /// Sends the requests for one block if they are due. If no living in-sync replica is left to ask, it lets
-    /// the store replace the block by an empty one, for which readers get a gap. Both are repeated until the
-    /// store no longer reports the damage.
+    /// the store replace the part that none has by an empty block, for which readers get a gap. Both are
+    /// repeated until the store no longer reports the damage.
     fn request_repair(&mut self, damage: Damage, now: Time) {
         let state = &mut *self.state;
         let routes = self.turn.routes();
@@ -74,23 +101,13 @@ impl Partitions<'_> {
         else {
             return;
         };
-        let may_have_copy = |node: &NodeId| *node != routes.own.node && !repair.refused_by.contains(node);
+        let may_have_copy = |node: &NodeId| *node != routes.own.node && !repair.refused_by.contains_key(node);
         let others: Vec<NodeId> =
             record.in_sync.iter().map(|replica| replica.node).filter(may_have_copy).collect();
         // Dead replicas never answer, so the block is lost once no others are left.
         if others.len() <= record.dead || mutations::on(Mutation::DamageNotRepaired) {
-            debug!(
-                %partition,
-                from = damage.from.0,
-                to = damage.to.0,
-                "giving up the messages of a damaged block"
-            );
-            let lost = SnapshotChunk {
-                from: damage.from,
-                to: damage.to,
-                evicted_to: damage.to,
-                ..SnapshotChunk::default()
-            };
+            let lost = SnapshotChunk::lost(damage.from, repair.lost_to(damage));
+            debug!(%partition, from = lost.from.0, to = lost.to.0, "giving up the messages of a damaged block");
             state.storage.repairs.push((damage, lost));
             state.storage.write_by(AT_ONCE);
         }
@@ -151,11 +168,10 @@ impl Partitions<'_> {
     pub(super) fn answer_repair(&mut self, peer: NodeId, damage: Damage, result: ReadResult) {
         let partition = damage.partition;
         let chunk = match result {
-            ReadResult::Chunk(chunk) => Some(chunk),
-            // The block is damaged here too, which the other node counts as a refusal.
-            ReadResult::Damaged => None,
+            ReadResult::Chunk(chunk) => chunk,
             // The replica was reset or deleted since the request. The other node will ask again if it has to.
-            ReadResult::Page(_) | ReadResult::Trim(_) | ReadResult::Missing => {
+            // The last three never answer such a read.
+            ReadResult::Missing | ReadResult::Damaged | ReadResult::Page(_) | ReadResult::Trim(_) => {
                 debug!(
                     %partition,
                     %peer,
@@ -164,12 +180,11 @@ impl Partitions<'_> {
                 return;
             }
         };
-        self.outbox.answer(peer, partition, PeerMessage::Repair(damage, chunk));
+        self.outbox.answer(peer, partition, PeerMessage::Repair(damage, Some(chunk)));
     }
 
-    /// Handles the answer of another replica. It has no chunk if it has no intact copy either. A usable chunk
-    /// goes to the store with the next write. After any other answer, that node is not asked again for this
-    /// block.
+    /// Handles the answer of another replica. A usable chunk goes to the store with the next write. After any
+    /// other answer, that node is not asked again for this block.
     pub(crate) fn handle_repair(&mut self, peer: NodeId, damage: Damage, chunk: Option<Box<SnapshotChunk>>) {
         let partition = damage.partition;
         // All other replicas were asked at once, so another answer may have repaired the block already.
@@ -177,27 +192,34 @@ impl Partitions<'_> {
             debug!(%partition, %peer, "ignoring a repair of a block that is not damaged");
             return;
         };
-        // The store relies on the order and the range of the messages, and they come from another node.
-        let fits =
-            |chunk: &SnapshotChunk| chunk.from == damage.from && chunk.to <= damage.to && chunk.is_ordered();
-        // That replica may have given the block up, while a third one still has it.
-        let is_lost = |chunk: &SnapshotChunk| chunk.evicted_to > chunk.from && chunk.retained.is_empty();
-        match chunk.filter(|chunk| fits(chunk) && !is_lost(chunk)) {
-            Some(chunk) => {
-                debug!(%partition, %peer, from = chunk.from.0, to = chunk.to.0, "repairing a damaged block");
-                self.state.storage.repairs.push((damage, *chunk));
-                self.state.storage.write_by(AT_ONCE);
-            }
-            None if repair.refused_by.contains(&peer) => {}
-            None => {
-                debug!(
-                    %partition,
-                    %peer,
-                    to = damage.to.0,
-                    "another replica has no usable copy of a damaged block"
-                );
-                repair.refused_by.push(peer);
-            }
+        let Some(chunk) = repair.accept(peer, damage, chunk) else {
+            debug!(%partition, %peer, to = damage.to.0, "another replica has no usable copy of a damaged block");
+            return;
+        };
+        debug!(%partition, %peer, from = chunk.from.0, to = chunk.to.0, "repairing a damaged block");
+        self.state.storage.repairs.push((damage, *chunk));
+        self.state.storage.write_by(AT_ONCE);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::class::PartitionId;
+    use multibeam_wire::Generation;
+
+    #[test]
+    fn only_the_messages_that_all_replicas_lack_are_given_up() {
+        let partition = PartitionId::from_number(0);
+        let damage = Damage { partition, generation: Generation(1), from: Offset(1), to: Offset(9) };
+        let mut repair = Repair::default();
+        assert_eq!(repair.accept(NodeId(1), damage, None), None);
+        assert_eq!(repair.lost_to(damage), damage.to);
+
+        for (peer, to) in [(NodeId(2), Offset(3)), (NodeId(3), Offset(5))] {
+            let lost = Box::new(SnapshotChunk::lost(damage.from, to));
+            assert_eq!(repair.accept(peer, damage, Some(lost)), None);
         }
+        assert_eq!(repair.lost_to(damage), Offset(3));
     }
 }

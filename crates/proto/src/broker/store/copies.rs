@@ -145,16 +145,17 @@ impl<S: Source> Reader<'_, S> {
 /// The predecessor to state for a replica that catches up, or for a backup. It must not be too high, because
 /// a receiver that lacks the predecessor discards all earlier messages of the topic.
 ///
-/// A repaired record has totals only once its predecessor was found. Until then it may name an offset of
-/// another topic. With the log start offset instead, the receiver links it to the last message that it has.
+/// A repaired record may name an offset of another topic for as long as it lacks its
+/// [totals](super::block::Totals). With the log start offset instead, the receiver takes the last message
+/// that it has of the topic.
 fn predecessor_for_copy(record: &Record<'_>, head: &Head) -> Offset {
     if record.lacks_totals() { record.prev.min(head.start) } else { record.prev }
 }
 
 /// The predecessor to state for a repair. It must not be too low, because the receiver searches backwards
-/// from there, and its readers would skip a later one.
+/// from there, and its readers would skip any message in between.
 ///
-/// Up to `missed_to`, the receiver may have messages that this replica never had, and has linked past.
+/// Up to `missed_to`, this replica may lack messages that the receiver has, so its records may skip them.
 fn predecessor_for_repair(record: &Record<'_>, missed_to: Offset) -> Offset {
     record.prev.max(missed_to)
 }

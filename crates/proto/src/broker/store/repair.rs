@@ -37,6 +37,10 @@ pub fn repair<S: Source>(source: &mut S, chunk: &SnapshotChunk, wall_ms: u64) ->
         for (topic, to) in &chunk.emptied {
             log.remove_up_to(topic, *to, wall_ms);
         }
+        // The records of an incomplete block may skip a predecessor, so their readers would not notice it.
+        if chunk.is_incomplete {
+            log.header.evicted_to = log.header.evicted_to.max(chunk.to);
+        }
         // The new block is stored with a flush, which needs a summary of this replica.
         log.mark_changed();
     })?;

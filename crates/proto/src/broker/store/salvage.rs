@@ -109,6 +109,9 @@ impl SalvagedLog {
             // say of which topic.
             let evicted_to = &mut self.summary.header.evicted_to;
             *evicted_to = last_offset_without_record(block).unwrap_or_default().max(*evicted_to);
+            if block.is_incomplete {
+                self.skip(block.to);
+            }
         }
         let mut copy = Block::at(after);
         for record in block.records().filter(|record| record.offset > after) {
@@ -133,7 +136,7 @@ impl SalvagedLog {
         copy
     }
 
-    /// The next blocks, up to an offset, can't be read.
+    /// The next blocks, up to an offset, can't be read or lack messages.
     pub fn skip(&mut self, to: Offset) {
         // No head may lead to the messages in them, so readers would not notice that they are missing.
         if self.lacks_summaries {

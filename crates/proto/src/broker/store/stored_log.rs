@@ -372,7 +372,8 @@ impl StoredLog {
         // If the limits have changed since the topic's last message, the head keeps its totals of that
         // moment. What the former limits had displaced then stays removed.
         head.save_totals(&self.header.trims, offset);
-        // The record still points to a lost predecessor, so that its readers meet the incomplete block.
+        // If the sender has named a lost predecessor, the record points to it, so that its readers meet the
+        // incomplete block. Otherwise they get their gap from `evicted_to`.
         head.last = head.last.max(prev);
         // A purge removes all earlier messages of its topic, and makes the sweep that erases them due sooner.
         if entry.is_purge() && !head.is_empty() {

@@ -20,7 +20,7 @@ fn replicas_with_a_block_for_each(topics: &[usize]) -> Replicas {
     replicas
 }
 
-/// Replaces the block of one message by what a repair makes of this chunk.
+/// Replaces a block by what a repair makes of this chunk.
 fn repair_from(replicas: &mut Replicas, chunk: &SnapshotChunk) -> Arc<Block> {
     let Ok(rewrite) = repair(&mut replicas.disk, chunk, START_MS);
     let block = Arc::clone(&rewrite.blocks[0]);
@@ -133,6 +133,19 @@ fn repair_does_not_skip_a_message_that_the_other_replica_never_had() {
     let mut replicas = replicas_with_a_block_for_each(&[0, 0, 0]);
     repair_from(&mut replicas, &read_chunk(&mut other, ReadKind::Repair(Offset(2))));
     assert_eq!(read_first_topic(&mut replicas), [Offset(2), Offset(3)]);
+}
+
+#[test]
+fn repair_from_an_incomplete_block_reports_a_gap_for_a_skipped_predecessor() {
+    let mut replicas = replicas_with_a_block_for_each(&[0, 0, 0]);
+    let entry = Arc::new(replicas.entry(Offset(3)).clone());
+    let retained = vec![Retained { offset: Offset(3), prev: Offset(1), entry }];
+    let chunk = SnapshotChunk { retained, is_incomplete: true, ..SnapshotChunk::lost(Offset(1), Offset(3)) };
+    replicas.disk.blocks.remove(&Offset(2));
+    repair_from(&mut replicas, &chunk);
+
+    let request = PageRequest::new(name_of(&topic_name(0)), position(Offset(1)), None);
+    assert!(replicas.read_disk(&request, 4096).losses.uncertain_to >= Offset(2));
 }
 
 #[test]
