@@ -195,7 +195,7 @@ impl MessageStore {
         match store::read(&mut source, read, horizon_ms) {
             Ok(result) => Ok(result),
             // The status now lists the block, so that its shard asks other replicas for it.
-            Err(Unreadable::NeedsRepair(damage)) => self.read_despite(damage, read),
+            Err(Unreadable::NeedsRepair(damage)) => self.answer_damaged_read(damage, read),
             Err(Unreadable::Gone) => {
                 debug!(
                     partition = %read.partition,
@@ -208,9 +208,9 @@ impl MessageStore {
         }
     }
 
-    /// Answers a read that has met a damaged block. The blocks of another replica may have other ranges, so
-    /// its repair has to learn which part is missing here. It would otherwise give up all of its block.
-    fn read_despite(&self, damage: Damage, read: &Read) -> Result<ReadResult, StorageError> {
+    /// Answers a read that has met a damaged block. A repair is told which range is missing here, because the
+    /// node that asks may have a larger block, and would otherwise give up all of it.
+    fn answer_damaged_read(&self, damage: Damage, read: &Read) -> Result<ReadResult, StorageError> {
         let ReadKind::Repair(from) = read.kind else { return Ok(ReadResult::Damaged) };
         if damage.from > from {
             return self.read(&Read { end: damage.from, ..read.clone() });

@@ -345,7 +345,6 @@ fn damaged_block_is_reported_and_repaired() {
     assert_eq!(node.messages().unwrap(), Some(node.expected()));
 }
 
-/// The first block has the oldest records of its topics, and the other one has records with predecessors.
 /// The other replica has one block for each message, and has lost only the second one.
 #[test]
 fn repair_from_a_damaged_replica_loses_only_what_both_lack() {
@@ -359,14 +358,16 @@ fn repair_from_a_damaged_replica_loses_only_what_both_lack() {
     node.damage_block(0, |block| block.len() - 10);
     other.damage_block(1, |block| block.len() - 10);
 
-    for _ in 0..3 {
+    for remaining in [1, 1, 0] {
         node.repair_from(&other);
+        assert_eq!(node.store().status().damaged.len(), remaining);
     }
     let mut expected = node.expected();
     expected.remove(1);
     assert_eq!(node.messages().unwrap(), Some(expected));
 }
 
+/// The first block has the oldest records of its topics, and the other one has records with predecessors.
 #[test]
 fn repaired_messages_are_displaced_like_others() {
     for block in [0, 2] {

@@ -15,6 +15,7 @@ use crate::tables::{self, BLOCKS, begin_write};
 use multibeam_proto::Time;
 use multibeam_proto::class::PartitionId;
 use multibeam_proto::store::{self, Context, Damage, Flush, Rewrite, Source, Space, Summary, SweepLimits};
+use multibeam_wire::Offset;
 use multibeam_wire::link::{Incarnation, StoreId};
 use redb::{ReadableDatabase, WriteTransaction};
 use std::sync::Arc;
@@ -31,8 +32,8 @@ type Rewrites = Vec<(u64, Rewrite)>;
 #[derive(Default)]
 struct Repairs {
     rewrites: Rewrites,
-    /// The partitions whose damage ends once the rewrites are stored.
-    partitions: Vec<PartitionId>,
+    /// The damaged blocks, each with the offset up to which the rewrites replace it.
+    replaced: Vec<(Damage, Offset)>,
 }
 
 impl MessageStore {
@@ -181,7 +182,7 @@ impl MessageStore {
         horizon_ms: u64,
         wall_ms: u64,
     ) -> Result<bool, StorageError> {
-        let Repairs { mut rewrites, partitions: repaired } = self.build_repairs(wall_ms)?;
+        let Repairs { mut rewrites, replaced } = self.build_repairs(wall_ms)?;
         let is_sweeping = self.sweep(context, horizon_ms, wall_ms, &mut rewrites)?;
         // The head of a topic names its last record. Idle heads move from memory to the file when their
         // budget is short.
@@ -206,12 +207,12 @@ impl MessageStore {
             state = lock(&self.state);
         }
         // This follows the flush, because a read would otherwise still find the damaged block.
-        repaired.into_iter().for_each(|partition| state.end_damage(partition));
+        replaced.into_iter().for_each(|(damage, to)| state.end_repair(damage, to));
         Ok(is_sweeping || has_chores(catalog))
     }
 
     /// Turns the messages that other replicas have sent into blocks. A repair that is no longer needed is
-    /// dropped. One without any messages gives its block up. The damage stays listed until the caller has
+    /// dropped. One without any messages gives its range up. The damage stays listed until the caller has
     /// flushed the result.
     fn build_repairs(&self, wall_ms: u64) -> Result<Repairs, StorageError> {
         let received = std::mem::take(&mut lock(&self.state).repairs);
@@ -227,8 +228,8 @@ impl MessageStore {
                 continue;
             };
             // Several replicas may have answered.
-            if repairs.partitions.contains(&partition) || !lock(&self.state).status.damaged.contains(&damage)
-            {
+            let is_replaced = repairs.replaced.iter().any(|(other, _)| other.partition == partition);
+            if is_replaced || !lock(&self.state).status.damaged.contains(&damage) {
                 log_ignored("the block is no longer damaged");
                 continue;
             }
@@ -241,7 +242,7 @@ impl MessageStore {
                 }
             }
             let mut state = lock(&self.state);
-            repairs.partitions.push(partition);
+            repairs.replaced.push((damage, chunk.to));
             let after = from.0;
             let to = chunk.to.0;
             if chunk.evicted_to > from && chunk.retained.is_empty() {

@@ -15,6 +15,7 @@ use multibeam_proto::replication::SnapshotChunk;
 use multibeam_proto::store::{
     Change, Context, Damage, FlushPace, Headroom, RefusedUsers, Space, StoreStatus, StoredLog,
 };
+use multibeam_wire::Offset;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tracing::debug;
@@ -50,7 +51,7 @@ pub struct StoreMetrics {
     /// Blocks that are known to be damaged and are not repaired yet.
     pub damaged_blocks: u64,
     pub repaired_blocks: u64,
-    /// Damaged blocks of which no replica had an intact copy.
+    /// Damaged blocks, or parts of them, of which no replica had an intact copy.
     pub lost_blocks: u64,
 }
 
@@ -222,7 +223,20 @@ impl State {
         self.status.damaged.iter().any(|damage| damage.partition == partition)
     }
 
-    pub(super) fn end_damage(&mut self, partition: PartitionId) {
+    /// A damaged block has been replaced up to an offset. Its rest is listed at once, because no read may
+    /// come for it while the other replicas still have it.
+    pub(super) fn end_repair(&mut self, damage: Damage, to: Offset) {
+        // The replica may have been replaced during the flush.
+        if !self.status.damaged.contains(&damage) {
+            return;
+        }
+        self.end_damage(damage.partition);
+        if to < damage.to {
+            self.add_damage(Damage { from: to, ..damage });
+        }
+    }
+
+    fn end_damage(&mut self, partition: PartitionId) {
         // Changing the status copies it while the shards share it, so it is left alone if nothing changes.
         if self.is_damaged(partition) {
             Arc::make_mut(&mut self.status).damaged.retain(|damage| damage.partition != partition);

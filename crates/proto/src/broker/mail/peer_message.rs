@@ -68,7 +68,8 @@ pub(crate) enum PeerMessage<E = Arc<Entry>> {
     /// To another replica: the sender needs the messages of a block that is damaged on its disk. It also
     /// names its last committed entry.
     ReadRepair(Damage, Option<EntryId>),
-    /// The messages of that block or of a first part of it, or `None` if the sender has none of them.
+    /// A chunk for that block or for a first part of it, which may report its messages as lost. It is `None`
+    /// if the log of the sender ends before the block.
     Repair(Damage, Option<Box<SnapshotChunk<E>>>),
     /// To the upstream node: send a [`PeerMessage::Progress`] to the readers of this topic log.
     RequestProgress(TopicLogName),

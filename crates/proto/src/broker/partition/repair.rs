@@ -35,7 +35,7 @@ struct Repair {
 
 impl Repair {
     /// Returns the chunk in the answer of another replica, or records the answer as a refusal.
-    fn accept(
+    fn handle_answer(
         &mut self,
         peer: NodeId,
         damage: Damage,
@@ -107,7 +107,12 @@ impl Partitions<'_> {
         // Dead replicas never answer, so the block is lost once no others are left.
         if others.len() <= record.dead || mutations::on(Mutation::DamageNotRepaired) {
             let lost = SnapshotChunk::lost(damage.from, repair.lost_to(damage));
-            debug!(%partition, from = lost.from.0, to = lost.to.0, "giving up the messages of a damaged block");
+            debug!(
+                %partition,
+                from = lost.from.0,
+                to = lost.to.0,
+                "giving up the messages of a damaged block"
+            );
             state.storage.repairs.push((damage, lost));
             state.storage.write_by(AT_ONCE);
         }
@@ -140,11 +145,13 @@ impl Partitions<'_> {
             debug!(%partition, %peer, "ignoring a request to repair a generation that is not on this disk");
             return;
         }
-        // The store reads the messages, and `answer_repair` sends them.
-        if replication.applied() >= damage.to {
-            let needs = Position { generation: damage.generation, offset: damage.to };
+        // The store reads the messages, and `answer_repair` sends them. If this replica has only the first
+        // ones, a refusal would let the other node give those up too.
+        let end = replication.applied().min(damage.to);
+        if end > damage.from {
+            let needs = Position { generation: damage.generation, offset: end };
             let kind = ReadKind::Repair(damage.from);
-            self.state.storage.queue_read(Reader::Repair(peer, damage), partition, needs, damage.to, kind);
+            self.state.storage.queue_read(Reader::Repair(peer, damage), partition, needs, end, kind);
             return;
         }
         debug!(%partition, %peer, to = damage.to.0, "cannot repair messages that are not committed here");
@@ -169,8 +176,8 @@ impl Partitions<'_> {
         let partition = damage.partition;
         let chunk = match result {
             ReadResult::Chunk(chunk) => chunk,
-            // The replica was reset or deleted since the request. The other node will ask again if it has to.
-            // The last three never answer such a read.
+            // `Missing` means that the replica was reset or deleted since the request. The other node will
+            // ask again if it has to. The store gives none of the other results for a repair.
             ReadResult::Missing | ReadResult::Damaged | ReadResult::Page(_) | ReadResult::Trim(_) => {
                 debug!(
                     %partition,
@@ -192,8 +199,13 @@ impl Partitions<'_> {
             debug!(%partition, %peer, "ignoring a repair of a block that is not damaged");
             return;
         };
-        let Some(chunk) = repair.accept(peer, damage, chunk) else {
-            debug!(%partition, %peer, to = damage.to.0, "another replica has no usable copy of a damaged block");
+        let Some(chunk) = repair.handle_answer(peer, damage, chunk) else {
+            debug!(
+                %partition,
+                %peer,
+                to = damage.to.0,
+                "another replica has no usable copy of a damaged block"
+            );
             return;
         };
         debug!(%partition, %peer, from = chunk.from.0, to = chunk.to.0, "repairing a damaged block");
@@ -213,12 +225,12 @@ mod tests {
         let partition = PartitionId::from_number(0);
         let damage = Damage { partition, generation: Generation(1), from: Offset(1), to: Offset(9) };
         let mut repair = Repair::default();
-        assert_eq!(repair.accept(NodeId(1), damage, None), None);
+        assert_eq!(repair.handle_answer(NodeId(1), damage, None), None);
         assert_eq!(repair.lost_to(damage), damage.to);
 
         for (peer, to) in [(NodeId(2), Offset(3)), (NodeId(3), Offset(5))] {
             let lost = Box::new(SnapshotChunk::lost(damage.from, to));
-            assert_eq!(repair.accept(peer, damage, Some(lost)), None);
+            assert_eq!(repair.handle_answer(peer, damage, Some(lost)), None);
         }
         assert_eq!(repair.lost_to(damage), Offset(3));
     }
