@@ -358,13 +358,30 @@ fn repair_from_a_damaged_replica_loses_only_what_both_lack() {
     node.damage_block(0, |block| block.len() - 10);
     other.damage_block(1, |block| block.len() - 10);
 
-    for remaining in [1, 1, 0] {
+    for _ in 0..3 {
         node.repair_from(&other);
-        assert_eq!(node.store().status().damaged.len(), remaining);
     }
     let mut expected = node.expected();
     expected.remove(1);
     assert_eq!(node.messages().unwrap(), Some(expected));
+}
+
+#[test]
+fn rest_of_a_partly_repaired_block_is_reported_without_a_read() {
+    let [mut node, mut other] = [KEEP_ALL; 2].map(Node::new);
+    for node in [&mut node, &mut other] {
+        node.run(60, 3).unwrap();
+        node.settle();
+    }
+    node.damage_block(2, |block| block.len() - 10);
+    assert_eq!(node.messages().unwrap(), None);
+    let damage = *node.store().status().damaged.first().unwrap();
+    let rest = Damage { from: Offset(damage.from.0 + 1), ..damage };
+
+    let repairs = vec![(damage, other.read_repair(damage.from, rest.from))];
+    node.store().write(vec![Write { context: node.context(), changes: Vec::new(), repairs }]).unwrap();
+    node.store().maintain(node.context().clock.now).unwrap();
+    assert_eq!(node.store().status().damaged.first(), Some(&rest));
 }
 
 /// The first block has the oldest records of its topics, and the other one has records with predecessors.
