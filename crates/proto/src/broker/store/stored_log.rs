@@ -17,7 +17,7 @@ use super::sweep::Sweep;
 use super::waypoints::Waypoints;
 use crate::broker::base::entry::Entry;
 use crate::broker::mail::replica_message::EntryId;
-use crate::broker::mail::replica_message::{SnapshotChunk, StoredNumber};
+use crate::broker::mail::replica_message::{Retained, SnapshotChunk, StoredNumber};
 use crate::broker::mail::store::{CellKey, Change, LogExtent, UserAmounts};
 use crate::mutations::{self, Mutation};
 use multibeam_wire::{Generation, Offset};
@@ -333,7 +333,8 @@ impl StoredLog {
         }
         for retained in &chunk.retained {
             // `prev` says whether a parent had evicted earlier messages of this topic.
-            self.add_message(retained.offset, retained.prev, self.header.evicted_to, &retained.entry);
+            let prev = self.predecessor_of(retained);
+            self.add_message(retained.offset, prev, self.header.evicted_to, &retained.entry);
         }
         self.header.commit = chunk.to;
         self.header.is_copying = true;
@@ -357,6 +358,14 @@ impl StoredLog {
         }
     }
 
+    /// The predecessor of a copied message. A sender that does not know it states an offset before the last
+    /// message of the topic. It may then have been in the last incomplete chunk.
+    fn predecessor_of(&self, message: &Retained) -> Offset {
+        let is_unknown = self.heads.get(&message.entry.topic).is_some_and(|head| message.prev < head.last);
+        let incomplete_to = self.header.incomplete_to;
+        if is_unknown && incomplete_to < message.offset { incomplete_to } else { message.prev }
+    }
+
     /// Adds a committed message. `prev` is the one before it in its topic, if this replica may have missed
     /// that. A topic without a head may have had messages up to `evicted_to`.
     fn add_message(&mut self, offset: Offset, prev: Offset, evicted_to: Offset, entry: &Entry) {
@@ -372,8 +381,7 @@ impl StoredLog {
         // If the limits have changed since the topic's last message, the head keeps its totals of that
         // moment. What the former limits had displaced then stays removed.
         head.save_totals(&self.header.trims, offset);
-        // If the sender has named a lost predecessor, the record points to it, so that its readers meet the
-        // incomplete block. Otherwise they get their gap from `evicted_to`.
+        // The record still points to a lost predecessor, so that its readers meet the incomplete block.
         head.last = head.last.max(prev);
         // A purge removes all earlier messages of its topic, and makes the sweep that erases them due sooner.
         if entry.is_purge() && !head.is_empty() {

@@ -346,6 +346,11 @@ impl Leader {
         }
     }
 
+    /// Whether it no longer has to compare its log with those of other replicas (D8).
+    pub(super) const fn is_proven(&self) -> bool {
+        self.proof.is_none()
+    }
+
     /// Whether commits wait for a replica that is about to join.
     pub(super) const fn awaits_join(&self) -> bool {
         self.join_wait.is_waiting()
@@ -495,7 +500,7 @@ impl Leader {
             record: &self.record,
             log,
             is_on_disk: self.is_on_disk,
-            is_proven: self.proof.is_none(),
+            is_proven: self.is_proven(),
         };
         self.followers.linked_on_mut(to)?.poll_message(&sender, make_chunk)
     }

@@ -15,7 +15,7 @@ use crate::time::Time;
 use multibeam_wire::Offset;
 use multibeam_wire::link::NodeId;
 use std::sync::Arc;
-use tracing::debug;
+use tracing::{debug, warn};
 
 /// Why a publish cannot be appended now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -114,10 +114,21 @@ impl Replication {
         let commit = if log.generation == self.generation { commit } else { Offset(0) };
         // An empty log has nothing that this leader could lack, whatever its epoch.
         let is_ahead = log.end > Offset(0) && log > self.log_end();
+        let has_gone_back = self.is_on_disk() && commit > self.end();
         let Some(leader) = &mut self.leader else {
             debug!(partition = %self.partition, replica = %from.node, "ignoring HAVE: not the leader");
             return;
         };
+        // With a `min_in_sync` of 1, the leader has begun to lead without asking. Neither log may be
+        // discarded for the other, because both may have acknowledged messages.
+        if has_gone_back && leader.is_proven() {
+            warn!(
+                partition = %self.partition,
+                replica = %from.node,
+                "the disk of this leader has gone back to an earlier state, so a replica with more messages \
+                 cannot follow it; stop all nodes, and run 'multibeam mark-restored' on each"
+            );
+        }
         leader.handle_have(from, commit, self.applied, now);
         // A leader on disk that has just started collects these comparisons until it knows that its own log
         // is complete (D8). It then stores its new epoch, and begins to lead.

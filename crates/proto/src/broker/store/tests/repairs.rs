@@ -58,10 +58,13 @@ fn read_first_topic(replicas: &mut Replicas) -> Vec<Offset> {
     replicas.read_disk(&request, 4096).messages.iter().map(|message| message.0).collect()
 }
 
-fn read_chunk(replicas: &mut Replicas, kind: ReadKind) -> Box<SnapshotChunk> {
+fn read_kind(replicas: &mut Replicas, kind: ReadKind) -> ReadResult {
     let clock = replicas.clock();
-    let result = replicas.disk.read(&replicas.classes, clock, 4096, kind);
-    let ReadResult::Chunk(chunk) = result else { panic!("it is not a chunk") };
+    replicas.disk.read(&replicas.classes, clock, 4096, kind)
+}
+
+fn read_chunk(replicas: &mut Replicas, kind: ReadKind) -> Box<SnapshotChunk> {
+    let ReadResult::Chunk(chunk) = read_kind(replicas, kind) else { panic!("it is not a chunk") };
     chunk
 }
 
@@ -103,24 +106,40 @@ fn copy_keeps_the_earlier_messages_of_a_topic_if_the_repair_has_not_found_them()
 
 #[test]
 fn replica_that_still_has_a_lost_block_keeps_its_messages_when_it_catches_up() {
-    let absent = replicas_with_a_block_for_each(&[0, 1, 1]);
-    let mut replicas = replicas_with_a_block_for_each(&[0, 1, 1, 0]);
-    lose_block(&mut replicas, Offset(3));
-    repair_as_first_of_its_topic(&mut replicas, Offset(4));
+    for is_leader_a_copy in [false, true] {
+        let absent = replicas_with_a_block_for_each(&[0, 1, 1]);
+        let mut replicas = replicas_with_a_block_for_each(&[0, 1, 1, 0]);
+        lose_block(&mut replicas, Offset(3));
+        repair_as_first_of_its_topic(&mut replicas, Offset(4));
+        if is_leader_a_copy {
+            replace_by_copy(&mut replicas, ReadKind::Snapshot);
+        }
 
-    replace_after_catching_up(&mut replicas, absent.disk, ReadKind::Snapshot);
-    assert_eq!(read_first_topic(&mut replicas), [Offset(1), Offset(4)]);
+        replace_after_catching_up(&mut replicas, absent.disk, ReadKind::Snapshot);
+        assert_eq!(read_first_topic(&mut replicas), [Offset(1), Offset(4)]);
+    }
+}
+
+/// Up to where a replay of the first topic from its start reports that messages may be missing.
+fn gap_in_replay(replicas: &mut Replicas) -> Offset {
+    let replay = Replay { to: replicas.end(), kind: ReplayKind::All(None), wants_opening_gap: false };
+    let request = PageRequest::new(name_of(&topic_name(0)), position(Offset(0)), Some(replay));
+    let ReadResult::Page(page) = read_kind(replicas, ReadKind::Page(request)) else {
+        panic!("it is not a page")
+    };
+    page.losses.uncertain_to
 }
 
 #[test]
-fn copy_reports_a_gap_for_a_lost_predecessor_of_a_repaired_message() {
-    let mut replicas = replicas_with_a_block_for_each(&[0, 0, 0]);
+fn copy_reports_a_lost_block_that_may_have_had_the_predecessor_of_a_repaired_message() {
+    let mut replicas = replicas_with_a_block_for_each(&[0, 1, 0]);
     lose_block(&mut replicas, Offset(2));
     repair_as_first_of_its_topic(&mut replicas, Offset(3));
 
-    replace_by_copy(&mut replicas, ReadKind::Snapshot);
-    let request = PageRequest::new(name_of(&topic_name(0)), position(Offset(1)), None);
-    assert_eq!(replicas.read_disk(&request, 4096).losses.uncertain_to, Offset(2));
+    for kind in [ReadKind::Snapshot, ReadKind::Backup] {
+        replace_by_copy(&mut replicas, kind);
+        assert_eq!(gap_in_replay(&mut replicas), Offset(2));
+    }
 }
 
 #[test]
