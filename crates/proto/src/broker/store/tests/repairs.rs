@@ -58,13 +58,10 @@ fn read_first_topic(replicas: &mut Replicas) -> Vec<Offset> {
     replicas.read_disk(&request, 4096).messages.iter().map(|message| message.0).collect()
 }
 
-fn read_kind(replicas: &mut Replicas, kind: ReadKind) -> ReadResult {
-    let clock = replicas.clock();
-    replicas.disk.read(&replicas.classes, clock, 4096, kind)
-}
-
 fn read_chunk(replicas: &mut Replicas, kind: ReadKind) -> Box<SnapshotChunk> {
-    let ReadResult::Chunk(chunk) = read_kind(replicas, kind) else { panic!("it is not a chunk") };
+    let clock = replicas.clock();
+    let result = replicas.disk.read(&replicas.classes, clock, 4096, kind);
+    let ReadResult::Chunk(chunk) = result else { panic!("it is not a chunk") };
     chunk
 }
 
@@ -122,12 +119,18 @@ fn replica_that_still_has_a_lost_block_keeps_its_messages_when_it_catches_up() {
 
 /// Up to where a replay of the first topic from its start reports that messages may be missing.
 fn gap_in_replay(replicas: &mut Replicas) -> Offset {
-    let replay = Replay { to: replicas.end(), kind: ReplayKind::All(None), wants_opening_gap: false };
-    let request = PageRequest::new(name_of(&topic_name(0)), position(Offset(0)), Some(replay));
-    let ReadResult::Page(page) = read_kind(replicas, ReadKind::Page(request)) else {
-        panic!("it is not a page")
-    };
-    page.losses.uncertain_to
+    let mut replay =
+        Some(Replay { to: replicas.end(), kind: ReplayKind::All(None), wants_opening_gap: false });
+    let mut after = Offset(0);
+    let mut uncertain_to = Offset(0);
+    while after < replicas.end() {
+        let request = PageRequest::new(name_of(&topic_name(0)), position(after), replay);
+        let page = replicas.read_disk(&request, 4096);
+        uncertain_to = uncertain_to.max(page.losses.uncertain_to);
+        after = page.to;
+        replay = page.replay;
+    }
+    uncertain_to
 }
 
 #[test]
