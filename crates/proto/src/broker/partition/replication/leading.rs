@@ -126,7 +126,8 @@ impl Replication {
                 partition = %self.partition,
                 replica = %from.node,
                 "the disk of this leader has gone back to an earlier state, so a replica with more messages \
-                 cannot follow it; stop all nodes, and run 'multibeam mark-restored' on each"
+                 cannot follow it; remove that node with 'multibeam cluster drain', keep its data directory \
+                 if you need those messages, and add an empty node"
             );
         }
         leader.handle_have(from, commit, self.applied, now);
