@@ -66,7 +66,7 @@ impl<S: Source> Reader<'_, S> {
                         let prev = if is_repair {
                             predecessor_for_repair(&record, incomplete_to.min(from))
                         } else {
-                            predecessor_for_copy(&record, head, incomplete_to)
+                            predecessor_for_copy(&record, head)
                         };
                         let entry = record.to_entry(clock);
                         bytes += entry.bytes();
@@ -145,12 +145,11 @@ impl<S: Source> Reader<'_, S> {
 /// The predecessor to state for a replica that catches up, or for a backup. It must not be too high, because
 /// a receiver that lacks the predecessor discards all earlier messages of the topic.
 ///
-/// A repaired record may name an offset of another topic for as long as it lacks its
-/// [totals](super::block::Totals). So may a copy of such a record, which names `incomplete_to`. With the log
-/// start offset instead, the receiver takes the last message that it has of the topic, or its own last loss.
-fn predecessor_for_copy(record: &Record<'_>, head: &Head, incomplete_to: Offset) -> Offset {
-    let is_unverified = record.lacks_totals() || record.prev == incomplete_to;
-    if is_unverified { record.prev.min(head.start) } else { record.prev }
+/// A repaired record, or a copy of one, may name an offset of another topic for as long as it lacks its
+/// [totals](super::block::Totals). With the log start offset instead, the receiver takes the last message
+/// that it has of the topic, or its own last loss.
+fn predecessor_for_copy(record: &Record<'_>, head: &Head) -> Offset {
+    if record.lacks_totals() { record.prev.min(head.start) } else { record.prev }
 }
 
 /// The predecessor to state for a repair. It must not be too low, because the receiver searches backwards

@@ -62,8 +62,7 @@ pub fn repair<S: Source>(source: &mut S, chunk: &SnapshotChunk, wall_ms: u64) ->
     Ok(Rewrite { removed: Vec::new(), blocks: vec![Arc::new(block)] })
 }
 
-/// Returns a copy of a block with the totals that its repair has left unknown, as far as they can be derived
-/// now.
+/// Returns a copy of a block with the totals that are still unknown, as far as they can be derived now.
 ///
 /// # Errors
 /// Those of the source. If a neighbour is damaged, the caller should try again once that is repaired.

@@ -17,7 +17,7 @@ use super::sweep::Sweep;
 use super::waypoints::Waypoints;
 use crate::broker::base::entry::Entry;
 use crate::broker::mail::replica_message::EntryId;
-use crate::broker::mail::replica_message::{Retained, SnapshotChunk, StoredNumber};
+use crate::broker::mail::replica_message::{SnapshotChunk, StoredNumber};
 use crate::broker::mail::store::{CellKey, Change, LogExtent, UserAmounts};
 use crate::mutations::{self, Mutation};
 use multibeam_wire::{Generation, Offset};
@@ -293,8 +293,8 @@ impl StoredLog {
             return;
         }
         // The tail has no holes, so the head of the topic already names the message before this one.
-        let missed_prev = Offset(0);
-        self.add_message(offset, missed_prev, self.header.unknown_to(), &entry);
+        let stated_prev = None;
+        self.add_message(offset, stated_prev, self.header.unknown_to(), &entry);
         self.changes_mut().numbers.push(StoredNumber::of(&entry, offset));
         if entry.properties.is_last_value {
             self.set_value(offset, &entry);
@@ -333,8 +333,7 @@ impl StoredLog {
         }
         for retained in &chunk.retained {
             // `prev` says whether a parent had evicted earlier messages of this topic.
-            let prev = self.predecessor_of(retained);
-            self.add_message(retained.offset, prev, self.header.evicted_to, &retained.entry);
+            self.add_message(retained.offset, Some(retained.prev), self.header.evicted_to, &retained.entry);
         }
         self.header.commit = chunk.to;
         self.header.is_copying = true;
@@ -358,21 +357,30 @@ impl StoredLog {
         }
     }
 
-    /// The predecessor of a copied message. A sender that does not know it states an offset before the last
-    /// message of the topic. It may then have been in the last incomplete chunk.
-    fn predecessor_of(&self, message: &Retained) -> Offset {
-        let is_unknown = self.heads.get(&message.entry.topic).is_some_and(|head| message.prev < head.last);
+    /// Guesses the predecessor of a copied message if the sender does not know it, and so states an offset
+    /// before the last message of the topic. If this replica has had an incomplete chunk since that message,
+    /// the predecessor may have been in it. Otherwise the head names it, and this returns `None`.
+    fn guess_predecessor(&self, stated_prev: Offset, head: &Head, offset: Offset) -> Option<Offset> {
         let incomplete_to = self.header.incomplete_to;
-        if is_unknown && incomplete_to < message.offset { incomplete_to } else { message.prev }
+        let is_unknown = stated_prev < head.last;
+        (is_unknown && head.last < incomplete_to && incomplete_to < offset).then_some(incomplete_to)
     }
 
-    /// Adds a committed message. `prev` is the one before it in its topic, if this replica may have missed
-    /// that. A topic without a head may have had messages up to `evicted_to`.
-    fn add_message(&mut self, offset: Offset, prev: Offset, evicted_to: Offset, entry: &Entry) {
+    /// Adds a committed message. `stated_prev` is the one before it in its topic, if this replica may have
+    /// missed that. A topic without a head may have had messages up to `evicted_to`.
+    fn add_message(
+        &mut self,
+        offset: Offset,
+        stated_prev: Option<Offset>,
+        evicted_to: Offset,
+        entry: &Entry,
+    ) {
         // The topic may have been evicted, and its records may still be there.
         let last = evicted_to.min(Offset(offset.0 - 1));
         let mut head =
             self.heads.get(&entry.topic).cloned().unwrap_or(Head { last, start: last, ..Head::default() });
+        let guessed_prev = stated_prev.and_then(|prev| self.guess_predecessor(prev, &head, offset));
+        let prev = guessed_prev.or(stated_prev).unwrap_or(head.last);
         // The leader no longer had the message before this one. A topic has no holes, so all that this
         // replica has of it counts as removed too.
         if prev > head.last.max(self.header.incomplete_to) {
@@ -394,7 +402,10 @@ impl StoredLog {
         self.header.bytes_by_user.add(user, record.share_bytes());
         self.header.expiring.add(&record);
         let totals = record.totals;
-        let bytes = self.unflushed.push(&record) as u64;
+        // A guessed predecessor may belong to another topic. The record is stored without totals, so that no
+        // copy passes the guess on.
+        let stored = if guessed_prev.is_some() { Record::of(entry, offset, record.prev) } else { record };
+        let bytes = self.unflushed.push(&stored) as u64;
         let sweeps = &mut self.header.sweeps;
         // Once a topic has reached its limits, each record displaces about as many bytes as it adds.
         let is_full = totals.exceed(self.header.trims.present.limits.retention);

@@ -67,12 +67,12 @@ pub(super) struct Sweep {
 /// The block that a sweep has reached.
 struct NextBlock {
     block: Arc<Block>,
-    /// The stored block lacks totals after its repair, and this is a copy with those that could be derived.
+    /// The stored block lacks some totals, and this is a copy with those that could be derived.
     is_copy: bool,
 }
 
 impl Sweep {
-    /// Reads the next block. A complete sweep also derives the totals that a repair has left unknown.
+    /// Reads the next block. A complete sweep also derives the totals that are still unknown.
     fn next_block<S: Source>(&self, source: &mut S) -> Result<NextBlock, S::Error> {
         let block = source.block(Offset(self.reached.0 + 1))?;
         if self.complete_to.is_some() && block.records().any(|record| record.lacks_totals()) {

@@ -4,6 +4,7 @@
 //! The two readers end their pages at different offsets, so the test compares the [`Outcome`] of each message
 //! over all pages.
 
+mod damage;
 mod inherited;
 mod repairs;
 mod trims;

@@ -117,6 +117,19 @@ fn replica_that_still_has_a_lost_block_keeps_its_messages_when_it_catches_up() {
     }
 }
 
+#[test]
+fn replica_keeps_its_messages_when_it_catches_up_from_a_copy_with_two_lost_blocks() {
+    let absent = replicas_with_a_block_for_each(&[0, 1, 1]);
+    let mut replicas = replicas_with_a_block_for_each(&[0, 1, 1, 0, 1]);
+    lose_block(&mut replicas, Offset(3));
+    repair_as_first_of_its_topic(&mut replicas, Offset(4));
+    lose_block(&mut replicas, Offset(5));
+    replace_by_copy(&mut replicas, ReadKind::Snapshot);
+
+    replace_after_catching_up(&mut replicas, absent.disk, ReadKind::Snapshot);
+    assert_eq!(read_first_topic(&mut replicas), [Offset(1), Offset(4)]);
+}
+
 /// Up to where a replay of the first topic from its start reports that messages may be missing.
 fn gap_in_replay(replicas: &mut Replicas) -> Offset {
     let mut replay =
