@@ -243,3 +243,18 @@ proptest! {
         run(Partition::new(block_bytes, retained_messages), steps)?;
     }
 }
+
+proptest! {
+    // Some mistakes show only after several losses and copies, in one history of a few thousand.
+    #![proptest_config(ProptestConfig::with_cases(128 * ProptestConfig::default().cases))]
+
+    #[test]
+    #[ignore = "a long search; run it with `just searches`"]
+    fn search_damage_costs_only_the_blocks_that_are_given_up(
+        block_bytes in select(vec![1, 100]),
+        retained_messages in select(vec![2, 5, 1000]),
+        steps in vec(any_step(), 1..100),
+    ) {
+        run(Partition::new(block_bytes, retained_messages), steps)?;
+    }
+}
