@@ -9,11 +9,12 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize().unwrap()
 }
 
-/// Names of the dependencies of `package` down to `depth`, without those of its tests.
+/// Names of the dependencies of `package` down to `depth`, without those of its tests. Cargo may have to
+/// download some of them, if only a part of the workspace has been built.
 fn dependencies(package: &str, depth: &str) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
         .args(["tree", "--package", package, "--edges", "normal,build", "--prefix", "none"])
-        .args(["--format", "{p}", "--depth", depth, "--locked", "--offline"])
+        .args(["--format", "{p}", "--depth", depth, "--locked"])
         .current_dir(root())
         .output()
         .unwrap();
