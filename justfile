@@ -26,7 +26,7 @@ record-fixtures:
     RECORD_FIXTURES=1 cargo test --workspace --test all -- --ignored record_fixtures
     RECORD_FIXTURES=1 cargo test --workspace --lib fixtures_of_
 
-# Check and test the JavaScript SDK, also against real nodes; needs Node.js 18 or later
+# Check and test the JavaScript SDK, also against real nodes; needs Node.js 26 or later
 test-js:
     cargo build
     cd clients/js && npm ci && npm run lint && npm test

@@ -28,7 +28,7 @@ const HISTORY_ATTEMPTS_MAX = 3;
 
 /** The options of `connect`. */
 export interface ClientOptions extends Partial<Settings> {
-  /** The WebSocket class to use in a runtime without a global one, such as Node.js before version 22. */
+  /** The WebSocket class to use instead of the global one, such as that of the package `ws`. */
   WebSocket?: WebSocketClass;
 }
 

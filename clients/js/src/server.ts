@@ -1,7 +1,5 @@
 // Entry point `multibeam/server`: what only a back end may do. It uses only web APIs, so that it runs in edge runtimes.
 
-import { subtle } from "#subtle";
-
 export { topicSegment } from "./wire/topic.js";
 
 /** A node refuses shorter secrets. */
@@ -97,8 +95,8 @@ function encode(fields: object): string {
 
 async function hmac(secret: string, text: string): Promise<Uint8Array> {
   const algorithm = { name: "HMAC", hash: "SHA-256" };
-  const key = await subtle.importKey("raw", utf8(secret), algorithm, false, ["sign"]);
-  return new Uint8Array(await subtle.sign(algorithm, key, utf8(text)));
+  const key = await crypto.subtle.importKey("raw", utf8(secret), algorithm, false, ["sign"]);
+  return new Uint8Array(await crypto.subtle.sign(algorithm, key, utf8(text)));
 }
 
 function base64url(bytes: Uint8Array): string {

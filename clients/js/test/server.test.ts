@@ -1,8 +1,7 @@
 // Signing tokens, in Node.js and in a runtime that has only web APIs.
 
 import assert from "node:assert/strict";
-import { execFileSync } from "node:child_process";
-import { createHmac, webcrypto } from "node:crypto";
+import { createHmac } from "node:crypto";
 import { test } from "node:test";
 import { runInNewContext } from "node:vm";
 import { build } from "esbuild";
@@ -21,7 +20,7 @@ test("token is signed without the modules and globals of Node.js", async () => {
     globalName: "server",
     write: false,
   });
-  const webApis = { crypto: webcrypto, TextEncoder, TextDecoder, btoa };
+  const webApis = { crypto, TextEncoder, TextDecoder, btoa };
   const edge: { signToken: typeof signToken } = runInNewContext(`${outputFiles[0]!.text}; server`, webApis);
   // In Base64, this name has the two characters that Base64url replaces.
   const info = { name: "Zoë ???>>>~~~ 🙂" };
@@ -33,15 +32,6 @@ test("token is signed without the modules and globals of Node.js", async () => {
   assert.deepEqual(decode(header!), { alg: "HS256", typ: "JWT", kid: "k" });
   assert.deepEqual(decode(claims!), { sub: "42", iat: 5, exp: 3605, info });
   assert.equal(signature, createHmac("sha256", SECRET).update(`${header}.${claims}`).digest("base64url"));
-});
-
-test("token is signed without a global `crypto`, as in Node.js 18", () => {
-  const script = `delete globalThis.crypto;
-    const { signToken } = await import("multibeam/server");
-    console.log(await signToken("${SECRET}", 42));`;
-  const options = { cwd: pathOf("clients/js"), encoding: "utf8" } as const;
-  const output = execFileSync(process.execPath, ["--input-type=module", "--eval", script], options);
-  assert.match(output, /^[\w-]+\.[\w-]+\.[\w-]+\n$/);
 });
 
 test("unsuitable secrets, users and options are refused", async () => {
