@@ -2,7 +2,6 @@
 // The tests of one proxy share a site, and run in their order. The clients use the SDK that the nodes serve.
 
 import assert from "node:assert/strict";
-import { webcrypto } from "node:crypto";
 import { readFileSync } from "node:fs";
 import { createServer } from "node:http";
 import { join } from "node:path";
@@ -10,9 +9,6 @@ import { createInterface } from "node:readline";
 import { after, before, describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { ROOT, Site, load, until } from "./site.mjs";
-
-// The nodes serve the SDK for browsers, and Node.js 18 lacks this global.
-globalThis.crypto ??= webcrypto;
 
 const WebSocket = load("ws");
 const OPTIONS = { timeout: 180_000 };
@@ -34,7 +30,6 @@ for (const proxy of ["nginx", "haproxy"]) {
     before(async () => {
       site = new Site(join(ROOT, "target/scan/proxies", proxy));
       application = createServer((_, response) => response.end("application")).listen(8000, site.applicationAddress);
-      application.unref();
       await site.start(proxy, join(ROOT, "deploy/test/node.toml"));
       token = site.token("ann", "--publish", "news.*", "--subscribe", "news.*", "--manage", "admin");
       const { body } = await site.request("/push/multibeam.min.js");

@@ -12,9 +12,8 @@ import { createRequire } from "node:module";
 import { join } from "node:path";
 import { text } from "node:stream/consumers";
 import { setTimeout as sleep } from "node:timers/promises";
-import { fileURLToPath } from "node:url";
 
-export const ROOT = fileURLToPath(new URL("../..", import.meta.url));
+export const ROOT = join(import.meta.dirname, "../..");
 const BINARY = process.env.MULTIBEAM ?? join(ROOT, "target/debug/multibeam");
 
 /** Only ends a test that hangs. */
@@ -125,15 +124,12 @@ export class Site {
     const log = openSync(join(this.folder, `${name}.log`), "a");
     const child = spawn(program, args, { stdio: ["ignore", log, log], ...options });
     closeSync(log);
-    // Node.js 18 skips the hook `after` if `before` fails, and the test must end all the same.
-    child.unref();
     this.#processes.add(child);
     child.on("exit", () => this.#processes.delete(child));
     return child;
   }
 
   async end(child, signal = "SIGTERM") {
-    child?.ref();
     if (this.#processes.has(child) && child.kill(signal)) await once(child, "exit");
   }
 

@@ -4,7 +4,6 @@
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { fileURLToPath } from "node:url";
 import { Application, ReflectionKind, TSConfigReader } from "typedoc";
 
 const INTRODUCTION = `# JavaScript API
@@ -16,7 +15,7 @@ The page is generated from the doc comments in [clients/js/src](../../clients/js
 
 `;
 
-const path = (relative) => fileURLToPath(new URL(relative, import.meta.url));
+const path = (relative) => join(import.meta.dirname, relative);
 const document = path("../../../docs/reference/javascript.md");
 const out = mkdtempSync(join(tmpdir(), "multibeam-reference-"));
 

@@ -2,7 +2,6 @@
 
 import assert from "node:assert/strict";
 import { execFile } from "node:child_process";
-import { webcrypto } from "node:crypto";
 import { once } from "node:events";
 import { readFileSync } from "node:fs";
 import { join } from "node:path";
@@ -246,8 +245,6 @@ test("single node", OPTIONS, async (t) => {
     const url = `${scheme}://${node.clients}`;
 
     await t.test(`bundle for browsers loses and repeats nothing when ${scheme}: breaks`, async (t) => {
-      // Node.js 18 has no global `crypto`.
-      if (!globalThis.crypto) Object.assign(globalThis, { crypto: webcrypto });
       const bundle: { connect: typeof connect } = await import(pathOf("clients/js/dist/multibeam.min.js"));
       const { WebSocket, cut } = webSocketClass(ca);
       const client = bundle.connect(url, { ...LAGGING, WebSocket });
@@ -256,7 +253,8 @@ test("single node", OPTIONS, async (t) => {
     });
 
     await t.test(`longest messages pass ${scheme}:`, async (t) => {
-      const client = open(t, url, { WebSocket: webSocketClass(ca).WebSocket });
+      // The global WebSocket has no option for a certificate authority.
+      const client = open(t, url, scheme === "wss" ? { WebSocket: webSocketClass(ca).WebSocket } : {});
       const files = await subscribed(client, "long.topic");
       const body = Uint8Array.from({ length: 1 << 20 }, (_, at) => at % 251);
       await Promise.all([client.publish("long.topic", body), client.publish("long.topic", body)]);

@@ -4,8 +4,8 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { createServer } from "node:http";
 import type { AddressInfo } from "node:net";
+import { join } from "node:path";
 import type { TestContext } from "node:test";
-import { fileURLToPath } from "node:url";
 import { build } from "esbuild";
 import { newPage, open, runScenarios } from "../support/pages.js";
 import { serve, temporaryFile } from "../support/processes.js";
@@ -13,7 +13,7 @@ import { purge } from "../support/stores.js";
 
 /** Serves the page with the development build of React, in which StrictMode runs each effect twice. Returns its URL. */
 async function servePage(t: TestContext): Promise<string> {
-  const entryPoints = [fileURLToPath(new URL("react-page.js", import.meta.url))];
+  const entryPoints = [join(import.meta.dirname, "react-page.js")];
   const { outputFiles } = await build({ entryPoints, bundle: true, write: false });
   const server = createServer(({ url }, response) =>
     response.end(

@@ -4,7 +4,6 @@ import assert from "node:assert/strict";
 import { test, type TestContext } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Centrifuge as JsonClient, type DisconnectedContext } from "centrifuge";
-import { WebSocket } from "ws";
 import { sdkClient, shown, urlOf } from "../support/centrifuge.js";
 import { nodeWithTokens, tokenOf } from "../support/deployment.js";
 import { CONNECTION, follow, openPhone, openPythonPhone, type Sdk, SDKS } from "../support/phones.js";
@@ -146,7 +145,7 @@ test("client that uses JSON gives up, and is told to choose Protobuf", OPTIONS, 
   const address = (await nodeWithTokens(t)).node.clients;
 
   await t.test("JavaScript", async (t) => {
-    const client = new JsonClient(urlOf(address), { websocket: WebSocket, token: tokenOf("ann") });
+    const client = new JsonClient(urlOf(address), { token: tokenOf("ann") });
     t.after(() => client.disconnect());
     const { code, reason } = await new Promise<DisconnectedContext>((resolve) => {
       client.on("disconnected", resolve).connect();

@@ -5,7 +5,6 @@ import assert from "node:assert/strict";
 import { once } from "node:events";
 import { test, type TestContext } from "node:test";
 import type { Options, StreamPosition } from "centrifuge/build/protobuf";
-import { WebSocket } from "ws";
 import { sdkClient, urlOf, watchedSockets } from "../support/centrifuge.js";
 import { nodeWithTokens, tokenOf, untilSubscribers } from "../support/deployment.js";
 import { balancer } from "../support/network.js";

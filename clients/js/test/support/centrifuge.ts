@@ -85,7 +85,7 @@ export function urlOf(address: string): string {
 export function sdkClient(t: TestContext, url: string, options: Partial<Options> = {}) {
   // A slow machine must not end a request, and a test should not wait for the SDK's long pauses.
   const times = { timeout: WAIT_MS_MAX, minReconnectDelay: 100, maxReconnectDelay: 500 };
-  const client = new Centrifuge(url, { websocket: WebSocket, ...times, ...options });
+  const client = new Centrifuge(url, { ...times, ...options });
   t.after(() => client.disconnect());
   const events = new Transcript();
   // In both events, the code 0 follows a call of the application.
@@ -112,7 +112,7 @@ export function sdkClient(t: TestContext, url: string, options: Partial<Options>
   return { client, events, subscribe };
 }
 
-/** A WebSocket class for an SDK, and the sockets that the SDK has opened with it. */
+/** A WebSocket class for an SDK, and the sockets opened with it. Unlike global ones, they can pause and ping. */
 export function watchedSockets() {
   const sockets: WebSocket[] = [];
   class Watched extends WebSocket {

@@ -1,11 +1,11 @@
 // Files of the repository.
 
 import { readFileSync } from "node:fs";
-import { fileURLToPath } from "node:url";
+import { join } from "node:path";
 
 /** The absolute form of a path from the root of the repository. */
 export function pathOf(path: string): string {
-  return fileURLToPath(new URL(`../../../../${path}`, import.meta.url));
+  return join(import.meta.dirname, "../../../..", path);
 }
 
 export function read(path: string): string {
