@@ -1,4 +1,3 @@
 export default {
-  esbuild: { jsx: "automatic" },
   server: { host: "127.0.0.1", proxy: { "/api": "http://127.0.0.1:8000" } },
 };
