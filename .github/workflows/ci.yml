@@ -10,6 +10,8 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
+      - uses: actions/setup-node@v4
+        with: { node-version: 26 }
       - uses: Swatinem/rust-cache@v2
       - run: .ci/run
       - if: failure()

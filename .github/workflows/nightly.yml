@@ -26,6 +26,8 @@ jobs:
         group: ${{ fromJSON(needs.groups.outputs.names) }}
     steps:
       - uses: actions/checkout@v4
+      - uses: actions/setup-node@v4
+        with: { node-version: 26 }
       - uses: Swatinem/rust-cache@v2
         with:
           key: ${{ matrix.group }}

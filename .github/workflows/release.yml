@@ -102,7 +102,7 @@ jobs:
         with: { persist-credentials: false }
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/setup-node@v4
-        with: { node-version: 24 }
+        with: { node-version: 26 }
       - run: packaging/build npm crates
       - uses: actions/upload-artifact@v4
         with:
@@ -119,6 +119,8 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with: { persist-credentials: false }
+      - uses: actions/setup-node@v4
+        with: { node-version: 26 }
       - uses: actions/download-artifact@v4
         with: { pattern: packages-*, merge-multiple: true, path: target/packages }
       - run: packaging/test archive image npm wheel
@@ -166,7 +168,7 @@ jobs:
       - uses: actions/download-artifact@v4
         with: { name: release }
       - uses: actions/setup-node@v4
-        with: { node-version: 24, registry-url: "https://registry.npmjs.org" }
+        with: { node-version: 26, registry-url: "https://registry.npmjs.org" }
       - run: npm publish --provenance --access public ./multibeam-*.tgz
         env:
           NODE_AUTH_TOKEN: ${{ secrets.NPM_TOKEN }}
