@@ -1,6 +1,6 @@
 # From the root of the repository: docker build --file deploy/Dockerfile --tag localhost/multibeam .
 
-FROM docker.io/library/rust:1.95-bookworm AS build
+FROM docker.io/library/rust:1.100-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN cargo rustc --locked --profile dist --package multibeam --bin multibeam -- \

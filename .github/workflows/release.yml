@@ -39,7 +39,7 @@ jobs:
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.runner }}
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
@@ -65,7 +65,7 @@ jobs:
         with: { persist-credentials: false }
       - uses: actions/setup-python@v5
         with: { python-version: "3.11" }
-      - run: rustup default 1.95 && rustup target add x86_64-apple-darwin aarch64-apple-darwin
+      - run: rustup default 1.100 && rustup target add x86_64-apple-darwin aarch64-apple-darwin
       - run: pip install --constraint packaging/requirements.txt maturin
       - run: >-
           maturin build --locked --release --target universal2-apple-darwin
@@ -95,7 +95,7 @@ jobs:
   portable:
     needs: version
     runs-on: ubuntu-24.04
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v4
@@ -146,7 +146,7 @@ jobs:
     if: github.event_name == 'push' && github.ref_type == 'tag'
     needs: collect
     runs-on: ubuntu-24.04
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     environment: release
     steps:
       - uses: actions/checkout@v4

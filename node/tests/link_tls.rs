@@ -4,7 +4,7 @@
 use crate::certificates::{Cluster, ManualClock, NOW, YEAR};
 use multibeam_node::config::LinkTlsFiles;
 use multibeam_node::peer::link_tls::{HandshakeFailure, LINK_ALPN, LinkTls, LinkTlsError, LinkTlsFile};
-use rustls::crypto::ring;
+use multibeam_transport::tls::crypto_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::WebPkiClientVerifier;
@@ -160,7 +160,7 @@ async fn nodes_of_another_ca_are_rejected_in_both_directions() {
 async fn dialler_without_certificate_is_rejected() {
     let cluster = Cluster::new();
     let b = cluster.node(&["node-b"]);
-    let config = ClientConfig::builder_with_details(Arc::new(ring::default_provider()), ManualClock::at(NOW))
+    let config = ClientConfig::builder_with_details(crypto_provider(), ManualClock::at(NOW))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .unwrap()
         .with_root_certificates(roots(&cluster))
@@ -196,7 +196,7 @@ async fn tls_peers_without_the_link_protocol_are_rejected() {
         let chain = vec![CertificateDer::from_pem_slice(b.certificate.as_bytes()).unwrap()];
         (chain, PrivateKeyDer::from_pem_slice(b.key.as_bytes()).unwrap())
     };
-    let provider = Arc::new(ring::default_provider());
+    let provider = crypto_provider();
     for protocols in [&[][..], &[&b"mb/1"[..]]] {
         let (chain, key) = pair();
         let config = ClientConfig::builder_with_details(Arc::clone(&provider), ManualClock::at(NOW))

@@ -153,7 +153,6 @@ fn jobs(wanted: Option<usize>) -> usize {
     wanted.unwrap_or_else(|| std::thread::available_parallelism().map_or(1, std::num::NonZero::get)).max(1)
 }
 
-#[must_use]
 pub fn main() -> ExitCode {
     let result = match Cli::parse().command {
         Command::Rehearse(args) => rehearse::rehearse(&args),

@@ -111,7 +111,7 @@ pub(crate) fn nginx_settings(
 pub(crate) fn path(credentials: Credentials, server: ServerKind) -> Result<Web> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(CertificateDer::from_pem_slice(credentials.certificate.as_bytes()));
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = ClientConfig::builder_with_provider(multibeam_transport::tls::crypto_provider());
     let builder = builder.with_safe_default_protocol_versions()?;
     let config = Arc::new(builder.with_root_certificates(roots).with_no_client_auth());
     // The dialect of a peer has its own WebSocket, whose request names the topic.

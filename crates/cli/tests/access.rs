@@ -78,7 +78,10 @@ impl Site {
         let read = |name: &str| CertificateDer::from_pem_file(self.dir.join(format!("{name}.pem"))).unwrap();
         let mut roots = RootCertStore::empty();
         roots.add(read("ca")).unwrap();
-        let builder = ClientConfig::builder().with_root_certificates(roots);
+        let builder = ClientConfig::builder_with_provider(multibeam_transport::tls::crypto_provider())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(roots);
         let config = match certificate {
             Some(name) => {
                 let key = PrivateKeyDer::from_pem_file(self.dir.join(format!("{name}.key"))).unwrap();

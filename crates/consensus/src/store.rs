@@ -434,5 +434,5 @@ fn synced() -> Durability {
 }
 
 fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_extend(value, Vec::new()).expect("postcard fails only for sequences of unknown length")
+    postcard::to_vec(value).expect("postcard fails only for sequences of unknown length")
 }

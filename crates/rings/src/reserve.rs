@@ -21,7 +21,7 @@ impl Reserve {
         // cheap.
         let granted = |borrowed: usize| wanted.min(self.size - borrowed);
         let take = |borrowed: usize| (borrowed < self.size).then(|| borrowed + granted(borrowed));
-        self.borrowed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).map_or(0, granted)
+        self.borrowed.try_update(Ordering::Relaxed, Ordering::Relaxed, take).map_or(0, granted)
     }
 
     /// Takes an amount even if less is left. The other borrowers learn of that from [`Reserve::overdraft`].

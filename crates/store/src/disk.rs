@@ -2,7 +2,7 @@
 //! the simulator.
 
 use multibeam_proto::class::stable_hash;
-use redb::StorageBackend;
+use redb::{BackendError, StorageBackend};
 use std::sync::Arc;
 use std::{fmt, io};
 
@@ -181,15 +181,15 @@ impl Backend {
 }
 
 impl StorageBackend for Backend {
-    fn len(&self) -> io::Result<u64> {
-        self.disk.len()
+    fn len(&self) -> Result<u64, BackendError> {
+        Ok(self.disk.len()?)
     }
 
-    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        self.disk.read(offset, out)
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
+        Ok(self.disk.read(offset, out)?)
     }
 
-    fn set_len(&self, len: u64) -> io::Result<()> {
+    fn set_len(&self, len: u64) -> Result<(), BackendError> {
         self.disk.set_len(len)?;
         if let Some(spare_bytes) = self.spare_bytes {
             self.disk.allocate(spare_bytes);
@@ -197,11 +197,12 @@ impl StorageBackend for Backend {
         Ok(())
     }
 
-    fn sync_data(&self) -> io::Result<()> {
-        self.disk.sync()
+    fn sync_data(&self) -> Result<(), BackendError> {
+        Ok(self.disk.sync()?)
     }
 
-    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        if offset == 0 { self.write_header(data) } else { self.disk.write(offset, data) }
+    fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
+        let written = if offset == 0 { self.write_header(data) } else { self.disk.write(offset, data) };
+        Ok(written?)
     }
 }

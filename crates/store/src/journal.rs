@@ -45,7 +45,7 @@ pub(crate) struct Batch {
 
 impl Batch {
     pub(crate) fn encode(&self) -> Vec<u8> {
-        postcard::to_extend(self, Vec::new()).expect("all sequences have a known length")
+        postcard::to_vec(self).expect("all sequences have a known length")
     }
 }
 

@@ -3,7 +3,7 @@
 
 use crate::disk::{Backend, Disk};
 use crate::error::{StorageError, catch_damage};
-use redb::{Builder, Database, ReadTransaction, TableDefinition, WriteTransaction};
+use redb::{Builder, Database, ReadTransaction, ReadableTable, TableDefinition, WriteTransaction};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
@@ -64,7 +64,7 @@ pub(crate) fn checksum(key: Key, bytes: &[u8]) -> [u8; 4] {
 
 /// Encodes a value, and appends its checksum.
 pub(crate) fn encode(key: Key, value: &impl Serialize) -> Vec<u8> {
-    let mut bytes = postcard::to_extend(value, Vec::new()).expect("all sequences have a known length");
+    let mut bytes = postcard::to_vec(value).expect("all sequences have a known length");
     bytes.extend(checksum(key, &bytes));
     bytes
 }

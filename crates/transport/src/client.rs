@@ -45,8 +45,7 @@ pub fn certificate() -> Arc<Certificate> {
 pub fn config(clock: Arc<dyn TimeProvider>) -> ClientConfig {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(CertificateDer::from_pem_slice(PEM[0].as_bytes()));
-    let builder =
-        ClientConfig::builder_with_details(Arc::new(rustls::crypto::ring::default_provider()), clock);
+    let builder = ClientConfig::builder_with_details(crate::tls::crypto_provider(), clock);
     let builder = builder.with_protocol_versions(&[&rustls::version::TLS13]).expect("ring supports TLS 1.3");
     let mut config = builder.with_root_certificates(roots).with_no_client_auth();
     config.enable_early_data = true;

@@ -12,6 +12,7 @@ pub(crate) use records::{HELD_BYTES_MAX, Records};
 pub use tickets::Tickets;
 
 use rustls::ServerConfig;
+use rustls::crypto::CryptoProvider;
 use rustls::server::{NoServerSessionStorage, ServerSessionMemoryCache, WebPkiClientVerifier};
 use rustls::time_provider::TimeProvider;
 use std::sync::Arc;
@@ -34,6 +35,13 @@ pub enum Resumption {
     EarlyData,
 }
 
+/// The cryptography of all TLS connections of a node.
+#[must_use]
+#[expect(deprecated, reason = "ring has no post-quantum key exchange, which decision 13 accepts")]
+pub fn crypto_provider() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
 /// Settings of rustls for the client port. `clock` tells the age of sessions.
 ///
 /// # Panics
@@ -46,12 +54,11 @@ pub fn server_config(
 ) -> Arc<ServerConfig> {
     let versions = [&rustls::version::TLS13, &rustls::version::TLS12];
     let verifier = certificate.client_authorities().map(|authorities| authorities.verifier());
-    let mut config =
-        ServerConfig::builder_with_details(Arc::new(rustls::crypto::ring::default_provider()), clock)
-            .with_protocol_versions(&versions[..1 + usize::from(certificate.allows_tls12)])
-            .expect("ring has cipher suites for these versions")
-            .with_client_cert_verifier(verifier.clone().unwrap_or_else(WebPkiClientVerifier::no_client_auth))
-            .with_cert_resolver(certificate);
+    let mut config = ServerConfig::builder_with_details(crypto_provider(), clock)
+        .with_protocol_versions(&versions[..1 + usize::from(certificate.allows_tls12)])
+        .expect("ring has cipher suites for these versions")
+        .with_client_cert_verifier(verifier.clone().unwrap_or_else(WebPkiClientVerifier::no_client_auth))
+        .with_cert_resolver(certificate);
     config.alpn_protocols = ALPN.map(<[u8]>::to_vec).into();
     // A client has one connection, and gets a new ticket with each handshake.
     config.send_tls13_tickets = 1;

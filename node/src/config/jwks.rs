@@ -7,6 +7,7 @@
 use super::keys::without_secrets;
 use super::read_pem;
 use multibeam_token::{KEYS_MAX, Key, KeyError, digest};
+use multibeam_transport::tls::crypto_provider;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
@@ -145,11 +146,12 @@ pub(crate) fn http_agent(
     timeout: Duration,
 ) -> Result<ureq::Agent, CaError> {
     let roots = ca.map_or(Ok(RootCerts::WebPki), |(setting, path)| read_roots(setting, path))?;
+    let tls = TlsConfig::builder().unversioned_rustls_crypto_provider(crypto_provider()).root_certs(roots);
     let config = ureq::Agent::config_builder()
         .timeout_global(Some(timeout))
         // A redirect must not lead to a connection without TLS.
         .https_only(url.starts_with("https://"))
-        .tls_config(TlsConfig::builder().root_certs(roots).build());
+        .tls_config(tls.build());
     Ok(config.build().new_agent())
 }
 

@@ -73,7 +73,7 @@ pub(super) struct SignOff {
 }
 
 pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
-    let bytes = postcard::to_extend(value, Vec::new());
+    let bytes = postcard::to_vec(value);
     bytes.expect("postcard fails only for sequences of unknown length")
 }
 

@@ -22,6 +22,7 @@ use crate::config::{LinkTlsFiles, Pem};
 use material::Material;
 use multibeam_proto::cluster::MEMBERS_MAX;
 use multibeam_transport::tls::Validity;
+use multibeam_transport::tls::crypto_provider;
 use rustls::client::Resumption;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::ServerName;
@@ -97,7 +98,7 @@ impl LinkTls {
         key: &[u8],
         clock: Arc<dyn TimeProvider>,
     ) -> Result<Self, LinkTlsError> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = crypto_provider();
         let material = Material::from_pem(ca, certificate, key)?;
         let verifier = Verifier::new(Arc::clone(&provider), Arc::clone(&material.roots), Arc::clone(&clock));
         let verifier = Arc::new(verifier.map_err(LinkTlsError::local)?);

@@ -440,7 +440,7 @@ impl<K: Kernel> Loop<K> {
     /// Publishes the commands of the shard, whenever the batch for one thread is full and at the end.
     fn send_commands(&mut self) {
         while let Some(first) = self.shard.poll_command() {
-            let mut batches = SmallVec::<[usize; 32]>::from_elem(0, self.threads);
+            let mut batches: SmallVec<usize, 32> = std::iter::repeat_n(0, self.threads).collect();
             let mut cache_lines = 0;
             let mut next = Some(first);
             while let Some((to, command)) = next {

@@ -40,7 +40,7 @@ pub(crate) enum DecodeError {
 }
 
 fn bytes_of(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_extend(value, Vec::new()).expect("postcard fails only for sequences of unknown length")
+    postcard::to_vec(value).expect("postcard fails only for sequences of unknown length")
 }
 
 fn value_of<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {

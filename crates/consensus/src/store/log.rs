@@ -36,7 +36,7 @@ impl Log {
         }
         let bytes = self.store.read("reading the log", |transaction| {
             let table = transaction.open_table(ENTRIES)?;
-            let values = table.range::<u64>(range)?;
+            let values = table.range(range)?;
             values.map(|entry| Ok(entry?.1.value().to_vec())).collect::<Result<Vec<_>, redb::Error>>()
         })?;
         bytes.iter().map(|bytes| self.store.decode("log", bytes)).collect()

@@ -74,7 +74,7 @@ impl Devices {
     }
 
     async fn run(self: Rc<Self>, index: usize) {
-        for number in 1.. {
+        for number in 1..=u64::MAX {
             let stops = self.proxy.stops();
             self.stay_connected(index, number).await;
             let was_accepted = self.all.borrow_mut()[index].connected.take().is_some();

@@ -401,7 +401,7 @@ impl Internal<'_> {
 #[derive(Default)]
 struct Inbox {
     /// A step has at most two gaps and a message.
-    arrivals: SmallVec<[Arrival; 3]>,
+    arrivals: SmallVec<Arrival, 3>,
 }
 
 struct Arrival {

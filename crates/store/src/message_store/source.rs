@@ -12,7 +12,7 @@ use crate::tables::{self, BLOCKS, Document};
 use multibeam_proto::class::PartitionId;
 use multibeam_proto::store::{Block, Damage, HeadBlock, HeadBlockId, Source, StoredLog};
 use multibeam_wire::{Generation, Offset};
-use redb::ReadableDatabase;
+use redb::{ReadableDatabase, ReadableTable};
 use std::sync::Arc;
 
 /// Why a block can't be read.

@@ -65,7 +65,7 @@ impl Disk {
             closed_by: self.closed_by,
         };
         process.state = self.entries[..self.commit].to_vec();
-        let restored = Some(restored).filter(|_| self.generation > Generation(0));
+        let restored = (self.generation > Generation(0)).then_some(restored);
         process.replication.put_on_disk(restored, Clock { now, wall_ms: 0 });
     }
 

@@ -73,10 +73,7 @@ impl ClientAuthorities {
         let mut lists = lists.map_err(unusable)?;
         // An old list that was appended by mistake must not undo a revocation.
         lists.sort_by_cached_key(|list| read_list_number(list));
-        let builder = WebPkiClientVerifier::builder_with_provider(
-            roots.into(),
-            rustls::crypto::ring::default_provider().into(),
-        );
+        let builder = WebPkiClientVerifier::builder_with_provider(roots.into(), super::crypto_provider());
         // rustls uses the first list of each authority, so the newest has to come first.
         let builder = builder.with_crls(lists.iter().rev().cloned());
         let verifier =

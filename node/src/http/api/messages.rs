@@ -11,7 +11,7 @@ use multibeam_wire::limits::{DEDUP_WINDOW, KEYS_MAX, TOPIC_BYTES_MAX};
 use multibeam_wire::{ErrorCode, Headers, TemplateError, TopicName, fill_template};
 use serde::de::{Error, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use smol_str::SmolStr;
 use std::fmt;
 use std::marker::PhantomData;
@@ -24,7 +24,7 @@ const ITEMS_MAX: usize = DEDUP_WINDOW;
 /// One message of a request.
 pub(super) struct Checked {
     /// The topics that the answer names. Invalid ones are cut to the length of the longest valid one.
-    pub(super) topics: SmallVec<[SmolStr; 1]>,
+    pub(super) topics: SmallVec<SmolStr, 1>,
     pub(super) message: Result<CallMessage, Problem>,
 }
 
@@ -124,7 +124,7 @@ impl Options {
     /// Checks one message. With `keys`, `topic` is a template in which each key replaces the `*`.
     pub(super) fn check(self, topic: String, keys: Option<Vec<String>>, body: Vec<u8>) -> Checked {
         let topics = match keys.as_deref() {
-            None | Some([]) => smallvec![cut(&topic).into()],
+            None | Some([]) => SmallVec::from([SmolStr::from(cut(&topic))]),
             Some(keys) => {
                 keys.iter().map(|key| cut(&cut(&topic).replacen('*', cut(key), 1)).into()).collect()
             }

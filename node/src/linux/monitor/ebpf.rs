@@ -112,7 +112,7 @@ impl Ebpf {
         }
         let btf = Btf::from_sys_fs()?;
         let mut programs = EbpfLoader::new()
-            .btf(Some(&btf))
+            .btf(&btf)
             // `true` makes it an error if the programs lack the variable.
             .override_global("NAMESPACE", &namespace, true)
             .override_global("PORTS", &ports, true)

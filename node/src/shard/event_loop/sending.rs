@@ -198,7 +198,7 @@ impl<K: Kernel> Loop<K> {
     pub(super) fn send(&mut self, now: Time) {
         let sends = std::mem::take(&mut self.sends);
         for batch in sends.chunks(SEND_BATCH_MAX) {
-            let mut entries: SmallVec<[Send<'_, K::Sock>; SEND_BATCH_MAX]> = SmallVec::new();
+            let mut entries: SmallVec<Send<'_, K::Sock>, SEND_BATCH_MAX> = SmallVec::new();
             for send in batch {
                 let Some(sock) = self.connections.sock(send.slot) else {
                     unreachable!("staged for a closed slot")
@@ -220,7 +220,7 @@ impl<K: Kernel> Loop<K> {
             let done = entries.iter().map(|entry| {
                 entry.done.unwrap_or_else(|| unreachable!("the kernel did not set the result of a send"))
             });
-            let done: SmallVec<[Result<usize, Errno>; SEND_BATCH_MAX]> = done.collect();
+            let done: SmallVec<Result<usize, Errno>, SEND_BATCH_MAX> = done.collect();
             drop(entries);
             for (send, done) in batch.iter().zip(done) {
                 self.handle_send_result(send, done, now);

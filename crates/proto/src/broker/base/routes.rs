@@ -173,7 +173,7 @@ impl Routes {
         Self { others: others.collect(), ..self }
     }
 
-    pub(crate) fn others(&self) -> SmallVec<[&str; ADDRESSES_MAX]> {
+    pub(crate) fn others(&self) -> SmallVec<&str, ADDRESSES_MAX> {
         self.others.iter().map(SmolStr::as_str).collect()
     }
 

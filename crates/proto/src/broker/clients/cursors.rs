@@ -150,7 +150,7 @@ impl Sub {
 #[derive(Debug)]
 pub(crate) struct Cursors {
     /// The last entry is never free.
-    entries: SmallVec<[Sub; 2]>,
+    entries: SmallVec<Sub, 2>,
     /// The ends of the queue of pending subscriptions.
     first: SubIndex,
     last: SubIndex,

@@ -58,7 +58,7 @@ pub(crate) struct Advice<'a> {
     /// The client should not connect elsewhere any earlier. These times are evenly distributed among the
     /// clients.
     pub(crate) retry_after_ms: u32,
-    pub(crate) addresses: SmallVec<[&'a str; ADDRESSES_MAX]>,
+    pub(crate) addresses: SmallVec<&'a str, ADDRESSES_MAX>,
 }
 
 impl Redirects {

@@ -39,7 +39,7 @@ struct Node {
     /// Number of filters that end here or below.
     filters: u32,
     /// The logs of the filter that ends here. There are several if groups divide it into lanes.
-    logs: SmallVec<[LogSlot; 2]>,
+    logs: SmallVec<LogSlot, 2>,
 }
 
 impl FilterIndex {

@@ -127,7 +127,7 @@ pub(crate) struct TopicLog {
     pub(crate) is_progress_queued: bool,
     /// Unanswered requests for the state of the log that this copy follows.
     pub(crate) pending_replies: u16,
-    pub(crate) subscribers: SmallVec<[SubscriberRef; 2]>,
+    pub(crate) subscribers: SmallVec<SubscriberRef, 2>,
     #[allow(clippy::box_collection, reason = "most topic logs have none; a box takes one word")]
     readers: Option<Box<Vec<ReaderCursor>>>,
     /// When it became idle, or got a later message. It decides which idle topic is evicted first.

@@ -520,7 +520,7 @@ pub struct PublishRequest {
     /// The publisher's shard releases this charge when the request returns.
     pub window_charge: Option<WindowCharge>,
     /// The results, filled in by the home shard: one per key, or a single one for a publish without keys.
-    pub results: SmallVec<[Result<Stored, PublishRefusal>; 1]>,
+    pub results: SmallVec<Result<Stored, PublishRefusal>, 1>,
 }
 
 impl PublishRequest {

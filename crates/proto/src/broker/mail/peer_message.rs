@@ -173,9 +173,8 @@ impl PeerMessage {
         let start = out.len();
         // The length is known only after encoding, so the prefix is filled in last.
         out.extend_from_slice(&[0; PEER_PREFIX_BYTES]);
-        // postcard takes the buffer by value, and returns it with the message appended.
-        let encoded = postcard::to_extend(&Outgoing { version, now, message: self }, std::mem::take(out));
-        *out = encoded.expect("postcard fails only for sequences of unknown length");
+        postcard::to_extend(&Outgoing { version, now, message: self }, out)
+            .expect("postcard fails only for sequences of unknown length");
         let length = (out.len() - start - PEER_PREFIX_BYTES) as u32;
         out[start..start + 4].copy_from_slice(&length.to_be_bytes());
         out[start + 4..start + PEER_PREFIX_BYTES].copy_from_slice(&partition.number().to_be_bytes());

@@ -71,7 +71,7 @@ pub(super) fn encode_headers(publish: &Publish<'_>, origin: Option<Origin>, out:
             _ = put(ORIGIN, &format!("{salt:x}-{:x}", hash_of_origin(salt, secret)))
         }
     }
-    let mut named = SmallVec::<[&str; NAMED_MAX]>::new();
+    let mut named = SmallVec::<&str, NAMED_MAX>::new();
     for (index, property) in publish.properties.iter().enumerate() {
         let length = match property {
             (Property::ContentType, Value::Text(text)) => put(CONTENT_TYPE, text),

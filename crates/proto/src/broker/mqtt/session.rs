@@ -209,7 +209,7 @@ impl Session {
     pub(super) fn encode(&self) -> Vec<u8> {
         let started: Vec<_> =
             self.subscriptions.iter().filter(|subscription| !subscription.is_starting).collect();
-        let mut state = postcard::to_allocvec(&(started, self.next_number, &self.in_flight, &self.received))
+        let mut state = postcard::to_vec(&(started, self.next_number, &self.in_flight, &self.received))
             .unwrap_or_default();
         // The claim keeps it for as long as the client is connected.
         state.shrink_to_fit();

@@ -19,7 +19,7 @@ impl Queries<'_> {
         listed: usize,
         query: &mut OpenQuery,
     ) -> Worked {
-        let slots: SmallVec<[LogSlot; 2]> = self.logs_of(topic).collect();
+        let slots: SmallVec<LogSlot, 2> = self.logs_of(topic).collect();
         let unlisted = self.shard.subscriptions.unlisted();
         let lengths = slots.iter().map(|slot| self.shard.logs[*slot].subscribers.len());
         let unlisted_count: usize = slots.iter().map(|slot| unlisted.count_in(*slot)).sum();

@@ -782,7 +782,7 @@ impl Services<'_> {
             group.own = Roster { gaps: group.others.gaps(), ..roster };
             group.repeat_at = None;
             debug!(group = %key, members = group.members.len(), gaps = group.own.gaps, "publishing a roster");
-            let body = postcard::to_extend(&group.own, Vec::new()).unwrap_or_default();
+            let body = postcard::to_vec(&group.own).unwrap_or_default();
             let kind = if group.members.is_empty() { Kind::Expiring(LAST_ROSTER_TTL) } else { Kind::Message };
             self.state.topics.put(group.payer.user, topic, body, kind);
         }

@@ -99,8 +99,11 @@ pub(super) struct Archive {
 
 impl HeadBlock {
     fn new(level: Level, heads: &[(SmolStr, Head)]) -> Self {
-        let encoded = heads.iter().try_fold(Vec::new(), |bytes, head| postcard::to_extend(head, bytes));
-        Self { level, encoded: encoded.expect("all sequences have a known length") }
+        let mut encoded = Vec::new();
+        for head in heads {
+            postcard::to_extend(head, &mut encoded).expect("all sequences have a known length");
+        }
+        Self { level, encoded }
     }
 
     pub(super) fn heads(&self) -> impl Iterator<Item = (&str, Head)> {

@@ -209,8 +209,7 @@ impl Block {
     /// Appends a record, and extends the range of the block up to it.
     pub(super) fn push(&mut self, record: &Record<'_>) {
         debug_assert!(record.offset > self.to, "{record:?} is not after {:?}", self.to);
-        let records = postcard::to_extend(record, std::mem::take(&mut self.records));
-        self.records = records.expect("all sequences have a known length");
+        postcard::to_extend(record, &mut self.records).expect("all sequences have a known length");
         self.to = record.offset;
     }
 }
@@ -231,8 +230,7 @@ impl Blocks {
 
     /// Adds a record, and returns its encoded size.
     pub(super) fn push(&mut self, record: &Record<'_>) -> usize {
-        let bytes =
-            postcard::experimental::serialized_size(record).expect("all sequences have a known length");
+        let bytes = postcard::serialized_size(record).expect("all sequences have a known length");
         if self.open.bytes() > 0 && self.open.bytes() + bytes > self.block_bytes {
             self.seal();
         }

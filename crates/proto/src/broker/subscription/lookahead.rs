@@ -313,7 +313,7 @@ impl Lookahead<'_> {
             Reads::Latest => {
                 // The progress lies after the last message of the log, so a cursor before that message would
                 // skip it.
-                Some(self.log.passed()).filter(|_| self.follows_lane && self.cursor >= self.log.last())
+                (self.follows_lane && self.cursor >= self.log.last()).then(|| self.log.passed())
             }
             Reads::Pages => self.page.map(|page| self.log.position(page.to)),
         };

@@ -195,7 +195,7 @@ impl Subscriptions<'_> {
         self.turn.work += work::MATCH * u64::from(cursors.end());
         let by_subscription =
             cursors.iter().map(|(index, sub)| (sub.id, self.logs[sub.log].partition, index));
-        let mut sorted: SmallVec<[_; 4]> = by_subscription.collect();
+        let mut sorted: SmallVec<_, 4> = by_subscription.collect();
         sorted.sort_unstable();
         let subscriptions = sorted.chunk_by(|one, other| one.0 == other.0);
         subscriptions
@@ -225,7 +225,7 @@ impl Subscriptions<'_> {
         let classes = &self.turn.config.classes;
         let former = self.logs[first.log].name();
         let mut name = former.clone();
-        let partitions: SmallVec<[PartitionId; 4]> = if first.id == SubscriptionId::SYSTEM {
+        let partitions: SmallVec<PartitionId, 4> = if first.id == SubscriptionId::SYSTEM {
             let Some(system) = system_log(classes) else { return Some(Change::Ends) };
             name = system;
             [name.partition].into_iter().collect()

@@ -1,7 +1,7 @@
 //! Zones: reorders nodes round-robin by zone, so that each zone is used once before any zone is used twice.
 
 use multibeam_wire::link::NodeId;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use std::collections::BTreeMap;
 
 /// The zone of each node. All nodes without one count as one zone.
@@ -30,7 +30,7 @@ impl Zones {
     /// node twice, and is read only as far as needed.
     pub(super) fn spread(&self, order: impl Iterator<Item = NodeId>) -> impl Iterator<Item = NodeId> {
         let mut order = order.fuse();
-        let mut taken: SmallVec<[usize; 4]> = smallvec![0; self.sizes.len()];
+        let mut taken: SmallVec<usize, 4> = std::iter::repeat_n(0, self.sizes.len()).collect();
         let mut skipped = Vec::new();
         std::iter::from_fn(move || {
             // A zone is due if no other zone that has nodes left has been used less often.

@@ -99,7 +99,7 @@ impl Grantor {
     pub fn fences(&self) -> Vec<u8> {
         let lease_us = u64::try_from(self.longest_lease().as_micros()).unwrap_or(u64::MAX);
         let durable: Durable<&BTreeMap<_, _>> = (lease_us, self.ended, &self.fenced);
-        let bytes = postcard::to_extend(&durable, Vec::new());
+        let bytes = postcard::to_vec(&durable);
         bytes.expect("postcard fails only for sequences of unknown length, and a map has one")
     }
 

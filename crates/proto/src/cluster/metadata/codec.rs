@@ -38,8 +38,10 @@ impl Undecodable {
 }
 
 pub(super) fn encode(value: &impl Serialize) -> Vec<u8> {
-    let fields = postcard::to_extend(value, vec![VERSION]);
-    fields.expect("postcard fails only for sequences of unknown length, and ours have one")
+    let mut bytes = vec![VERSION];
+    postcard::to_extend(value, &mut bytes)
+        .expect("postcard fails only for sequences of unknown length, and ours have one");
+    bytes
 }
 
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Undecodable> {
@@ -47,10 +49,7 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Undecodable
     if version != VERSION {
         return Err(Undecodable::Version(version));
     }
-    match postcard::take_from_bytes(fields) {
-        Ok((value, [])) => Ok(value),
-        Ok(_) | Err(_) => Err(Undecodable::Damaged),
-    }
+    postcard::from_bytes_exact(fields).map_err(|_| Undecodable::Damaged)
 }
 
 impl Batch {

@@ -85,8 +85,7 @@ impl Backup {
     /// Never: all sequences have a known length.
     #[must_use]
     pub fn expected_checksum(&self) -> String {
-        let bytes =
-            postcard::to_extend(&(self.epoch, &self.classes, &self.sets, &self.revocations), Vec::new());
+        let bytes = postcard::to_vec(&(self.epoch, &self.classes, &self.sets, &self.revocations));
         format!("{:016x}", stable_hash(&bytes.expect("all sequences have a known length")))
     }
 

@@ -9,7 +9,7 @@ use crate::read_only_disk::ReadOnlyDisk;
 use crate::tables::{self, BLOCKS, Key};
 use multibeam_proto::store::{Block, HeadBlock};
 use multibeam_wire::Offset;
-use redb::{ReadOnlyDatabase, ReadTransaction, ReadableDatabase};
+use redb::{ReadOnlyDatabase, ReadTransaction, ReadableDatabase, ReadableTable};
 use serde::de::DeserializeOwned;
 use std::cell::OnceCell;
 use std::sync::Arc;

@@ -15,7 +15,7 @@ impl Run {
         // cancels its will.
         let mut has_abandoned_connect = false;
         self.pending.borrow_mut().missing += 1;
-        for number in 0.. {
+        for number in 0..=u64::MAX {
             // A will is due only to the devices that are subscribed when it is set.
             while !self.pending.borrow().is_subscribed.contains(&true) {
                 self.stage.pause(100..=100).await;

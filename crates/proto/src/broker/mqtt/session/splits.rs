@@ -14,7 +14,7 @@ use smallvec::SmallVec;
 /// A partition that may have the messages of shared packets.
 pub(in super::super) struct Heir {
     /// See [`ClassSet::sources_of`].
-    sources: SmallVec<[(PartitionId, u32); 2]>,
+    sources: SmallVec<(PartitionId, u32), 2>,
 }
 
 impl Heir {

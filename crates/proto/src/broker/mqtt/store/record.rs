@@ -127,7 +127,7 @@ impl Will {
 
 impl Content for SessionRecord {
     fn encode(&self, out: &mut Vec<u8>) {
-        *out = postcard::to_extend(self, std::mem::take(out)).expect("a record can be encoded");
+        postcard::to_extend(self, out).expect("a record can be encoded");
     }
 
     fn decode(bytes: &[u8]) -> Option<Self> {

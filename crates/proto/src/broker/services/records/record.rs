@@ -137,7 +137,7 @@ impl<C: Content> Record<C> {
             prefix.shard = shard.to_be_bytes();
             prefix.claim = claim.to_be_bytes();
         }
-        let mut body = postcard::to_allocvec(&prefix).expect("a prefix can be encoded");
+        let mut body = postcard::to_vec(&prefix).expect("a prefix can be encoded");
         self.content.encode(&mut body);
         body
     }
