@@ -3,14 +3,14 @@ import time
 from pathlib import Path
 from urllib.request import Request, urlopen
 
-import jwt  # The package PyJWT.
+import jwt  # The package PyJWT, version 2.16 or later.
 
-SECRET = Path("secret.key").read_text().strip()
+KEY = jwt.Key.load(Path("secret.key").read_text().strip(), "HS256")
 
 
 def sign(subject: str, **rights: list[str]) -> str:
     now = int(time.time())
-    return jwt.encode({"sub": subject, "iat": now, "exp": now + 3600, **rights}, SECRET, algorithm="HS256")
+    return jwt.encode({"sub": subject, "iat": now, "exp": now + 3600, **rights}, KEY)
 
 
 def publish(topic: str, text: str) -> dict[str, object]:
