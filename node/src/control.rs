@@ -161,14 +161,11 @@ impl<P: Platform> Cluster<P> {
         let node_config = &threads.current.current().config;
         let settings = node_config.cluster.clone();
         let config = node_config.cluster.cluster_config(&node_config.shard);
-        let mut seed = [0; 8];
-        platform.entropy(&mut seed);
         let (rpcs, rpcs_receiver) = mpsc::channel(RPCS_MAX);
         let setup = Setup {
             store: store.clone(),
             id: identity.disk,
             settings: Settings { timeout: config.consensus_timeout, ..settings.consensus },
-            seed: u64::from_le_bytes(seed),
             rpcs,
         };
         let consensus = Consensus::start(setup).await;

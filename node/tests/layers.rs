@@ -90,15 +90,14 @@ fn proto_and_consensus_have_only_the_listed_dependencies() {
         "triomphe",
     ];
     assert_eq!(direct("multibeam-proto"), proto.map(str::to_owned).into());
-    // rand_core: openraft takes its random numbers from a trait of it.
+    // futures-util: openraft passes entries to the state machine as a stream.
     let consensus = [
+        "futures-util",
         "multibeam-proto",
-        "multibeam-random",
         "multibeam-store",
         "multibeam-wire",
         "openraft",
         "postcard",
-        "rand_core",
         "redb",
         "serde",
         "thiserror",
@@ -124,8 +123,7 @@ fn node_does_not_use_an_sdk_to_reach_its_shards() {
 #[test]
 fn only_the_command_line_tools_use_clap() {
     for package in SHIPPED.into_iter().filter(|package| *package != "multibeam") {
-        // Not `all`: openraft itself depends on clap.
-        assert!(!direct(package).contains("clap"), "{package} uses clap");
+        assert!(!all(package).contains("clap"), "{package} uses clap");
         assert!(!all(package).contains("multibeam"), "{package} depends on the command line");
     }
     for package in ["multibeam-fuzz", "multibeam-loom-tests", "multibeam-sim", "multibeam-testkit"] {

@@ -5,25 +5,26 @@ mod replace;
 
 use crate::error::{ConsensusError, ProposeError, RpcError};
 use crate::machine::{Machine, Published};
-use crate::network::{DecodeError, NODES_MAX, Peers, Request, Rpc, encode_response};
-use crate::runtime;
+use crate::network::{AppendResponse, DecodeError, NODES_MAX, Peers, Request, Rpc, encode_response};
 use crate::settings::Settings;
 use crate::status::{Role, Status};
 use crate::store::{Log, Store};
-use crate::types::{Applied, Proposal, Raft, Types};
+use crate::types::{Applied, LogId, Payload, Proposal, Raft, Types, Vote};
 use multibeam_proto::cluster::PROMOTE_LAG_MAX;
 use multibeam_proto::cluster::metadata::{BATCH_BYTES_MAX, Batch, ClusterMetadata, Outcome};
 use multibeam_wire::limits::VOTERS_MAX;
 use multibeam_wire::link::{DiskId, Voters};
-use openraft::error::{ChangeMembershipError, ClientWriteError, Fatal, InitializeError, RaftError};
-use openraft::metrics::{RaftMetrics, RaftServerMetrics};
-use openraft::raft::ClientWriteResponse;
-use openraft::{ChangeMembers, EmptyNode};
+use openraft::async_runtime::WatchReceiver;
+use openraft::errors::{ChangeMembershipError, ClientWriteError, Fatal, InitializeError, RaftError};
+use openraft::metrics::RaftServerMetrics;
+use openraft::raft::{ClientWriteResponse, VoteRequest, VoteResponse};
+use openraft::type_config::alias::WatchReceiverOf;
+use openraft::{ChangeMembers, EmptyNode, Membership, Precondition};
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
-use std::sync::{Arc, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::{Mutex, Semaphore, mpsc, watch};
+use tokio::sync::{Mutex, Semaphore, mpsc};
 use tokio::time::timeout;
 
 /// Concurrent proposals of one node. The controller has one at a time; more indicate a mistake.
@@ -44,8 +45,6 @@ pub struct Setup {
     /// Id of the disk that the store is on, and of its vote. Never reused for another store.
     pub id: DiskId,
     pub settings: Settings,
-    /// Seed of the random numbers of openraft.
-    pub seed: u64,
     /// Where RPCs to other nodes go. They wait while the channel is full.
     pub rpcs: mpsc::Sender<Rpc>,
 }
@@ -66,17 +65,38 @@ struct Inner {
     store: Store,
     published: Arc<Published>,
     /// For [`Consensus::changed`]; `None` once openraft has stopped.
-    servers: Mutex<Option<watch::Receiver<RaftServerMetrics<u64, EmptyNode>>>>,
-    /// Notices reports of openraft, and counts them.
-    reports: std::sync::Mutex<Reports>,
+    servers: Mutex<Option<ServerWatch>>,
     proposals: Semaphore,
     stopping: OnceLock<()>,
 }
 
-struct Reports {
-    receiver: watch::Receiver<RaftMetrics<u64, EmptyNode>>,
-    /// See [`Status::reports`].
-    count: u64,
+/// Waits for changes of the role, term, leader or voters.
+struct ServerWatch {
+    receiver: WatchReceiverOf<Types, RaftServerMetrics<Types>>,
+    last: RaftServerMetrics<Types>,
+}
+
+impl ServerWatch {
+    fn new(raft: &Raft) -> Self {
+        let receiver = raft.server_metrics();
+        let last = without_contact(&receiver.borrow_watched());
+        Self { receiver, last }
+    }
+
+    /// Returns `false` once openraft has stopped. Dropping the future loses no change.
+    async fn changed(&mut self) -> bool {
+        let has_changed = |metrics: &RaftServerMetrics<Types>| without_contact(metrics) != self.last;
+        let Ok(metrics) = self.receiver.wait_until(has_changed).await else { return false };
+        self.last = without_contact(&metrics);
+        true
+    }
+}
+
+/// Leaves out the time of the last contact with the leader, which changes with each heartbeat.
+fn without_contact(metrics: &RaftServerMetrics<Types>) -> RaftServerMetrics<Types> {
+    let mut metrics = metrics.clone();
+    metrics.last_leader_contact = None;
+    metrics
 }
 
 impl std::fmt::Debug for Consensus {
@@ -93,22 +113,24 @@ impl Consensus {
     /// [`ConsensusError::Settings`], or [`ConsensusError::Stopped`] if the store can't be used.
     pub fn start(setup: Setup) -> Boxed<'static, Result<Self, ConsensusError>> {
         Box::pin(async move {
-            let Setup { store, id, settings, seed, rpcs } = setup;
+            let Setup { store, id, settings, rpcs } = setup;
             settings.check()?;
             let published = Arc::new(Published::default());
-            let stopped = |fatal: Fatal<u64>| ConsensusError::Stopped(health::reason(&store, &fatal));
+            let stopped = |fatal: Fatal<Types>| ConsensusError::Stopped(health::reason(&store, &fatal));
             let machine = Machine::load(store.clone(), Arc::clone(&published))
                 .map_err(|error| ConsensusError::Stopped(error.to_string()))?;
             let config = Arc::new(settings.config());
-            let raft = Raft::new(id.0, config, Peers { rpcs }, Log { store: store.clone() }, machine);
-            let raft = runtime::start(seed, settings.timeout, raft).await.map_err(stopped)?;
+            let peers = Peers { rpcs, timeout: settings.timeout };
+            let log = Log { store: store.clone() };
+            let raft = Raft::new(id.0, config, peers, log, machine)
+                .await
+                .map_err(|error| ConsensusError::Stopped(error.to_string()))?;
             // After the first answer the metrics are valid.
             raft.is_initialized().await.map_err(stopped)?;
-            let servers = Mutex::new(Some(raft.server_metrics()));
+            let servers = Mutex::new(Some(ServerWatch::new(&raft)));
             let proposals = Semaphore::new(PROPOSALS_MAX);
             let stopping = OnceLock::new();
-            let reports = std::sync::Mutex::new(Reports { receiver: raft.metrics(), count: 0 });
-            let inner = Inner { raft, id, store, published, servers, reports, proposals, stopping };
+            let inner = Inner { raft, id, store, published, servers, proposals, stopping };
             Ok(Self { inner: Arc::new(inner) })
         })
     }
@@ -126,19 +148,27 @@ impl Consensus {
             let raft = &self.inner.raft;
             match request {
                 Request::Append(request) => {
-                    let response = raft.append_entries(request).await.map_err(|_| RpcError::Stopped)?;
-                    Ok(encode_response(&response))
+                    let result = raft.append_entries(request).await.map_err(|_| RpcError::Stopped)?;
+                    Ok(encode_response(&AppendResponse::from(result)))
                 }
-                Request::Vote(request) => {
-                    let response = raft.vote(request).await.map_err(|_| RpcError::Stopped)?;
-                    Ok(encode_response(&response))
-                }
+                Request::Vote(vote, last_log_id) => Ok(encode_response(&self.vote(vote, last_log_id).await?)),
                 Request::Snapshot(vote, stored) => {
                     let response = raft.install_full_snapshot(vote, stored.snapshot()).await;
                     Ok(encode_response(&response.map_err(|_| RpcError::Stopped)?))
                 }
             }
         })
+    }
+
+    /// Answers a candidate, even if this node has a leader. The candidate has checked that a majority wants
+    /// a new one.
+    async fn vote(&self, vote: Vote, last_log_id: Option<LogId>) -> Result<VoteResponse<Types>, RpcError> {
+        let raft = &self.inner.raft;
+        // openraft waives the lease of a leader only for a candidate that this leader has chosen, so we
+        // present each candidate as such.
+        let own = raft.with_raft_state(|state| *state.vote_ref()).await.map_err(|_| RpcError::Stopped)?;
+        let request = VoteRequest { vote, last_log_id, leadership_transfer_from: Some(own) };
+        raft.vote(request).await.map_err(|_| RpcError::Stopped)
     }
 
     /// Initializes a cluster with these voters. One of them calls this, or several with the same set. Has no
@@ -157,9 +187,9 @@ impl Consensus {
             match self.inner.raft.initialize(nodes).await {
                 Ok(()) => Ok(()),
                 Err(RaftError::APIError(InitializeError::NotAllowed(_))) => self.check_voters(&set).await,
-                Err(RaftError::APIError(InitializeError::NotInMembers(_))) => {
-                    Err(ConsensusError::BadVoters(self.inner.id))
-                }
+                Err(RaftError::APIError(
+                    InitializeError::NotInMembers(_) | InitializeError::InvalidMembership(_),
+                )) => Err(ConsensusError::BadVoters(self.inner.id)),
                 Err(RaftError::Fatal(fatal)) => Err(self.stopped(&fatal)),
             }
         })
@@ -168,7 +198,7 @@ impl Consensus {
     /// Succeeds if the node's cluster has these voters, or if its voters are not known yet, which is so after
     /// the first vote and before the first entry.
     async fn check_voters(&self, set: &BTreeSet<u64>) -> Result<(), ConsensusError> {
-        let sets = |state: &openraft::RaftState<u64, EmptyNode, _>| {
+        let sets = |state: &openraft::RaftState<Types>| {
             state.membership_state.effective().membership().get_joint_config().clone()
         };
         let found = self.inner.raft.with_raft_state(sets).await.map_err(|fatal| self.stopped(&fatal))?;
@@ -202,14 +232,10 @@ impl Consensus {
             if role == Role::Leader && last_log.is_some_and(|last| last + 1 >= decided + UNDECIDED_MAX) {
                 return Err(ProposeError::Overloaded);
             }
-            // openraft reports the same error whether or not a deposed leader had stored the entry. Only in
-            // the first case may it still be committed.
-            let logged = Arc::clone(&proposal.logged);
             let Ok(written) = timeout(within, self.inner.raft.client_write(proposal)).await else {
                 return Err(ProposeError::Unknown);
             };
-            let Applied(outcome) =
-                written.map_err(|error| propose_error(error, logged.get().is_some()))?.data;
+            let Applied(outcome) = written.map_err(propose_error)?.data;
             outcome.ok_or(ProposeError::Unknown)
         })
     }
@@ -271,9 +297,7 @@ impl Consensus {
             if status.role == Role::Leader {
                 voters.iter().try_for_each(|disk| check_promotable(&status, *disk))?;
             }
-            let raft = self.inner.raft.clone();
-            let replace = ChangeMembers::ReplaceAllVoters(set);
-            self.change(within, async move { raft.change_membership(replace, false).await }).await
+            self.change(within, replace_voters(self.inner.raft.clone(), set)).await
         })
     }
 
@@ -293,8 +317,11 @@ impl Consensus {
             });
         }
         match timeout(within, tokio::spawn(work)).await {
-            // A deposed leader can't tell whether the entry had reached its log.
-            Ok(Ok(written)) => written.map(|_written| ()).map_err(|error| propose_error(error, true)),
+            // The first entry of the change may have been logged before the leader was deposed.
+            Ok(Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))))) => {
+                Err(ProposeError::Unknown)
+            }
+            Ok(Ok(written)) => written.map(drop).map_err(propose_error),
             Ok(Err(_panicked)) => Err(ProposeError::Stopped),
             Err(_elapsed) => Err(ProposeError::Unknown),
         }
@@ -315,15 +342,7 @@ impl Consensus {
 
     #[must_use]
     pub fn status(&self) -> Status {
-        let reports = {
-            let mut reports = self.inner.reports.lock().unwrap_or_else(PoisonError::into_inner);
-            if reports.receiver.has_changed().unwrap_or(false) {
-                reports.receiver.mark_unchanged();
-                reports.count += 1;
-            }
-            reports.count
-        };
-        Status::of(&self.inner.raft, &self.inner.store, reports)
+        Status::of(&self.inner.raft, &self.inner.store)
     }
 
     /// Waits until metadata, role, term, leader or voters differ from those at the last return. For one
@@ -332,10 +351,10 @@ impl Consensus {
         Box::pin(async move {
             let mut servers = self.inner.servers.lock().await;
             let published = self.inner.published.changed.notified();
-            let Some(receiver) = servers.as_mut() else { return published.await };
+            let Some(watch) = servers.as_mut() else { return published.await };
             tokio::select! {
                 biased;
-                changed = receiver.changed() => if changed.is_err() { *servers = None },
+                is_running = watch.changed() => if !is_running { *servers = None },
                 () = published => {}
             }
         })
@@ -346,7 +365,8 @@ impl Consensus {
     /// the caller has to.
     pub fn stand(&self) -> Boxed<'_, ()> {
         // `Consensus::failed` reports if openraft has stopped.
-        Box::pin(async move { drop(self.inner.raft.trigger().elect().await) })
+        let with_pre_vote = false;
+        Box::pin(async move { drop(self.inner.raft.trigger().elect(with_pre_vote).await) })
     }
 
     /// Stops within 2 s. Nothing is lost if the process ends without it.
@@ -357,7 +377,7 @@ impl Consensus {
         })
     }
 
-    fn stopped(&self, fatal: &Fatal<u64>) -> ConsensusError {
+    fn stopped(&self, fatal: &Fatal<Types>) -> ConsensusError {
         ConsensusError::Stopped(health::reason(&self.inner.store, fatal))
     }
 }
@@ -373,22 +393,47 @@ fn check_promotable(status: &Status, disk: DiskId) -> Result<(), ProposeError> {
     if matched.is_some_and(near) { Ok(()) } else { Err(ProposeError::NotCaughtUp(disk)) }
 }
 
-type Written = Result<ClientWriteResponse<Types>, RaftError<u64, ClientWriteError<u64, EmptyNode>>>;
+/// Replaces the voters by way of a joint configuration. openraft would skip that if the majorities of both
+/// sets overlap, but the rules for leases rely on it.
+async fn replace_voters(raft: Raft, voters: BTreeSet<u64>) -> Written {
+    let stored = Arc::clone(&raft.metrics().borrow_watched().membership_config);
+    let membership = stored.membership();
+    if let [present] = membership.get_joint_config().as_slice()
+        && *present != voters
+    {
+        let nodes = membership.nodes().map(|(id, _node)| *id);
+        let joint = Membership::new_with_defaults(vec![present.clone(), voters.clone()], nodes);
+        let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: *stored.log_id() };
+        raft.append_membership(joint, Payload::Blank, [unchanged]).await?;
+    }
+    let keeps_former_voters = false;
+    raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), keeps_former_voters).await
+}
 
-/// `logged`: the entry may be in this node's log, and so in those of others.
-fn propose_error(error: RaftError<u64, ClientWriteError<u64, EmptyNode>>, logged: bool) -> ProposeError {
+type WriteError = RaftError<Types, ClientWriteError<Types>>;
+type Written = Result<ClientWriteResponse<Types>, WriteError>;
+
+fn propose_error(error: WriteError) -> ProposeError {
+    let RaftError::APIError(error) = error else { return ProposeError::Stopped };
     match error {
-        RaftError::APIError(ClientWriteError::ForwardToLeader(_)) if logged => ProposeError::Unknown,
-        RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
-            ProposeError::NotLeader(forward.leader_id.map(DiskId))
-        }
-        RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => match error {
-            ChangeMembershipError::InProgress(_) => ProposeError::ChangeUnderWay,
-            ChangeMembershipError::EmptyMembership(_) => ProposeError::BadVoters,
+        ClientWriteError::ForwardToLeader(forward) => ProposeError::NotLeader(forward.leader_id.map(DiskId)),
+        // Other nodes may have the entry, and may still commit it.
+        ClientWriteError::LogEntryDiscarded(_) => ProposeError::Unknown,
+        // Another membership change has come first, possibly between the two entries of this one.
+        ClientWriteError::PreconditionFailed(_) => ProposeError::Unknown,
+        ClientWriteError::ChangeMembershipError(error) => match error {
+            ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_) => {
+                ProposeError::ChangeUnderWay
+            }
             ChangeMembershipError::LearnerNotFound(missing) => {
                 ProposeError::NotLearner(DiskId(missing.node_id))
             }
+            ChangeMembershipError::EmptyMembership(_)
+            | ChangeMembershipError::UnsupportedMembershipTransition(_)
+            | ChangeMembershipError::NodeMetadataChanged(_)
+            | ChangeMembershipError::UnprovenReadWriteIntersection(_)
+            | ChangeMembershipError::WriteVoterWithoutReceiveLogs(_)
+            | ChangeMembershipError::UserDefined(_) => ProposeError::BadVoters,
         },
-        RaftError::Fatal(_) => ProposeError::Stopped,
     }
 }

@@ -11,8 +11,8 @@
 //!                └──────► machine ─► metadata, changed
 //! ```
 //!
-//! The interface hides openraft and redb. The only clock is tokio's, randomness comes from a seed, and there
-//! are no threads: disk writes block the caller.
+//! The interface hides openraft and redb. The only clock is tokio's, nothing depends on random numbers, and
+//! there are no threads: disk writes block the caller.
 
 #![forbid(unsafe_code)]
 
@@ -22,7 +22,6 @@ mod error;
 mod machine;
 
 mod network;
-mod runtime;
 mod settings;
 mod status;
 mod store;

@@ -5,12 +5,12 @@
 //! other nodes.
 
 use crate::store::{Store, StoreError, StoredSnapshot, lock};
-use crate::types::{Applied, Entry, LogId, Snapshot, SnapshotMeta, StorageError, StoredMembership, Types};
+use crate::types::{Applied, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, Types};
+use futures_util::{Stream, TryStreamExt};
 use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Outcome, RecentChanges, Undecodable};
-use openraft::storage::RaftStateMachine;
-use openraft::{
-    AnyError, EntryPayload, ErrorSubject, ErrorVerb, OptionalSend, RaftSnapshotBuilder, StorageIOError,
-};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{EntryPayload, RaftSnapshotBuilder};
+use std::io;
 use std::sync::{Arc, Mutex};
 use tokio::sync::Notify;
 
@@ -50,10 +50,6 @@ pub(crate) struct Machine {
     membership: StoredMembership,
 }
 
-fn failed(error: &StoreError, verb: ErrorVerb) -> StorageError {
-    StorageIOError::new(ErrorSubject::StateMachine, verb, AnyError::new(error)).into()
-}
-
 impl Machine {
     /// Starts with the metadata of the newest snapshot.
     pub(crate) fn load(store: Store, published: Arc<Published>) -> Result<Self, StoreError> {
@@ -89,6 +85,17 @@ impl Machine {
         })
     }
 
+    /// Applies entries, publishes the resulting metadata, and returns the outcome of each entry.
+    pub(crate) fn apply_entries(&mut self, entries: Vec<Entry>) -> Result<Vec<Applied>, StoreError> {
+        let before = self.metadata.epoch();
+        let apply = |entry| self.apply_entry(entry).map(Applied);
+        let outcomes = entries.into_iter().map(apply).collect::<Result<_, _>>()?;
+        if self.metadata.epoch() != before {
+            self.published.publish(&self.metadata, &self.recent);
+        }
+        Ok(outcomes)
+    }
+
     fn apply_entry(&mut self, entry: Entry) -> Result<Option<Outcome>, StoreError> {
         debug_assert!(
             self.applied < Some(entry.log_id),
@@ -118,63 +125,53 @@ impl Machine {
 }
 
 impl RaftStateMachine<Types> for Machine {
+    type SnapshotData = Arc<[u8]>;
     type SnapshotBuilder = Self;
 
-    async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         Ok((self.applied, self.membership.clone()))
     }
 
-    async fn apply<I>(&mut self, entries: I) -> Result<Vec<Applied>, StorageError>
+    async fn apply<S>(&mut self, entries: S) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
     {
-        let before = self.metadata.epoch();
-        let apply = |entry| self.apply_entry(entry).map(Applied);
-        let applied = entries.into_iter().map(apply).collect::<Result<Vec<_>, _>>();
-        let applied = applied.map_err(|error| failed(&error, ErrorVerb::Write))?;
-        if self.metadata.epoch() != before {
-            self.published.publish(&self.metadata, &self.recent);
+        let (entries, responders): (Vec<_>, Vec<_>) = entries.try_collect().await?;
+        // A proposer expects to find its change in the metadata, so no answer may precede the publication.
+        let outcomes = self.apply_entries(entries)?;
+        for (responder, outcome) in responders.into_iter().zip(outcomes) {
+            if let Some(responder) = responder {
+                responder.send(outcome);
+            }
         }
-        Ok(applied)
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> Self {
         self.clone()
     }
 
-    async fn begin_receiving_snapshot(&mut self) -> Result<Box<Arc<[u8]>>, StorageError> {
-        Ok(Box::new(Arc::from([])))
-    }
-
-    async fn install_snapshot(
-        &mut self,
-        meta: &SnapshotMeta,
-        metadata: Box<Arc<[u8]>>,
-    ) -> Result<(), StorageError> {
-        let stored = StoredSnapshot { meta: meta.clone(), metadata: *metadata };
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, metadata: Arc<[u8]>) -> io::Result<()> {
+        let stored = StoredSnapshot { meta: meta.clone(), metadata };
         // Decoded before it is stored: with a snapshot of a later build on its disk, the node could never
         // start again.
-        let metadata = self.decode(&stored).map_err(|error| failed(&error, ErrorVerb::Read))?;
-        let put = self.store.in_background(move |store| store.put_snapshot(stored)).await;
-        put.map_err(|error| failed(&error, ErrorVerb::Write))?;
+        let metadata = self.decode(&stored)?;
+        self.store.in_background(move |store| store.put_snapshot(stored)).await?;
         self.replace(metadata, meta.clone());
         Ok(())
     }
 
-    async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, StorageError> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         Ok(self.store.snapshot().map(|stored| stored.snapshot()))
     }
 }
 
 /// openraft builds a snapshot with a clone, while the original applies further entries.
 impl RaftSnapshotBuilder<Types> for Machine {
-    async fn build_snapshot(&mut self) -> Result<Snapshot, StorageError> {
-        let meta = SnapshotMeta {
-            last_log_id: self.applied,
-            last_membership: self.membership.clone(),
-            snapshot_id: self.applied.map_or_else(String::new, |id| id.to_string()),
-        };
+    type SnapshotData = Arc<[u8]>;
+
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
+        let meta = SnapshotMeta { last_log_id: self.applied, last_membership: self.membership.clone() };
         // With many revocations, encoding takes milliseconds, for which this thread would send no heartbeat.
         let metadata = Arc::clone(&self.metadata);
         let put = self.store.in_background(move |store| {
@@ -182,6 +179,6 @@ impl RaftSnapshotBuilder<Types> for Machine {
             let snapshot = stored.snapshot();
             store.put_snapshot(stored).map(|()| snapshot)
         });
-        put.await.map_err(|error| failed(&error, ErrorVerb::Write))
+        Ok(put.await?)
     }
 }

@@ -5,7 +5,7 @@ mod fixtures;
 mod message;
 
 pub use message::NODES_MAX;
-pub(crate) use message::{DecodeError, Request, encode_response};
+pub(crate) use message::{AppendResponse, DecodeError, Request, encode_response};
 
 use crate::error::Unreachable;
 use crate::settings::PAYLOAD_ENTRIES_MAX;
@@ -17,14 +17,12 @@ use multibeam_proto::cluster::MEMBERS_MAX;
 use multibeam_proto::cluster::metadata::REVOKED_BYTES_MAX;
 use multibeam_proto::cluster::metadata::{BATCH_BYTES_MAX, DEPARTED_MAX};
 use multibeam_wire::link::DiskId;
-use openraft::error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError};
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError};
 use openraft::network::{Backoff, RPCOption};
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
-};
-use openraft::{EmptyNode, OptionalSend, RaftNetwork, RaftNetworkFactory};
+use openraft::raft::{AppendEntriesRequest, AppendResult, SnapshotResponse, VoteRequest, VoteResponse};
+use openraft::{EmptyNode, RaftNetworkFactory, RaftNetworkV2};
 use serde::de::DeserializeOwned;
-use std::future::Future;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
@@ -48,8 +46,8 @@ const ENTRY_OVERHEAD_MAX: usize = 1024;
 
 const _: () = assert!(PAYLOAD_ENTRIES_MAX as usize * (BATCH_BYTES_MAX + ENTRY_OVERHEAD_MAX) <= RPC_BYTES_MAX);
 
-/// Pause after a node was unreachable. With openraft's 500 ms a restarted node would wait longer than an
-/// election takes.
+/// Pause after a node was unreachable. With openraft's pauses of up to a second, a restarted node would wait
+/// longer than an election takes.
 const BACKOFF: Duration = Duration::from_millis(100);
 
 /// An RPC to the consensus of another node, for the links to carry.
@@ -70,13 +68,15 @@ pub struct Rpc {
 #[derive(Debug)]
 pub(crate) struct Peers {
     pub(crate) rpcs: mpsc::Sender<Rpc>,
+    /// See [`crate::Settings::timeout`].
+    pub(crate) timeout: Duration,
 }
 
 impl RaftNetworkFactory<Types> for Peers {
     type Network = Peer;
 
     async fn new_client(&mut self, target: u64, _node: &EmptyNode) -> Peer {
-        Peer { to: DiskId(target), rpcs: self.rpcs.clone() }
+        Peer { to: DiskId(target), rpcs: self.rpcs.clone(), timeout: self.timeout }
     }
 }
 
@@ -85,11 +85,14 @@ impl RaftNetworkFactory<Types> for Peers {
 pub(crate) struct Peer {
     to: DiskId,
     rpcs: mpsc::Sender<Rpc>,
+    timeout: Duration,
 }
 
-type RpcResult<T> = Result<T, RPCError<u64, EmptyNode, RaftError<u64>>>;
+type RpcResult<T> = Result<T, RPCError<Types>>;
 
 impl Peer {
+    /// Sends a request and waits for its response. The timeouts that openraft suggests are not used, because
+    /// that of an append is the heartbeat interval, in which a slow disk or network cannot answer.
     async fn call<T: DeserializeOwned>(&self, request: &Request) -> Result<T, Unreachable> {
         let bytes = request.encode();
         if bytes.len() > RPC_BYTES_MAX {
@@ -97,48 +100,57 @@ impl Peer {
         }
         let (response, received) = oneshot::channel();
         let rpc = Rpc { to: self.to, kind: request.kind(), bytes, response };
-        self.rpcs.send(rpc).await.map_err(|_| Unreachable)?;
-        let bytes = received.await.map_err(|_| Unreachable)??;
+        let exchange = async {
+            self.rpcs.send(rpc).await.map_err(|_| Unreachable)?;
+            received.await.map_err(|_| Unreachable)?
+        };
+        let bytes = tokio::time::timeout(self.timeout, exchange).await.map_err(|_| Unreachable)??;
         decode_response(&bytes).ok_or(Unreachable)
     }
 }
 
-fn unreachable(error: Unreachable) -> openraft::error::Unreachable {
-    openraft::error::Unreachable::new(&error)
+fn unreachable(error: Unreachable) -> openraft::errors::Unreachable<Types> {
+    openraft::errors::Unreachable::new(&error)
 }
 
-impl RaftNetwork<Types> for Peer {
+impl RaftNetworkV2<Types> for Peer {
+    type SnapshotData = Arc<[u8]>;
+
     async fn append_entries(
         &mut self,
         request: AppendEntriesRequest<Types>,
         _option: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<u64>> {
-        Ok(self.call(&Request::Append(request)).await.map_err(unreachable)?)
+    ) -> RpcResult<AppendResult<Types>> {
+        let (prev_log_id, last_log_id) = (request.prev_log_id, request.last_log_id());
+        let response: AppendResponse = self.call(&Request::Append(request)).await.map_err(unreachable)?;
+        Ok(response.into_result(prev_log_id, last_log_id).ok_or(Unreachable).map_err(unreachable)?)
     }
 
-    async fn vote(&mut self, request: VoteRequest<u64>, _option: RPCOption) -> RpcResult<VoteResponse<u64>> {
-        Ok(self.call(&Request::Vote(request)).await.map_err(unreachable)?)
+    async fn vote(
+        &mut self,
+        request: VoteRequest<Types>,
+        _option: RPCOption,
+    ) -> RpcResult<VoteResponse<Types>> {
+        Ok(self.call(&Request::Vote(request.vote, request.last_log_id)).await.map_err(unreachable)?)
     }
 
     async fn full_snapshot(
         &mut self,
         vote: Vote,
         snapshot: Snapshot,
-        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
-        option: RPCOption,
-    ) -> Result<SnapshotResponse<u64>, StreamingError<Types, Fatal<u64>>> {
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
+        _option: RPCOption,
+    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
         let request =
-            Request::Snapshot(vote, StoredSnapshot { meta: snapshot.meta, metadata: *snapshot.snapshot });
+            Request::Snapshot(vote, StoredSnapshot { meta: snapshot.meta, metadata: snapshot.snapshot });
         tokio::select! {
             biased;
             closed = cancel => Err(closed.into()),
-            response = tokio::time::timeout(option.hard_ttl(), self.call(&request)) => {
-                response.unwrap_or(Err(Unreachable)).map_err(|error| unreachable(error).into())
-            }
+            response = self.call(&request) => Ok(response.map_err(unreachable)?),
         }
     }
 
-    fn backoff(&self) -> Backoff {
-        Backoff::new(std::iter::repeat(BACKOFF))
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new(std::iter::repeat(BACKOFF)))
     }
 }

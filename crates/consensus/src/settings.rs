@@ -1,10 +1,21 @@
 //! Times and sizes of the consensus.
 
-use openraft::{Config, SnapshotPolicy};
+use openraft::{Config, SnapshotPolicy, StepDownPolicy};
 use std::time::Duration;
 
 /// Entries per RPC. With the largest batches that is 1 MiB.
 pub const PAYLOAD_ENTRIES_MAX: u64 = 16;
+
+/// Interval of a leader's heartbeats. They tell it whether a majority still follows, and bring a restarted
+/// node up to date.
+const HEARTBEAT_MS: u64 = 200;
+
+/// The election timeout of openraft, which is a year so that it never ends.
+///
+/// openraft also uses it as the leader's lease. A leader refuses proposals once its lease has ended, which
+/// slow disks or networks must not cause. Voters refuse candidates while it lasts, so
+/// [`Consensus::handle_rpc`](crate::Consensus::handle_rpc) waives it.
+const ELECTION_TIMEOUT_MS: u64 = 365 * 24 * 60 * 60 * 1000;
 
 /// Settings of the consensus. They should be the same on all nodes of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,20 +58,19 @@ impl Settings {
     pub(crate) fn config(&self) -> Config {
         Config {
             cluster_name: "multibeam".into(),
-            // The node decides when to stand for election, and `crate::runtime` stretches ticks and the
-            // time-outs of RPCs. These times then only set the period in which a voter refuses all
-            // candidates, which should be as short as possible.
+            // The node decides when to stand for election, also after a restart.
             enable_elect: false,
-            heartbeat_interval: 1,
-            election_timeout_min: 2,
-            election_timeout_max: 3,
+            enable_leader_restore: Some(false),
+            // This range has only one value, so the random number that openraft draws has no effect.
+            election_timeout_min: ELECTION_TIMEOUT_MS,
+            election_timeout_max: ELECTION_TIMEOUT_MS + 1,
+            heartbeat_interval: HEARTBEAT_MS,
+            // The other voters elect no successor for as long as a removed leader stays.
+            removed_leader_step_down: StepDownPolicy::After(0),
             install_snapshot_timeout: self.timeout.as_millis() as u64,
             max_payload_entries: PAYLOAD_ENTRIES_MAX,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_entries),
             max_in_snapshot_log_to_keep: self.kept_entries,
-            // More entries than the log ever has: a node gets a snapshot only if the entries it needs are
-            // gone.
-            replication_lag_threshold: 2 * (self.snapshot_entries + self.kept_entries),
             purge_batch_size: 1,
             ..Config::default()
         }

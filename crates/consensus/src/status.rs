@@ -1,9 +1,11 @@
 //! Status of the consensus on one node.
 
 use crate::store::Store;
-use crate::types::{Raft, StoredMembership, disk_ids};
+use crate::types::{Raft, StoredMembership, Types, disk_ids};
+use futures_util::FutureExt;
 use multibeam_wire::link::{DiskId, EntryId, VoterSet, Voters};
-use openraft::{RaftMetrics, ServerState};
+use openraft::async_runtime::WatchReceiver;
+use openraft::{Instant, RaftMetrics, ServerState};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -43,21 +45,21 @@ pub struct Status {
     /// The newest configuration in the log, committed or not; during a change it has both sets. `index` is
     /// the log index of that entry plus 1, and 0 without a configuration.
     pub voters: Voters,
-    /// On a leader: time since a majority last answered, measured at each of its heartbeats.
+    /// On a leader: the age of the latest request that a majority has answered, which is zero for the only
+    /// voter. `None` until the first such answer.
     pub quorum_acked: Option<Duration>,
-    /// Number of reports of openraft that were read. Without a new one, `quorum_acked` is as old as the last.
-    pub reports: u64,
     /// On a leader: index of the last entry known to be on each node, including itself. `None` until a node
     /// has answered with an entry. The value of a dead node does not change.
     pub replication: BTreeMap<DiskId, Option<u64>>,
 }
 
 impl Status {
-    pub(crate) fn of(raft: &Raft, store: &Store, reports: u64) -> Self {
-        let receiver = raft.metrics();
+    pub(crate) fn of(raft: &Raft, store: &Store) -> Self {
+        let mut receiver = raft.metrics();
+        drop(receiver.borrow_and_update());
         // The task of openraft owns the sender.
-        let ended = receiver.has_changed().is_err();
-        let metrics = receiver.borrow();
+        let ended = receiver.changed().now_or_never().is_some_and(|changed| changed.is_err());
+        let metrics = receiver.borrow_watched();
         let applied = metrics.last_applied.map(|id| id.index);
         Self {
             role: role(&metrics, ended),
@@ -70,18 +72,22 @@ impl Status {
             applied_term: metrics.last_applied.map_or(0, |id| id.leader_id.term),
             snapshot: metrics.snapshot.map(|id| id.index),
             voters: voters(&metrics.membership_config),
-            quorum_acked: metrics.millis_since_quorum_ack.map(Duration::from_millis),
-            reports,
+            quorum_acked: quorum_acked(&metrics),
             replication: metrics.replication.iter().flatten().map(matched).collect(),
         }
     }
+}
+
+fn quorum_acked(metrics: &RaftMetrics<Types>) -> Option<Duration> {
+    let is_alone = metrics.membership_config.membership().voter_ids().eq([metrics.id]);
+    metrics.last_quorum_acked.map(|sent| if is_alone { Duration::ZERO } else { sent.elapsed() })
 }
 
 fn matched((id, last): (&u64, &Option<crate::types::LogId>)) -> (DiskId, Option<u64>) {
     (DiskId(*id), last.map(|last| last.index))
 }
 
-fn role(metrics: &RaftMetrics<u64, openraft::EmptyNode>, ended: bool) -> Role {
+fn role(metrics: &RaftMetrics<Types>, ended: bool) -> Role {
     if ended || metrics.running_state.is_err() {
         return Role::Stopped;
     }

@@ -24,11 +24,11 @@ mod tests;
 pub(crate) use log::Log;
 pub(crate) use snapshot::StoredSnapshot;
 
-use crate::types::Types;
+use crate::types::{Instant, Types};
 use multibeam_proto::cluster::metadata::Undecodable;
 use multibeam_proto::mutations::{self, Mutation};
 use multibeam_store::{Backend, Disk};
-use openraft::TokioInstant;
+use openraft::Instant as _;
 use openraft::type_config::TypeConfigExt;
 use redb::{
     Database, DatabaseError, Durability, ReadableDatabase, ReadableTable, StorageError, TableDefinition,
@@ -95,6 +95,12 @@ impl StoreError {
     }
 }
 
+impl From<StoreError> for std::io::Error {
+    fn from(error: StoreError) -> Self {
+        Self::other(error)
+    }
+}
+
 /// An open store. Clones share the database.
 #[derive(Clone, Debug)]
 pub struct Store {
@@ -124,14 +130,14 @@ struct Inner {
 #[derive(Debug, Default)]
 struct WriteTimes {
     /// When each write in progress was asked for, the oldest first.
-    began: VecDeque<TokioInstant>,
+    began: VecDeque<Instant>,
     last: Duration,
 }
 
 /// Counts a write in [`WriteTimes`] until it is dropped.
 struct TimedWrite<'a> {
     times: &'a Mutex<WriteTimes>,
-    began: TokioInstant,
+    began: Instant,
 }
 
 impl<'a> TimedWrite<'a> {
@@ -313,6 +319,11 @@ impl Store {
     /// The first error, after which every operation fails.
     pub(crate) fn fault(&self) -> Option<&StoreError> {
         self.inner.fault.get()
+    }
+
+    /// Waits until the store has failed.
+    pub(crate) async fn await_fault(&self) {
+        drop(self.inner.snapshot_entries.subscribe().wait_for(|_| self.fault().is_some()).await);
     }
 
     /// Records an error; the node has to stop.

@@ -1,12 +1,14 @@
 //! Type parameters of openraft. A Raft node id is the number of a [`DiskId`]; addresses are known to the
 //! links only.
 
-use crate::runtime::SeededTokio;
+use crate::machine::Machine;
 use multibeam_proto::cluster::metadata::{Batch, Outcome};
 use multibeam_wire::link::DiskId;
 use openraft::EmptyNode;
+use openraft::type_config::alias;
 use serde::{Deserialize, Serialize};
-use std::sync::{Arc, OnceLock};
+use std::fmt;
+use std::sync::Arc;
 
 openraft::declare_raft_types!(
     pub(crate) Types:
@@ -14,31 +16,34 @@ openraft::declare_raft_types!(
         R = Applied,
         NodeId = u64,
         Node = EmptyNode,
-        SnapshotData = Arc<[u8]>,
-        AsyncRuntime = SeededTokio,
 );
 
-pub(crate) type Raft = openraft::Raft<Types>;
-pub(crate) type Entry = openraft::Entry<Types>;
-pub(crate) type LogId = openraft::LogId<u64>;
-pub(crate) type Vote = openraft::Vote<u64>;
-pub(crate) type StoredMembership = openraft::StoredMembership<u64, EmptyNode>;
-pub(crate) type SnapshotMeta = openraft::SnapshotMeta<u64, EmptyNode>;
-pub(crate) type Snapshot = openraft::Snapshot<Types>;
-pub(crate) type StorageError = openraft::StorageError<u64>;
+pub(crate) type Raft = openraft::Raft<Types, Machine>;
+pub(crate) type Entry = alias::EntryOf<Types>;
+pub(crate) type Payload = alias::EntryPayloadOf<Types>;
+pub(crate) type LeaderId = alias::LeaderIdOf<Types>;
+pub(crate) type LogId = alias::LogIdOf<Types>;
+pub(crate) type Vote = alias::VoteOf<Types>;
+pub(crate) type Instant = alias::InstantOf<Types>;
+pub(crate) type StoredMembership = alias::StoredMembershipOf<Types>;
+pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<Types>;
+pub(crate) type Snapshot = alias::SnapshotOf<Types, Arc<[u8]>>;
 
 /// A batch in the log, encoded: only the state machine decodes it.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Proposal {
     pub(crate) batch: Vec<u8>,
-    /// Set once the entry is in the log of the proposing node. From then on it may be committed.
-    #[serde(skip)]
-    pub(crate) logged: Arc<OnceLock<()>>,
 }
 
 impl Proposal {
     pub(crate) fn new(batch: &Batch) -> Self {
-        Self { batch: batch.encode(), logged: Arc::default() }
+        Self { batch: batch.encode() }
+    }
+}
+
+impl fmt::Display for Proposal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "batch of {} bytes", self.batch.len())
     }
 }
 

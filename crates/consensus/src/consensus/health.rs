@@ -1,29 +1,30 @@
 //! Detects that the consensus has failed: openraft runs as a task, which can exit unnoticed.
 
-use super::Consensus;
-use crate::runtime::needs_ticks;
+use super::{Consensus, ServerWatch};
 use crate::store::Store;
-use openraft::error::Fatal;
+use crate::types::Types;
+use openraft::ServerState;
+use openraft::errors::Fatal;
 use std::future::pending;
 use std::time::Duration;
 
 /// Interval of the checks for a task that hangs; its exit is noticed at once.
 const PING: Duration = Duration::from_secs(1);
 
-/// The interval on a node without a vote. Such a node hardly uses its store, and its wake-ups add up in a
-/// large cluster.
-const PING_WITHOUT_VOTE: Duration = Duration::from_secs(10);
+/// The interval on all nodes but the leader, whose wake-ups add up in a large cluster.
+const FOLLOWER_PING: Duration = Duration::from_secs(10);
 
 impl Consensus {
     /// Waits until the consensus of this node has failed and returns the reason. Its status is then
     /// meaningless, and the process should exit. Never returns after [`Consensus::shutdown`].
     pub async fn failed(&self) -> String {
-        let mut servers = self.inner.raft.server_metrics();
+        let mut servers = ServerWatch::new(&self.inner.raft);
         loop {
-            let interval = if needs_ticks(&servers.borrow()) { PING } else { PING_WITHOUT_VOTE };
+            let interval = if servers.last.state == ServerState::Leader { PING } else { FOLLOWER_PING };
             tokio::select! {
                 biased;
                 _ = servers.changed() => {}
+                () = self.inner.store.await_fault() => {}
                 () = tokio::time::sleep(interval) => {}
             }
             let ended = self.inner.raft.is_initialized().await.err();
@@ -42,7 +43,7 @@ impl Consensus {
 }
 
 /// Explains why openraft has stopped.
-pub(super) fn reason(store: &Store, fatal: &Fatal<u64>) -> String {
+pub(super) fn reason(store: &Store, fatal: &Fatal<Types>) -> String {
     match (store.fault(), fatal) {
         (Some(fault), _) => fault.to_string(),
         (None, Fatal::StorageError(error)) => {

@@ -9,12 +9,12 @@ use super::{Boxed, Consensus};
 use crate::error::ConsensusError;
 use crate::machine::{Machine, Published};
 use crate::store::{Log, StoredSnapshot};
-use crate::types::{LogId, SnapshotMeta, StoredMembership, Vote};
+use crate::types::{LeaderId, LogId, SnapshotMeta, StoredMembership, Vote};
 use multibeam_proto::cluster::metadata::ClusterMetadata;
 use multibeam_wire::limits::VOTERS_MAX;
 use multibeam_wire::link::DiskId;
 use openraft::storage::RaftStateMachine;
-use openraft::{CommittedLeaderId, Membership, RaftLogReader};
+use openraft::{Membership, RaftLogReader};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ impl Consensus {
             let first = applied.map_or(0, |applied| applied.index + 1);
             let entries =
                 Log { store: store.clone() }.try_get_log_entries(first..).await.map_err(unreadable)?;
-            machine.apply(entries).await.map_err(unreadable)?;
+            machine.apply_entries(entries).map_err(unreadable)?;
             Ok(published.metadata())
         })
     }
@@ -61,11 +61,10 @@ impl Consensus {
             let status = self.status();
             let term = metadata.epoch().max(status.term + 1);
             let index = metadata.epoch().max(status.last_log.map_or(0, |last| last + 1));
-            let last = LogId::new(CommittedLeaderId::new(term, NO_LEADER), index);
+            let last = LogId::new(LeaderId { term, node_id: NO_LEADER }, index);
             let meta = SnapshotMeta {
                 last_log_id: Some(last),
-                last_membership: StoredMembership::new(Some(last), Membership::new(vec![set], ())),
-                snapshot_id: last.to_string(),
+                last_membership: StoredMembership::new(Some(last), Membership::from(set)),
             };
             let snapshot = StoredSnapshot { meta, metadata: metadata.encode().into() }.snapshot();
             let installed =

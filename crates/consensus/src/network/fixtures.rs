@@ -1,16 +1,14 @@
 //! Tests that read the RPCs and log entries of each version. An update of openraft can change their encoding.
 
-use super::Request;
+use super::{AppendResponse, Request};
 use crate::store::StoredSnapshot;
-use crate::types::{Entry, Types, Vote};
+use crate::types::{Entry, LogId, Types, Vote};
 use multibeam_fixtures::{Conversation, Side, check_samples, read, versions};
 use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata};
 use multibeam_wire::Step;
 use multibeam_wire::link::{LinkDecoder, LinkDirection, LinkPayload};
 use openraft::EntryPayload;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse, VoteResponse};
 use std::collections::BTreeMap;
 
 /// Requests of this kind and above belong to the node, and not to the consensus.
@@ -19,11 +17,11 @@ const NODE_KINDS: u16 = 100;
 #[test]
 fn fixtures_of_rpcs_keep_their_meaning() {
     check_samples::<AppendEntriesRequest<Types>>("raft-append");
-    check_samples::<AppendEntriesResponse<u64>>("raft-append-response");
-    check_samples::<VoteRequest<u64>>("raft-vote");
-    check_samples::<VoteResponse<u64>>("raft-vote-response");
+    check_samples::<AppendResponse>("raft-append-response");
+    check_samples::<(Vote, Option<LogId>)>("raft-vote");
+    check_samples::<VoteResponse<Types>>("raft-vote-response");
     check_samples::<(Vote, StoredSnapshot)>("raft-snapshot");
-    check_samples::<SnapshotResponse<u64>>("raft-snapshot-response");
+    check_samples::<SnapshotResponse<Types>>("raft-snapshot-response");
 }
 
 /// Nodes of two versions apply the same log, so each entry must also keep its effect.

@@ -5,13 +5,13 @@
 
 use super::RPC_BYTES_MAX;
 use crate::store::StoredSnapshot;
-use crate::types::{Entry, LogId, Types, Vote};
+use crate::types::{Entry, LogId, Payload, Types, Vote};
 use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Undecodable};
 use multibeam_wire::limits::VOTERS_MAX;
-use openraft::raft::{AppendEntriesRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use openraft::{EmptyNode, EntryPayload, Membership};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 const APPEND: u16 = 1;
 const VOTE: u16 = 2;
@@ -29,8 +29,46 @@ pub const NODES_MAX: usize = 4 * VOTERS_MAX;
 #[derive(Debug)]
 pub(crate) enum Request {
     Append(AppendEntriesRequest<Types>),
-    Vote(VoteRequest<u64>),
+    /// The vote that a candidate asks for, and the last entry of its log.
+    Vote(Vote, Option<LogId>),
     Snapshot(Vote, StoredSnapshot),
+}
+
+/// The response to [`Request::Append`]. It names no entries, so it cannot confirm any that were not sent.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum AppendResponse {
+    /// The receiver has stored all entries of the request.
+    Stored,
+    /// The receiver lacks the entry before them.
+    Conflict,
+    /// The receiver knows of a later leader or candidate.
+    HigherVote(Vote),
+}
+
+impl From<AppendResult<Types>> for AppendResponse {
+    fn from(result: AppendResult<Types>) -> Self {
+        match result {
+            Ok(_last_log_id) => Self::Stored,
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+}
+
+impl AppendResponse {
+    /// The result of a request whose entries follow `prev_log_id` and end with `last_log_id`. Returns `None`
+    /// for a conflict before the start of the log, which is impossible.
+    pub(super) fn into_result(
+        self,
+        prev_log_id: Option<LogId>,
+        last_log_id: Option<LogId>,
+    ) -> Option<AppendResult<Types>> {
+        Some(match self {
+            Self::Stored => Ok(last_log_id),
+            Self::Conflict => Err(AppendError::Conflict { log_id: prev_log_id?, hint: None }),
+            Self::HigherVote(vote) => Err(AppendError::HigherVote(vote)),
+        })
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,10 +82,7 @@ fn bytes_of(value: &impl Serialize) -> Vec<u8> {
 }
 
 fn value_of<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    match postcard::take_from_bytes(bytes) {
-        Ok((value, [])) => Some(value),
-        Ok(_) | Err(_) => None,
-    }
+    postcard::from_bytes_exact(bytes).ok()
 }
 
 pub(crate) fn encode_response(response: &impl Serialize) -> Vec<u8> {
@@ -62,7 +97,7 @@ impl Request {
     pub(crate) const fn kind(&self) -> u16 {
         match self {
             Self::Append(_) => APPEND,
-            Self::Vote(_) => VOTE,
+            Self::Vote(..) => VOTE,
             Self::Snapshot(..) => SNAPSHOT,
         }
     }
@@ -70,7 +105,7 @@ impl Request {
     pub(crate) fn encode(&self) -> Vec<u8> {
         match self {
             Self::Append(request) => bytes_of(request),
-            Self::Vote(request) => bytes_of(request),
+            Self::Vote(vote, last_log_id) => bytes_of(&(vote, last_log_id)),
             Self::Snapshot(vote, stored) => bytes_of(&(vote, stored)),
         }
     }
@@ -81,7 +116,7 @@ impl Request {
         }
         let request = match kind {
             APPEND => value_of(bytes).map(Self::Append),
-            VOTE => value_of(bytes).map(Self::Vote),
+            VOTE => value_of(bytes).map(|(vote, last_log_id)| Self::Vote(vote, last_log_id)),
             SNAPSHOT => value_of(bytes).map(|(vote, stored)| Self::Snapshot(vote, stored)),
             _ => return Err(DecodeError::UnknownKind),
         };
@@ -97,8 +132,7 @@ impl Request {
                     && request.leader_commit.is_none_or(|id| is_before(&id, &request.vote))
                     && are_valid(&request.entries, next, request.prev_log_id, &request.vote)
             }
-            Self::Vote(request) => {
-                let VoteRequest { vote, last_log_id } = request;
+            Self::Vote(vote, last_log_id) => {
                 !vote.committed
                     && vote.leader_id.term <= NUMBER_MAX
                     && last_log_id.is_none_or(|id| is_before(&id, vote))
@@ -135,7 +169,7 @@ fn are_valid(entries: &[Entry], mut next: u64, mut before: Option<LogId>, vote: 
     })
 }
 
-fn is_entry(payload: &EntryPayload<Types>) -> bool {
+fn is_entry(payload: &Payload) -> bool {
     match payload {
         EntryPayload::Blank => true,
         EntryPayload::Normal(proposal) => Batch::decode(&proposal.batch) != Err(Undecodable::Damaged),
@@ -155,12 +189,11 @@ fn is_configuration(membership: &Membership<u64, EmptyNode>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::{Proposal, SnapshotMeta, StoredMembership};
-    use openraft::CommittedLeaderId;
+    use crate::types::{LeaderId, Proposal, SnapshotMeta, StoredMembership};
     use std::collections::{BTreeMap, BTreeSet};
 
     fn id(term: u64, index: u64) -> LogId {
-        LogId::new(CommittedLeaderId::new(term, 1), index)
+        LogId::new(LeaderId { term, node_id: 1 }, index)
     }
 
     fn nodes(ids: std::ops::Range<u64>) -> BTreeMap<u64, EmptyNode> {
@@ -173,10 +206,10 @@ mod tests {
     ) -> Membership<u64, EmptyNode> {
         let mut all = nodes(voters.clone());
         all.extend(nodes(learners));
-        Membership::new(vec![voters.collect::<BTreeSet<u64>>()], all)
+        Membership::new(vec![voters.collect::<BTreeSet<u64>>()], all).unwrap()
     }
 
-    fn append(term: u64, from: u64, payloads: Vec<EntryPayload<Types>>) -> AppendEntriesRequest<Types> {
+    fn append(term: u64, from: u64, payloads: Vec<Payload>) -> AppendEntriesRequest<Types> {
         let entry = |(at, payload)| Entry { log_id: id(term, from + at as u64), payload };
         let entries = payloads.into_iter().enumerate().map(entry).collect();
         let prev_log_id = from.checked_sub(1).map(|before| id(1, before));
@@ -192,8 +225,8 @@ mod tests {
         Request::decode(request.kind(), &request.encode()).err()
     }
 
-    fn batch(bytes: Vec<u8>) -> EntryPayload<Types> {
-        EntryPayload::Normal(Proposal { batch: bytes, ..Proposal::default() })
+    fn batch(bytes: Vec<u8>) -> Payload {
+        EntryPayload::Normal(Proposal { batch: bytes })
     }
 
     #[test]
@@ -206,7 +239,7 @@ mod tests {
                 assert_eq!(decode_error(&Request::Append(append(2, from, payloads.clone()))), None);
             }
         }
-        assert_eq!(decode_error(&Request::Vote(VoteRequest::new(Vote::new(3, 1), Some(id(2, 7))))), None);
+        assert_eq!(decode_error(&Request::Vote(Vote::new(3, 1), Some(id(2, 7)))), None);
     }
 
     /// Returns bytes that begin with the version of this build and cannot be decoded.
@@ -254,10 +287,10 @@ mod tests {
 
     #[test]
     fn impossible_votes_and_snapshots_are_rejected() {
-        let vote = |vote, last| Request::Vote(VoteRequest::new(vote, last));
+        let vote = Request::Vote;
         let snapshot = |vote: Vote, last, voters: Option<LogId>, metadata: &[u8]| {
             let last_membership = StoredMembership::new(voters, membership(1..4, 1..1));
-            let meta = SnapshotMeta { last_log_id: last, last_membership, snapshot_id: String::new() };
+            let meta = SnapshotMeta { last_log_id: last, last_membership };
             Request::Snapshot(vote, StoredSnapshot { meta, metadata: metadata.into() })
         };
         let leader = Vote::new_committed(2, 1);

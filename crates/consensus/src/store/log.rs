@@ -1,30 +1,19 @@
 //! Log and vote storage for openraft.
 
 use super::{ENTRIES, STATE, Store, StoreError, encode, lock, synced};
-use crate::types::{Entry, LogId, StorageError, Types, Vote};
+use crate::types::{Entry, LogId, Types, Vote};
 use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata};
 use multibeam_wire::link::{DiskId, EntryId};
-use openraft::storage::{LogFlushed, RaftLogStorage};
-use openraft::{
-    EntryPayload, ErrorSubject, ErrorVerb, LogState, OptionalSend, RaftLogReader, StorageIOError,
-};
+use openraft::storage::{IOFlushed, RaftLogStorage};
+use openraft::{EntryPayload, LogState, RaftLogReader};
 use redb::{Durability, ReadableTable};
 use std::fmt::Debug;
+use std::io;
 use std::ops::{Bound, RangeBounds};
 
 #[derive(Clone, Debug)]
 pub(crate) struct Log {
     pub(crate) store: Store,
-}
-
-fn reading(subject: ErrorSubject<u64>) -> impl Fn(StoreError) -> StorageError {
-    move |error| StorageIOError::new(subject.clone(), ErrorVerb::Read, openraft::AnyError::new(&error)).into()
-}
-
-fn writing(subject: ErrorSubject<u64>) -> impl Fn(StoreError) -> StorageError {
-    move |error| {
-        StorageIOError::new(subject.clone(), ErrorVerb::Write, openraft::AnyError::new(&error)).into()
-    }
 }
 
 impl Log {
@@ -70,7 +59,7 @@ impl Log {
         Ok(())
     }
 
-    async fn cut(&self, range: (Bound<u64>, Bound<u64>), purged: Option<LogId>) -> Result<(), StorageError> {
+    async fn cut(&self, range: (Bound<u64>, Bound<u64>), purged: Option<LogId>) -> io::Result<()> {
         let cut = move |transaction: &mut redb::WriteTransaction| {
             transaction.open_table(ENTRIES)?.retain_in(range, |_, _| false)?;
             if let Some(purged) = purged {
@@ -79,8 +68,9 @@ impl Log {
             Ok(())
         };
         let cut = move |store: &Store| store.write("truncating the log", Durability::Immediate, cut);
-        self.store.in_background(cut).await.map_err(writing(ErrorSubject::Logs))?;
-        self.bounds().map(drop).map_err(reading(ErrorSubject::Logs))
+        self.store.in_background(cut).await?;
+        self.bounds()?;
+        Ok(())
     }
 }
 
@@ -103,27 +93,30 @@ fn past(bound: Bound<u64>) -> u64 {
 }
 
 impl RaftLogReader<Types> for Log {
-    async fn try_get_log_entries<R>(&mut self, range: R) -> Result<Vec<Entry>, StorageError>
+    async fn try_get_log_entries<R>(&mut self, range: R) -> io::Result<Vec<Entry>>
     where
-        R: RangeBounds<u64> + Clone + Debug + OptionalSend,
+        R: RangeBounds<u64> + Clone + Debug + Send,
     {
-        self.entries((range.start_bound().cloned(), range.end_bound().cloned()))
-            .map_err(reading(ErrorSubject::Logs))
+        Ok(self.entries((range.start_bound().cloned(), range.end_bound().cloned()))?)
+    }
+
+    async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
+        Ok(self.store.state("vote")?)
     }
 }
 
 impl RaftLogStorage<Types> for Log {
     type LogReader = Self;
 
-    async fn get_log_state(&mut self) -> Result<LogState<Types>, StorageError> {
-        self.bounds().map_err(reading(ErrorSubject::Logs))
+    async fn get_log_state(&mut self) -> io::Result<LogState<Types>> {
+        Ok(self.bounds()?)
     }
 
     async fn get_log_reader(&mut self) -> Self {
         self.clone()
     }
 
-    async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
+    async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         let stored = self.read_vote().await?;
         let vote = *vote;
         // That the candidate of the stored vote has won need not be synced now. It becomes durable with the
@@ -134,52 +127,42 @@ impl RaftLogStorage<Types> for Log {
             let durability = synced();
             self.store.in_background(move |store| store.put_state("vote", durability, &vote)).await
         };
-        saved.map_err(writing(ErrorSubject::Vote))
+        Ok(saved?)
     }
 
-    async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        self.store.state("vote").map_err(reading(ErrorSubject::Vote))
-    }
-
-    async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), StorageError> {
+    async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
         *lock(&self.store.inner.committed) = committed.map(|id| id.index);
         let save = move |store: &Store| store.put_state("committed", Durability::None, &committed);
-        self.store.queue(save).await.map_err(writing(ErrorSubject::Store))
+        Ok(self.store.queue(save).await?)
     }
 
-    async fn read_committed(&mut self) -> Result<Option<LogId>, StorageError> {
-        let committed: Option<Option<LogId>> =
-            self.store.state("committed").map_err(reading(ErrorSubject::Store))?;
+    async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
+        let committed: Option<Option<LogId>> = self.store.state("committed")?;
         Ok(committed.flatten())
     }
 
-    async fn append<I>(&mut self, entries: I, flushed: LogFlushed<Types>) -> Result<(), StorageError>
+    async fn append<I>(&mut self, entries: I, flushed: IOFlushed<Types>) -> io::Result<()>
     where
-        I: IntoIterator<Item = Entry> + OptionalSend,
-        I::IntoIter: OptionalSend,
+        I: IntoIterator<Item = Entry> + Send,
+        I::IntoIter: Send,
     {
         let entries: Vec<Entry> = entries.into_iter().collect();
-        for entry in &entries {
-            if let EntryPayload::Normal(proposal) = &entry.payload {
-                let _ = proposal.logged.set(());
-            }
-        }
         let write = move |store: &Store| Self { store: store.clone() }.write_entries(entries);
-        self.store.in_background(write).await.map_err(writing(ErrorSubject::Logs))?;
-        self.bounds().map_err(reading(ErrorSubject::Logs))?;
-        flushed.log_io_completed(Ok(()));
+        self.store.in_background(write).await?;
+        self.bounds()?;
+        flushed.io_completed(Ok(()));
         Ok(())
     }
 
-    async fn truncate(&mut self, from: LogId) -> Result<(), StorageError> {
-        let range = (Bound::Included(from.index), Bound::Unbounded);
+    async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
+        let range = (last.map_or(Bound::Unbounded, |last| Bound::Excluded(last.index)), Bound::Unbounded);
         self.cut(range, None).await
     }
 
-    async fn purge(&mut self, to: LogId) -> Result<(), StorageError> {
+    async fn purge(&mut self, to: LogId) -> io::Result<()> {
         // openraft purges the log while another task still stores the leader's snapshot. A crash between the
         // two would leave neither.
-        self.store.await_snapshot(to.index).await.map_err(writing(ErrorSubject::Logs))?;
+        self.store.await_snapshot(to.index).await?;
         let range = (Bound::Unbounded, Bound::Included(to.index));
         self.cut(range, Some(to)).await
     }

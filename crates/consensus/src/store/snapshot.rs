@@ -16,7 +16,7 @@ pub(crate) struct StoredSnapshot {
 
 impl StoredSnapshot {
     pub(crate) fn snapshot(&self) -> Snapshot {
-        Snapshot { meta: self.meta.clone(), snapshot: Box::new(Arc::clone(&self.metadata)) }
+        Snapshot { meta: self.meta.clone(), snapshot: Arc::clone(&self.metadata) }
     }
 }
 

@@ -1,17 +1,17 @@
 use super::{ENTRIES, Log, PROPERTIES, STATE, Store, StoreError, StoredSnapshot};
 use crate::machine::{Machine, Published};
 use crate::network::Request;
-use crate::types::{Entry, LogId, Proposal, SnapshotMeta, StorageError, Types, Vote};
+use crate::types::{Entry, LeaderId, LogId, Payload, Proposal, SnapshotMeta, Types, Vote};
 use crate::{Consensus, Settings, Setup};
 use multibeam_proto::cluster::metadata::Undecodable;
 use multibeam_store::Disk;
 use multibeam_wire::link::DiskId;
 use openraft::raft::AppendEntriesRequest;
 use openraft::storage::RaftLogStorage;
-use openraft::testing::{StoreBuilder, Suite};
-use openraft::{CommittedLeaderId, EmptyNode, EntryPayload, Membership, RaftLogReader};
+use openraft::testing::log::{StoreBuilder, Suite};
+use openraft::{EntryPayload, Membership, RaftLogReader, StorageError};
 use redb::ReadableTable;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex};
@@ -57,7 +57,7 @@ impl Disk for Memory {
 struct Builder;
 
 impl StoreBuilder<Types, Log, Machine> for Builder {
-    async fn build(&self) -> Result<((), Log, Machine), StorageError> {
+    async fn build(&self) -> Result<((), Log, Machine), StorageError<Types>> {
         let store = Store::open(Memory::default()).unwrap();
         let machine = Machine::load(store.clone(), Arc::new(Published::default())).unwrap();
         // The suite purges entries that are in no snapshot.
@@ -68,7 +68,7 @@ impl StoreBuilder<Types, Log, Machine> for Builder {
 
 #[test]
 fn openraft_storage_test_suite_passes() {
-    Suite::test_all(Builder).unwrap();
+    block_on(Suite::test_all(Builder)).unwrap();
 }
 
 fn block_on<T>(work: impl Future<Output = T>) -> T {
@@ -76,8 +76,8 @@ fn block_on<T>(work: impl Future<Output = T>) -> T {
     runtime.enable_time().start_paused(true).build().unwrap().block_on(work)
 }
 
-fn entry(index: u64, payload: EntryPayload<Types>) -> Entry {
-    Entry { log_id: LogId::new(CommittedLeaderId::new(1, 1), index), payload }
+fn entry(index: u64, payload: Payload) -> Entry {
+    Entry { log_id: LogId::new(LeaderId { term: 1, node_id: 1 }, index), payload }
 }
 
 /// openraft asks for such a range after the log of another cluster was received.
@@ -92,7 +92,7 @@ fn inverted_log_range_is_an_error() {
 #[test]
 fn log_is_not_purged_before_the_snapshot_is_stored() {
     let store = Store::open(Memory::default()).unwrap();
-    let last = LogId::new(CommittedLeaderId::new(1, 1), 9);
+    let last = LogId::new(LeaderId { term: 1, node_id: 1 }, 9);
     let mut log = Log { store: store.clone() };
     block_on(async {
         timeout(Duration::from_secs(1), log.purge(last)).await.unwrap_err();
@@ -148,10 +148,12 @@ fn content(store: &Store) -> Vec<Vec<u8>> {
 
 /// Fills a store like that of a voter: a snapshot, entries after it, a vote, and properties of the node.
 fn fill(store: &Store) {
-    let meta =
-        SnapshotMeta { last_log_id: Some(LogId::new(CommittedLeaderId::new(1, 1), 9)), ..Default::default() };
+    let meta = SnapshotMeta {
+        last_log_id: Some(LogId::new(LeaderId { term: 1, node_id: 1 }, 9)),
+        ..Default::default()
+    };
     store.put_snapshot(StoredSnapshot { meta, metadata: vec![7; 20_000].into() }).unwrap();
-    let batch = |index| Proposal { batch: vec![index as u8; 100], ..Proposal::default() };
+    let batch = |index| Proposal { batch: vec![index as u8; 100] };
     let entries = (10..60).map(|index| entry(index, EntryPayload::Normal(batch(index)))).collect();
     Log { store: store.clone() }.write_entries(entries).unwrap();
     block_on(Log { store: store.clone() }.save_vote(&Vote::new(1, 1))).unwrap();
@@ -233,11 +235,10 @@ fn entry_of_a_later_build_stops_the_node() {
     block_on(async {
         let store = Store::open(Memory::default()).unwrap();
         let (rpcs, _receiver) = mpsc::channel(1);
-        let setup = Setup { store, id: DiskId(2), settings: Settings::default(), seed: 1, rpcs };
+        let setup = Setup { store, id: DiskId(2), settings: Settings::default(), rpcs };
         let consensus = Consensus::start(setup).await.unwrap();
-        let nodes: BTreeMap<u64, EmptyNode> = [1, 2].map(|id| (id, EmptyNode::new())).into();
-        let membership = Membership::new(vec![BTreeSet::from([1, 2])], nodes);
-        let later = Proposal { batch: vec![4, 0], ..Proposal::default() };
+        let membership = Membership::from(BTreeSet::from([1, 2]));
+        let later = Proposal { batch: vec![4, 0] };
         let entries =
             vec![entry(0, EntryPayload::Membership(membership)), entry(1, EntryPayload::Normal(later))];
         let leader_commit = Some(entries[1].log_id);

@@ -29,6 +29,8 @@ pub(crate) fn attempt<F: Future<Output = T>, T: Send + 'static>(
 ) -> std::thread::Result<T> {
     let run = move || {
         let mut runtime = tokio::runtime::Builder::new_current_thread();
+        // tokio wakes the receivers of a watch channel in a random order. The simulator seeds that too.
+        runtime.rng_seed(tokio::runtime::RngSeed::from_bytes(b"consensus"));
         runtime.enable_time().start_paused(true).build().unwrap().block_on(life())
     };
     std::thread::spawn(run).join()
@@ -92,14 +94,13 @@ pub(crate) struct Cluster {
     pub(crate) settings: Settings,
     nodes: BTreeMap<u64, Node>,
     by_epoch: MetadataByEpoch,
-    seed: u64,
 }
 
 impl Cluster {
     pub(crate) fn new(seed: u64) -> Self {
         let (network, random) = (Network::new(seed), Random::new(!seed));
         let (nodes, by_epoch) = (BTreeMap::new(), MetadataByEpoch::default());
-        Self { network, random, settings: Settings::default(), nodes, by_epoch, seed }
+        Self { network, random, settings: Settings::default(), nodes, by_epoch }
     }
 
     /// A cluster of the nodes 1 to `count`, with a leader.
@@ -126,7 +127,7 @@ impl Cluster {
         let store = Store::open(node.disk.open()).unwrap();
         node.store = Some(store.clone());
         let (rpcs, outgoing) = mpsc::channel(64);
-        let setup = Setup { store, id: DiskId(id), settings: self.settings, seed: self.seed, rpcs };
+        let setup = Setup { store, id: DiskId(id), settings: self.settings, rpcs };
         let consensus = Consensus::start(setup).await?;
         node.consensus = Some(consensus.clone());
         self.network.attach(id, consensus.clone(), outgoing);
@@ -199,10 +200,11 @@ impl Cluster {
         panic!("never: {what}; {states:#?}");
     }
 
-    /// Waits for a leader that a majority has answered recently.
+    /// Waits for a leader that a majority has answered recently, and that has applied its first entry.
     pub(crate) async fn leader(&self) -> u64 {
-        self.until("a leader", |cluster| cluster.running().any(|(_, node)| leads(node))).await;
-        self.running().find(|(_, node)| leads(node)).unwrap().0
+        let is_ready = |node: &Consensus| leads(node) && node.status().applied_term == node.status().term;
+        self.until("a leader", |cluster| cluster.running().any(|(_, node)| is_ready(node))).await;
+        self.running().find(|(_, node)| is_ready(node)).unwrap().0
     }
 
     /// Proposes until the batch is committed.

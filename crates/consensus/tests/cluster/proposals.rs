@@ -13,6 +13,8 @@ fn only_the_leader_proposes() {
         let cluster = Cluster::of(1, 3).await;
         let leader = cluster.leader().await;
         let follower = (1..=3).find(|id| *id != leader).unwrap();
+        let knows_leader = |cluster: &Cluster| cluster.node(follower).status().leader.is_some();
+        cluster.until("the follower knows the leader", knows_leader).await;
         let refused = cluster.node(follower).propose(batch(1), WITHIN).await;
         assert_eq!(refused, Err(ProposeError::NotLeader(Some(DiskId(leader)))));
     });

@@ -34,26 +34,6 @@ fn remove_learners_keeps_voters() {
     });
 }
 
-/// openraft reports its state after each tick.
-#[test]
-fn only_the_leader_has_ticks() {
-    run(async || {
-        let mut cluster = Cluster::of(1, 3).await;
-        let leader = cluster.leader().await;
-        // Without a leader there are no heartbeats, so only ticks are left.
-        let follower = leader % 3 + 1;
-        cluster.stop(follower % 3 + 1).await;
-        cluster.network.cut(leader, follower);
-        sleep(Duration::from_secs(1)).await;
-        let reports = || [leader, follower].map(|id| cluster.node(id).status().reports);
-        let before = reports();
-        sleep(Duration::from_secs(1)).await;
-        let after = reports();
-        assert!(after[0] > before[0], "the leader");
-        assert_eq!(after[1], before[1], "the follower");
-    });
-}
-
 #[test]
 fn cluster_grows_from_one_voter_to_three() {
     run(async || {

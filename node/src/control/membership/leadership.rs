@@ -10,10 +10,6 @@ use std::time::Duration;
 /// State that is kept between two readings of the status.
 #[derive(Debug, Default)]
 pub(super) struct LeaderWatch {
-    /// Number of reports of the consensus about itself.
-    reports: u64,
-    /// When the last report was noticed.
-    reported_at: Time,
     elected: Option<Elected>,
 }
 
@@ -37,10 +33,6 @@ impl LeaderWatch {
         timeout: Duration,
         now: Time,
     ) -> RaftState {
-        if status.reports != self.reports {
-            self.reports = status.reports;
-            self.reported_at = now;
-        }
         let is_leader = status.role == Role::Leader;
         if is_leader && self.elected.is_none_or(|elected| elected.term != status.term) {
             self.elected = Some(Elected { term: status.term, at: now, last_log: status.last_log });
@@ -50,9 +42,7 @@ impl LeaderWatch {
         let voters_committed = count(status.committed) >= status.voters.index;
         let is_alone = status.voters.before.is_empty() && status.voters.present.disks().len() == 1;
         let leading = self.elected.filter(|elected| {
-            // While a write of the consensus hangs, it reports nothing, and the last report gets older.
-            let acknowledged = status.quorum_acked.map(|since| since + now.since(self.reported_at));
-            is_leader && (is_alone || acknowledged.unwrap_or(now.since(elected.at)) < timeout)
+            is_leader && (is_alone || status.quorum_acked.unwrap_or(now.since(elected.at)) < timeout)
         });
         RaftState {
             leads: leading.is_some(),
