@@ -126,6 +126,30 @@ fn status_shows_both_voter_sets_during_a_change() {
 }
 
 #[test]
+fn leader_that_crashed_while_removing_itself_completes_the_change() {
+    run(async || {
+        let mut cluster = Cluster::of(1, 2).await;
+        let leader = cluster.leader().await;
+        let other = 3 - leader;
+        cluster.network.slow_down(Duration::from_millis(50));
+        let node = cluster.node(leader).clone();
+        tokio::spawn(async move { node.change_voters(&[DiskId(other)], WITHIN).await });
+        let is_removed = |cluster: &Cluster, id| !cluster.node(id).status().voters.contains(DiskId(leader));
+        cluster.until("the leader has logged its removal", |cluster| is_removed(cluster, leader)).await;
+        cluster.network.cut(leader, other);
+        cluster.stop(leader).await;
+        sleep(Duration::from_secs(1)).await;
+        cluster.network.heal();
+        assert!(!is_removed(&cluster, other));
+
+        cluster.start(leader).await;
+        let leads = |cluster: &Cluster| cluster.node(other).status().role == Role::Leader;
+        cluster.until("the other voter leads", leads).await;
+        assert!(is_removed(&cluster, other));
+    });
+}
+
+#[test]
 fn number_of_learners_is_limited() {
     run(async || {
         let cluster = Cluster::of(6, 1).await;

@@ -58,7 +58,7 @@ impl Elections {
         now: Time,
     ) -> bool {
         self.observe_term(input.raft.term, now);
-        if !voters.contains(input.own.disk) || !would_win(input, own, now) {
+        if !may_stand(input, voters) || !would_win(input, own, now) {
             self.could_win_since = None;
             return false;
         }
@@ -105,11 +105,23 @@ impl Elections {
     }
 }
 
+/// Whether this node may be a candidate. `newest` are the newest voters that it knows of.
+///
+/// A leader that has logged its own removal may be needed until that is committed, because the other voters
+/// cannot get its vote with their shorter logs (section 4.2.2 of the dissertation).
+fn may_stand(input: &ControllerInput<'_>, newest: &Voters) -> bool {
+    let (raft, own) = (input.raft, input.own.disk);
+    if raft.voters.contains(own) {
+        return newest.contains(own);
+    }
+    *newest == raft.voters && !raft.voters_committed && raft.last_entry.leader == own
+}
+
 /// Whether a majority of the voters hears no leader, and has no more recent log than this node.
 fn would_win(input: &ControllerInput<'_>, own: &ConsensusReport, now: Time) -> bool {
     let voters = &input.raft.voters;
     let supports = |disk: DiskId| disk == input.own.disk || would_support(input, own, disk, now);
-    own.leadership == Leadership::None && voters.contains(input.own.disk) && voters.majority(supports)
+    own.leadership == Leadership::None && voters.majority(supports)
 }
 
 /// Whether another voter would give its vote to this node.

@@ -92,8 +92,8 @@ impl VoterChange {
         if wanted.contains(&input.own.disk) {
             return change_to(input, wanted);
         }
-        // A leader that dies while it removes itself may have the longest log, and no right to stand. Then no
-        // voter could win. So a successor makes the change, and gets a vote first if it has none.
+        // A leader that dies while it removes itself may have the longest log. Then no voter could win until
+        // it returns. So a successor makes the change, and gets a vote first if it has none.
         let staying: Vec<DiskId> = wanted.iter().copied().filter(|disk| stays(input, *disk, now)).collect();
         if !staying.iter().any(|disk| voters.contains(disk)) {
             return change_to(

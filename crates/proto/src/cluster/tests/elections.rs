@@ -49,6 +49,32 @@ fn voter_does_not_stand_if_it_could_not_win_or_would_depose_a_leader() {
     }
 }
 
+/// Node 1 has logged its removal from the voters 1 and 2, and has crashed before node 2 got that entry.
+/// Node 2 needs its vote, and cannot get it with a shorter log.
+#[test]
+fn leader_that_was_removing_itself_stands_until_that_is_committed() {
+    for (author, voters_committed, expected) in [(101, false, true), (101, true, false), (102, false, false)]
+    {
+        let mut agent = controller_of(2, &[1, 2], &[]);
+        let present = VoterSet::new([DiskId(102)]).unwrap();
+        let raft = RaftState {
+            leads: false,
+            is_controller: false,
+            voters: Voters { index: 9, present, before: VoterSet::default() },
+            voters_committed,
+            last_entry: EntryId { term: 1, leader: DiskId(author), index: 8 },
+            ..agent.raft_state().clone()
+        };
+        agent.handle_raft_state(raft, ms(0));
+        let stands = (0..2000).step_by(50).any(|now| {
+            answer(&mut agent, 2, report(Leadership::None), ms(now));
+            agent.tick(ms(now));
+            std::iter::from_fn(|| agent.poll_output()).any(|output| output == Output::Stand)
+        });
+        assert_eq!(stands, expected, "entry of disk {author}, committed: {voters_committed}");
+    }
+}
+
 /// Otherwise each election would be cut short by the next one.
 #[test]
 fn election_is_repeated_only_after_the_slowest_disk_could_have_finished_it() {
