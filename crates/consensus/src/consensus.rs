@@ -1,25 +1,25 @@
 //! The interface of the crate: the consensus of one node.
 
 mod health;
+mod membership;
 mod replace;
 
 use crate::error::{ConsensusError, ProposeError, RpcError};
 use crate::machine::{Machine, Published};
-use crate::network::{AppendResponse, DecodeError, NODES_MAX, Peers, Request, Rpc, encode_response};
+use crate::network::{AppendResponse, DecodeError, Peers, Request, Rpc, encode_response};
 use crate::settings::Settings;
 use crate::status::{Role, Status};
-use crate::store::{Log, Store};
-use crate::types::{Applied, LogId, Payload, Proposal, Raft, Types, Vote};
-use multibeam_proto::cluster::PROMOTE_LAG_MAX;
+use crate::store::{Log, Store, StoreError};
+use crate::types::{Applied, LogId, Proposal, Raft, Types, Vote};
 use multibeam_proto::cluster::metadata::{BATCH_BYTES_MAX, Batch, ClusterMetadata, Outcome};
 use multibeam_wire::limits::VOTERS_MAX;
-use multibeam_wire::link::{DiskId, Voters};
+use multibeam_wire::link::DiskId;
+use openraft::EmptyNode;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, Fatal, InitializeError, RaftError};
 use openraft::metrics::RaftServerMetrics;
-use openraft::raft::{ClientWriteResponse, VoteRequest, VoteResponse};
+use openraft::raft::{VoteRequest, VoteResponse};
 use openraft::type_config::alias::WatchReceiverOf;
-use openraft::{ChangeMembers, EmptyNode, Membership, Precondition};
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -121,17 +121,24 @@ impl Consensus {
                 .map_err(|error| ConsensusError::Stopped(error.to_string()))?;
             let config = Arc::new(settings.config());
             let peers = Peers { rpcs, timeout: settings.timeout };
-            let log = Log { store: store.clone() };
-            let raft = Raft::new(id.0, config, peers, log, machine)
-                .await
-                .map_err(|error| ConsensusError::Stopped(error.to_string()))?;
+            let mut log = Log { store: store.clone() };
+            log.finish_purge().await.map_err(|error| ConsensusError::Stopped(error.to_string()))?;
+            let raft = Raft::new(id.0, config, peers, log, machine).await.map_err(|error| {
+                let fault = store.fault().cloned().unwrap_or_else(|| StoreError::Damaged(error.to_string()));
+                ConsensusError::Stopped(fault.to_string())
+            })?;
             // After the first answer the metrics are valid.
             raft.is_initialized().await.map_err(stopped)?;
             let servers = Mutex::new(Some(ServerWatch::new(&raft)));
             let proposals = Semaphore::new(PROPOSALS_MAX);
             let stopping = OnceLock::new();
             let inner = Inner { raft, id, store, published, servers, proposals, stopping };
-            Ok(Self { inner: Arc::new(inner) })
+            let consensus = Self { inner: Arc::new(inner) };
+            // The only voter has no leader to look for, so it need not wait for an election timeout.
+            if consensus.status().voters.all().eq([id]) {
+                consensus.stand().await;
+            }
+            Ok(consensus)
         })
     }
 
@@ -153,6 +160,9 @@ impl Consensus {
                 }
                 Request::Vote(vote, last_log_id) => Ok(encode_response(&self.vote(vote, last_log_id).await?)),
                 Request::Snapshot(vote, stored) => {
+                    if self.contradicts_committed(stored.meta.last_log_id).await? {
+                        return Err(RpcError::Malformed(kind));
+                    }
                     let response = raft.install_full_snapshot(vote, stored.snapshot()).await;
                     Ok(encode_response(&response.map_err(|_| RpcError::Stopped)?))
                 }
@@ -169,6 +179,16 @@ impl Consensus {
         let own = raft.with_raft_state(|state| *state.vote_ref()).await.map_err(|_| RpcError::Stopped)?;
         let request = VoteRequest { vote, last_log_id, leadership_transfer_from: Some(own) };
         raft.vote(request).await.map_err(|_| RpcError::Stopped)
+    }
+
+    /// Whether a snapshot that ends with `last` has a later leader than the last committed entry, but no
+    /// greater index. It cannot come from this cluster, and openraft would panic.
+    async fn contradicts_committed(&self, last: Option<LogId>) -> Result<bool, RpcError> {
+        let committed = self.inner.raft.with_raft_state(|state| state.local_committed().copied());
+        let committed = committed.await.map_err(|_| RpcError::Stopped)?;
+        Ok(last
+            .zip(committed)
+            .is_some_and(|(last, committed)| last > committed && last.index <= committed.index))
     }
 
     /// Initializes a cluster with these voters. One of them calls this, or several with the same set. Has no
@@ -240,93 +260,6 @@ impl Consensus {
         })
     }
 
-    /// Adds a learner and returns before it has the log; see [`Status::replication`]. Has no effect on
-    /// existing learners and voters.
-    ///
-    /// # Errors
-    /// See [`ProposeError`].
-    pub fn add_learner(&self, disk: DiskId, within: Duration) -> Boxed<'_, Result<(), ProposeError>> {
-        Box::pin(async move {
-            let nodes = self.status().replication;
-            if nodes.len() >= NODES_MAX && !nodes.contains_key(&disk) {
-                return Err(ProposeError::TooManyNodes);
-            }
-            let raft = self.inner.raft.clone();
-            self.change(within, async move { raft.add_learner(disk.0, EmptyNode::new(), false).await }).await
-        })
-    }
-
-    /// Removes learners, without telling them. Ignores voters and unknown nodes.
-    ///
-    /// # Errors
-    /// See [`ProposeError`].
-    pub fn remove_learners<'a>(
-        &'a self,
-        disks: &'a [DiskId],
-        within: Duration,
-    ) -> Boxed<'a, Result<(), ProposeError>> {
-        Box::pin(async move {
-            let Voters { present, before, .. } = self.status().voters;
-            let learns = |disk: &&DiskId| !present.contains(**disk) && !before.contains(**disk);
-            let set: BTreeSet<u64> = disks.iter().filter(learns).map(|disk| disk.0).collect();
-            let raft = self.inner.raft.clone();
-            let remove = ChangeMembers::RemoveNodes(set);
-            self.change(within, async move { raft.change_membership(remove, true).await }).await
-        })
-    }
-
-    /// Replaces the set of voters. Removed ones are not told. A new one must be a learner that lacks at most
-    /// [`PROMOTE_LAG_MAX`] entries.
-    ///
-    /// The change takes two log entries. If the leader stops between them, both sets have to agree on every
-    /// decision, as [`Status::voters`] shows, until this is called again with either set.
-    ///
-    /// # Errors
-    /// See [`ProposeError`].
-    pub fn change_voters<'a>(
-        &'a self,
-        voters: &'a [DiskId],
-        within: Duration,
-    ) -> Boxed<'a, Result<(), ProposeError>> {
-        Box::pin(async move {
-            let set: BTreeSet<u64> = voters.iter().map(|disk| disk.0).collect();
-            if set.is_empty() || set.len() > VOTERS_MAX {
-                return Err(ProposeError::BadVoters);
-            }
-            let status = self.status();
-            if status.role == Role::Leader {
-                voters.iter().try_for_each(|disk| check_promotable(&status, *disk))?;
-            }
-            self.change(within, replace_voters(self.inner.raft.clone(), set)).await
-        })
-    }
-
-    /// Runs a membership change. It continues after the timeout, since an interrupted change would stay half
-    /// done.
-    async fn change(
-        &self,
-        within: Duration,
-        work: impl Future<Output = Written> + Send + 'static,
-    ) -> Result<(), ProposeError> {
-        let Status { role, leader, .. } = self.status();
-        if role != Role::Leader {
-            return Err(if role == Role::Stopped {
-                ProposeError::Stopped
-            } else {
-                ProposeError::NotLeader(leader)
-            });
-        }
-        match timeout(within, tokio::spawn(work)).await {
-            // The first entry of the change may have been logged before the leader was deposed.
-            Ok(Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(_))))) => {
-                Err(ProposeError::Unknown)
-            }
-            Ok(Ok(written)) => written.map(drop).map_err(propose_error),
-            Ok(Err(_panicked)) => Err(ProposeError::Stopped),
-            Err(_elapsed) => Err(ProposeError::Unknown),
-        }
-    }
-
     /// The newest metadata that this node has applied.
     #[must_use]
     pub fn metadata(&self) -> Arc<ClusterMetadata> {
@@ -360,9 +293,10 @@ impl Consensus {
         })
     }
 
-    /// Starts an election, unless this node leads or has no vote. The consensus starts none by itself, except
-    /// when it is initialized. A voter that is asked for its vote does not check whether it has a leader, so
-    /// the caller has to.
+    /// Starts an election, unless this node leads, or has no vote in either the newest or the committed
+    /// configuration. The consensus starts one by itself only when it is initialized, or when the only voter
+    /// starts. A voter that is asked for its vote does not check whether it has a leader, so the caller has
+    /// to.
     pub fn stand(&self) -> Boxed<'_, ()> {
         // `Consensus::failed` reports if openraft has stopped.
         let with_pre_vote = false;
@@ -382,36 +316,7 @@ impl Consensus {
     }
 }
 
-/// Checks that `disk` is a voter, or a learner that has nearly the whole log.
-fn check_promotable(status: &Status, disk: DiskId) -> Result<(), ProposeError> {
-    let Voters { present, before, .. } = status.voters;
-    if present.contains(disk) || before.contains(disk) {
-        return Ok(());
-    }
-    let matched = status.replication.get(&disk).ok_or(ProposeError::NotLearner(disk))?;
-    let near = |matched: u64| status.last_log.is_some_and(|last| matched + PROMOTE_LAG_MAX >= last);
-    if matched.is_some_and(near) { Ok(()) } else { Err(ProposeError::NotCaughtUp(disk)) }
-}
-
-/// Replaces the voters by way of a joint configuration. openraft would skip that if the majorities of both
-/// sets overlap, but the rules for leases rely on it.
-async fn replace_voters(raft: Raft, voters: BTreeSet<u64>) -> Written {
-    let stored = Arc::clone(&raft.metrics().borrow_watched().membership_config);
-    let membership = stored.membership();
-    if let [present] = membership.get_joint_config().as_slice()
-        && *present != voters
-    {
-        let nodes = membership.nodes().map(|(id, _node)| *id);
-        let joint = Membership::new_with_defaults(vec![present.clone(), voters.clone()], nodes);
-        let unchanged = Precondition::LastMembershipLogId { last_membership_log_id: *stored.log_id() };
-        raft.append_membership(joint, Payload::Blank, [unchanged]).await?;
-    }
-    let keeps_former_voters = false;
-    raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), keeps_former_voters).await
-}
-
 type WriteError = RaftError<Types, ClientWriteError<Types>>;
-type Written = Result<ClientWriteResponse<Types>, WriteError>;
 
 fn propose_error(error: WriteError) -> ProposeError {
     let RaftError::APIError(error) = error else { return ProposeError::Stopped };
@@ -419,8 +324,8 @@ fn propose_error(error: WriteError) -> ProposeError {
         ClientWriteError::ForwardToLeader(forward) => ProposeError::NotLeader(forward.leader_id.map(DiskId)),
         // Other nodes may have the entry, and may still commit it.
         ClientWriteError::LogEntryDiscarded(_) => ProposeError::Unknown,
-        // Another membership change has come first, possibly between the two entries of this one.
-        ClientWriteError::PreconditionFailed(_) => ProposeError::Unknown,
+        // Our only precondition is that no other change of the membership has come first.
+        ClientWriteError::PreconditionFailed(_) => ProposeError::ChangeUnderWay,
         ClientWriteError::ChangeMembershipError(error) => match error {
             ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_) => {
                 ProposeError::ChangeUnderWay

@@ -11,8 +11,8 @@
 //!                └──────► machine ─► metadata, changed
 //! ```
 //!
-//! The interface hides openraft and redb. The only clock is tokio's, nothing depends on random numbers, and
-//! there are no threads: disk writes block the caller.
+//! The interface hides openraft and redb. The only clock and the only source of randomness are tokio's, and
+//! the [`multibeam_store::Disk`] decides on which thread a write runs.
 
 #![forbid(unsafe_code)]
 

@@ -10,7 +10,7 @@ pub const PAYLOAD_ENTRIES_MAX: u64 = 16;
 /// node up to date.
 const HEARTBEAT_MS: u64 = 200;
 
-/// The election timeout of openraft, which is a year so that it never ends.
+/// The election timeout of openraft, which is long enough never to expire in practice.
 ///
 /// openraft also uses it as the leader's lease. A leader refuses proposals once its lease has ended, which
 /// slow disks or networks must not cause. Voters refuse candidates while it lasts, so
@@ -65,9 +65,8 @@ impl Settings {
             election_timeout_min: ELECTION_TIMEOUT_MS,
             election_timeout_max: ELECTION_TIMEOUT_MS + 1,
             heartbeat_interval: HEARTBEAT_MS,
-            // The other voters elect no successor for as long as a removed leader stays.
+            // The other voters elect no successor for as long as a removed leader keeps leading.
             removed_leader_step_down: StepDownPolicy::After(0),
-            install_snapshot_timeout: self.timeout.as_millis() as u64,
             max_payload_entries: PAYLOAD_ENTRIES_MAX,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_entries),
             max_in_snapshot_log_to_keep: self.kept_entries,

@@ -48,6 +48,18 @@ impl Log {
         Ok(LogState { last_purged_log_id, last_log_id })
     }
 
+    /// Purges a log that ends before the snapshot, which a crash between storing that snapshot and purging
+    /// leaves behind. openraft does so itself only if the last entry has no later term than the snapshot.
+    pub(crate) async fn finish_purge(&mut self) -> io::Result<()> {
+        let in_snapshot = self.store.snapshot().and_then(|stored| stored.meta.last_log_id);
+        if let Some((in_snapshot, in_log)) = in_snapshot.zip(self.bounds()?.last_log_id)
+            && in_log.index < in_snapshot.index
+        {
+            self.purge(in_snapshot).await?;
+        }
+        Ok(())
+    }
+
     pub(super) fn write_entries(&self, entries: Vec<Entry>) -> Result<(), StoreError> {
         self.store.write_counted("writing the log", synced(), |transaction| {
             let mut table = transaction.open_table(ENTRIES)?;

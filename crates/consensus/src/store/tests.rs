@@ -1,9 +1,9 @@
 use super::{ENTRIES, Log, PROPERTIES, STATE, Store, StoreError, StoredSnapshot};
 use crate::machine::{Machine, Published};
 use crate::network::Request;
-use crate::types::{Entry, LeaderId, LogId, Payload, Proposal, SnapshotMeta, Types, Vote};
-use crate::{Consensus, Settings, Setup};
-use multibeam_proto::cluster::metadata::Undecodable;
+use crate::types::{Entry, LeaderId, LogId, Payload, Proposal, SnapshotMeta, StoredMembership, Types, Vote};
+use crate::{Consensus, RpcError, Settings, Setup};
+use multibeam_proto::cluster::metadata::{ClusterMetadata, Undecodable};
 use multibeam_store::Disk;
 use multibeam_wire::link::DiskId;
 use openraft::raft::AppendEntriesRequest;
@@ -11,6 +11,7 @@ use openraft::storage::RaftLogStorage;
 use openraft::testing::log::{StoreBuilder, Suite};
 use openraft::{EntryPayload, Membership, RaftLogReader, StorageError};
 use redb::ReadableTable;
+use std::assert_matches;
 use std::collections::BTreeSet;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -229,14 +230,58 @@ fn damaged_last_vote_is_detected_or_lowers_the_count_of_writes() {
     assert!(went_back > 0, "the vote was committed in two phases");
 }
 
+/// Starts node 2, whose RPCs reach no other node.
+async fn start(store: Store) -> Consensus {
+    let (rpcs, _receiver) = mpsc::channel(1);
+    Consensus::start(Setup { store, id: DiskId(2), settings: Settings::default(), rpcs }).await.unwrap()
+}
+
+/// A snapshot of the voters 1 and 2 that ends with this entry of node 1.
+fn snapshot(term: u64, index: u64) -> StoredSnapshot {
+    let last_log_id = Some(LogId::new(LeaderId { term, node_id: 1 }, index));
+    let last_membership = StoredMembership::new(last_log_id, Membership::from(BTreeSet::from([1, 2])));
+    let metadata = ClusterMetadata::default().encode().into();
+    StoredSnapshot { meta: SnapshotMeta { last_log_id, last_membership }, metadata }
+}
+
+#[test]
+fn snapshot_that_contradicts_committed_entries_is_refused() {
+    block_on(async {
+        let consensus = start(Store::open(Memory::default()).unwrap()).await;
+        let send = async |term, index| {
+            let request = Request::Snapshot(Vote::new_committed(term, 1), snapshot(term, index));
+            consensus.handle_rpc(request.kind(), &request.encode()).await.map(drop)
+        };
+        assert_eq!(send(5, 100).await, Ok(()));
+        assert_eq!(send(5, 50).await, Ok(()), "an old snapshot may arrive late");
+        assert_matches!(send(6, 100).await, Err(RpcError::Malformed(_)));
+        assert_eq!(send(6, 101).await, Ok(()));
+    });
+}
+
+/// The node has stored a snapshot, and has crashed before it purged its log. That ends with an entry of a
+/// later term, which was never committed.
+#[test]
+fn log_that_ends_before_the_snapshot_is_purged_at_the_start() {
+    block_on(async {
+        let store = Store::open(Memory::default()).unwrap();
+        let mut log = Log { store: store.clone() };
+        let log_id = LogId::new(LeaderId { term: 3, node_id: 2 }, 1);
+        let entries = vec![entry(0, EntryPayload::Blank), Entry { log_id, payload: EntryPayload::Blank }];
+        log.write_entries(entries).unwrap();
+        log.save_vote(&Vote::new_committed(4, 1)).await.unwrap();
+        store.put_snapshot(snapshot(2, 10)).unwrap();
+
+        let status = start(store).await.status();
+        assert_eq!((status.last_log, status.last_entry.term), (Some(10), 2));
+    });
+}
+
 /// Otherwise its metadata would differ from that of other nodes.
 #[test]
 fn entry_of_a_later_build_stops_the_node() {
     block_on(async {
-        let store = Store::open(Memory::default()).unwrap();
-        let (rpcs, _receiver) = mpsc::channel(1);
-        let setup = Setup { store, id: DiskId(2), settings: Settings::default(), rpcs };
-        let consensus = Consensus::start(setup).await.unwrap();
+        let consensus = start(Store::open(Memory::default()).unwrap()).await;
         let membership = Membership::from(BTreeSet::from([1, 2]));
         let later = Proposal { batch: vec![4, 0] };
         let entries =

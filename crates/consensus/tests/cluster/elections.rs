@@ -3,6 +3,7 @@
 use crate::cluster::{Cluster, batch, disk_ids, number, run};
 use multibeam_consensus::{ConsensusError, Role};
 use multibeam_wire::link::{DiskId, Voters};
+use std::assert_matches;
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -90,7 +91,7 @@ fn cluster_initialized_by_all_voters_with_the_same_set() {
         cluster.converge(1).await;
         cluster.node(2).initialize(&disk_ids(&[1, 2, 3])).await.unwrap();
         let other = cluster.node(2).initialize(&disk_ids(&[2, 3])).await;
-        assert!(matches!(other, Err(ConsensusError::OtherVoters(_))), "{other:?}");
+        assert_matches!(other, Err(ConsensusError::OtherVoters(_)));
         let without = cluster.node(2).initialize(&disk_ids(&[1, 3])).await;
         assert_eq!(without, Err(ConsensusError::BadVoters(DiskId(2))));
     });
@@ -165,5 +166,16 @@ fn voter_that_stands_replaces_a_working_leader() {
         cluster.node(successor).stand().await;
         sleep(Duration::from_millis(500)).await;
         assert_eq!(cluster.leader().await, successor);
+    });
+}
+
+#[test]
+fn only_voter_leads_at_once_after_a_restart() {
+    run(async || {
+        let mut cluster = Cluster::of(1, 1).await;
+        cluster.stop(1).await;
+        cluster.start(1).await;
+        sleep(Duration::from_millis(10)).await;
+        assert_eq!(cluster.node(1).status().role, Role::Leader);
     });
 }

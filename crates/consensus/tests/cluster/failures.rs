@@ -3,6 +3,7 @@
 use crate::cluster::{Cluster, WITHIN, batch, disk_ids, run};
 use multibeam_consensus::{ProposeError, Role, Settings, SettingsError, Store, StoreError};
 use multibeam_store::{Disk, MemoryDisk};
+use std::assert_matches;
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -33,7 +34,7 @@ fn leader_with_a_broken_disk_is_replaced() {
         let leader = cluster.leader().await;
         cluster.disk(leader).fail_when(|| true);
         let ended = cluster.node(leader).propose(batch(1), WITHIN).await;
-        assert!(matches!(ended, Err(ProposeError::Stopped | ProposeError::Unknown)), "{ended:?}");
+        assert_matches!(ended, Err(ProposeError::Stopped | ProposeError::Unknown));
         let why = timeout(SOON, cluster.node(leader).failed()).await.unwrap();
         assert!(why.contains("the simulated disk failed"), "{why}");
         assert_eq!(cluster.node(leader).propose(batch(1), WITHIN).await, Err(ProposeError::Stopped));
@@ -104,7 +105,7 @@ fn file_of_another_format_is_rejected() {
     other.write(0, b"something else altogether").unwrap();
     other.keep().unwrap();
     let refused = Store::open(disk.open());
-    assert!(matches!(refused, Err(StoreError::Damaged(_))), "{refused:?}");
+    assert_matches!(refused, Err(StoreError::Damaged(_)));
 }
 
 #[test]
