@@ -11,6 +11,7 @@ use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::commands::{Command, LinksCommand, PeerMessages, ShardCommand};
 use multibeam_proto::{NodeId, Replica, Time};
 use multibeam_wire::link::Incarnation;
+use std::assert_matches;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -269,7 +270,7 @@ fn node_with_many_connections_sends_fewer_keep_alives_and_waits_for_a_slower_pee
         }
         let (other_end, end) = peers.swap_remove(0);
         let end = end.await.unwrap();
-        assert!(matches!(end, LinkEnd::Silent(time) if time == HEARTBEAT * 8), "{end:?}");
+        assert_matches!(end, LinkEnd::Silent(time) if time == HEARTBEAT * 8);
         let mut received = Vec::new();
         { other_end }.read_to_end(&mut received).await.unwrap();
         // Nine intervals have begun. With few connections, the node would have sent four keep-alives.

@@ -9,6 +9,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, HandshakeKind, RootCertStore, ServerConfig};
+use std::assert_matches;
 use std::sync::Arc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, copy_bidirectional, duplex};
 use tokio_rustls::{TlsAcceptor, TlsConnector, TlsStream};
@@ -45,7 +46,7 @@ fn failure(error: LinkTlsError) -> HandshakeFailure {
 macro_rules! assert_failure {
     ($end:expr, $pattern:pat) => {
         let shown = failure($end.unwrap_err());
-        assert!(matches!(shown, $pattern), "{shown:?}");
+        assert_matches!(shown, $pattern);
     };
 }
 
@@ -345,13 +346,13 @@ async fn peers_without_tls_are_reported() {
             // The stream stays open: the bytes alone must cause the error.
             let end = if dials { node.tls.dial(near, "node-b").await } else { node.tls.accept(near).await };
             let shown = failure(end.unwrap_err());
-            assert!(matches!(shown, HandshakeFailure::NotTls | HandshakeFailure::Other(_)), "{shown:?}");
+            assert_matches!(shown, HandshakeFailure::NotTls | HandshakeFailure::Other(_));
         }
     }
     let (near, mut far) = duplex(ROOM);
     far.write_all(http).await.unwrap();
     let shown = failure(node.tls.accept(near).await.unwrap_err());
-    assert!(matches!(shown, HandshakeFailure::NotTls), "{shown:?}");
+    assert_matches!(shown, HandshakeFailure::NotTls);
 }
 
 #[tokio::test]

@@ -8,6 +8,7 @@ use multibeam_node::linux::os::{OsPlatform, StopHandle};
 use multibeam_node::{Ready, RunError, run};
 use multibeam_proto::monitoring::WatchdogSettings;
 use multibeam_wire::{CloseCode, Generation};
+use std::assert_matches;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::Path;
@@ -101,7 +102,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
 async fn subscribed(client: &Client, topic: &str, start: Start) -> Subscription {
     let mut subscription = client.subscribe(topic, start).unwrap();
     let first = subscription.next().await.unwrap();
-    assert!(matches!(first, Event::Subscribed { .. }), "{first:?}");
+    assert_matches!(first, Event::Subscribed { .. });
     subscription
 }
 
@@ -268,7 +269,7 @@ fn notice_reaches_all_connected_clients() {
         let mut notices: Vec<_> = clients.iter().map(|client| client.subscribe_system().unwrap()).collect();
         for system in &mut notices {
             let first = system.next().await.unwrap();
-            assert!(matches!(first, Event::Subscribed { .. }), "{first:?}");
+            assert_matches!(first, Event::Subscribed { .. });
         }
         for (offset, text) in [(1, "maintenance at 22:00"), (2, "done")] {
             let body = serde_json::json!({ "topic": "$notice.news", "text": text });

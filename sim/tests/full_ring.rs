@@ -14,6 +14,7 @@ use multibeam_sim::plan::Plan;
 use multibeam_sim::platform::World;
 use multibeam_sim::random::Random;
 use multibeam_testkit::core::Stat;
+use std::assert_matches;
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
@@ -71,7 +72,7 @@ async fn subscribe(client: &Client, topics: impl IntoIterator<Item = String>) ->
     let mut subscriptions: Vec<Subscription> = topics.into_iter().map(subscribe).collect();
     for subscription in &mut subscriptions {
         let event = subscription.next().await;
-        assert!(matches!(event, Some(Event::Subscribed { .. })), "{event:?}");
+        assert_matches!(event, Some(Event::Subscribed { .. }));
     }
     subscriptions
 }

@@ -10,6 +10,7 @@ use multibeam_client::{
     Client, Config, ErrorCode, Event, Presence, PresenceEvent, Start, Subscription, TcpConnector, TokenSource,
 };
 use serde_json::{Value, json};
+use std::assert_matches;
 use std::future::ready;
 use std::path::Path;
 use std::process::Command;
@@ -45,7 +46,7 @@ async fn soon<T>(future: impl Future<Output = Option<T>>) -> T {
 async fn subscribed(client: &Client, topic: &str) -> Subscription {
     let mut subscription = client.subscribe(topic, Start::New).unwrap();
     let first = soon(subscription.next()).await;
-    assert!(matches!(first, Event::Subscribed { .. }), "{first:?}");
+    assert_matches!(first, Event::Subscribed { .. });
     subscription
 }
 

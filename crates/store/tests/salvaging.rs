@@ -4,6 +4,7 @@ use super::*;
 use multibeam_proto::replication::Retained;
 use multibeam_store::backup::{Cursor, Section};
 use multibeam_store::{Salvage, salvage};
+use std::assert_matches;
 
 const NEW_ID: StoreId = StoreId(99);
 
@@ -67,7 +68,7 @@ fn read_of_a_zeroed_page_is_an_error_and_not_a_panic() {
     let mut node = crashed_node();
     node.zero_pages_of(MESSAGES, 100);
     let result = node.start().and_then(|()| node.messages());
-    assert!(matches!(result, Err(StorageError::Damaged(_))), "{result:?}");
+    assert_matches!(result, Err(StorageError::Damaged(_)));
 }
 
 #[test]

@@ -16,6 +16,7 @@ use multibeam_testkit::{example_classes, shard_config};
 use multibeam_token::Claims;
 use multibeam_wire::{CloseCode, ErrorCode, Outcome};
 use serde_json::Value;
+use std::assert_matches;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -235,7 +236,7 @@ fn calls_of_a_caller_share_one_client_with_the_rights_of_the_latest_token() {
 
     node.advance(Duration::from_secs(6));
     let late = call(&mut node, Caller::Token(&wide), request("", vec![message("chat.42.a", "")]));
-    assert!(matches!(late, CallResult::Closed { code: CloseCode::TokenExpired, .. }), "{late:?}");
+    assert_matches!(late, CallResult::Closed { code: CloseCode::TokenExpired, .. });
     assert_eq!(node.stat(Stat::Connections), 0);
 }
 

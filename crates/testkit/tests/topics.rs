@@ -11,6 +11,7 @@ use multibeam_proto::stats::Stat;
 use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::Start;
+use std::assert_matches;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -102,5 +103,5 @@ fn subscriptions_of_each_connection_are_listed() {
     let mut node = Node::new(shard_config(), LoopLimits::default(), Caps::default());
     let _clients = [(); 5].map(|()| node.client_from(IpAddr::from([10, 0, 0, 1])));
     let result = ask(&mut node, Query::Subscriptions { client: ClientName::new("10.0.0.1") });
-    assert!(matches!(&result, QueryResult::Subscriptions(rows) if rows.len() == 5), "{result:?}");
+    assert_matches!(&result, QueryResult::Subscriptions(rows) if rows.len() == 5);
 }

@@ -6,6 +6,7 @@ use multibeam_client::{
     Client, ClientStats, Config, Event, PublishError, Published, Publishing, Start, State, Status,
     Subscription, TcpConnector,
 };
+use std::assert_matches;
 use std::sync::Mutex;
 use std::time::Duration;
 use tokio::runtime::Runtime;
@@ -42,7 +43,7 @@ impl User {
         let news = Mutex::new(client.subscribe(topic, Start::New).unwrap());
         let user = Self { runtime, client, topic: topic.to_owned(), news };
         let first = user.next("it follows");
-        assert!(matches!(first, Event::Subscribed { .. }), "{first:?}");
+        assert_matches!(first, Event::Subscribed { .. });
         user
     }
 

@@ -296,6 +296,7 @@ mod tests {
     use crate::broker::partition::replication::{PartitionInfo, REPLICA_STALL_MAX, ReplicaMessage};
     use multibeam_wire::Generation;
     use multibeam_wire::link::Incarnation;
+    use std::assert_matches;
 
     #[test]
     fn surplus_replica_is_dropped_once_the_others_are_in_sync_and_it_follows() {
@@ -437,7 +438,7 @@ mod tests {
         leader.update(info, now);
         leader.connected(restarted);
         let ask = leader.poll_message(restarted.node, |_| unreachable!("nothing is known of it"));
-        assert!(matches!(ask, Some(ReplicaMessage::Ask { .. })), "{ask:?}");
+        assert_matches!(ask, Some(ReplicaMessage::Ask { .. }));
         leader.handle(
             restarted,
             ReplicaMessage::Have {
@@ -470,7 +471,7 @@ mod tests {
         };
         leader.handle(other, stale, now);
         let next = leader.poll_message(other.node, |_| unreachable!("nothing is known of it"));
-        assert!(matches!(next, Some(ReplicaMessage::Ask { .. })), "{next:?}");
+        assert_matches!(next, Some(ReplicaMessage::Ask { .. }));
     }
 
     #[test]
