@@ -12,7 +12,8 @@ mod mqtt;
 mod reasons;
 mod retention;
 
-use crate::history::{Entry, Facts, Failure, Places, What};
+use crate::history::{Entry, Facts, Failure, Period, Places, What};
+use crate::oracles::Excuse;
 use crate::plan::{Plan, StartPlan, Target};
 pub(super) use expiry::earliest_us;
 pub(super) use known::{Known, MessageId};
@@ -351,6 +352,17 @@ impl SubscriptionLog {
         })
     }
 
+    /// Whether a restore has removed the child that had the position, and a gap has reported the end of its
+    /// generation. That gap is in the parent, whose offsets after the split say nothing about the child's.
+    fn gap_covers_undone_child(&self, known: &Known<'_>, child: u32, position: Position) -> bool {
+        let ends_generation = |step: &Step| {
+            matches!(step, Step::Gap { partition, from, to, .. }
+                if *partition != child && (from.generation..to.generation).contains(&position.generation))
+        };
+        self.steps.iter().any(|received| ends_generation(&received.step))
+            && Excuse::SplitUndone { partition: child, period: Period::until(u64::MAX) }.applies(known.facts)
+    }
+
     /// Whether a subscription that was not told where it begins, as over HTTP, has received a later message
     /// first.
     fn began_after(&self, partition: u32, position: Position) -> bool {
@@ -378,6 +390,7 @@ impl SubscriptionLog {
                     (last.get(partition).is_some_and(|last| last >= position)
                         && !self.began_after(*partition, *position))
                         || (self.gap_covers(*partition, *position) && known.has_moved(*message, u64::MAX))
+                        || self.gap_covers_undone_child(known, *partition, *position)
                 }
                 None => self
                     .steps

@@ -102,6 +102,25 @@ fn resume_past_undelivered_message_fails() {
     assert!(fails(all(0).into_iter().chain([delivered(1, 1, 1), resume(2), delivered(1, 3, 3)])));
 }
 
+/// The third message was lost with its partition, and the position in the parent has a higher offset.
+#[test]
+fn gap_in_parent_counts_for_child_that_a_restore_has_removed() {
+    let plan = fixture::plan();
+    let undone = Facts::default();
+    undone.record(Fact::SplitUndone { partition: PARTITION }, Period::at(0));
+    undone.record(Fact::DisksRestored, Period::at(0));
+    let fails = |facts: &Facts, has_gap: bool| {
+        let to = Position::new(at(0).generation.0 + 1, 0);
+        let reason = Some(GapReason::Generation);
+        let gap = What::Gap { subscription: 1, partition: PARTITION + 1, from: at(9), to, reason };
+        let own = [delivered(1, 1, 1), delivered(1, 2, 2)].into_iter().chain(has_gap.then_some(gap));
+        failure_with(&plan, facts, all(0).into_iter().chain(own)).is_some()
+    };
+    assert!(!fails(&undone, true));
+    assert!(fails(&undone, false));
+    assert!(fails(&Facts::default(), true));
+}
+
 /// The gap for the second message was in the partition where the topic was before.
 #[test]
 fn gap_counts_after_topic_has_moved_and_client_has_resumed() {
