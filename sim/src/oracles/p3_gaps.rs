@@ -355,12 +355,13 @@ impl SubscriptionLog {
     /// Whether a restore has removed the child that had the position, and a gap has reported the end of its
     /// generation. That gap is in the parent, whose offsets after the split say nothing about the child's.
     fn gap_covers_undone_child(&self, known: &Known<'_>, child: u32, position: Position) -> bool {
-        let ends_generation = |step: &Step| {
-            matches!(step, Step::Gap { partition, from, to, .. }
-                if *partition != child && (from.generation..to.generation).contains(&position.generation))
-        };
-        self.steps.iter().any(|received| ends_generation(&received.step))
-            && Excuse::SplitUndone { partition: child, period: Period::until(u64::MAX) }.applies(known.facts)
+        let period = Period::until(u64::MAX);
+        let was_undone = |partition| Excuse::SplitUndone { partition, period }.applies(known.facts);
+        self.steps.iter().any(|received| {
+            let Step::Gap { partition, from, to, .. } = received.step else { return false };
+            let ends_generation = (from.generation..to.generation).contains(&position.generation);
+            ends_generation && partition != child && was_undone(child) && was_undone(partition)
+        })
     }
 
     /// Whether a subscription that was not told where it begins, as over HTTP, has received a later message

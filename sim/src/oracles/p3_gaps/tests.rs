@@ -108,6 +108,7 @@ fn gap_in_parent_counts_for_child_that_a_restore_has_removed() {
     let plan = fixture::plan();
     let undone = Facts::default();
     undone.record(Fact::SplitUndone { partition: PARTITION }, Period::at(0));
+    undone.record(Fact::SplitUndone { partition: PARTITION + 1 }, Period::at(0));
     undone.record(Fact::DisksRestored, Period::at(0));
     let fails = |facts: &Facts, has_gap: bool| {
         let to = Position::new(at(0).generation.0 + 1, 0);
@@ -119,6 +120,11 @@ fn gap_in_parent_counts_for_child_that_a_restore_has_removed() {
     assert!(!fails(&undone, true));
     assert!(fails(&undone, false));
     assert!(fails(&Facts::default(), true));
+
+    let only_child = Facts::default();
+    only_child.record(Fact::SplitUndone { partition: PARTITION }, Period::at(0));
+    only_child.record(Fact::DisksRestored, Period::at(0));
+    assert!(fails(&only_child, true), "the gap is in a partition that had no part in a split");
 }
 
 /// The gap for the second message was in the partition where the topic was before.
