@@ -20,7 +20,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// Format of both files. Increase it with any change, and keep reading the earlier ones.
-pub(crate) const FORMAT: u8 = 9;
+pub(crate) const FORMAT: u8 = 10;
 
 /// The documents of the store itself. The numbers of replicas begin at 1.
 pub(crate) const FORMAT_KEY: Key = (0, 0);

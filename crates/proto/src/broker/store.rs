@@ -42,6 +42,7 @@ mod copies;
 mod estimate;
 mod expiry;
 mod headroom;
+mod incomplete;
 mod matches;
 mod moved;
 mod numbers;

@@ -207,7 +207,7 @@ impl<'a> Writer<'a> {
                 report.lost.push(LostRange { partition, generation, after: reached, to: next });
                 // An empty value has no valid checksum, so the node will ask other replicas for this range.
                 self.insert((number, next.0), &[])?;
-                log.skip(next);
+                log.skip(reached, next);
                 reached = next;
             }
             let Some(block) = block else { break };

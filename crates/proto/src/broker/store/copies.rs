@@ -40,7 +40,7 @@ impl<S: Source> Reader<'_, S> {
             rule.retains(head, record)
         };
         let is_repair = matches!(self.read.kind, ReadKind::Repair(_));
-        let incomplete_to = self.source.with_log(|log| log.header.incomplete_to)?;
+        let incomplete_to = self.source.with_log(|log| log.header.incomplete.end())?;
         let clock = self.read.context.clock;
         let bytes_max = CHUNK_BYTES_PER_STEP * self.read.step as usize;
         let trims = Some(Box::new(self.rule.trims.clone()));

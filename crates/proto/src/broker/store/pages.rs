@@ -99,11 +99,20 @@ struct LossCounter<'a> {
     gone: Losses,
     /// Up to here, it is not known whether a topic had messages that it has no record of.
     evicted_to: Offset,
+    /// The messages up to here were too old when the replay began, so damage to them is no loss for it.
+    aged_before_replay: Offset,
 }
 
 impl<'a> LossCounter<'a> {
     fn new(rule: &'a Rule, evicted_to: Offset) -> Self {
-        Self { rule, evicted_to, replay: None, losses: Losses::default(), gone: Losses::default() }
+        Self {
+            rule,
+            evicted_to,
+            replay: None,
+            losses: Losses::default(),
+            gone: Losses::default(),
+            aged_before_replay: Offset(0),
+        }
     }
 
     /// A topic does not retain its messages up to an offset. They were removed at `removed_ms` or before.
@@ -180,19 +189,18 @@ impl<S: Source> Reader<'_, S> {
                 // replica.
                 let Trim { aged_to, burst_to, .. } = self.rule.trims.present;
                 *baseline = Some(Baseline::Disk { time_ms: self.horizon_ms, aged_to, burst_to });
+                counter.aged_before_replay = aged_to;
                 is_first_page = true;
             }
             Some((end, ReplayKind::All(Some(baseline)))) => {
                 counter.replay = ReplayStart::new(end, *baseline, self.rule);
+                if let Some(start) = &counter.replay {
+                    counter.aged_before_replay = start.rule.trims.present.aged_to;
+                }
             }
         }
         let inherited_to = self.inherited_to(name, after)?;
-        let mut page = match self.follow_topics(request, to, &mut counter)? {
-            Followed::Found(Selection { offsets, to }) => {
-                self.fill_counting(Page { to, ..page }, offsets, &mut counter)?
-            }
-            Followed::NeedsScan => self.scan_page(request, page, &mut counter)?,
-        };
+        let mut page = self.read_messages(request, page, &mut counter)?;
         // This comes after the heads were read, so that it covers those that were evicted meanwhile.
         let (evicted_to, removed_ms) =
             self.source.with_log(|log| (log.header.evicted_to, log.header.sweeps.removed_ms()))?;
@@ -208,6 +216,32 @@ impl<S: Source> Reader<'_, S> {
         // and are gone.
         page.end_with_opening_gap(after, counter.gone);
         Ok(page)
+    }
+
+    /// Fills a page with the retained messages after the cursor, and counts its losses. The page may end
+    /// earlier.
+    fn read_messages(
+        &mut self,
+        request: &PageRequest,
+        mut page: Page,
+        counter: &mut LossCounter<'_>,
+    ) -> Result<Page, S::Error> {
+        let after = request.after.offset;
+        // If no record points into an incomplete range, following topics passes it without a gap. The page
+        // therefore ends before such a range, and the next one scans it.
+        let relevant_after = after.max(counter.aged_before_replay);
+        if let Some(range) = self.source.with_log(|log| log.header.incomplete.first_after(relevant_after))? {
+            if range.from <= after {
+                return self.scan_page(request, Page { to: page.to.min(range.to), ..page }, counter);
+            }
+            page.to = page.to.min(range.from);
+        }
+        match self.follow_topics(request, page.to, counter)? {
+            Followed::Found(Selection { offsets, to }) => {
+                self.fill_counting(Page { to, ..page }, offsets, counter)
+            }
+            Followed::NeedsScan => self.scan_page(request, page, counter),
+        }
     }
 
     /// Up to where the topics of a name may have had messages that a parent in memory has evicted. It has to
@@ -405,6 +439,7 @@ impl<S: Source> Reader<'_, S> {
             |topic| name.selects(topic),
             |scanned| {
                 match scanned {
+                    Scanned::Incomplete(to) if to <= counter.aged_before_replay => {}
                     // The loss begins a page of its own, so that it puts no gaps between earlier messages.
                     Scanned::Incomplete(_) if bytes > 0 => return Break(()),
                     Scanned::Incomplete(to) => {
@@ -493,9 +528,10 @@ impl<S: Source> Reader<'_, S> {
                     Followed::NeedsScan => false,
                 };
                 // This comes after the heads were read. An evicted topic has no head, but may have had later
-                // messages.
-                let has_nothing =
-                    has_only_older && self.source.with_log(|log| log.header.unknown_to())? <= after;
+                // messages. The heads do not cover an incomplete range either.
+                let untracked_to =
+                    self.source.with_log(|log| log.header.unknown_to().max(log.header.incomplete.end()))?;
+                let has_nothing = has_only_older && untracked_to <= after;
                 Ok(skip(if has_nothing { to } else { self.last_before(time_ms, after, to)? }))
             }
         }

@@ -69,7 +69,8 @@ pub fn read<S: Source>(source: &mut S, read: &Read, horizon_ms: u64) -> Result<R
     let residents = &Residents::new(read.partition, &read.context.classes);
     loop {
         // The rule decides which records are still retained, by the limits that the log has committed.
-        let (commit, rule) = source.with_log(|log| (log.header.commit, log.rule()))?;
+        let (commit, rule, incomplete) =
+            source.with_log(|log| (log.header.commit, log.rule(), log.header.incomplete.clone()))?;
         let mut reader =
             Reader { source, read, end: commit.min(read.end), rule: &rule, residents, horizon_ms };
         let result = match &read.kind {
@@ -80,13 +81,16 @@ pub fn read<S: Source>(source: &mut S, read: &Read, horizon_ms: u64) -> Result<R
             ReadKind::Trim { agreed_ms } => ReadResult::Trim(Box::new(reader.next_trim(*agreed_ms)?)),
         };
         // If the limits were raised meanwhile, the read has let later messages displace some that are
-        // retained.
-        if source.with_log(|log| log.header.trims.changed_at())? <= rule.trims.changed_at() {
+        // retained. If a repair has added an incomplete range, the read may have passed it without a gap.
+        let is_valid = source.with_log(|log| {
+            log.header.trims.changed_at() <= rule.trims.changed_at() && log.header.incomplete == incomplete
+        })?;
+        if is_valid {
             return Ok(result);
         }
         debug!(
             partition = %read.partition,
-            "repeating a read, because the limits of retention have changed meanwhile"
+            "repeating a read, because the limits of retention or the incomplete ranges have changed meanwhile"
         );
     }
 }

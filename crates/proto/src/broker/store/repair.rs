@@ -39,7 +39,7 @@ pub fn repair<S: Source>(source: &mut S, chunk: &SnapshotChunk, wall_ms: u64) ->
         }
         // The records of an incomplete block may skip a predecessor, so their readers would not notice it.
         if chunk.is_incomplete {
-            log.header.evicted_to = log.header.evicted_to.max(chunk.to);
+            log.header.incomplete.add(chunk.from, chunk.to);
         }
         // The new block is stored with a flush, which needs a summary of this replica.
         log.mark_changed();
@@ -58,7 +58,11 @@ pub fn repair<S: Source>(source: &mut S, chunk: &SnapshotChunk, wall_ms: u64) ->
     records.iter().for_each(|record| block.push(record));
     block.to = chunk.to;
     // The other replica can't say for all topics what they had in this range.
-    block.is_incomplete = chunk.evicted_to > chunk.from;
+    let source_lacks_topics = chunk.evicted_to > chunk.from;
+    // A repair brings no heads back. If this replica never had the messages, it drops those of topics that it
+    // does not know, so their readers still need a gap.
+    let may_lack_heads = source.with_log(|log| log.header.incomplete.overlaps(chunk.from, chunk.to))?;
+    block.is_incomplete = source_lacks_topics || may_lack_heads;
     Ok(Rewrite { removed: Vec::new(), blocks: vec![Arc::new(block)] })
 }
 

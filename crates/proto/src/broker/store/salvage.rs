@@ -110,7 +110,7 @@ impl SalvagedLog {
             let evicted_to = &mut self.summary.header.evicted_to;
             *evicted_to = last_offset_without_record(block).unwrap_or_default().max(*evicted_to);
             if block.is_incomplete {
-                self.skip(block.to);
+                self.skip(block.from, block.to);
             }
         }
         let mut copy = Block::at(after);
@@ -136,13 +136,13 @@ impl SalvagedLog {
         copy
     }
 
-    /// The next blocks, up to an offset, can't be read or lack messages.
-    pub fn skip(&mut self, to: Offset) {
+    /// The next blocks, which cover the offsets `from + 1..=to`, can't be read or lack messages.
+    pub fn skip(&mut self, from: Offset, to: Offset) {
         // No head may lead to the messages in them, so readers would not notice that they are missing.
         if self.lacks_summaries {
             let header = &mut self.summary.header;
             header.evicted_to = header.evicted_to.max(to);
-            header.incomplete_to = header.incomplete_to.max(to);
+            header.incomplete.add(from, to);
         }
     }
 

@@ -314,16 +314,19 @@ impl StoredLog {
             header.trims.copy(trims, chunk.to);
             header.early_trim = None;
         }
-        // The leader has lost topics in this range whose names it does not know, so readers may get a gap up
-        // to there.
-        if chunk.evicted_to > chunk.from {
-            header.evicted_to = header.evicted_to.max(chunk.evicted_to);
-        }
-        header.inherited_to = header.inherited_to.max(chunk.inherited_to.min(chunk.to));
         if chunk.is_incomplete {
+            // The loss concerns only the range of this chunk, whereas `evicted_to` would make all earlier
+            // offsets uncertain. Any real evictions before or after it come with the neighbouring chunks.
+            header.incomplete.add(chunk.from, chunk.to);
             // The chunk gets blocks of its own, so that only its range is marked as incomplete below.
-            header.incomplete_to = chunk.to;
             self.unflushed.seal();
+        } else {
+            // The leader has lost topics in this range whose names it does not know, so readers may get a gap
+            // up to there.
+            if chunk.evicted_to > chunk.from {
+                header.evicted_to = header.evicted_to.max(chunk.evicted_to);
+            }
+            header.inherited_to = header.inherited_to.max(chunk.inherited_to.min(chunk.to));
         }
         for (topic, to) in &chunk.emptied {
             // This replica may still retain earlier messages that the leader has removed.
@@ -361,7 +364,7 @@ impl StoredLog {
     /// before the last message of the topic. If this replica has had an incomplete chunk since that message,
     /// the predecessor may have been in it. Otherwise the head names it, and this returns `None`.
     fn guess_predecessor(&self, stated_prev: Offset, head: &Head, offset: Offset) -> Option<Offset> {
-        let incomplete_to = self.header.incomplete_to;
+        let incomplete_to = self.header.incomplete.end();
         let is_unknown = stated_prev < head.last;
         (is_unknown && head.last < incomplete_to && incomplete_to < offset).then_some(incomplete_to)
     }
@@ -383,7 +386,7 @@ impl StoredLog {
         let prev = guessed_prev.or(stated_prev).unwrap_or(head.last);
         // The leader no longer had the message before this one. A topic has no holes, so all that this
         // replica has of it counts as removed too.
-        if prev > head.last.max(self.header.incomplete_to) {
+        if prev > head.last.max(self.header.incomplete.end()) {
             head = self.remove_up_to(&entry.topic, prev, entry.time_ms);
         }
         // If the limits have changed since the topic's last message, the head keeps its totals of that

@@ -6,6 +6,7 @@
 use super::archive::{DirectoryKey, HeadBlock, HeadBlockId, Listing};
 use super::block::{Run, Totals};
 use super::expiry::Expiring;
+use super::incomplete::IncompleteRanges;
 use super::moved::{MovedTopics, Residents};
 use super::numbers;
 use crate::broker::base::entry::Entry;
@@ -105,9 +106,9 @@ pub(super) struct ReplicaState {
     pub(super) evicted_to: Offset,
     /// The same, but only for topics without a head, see [`SnapshotChunk::inherited_to`].
     pub(super) inherited_to: Offset,
-    /// The end of the last incomplete chunk of a snapshot, or of the last block that was lost together with
-    /// its heads. Up to here, a topic may lack a message and still retain earlier ones.
-    pub(super) incomplete_to: Offset,
+    /// The incomplete chunks that a snapshot or a repair has brought, and the blocks that were lost together
+    /// with their heads.
+    pub(super) incomplete: IncompleteRanges,
     pub(super) trims: Trims,
     /// The leader's last trim while the disk is too full to catch up. Its limits apply in addition, until the
     /// log goes on.

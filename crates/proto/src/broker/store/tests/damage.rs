@@ -1,6 +1,6 @@
 //! Property test: three replicas lose blocks, repair them from each other, are replaced and catch up, in any
 //! order. A message has to stay readable on all of them, unless a replica has given up its block or retention
-//! has removed it.
+//! has removed it. Subscribers have to get a gap where messages were given up, and nowhere else.
 
 use super::*;
 use crate::broker::mail::replica_message::SnapshotChunk;
@@ -175,37 +175,71 @@ impl Partition {
         chunk
     }
 
-    /// Whether a message was given up, or later ones of its topic have displaced it.
-    fn may_be_gone(&self, offset: Offset) -> bool {
+    /// Whether later messages of its topic have displaced a message.
+    fn is_displaced(&self, offset: Offset) -> bool {
         let topic = self.topics[offset.0 as usize - 1];
         let later = self.topics[offset.0 as usize..].iter().filter(|other| **other == topic).count();
-        self.given_up.contains(&offset) || later >= self.retention.messages as usize
+        later >= self.retention.messages as usize
     }
 
-    fn check_topics(&mut self) -> Result<(), TestCaseError> {
-        (0..USED_TOPICS).try_for_each(|topic| self.check_topic(topic))
+    /// Checks subscribers of each topic and of all topics, with a cursor and from the oldest message.
+    fn check_subscribers(&mut self) -> Result<(), TestCaseError> {
+        let from_oldest = Replay { to: self.end(), kind: ReplayKind::All(None), wants_opening_gap: false };
+        for topic in (0..USED_TOPICS).map(Some).chain([None]) {
+            self.check_subscriber(topic, None)?;
+            self.check_subscriber(topic, Some(from_oldest))?;
+        }
+        Ok(())
     }
 
-    /// Checks that a subscriber with a cursor gets each message of a topic from the leader, or a gap if that
-    /// message may be gone.
-    fn check_topic(&mut self, topic: usize) -> Result<(), TestCaseError> {
+    /// Checks that a subscriber gets each message from the leader, or a gap if that message may be gone. It
+    /// reads all topics if it names none. A replay needs no gap for a message that retention has removed.
+    fn check_subscriber(
+        &mut self,
+        topic: Option<usize>,
+        mut replay: Option<Replay>,
+    ) -> Result<(), TestCaseError> {
+        let name = name_of(&topic.map_or_else(|| ">".to_owned(), topic_name));
         let mut after = Offset(0);
         while after < self.end() {
-            let request = PageRequest::new(name_of(&topic_name(topic)), position(after), None);
+            let request = PageRequest::new(name.clone(), position(after), replay);
             let ReadResult::Page(page) = self.read(self.leader, ReadKind::Page(request), self.end()) else {
                 panic!("it is not a page")
             };
             prop_assert!(page.to > after, "the subscriber is stuck after {after:?}");
             for offset in (after.0 + 1..=page.to.0).map(Offset) {
-                let is_wanted = self.topics[offset.0 as usize - 1] == topic;
+                let is_wanted = topic.is_none_or(|topic| self.topics[offset.0 as usize - 1] == topic);
                 if page.messages.iter().any(|(delivered, _)| *delivered == offset) {
-                    prop_assert!(is_wanted, "{offset:?} belongs to another topic than {topic}");
+                    prop_assert!(is_wanted, "{offset:?} belongs to another topic than {topic:?}");
                 } else if is_wanted {
-                    prop_assert!(self.may_be_gone(offset), "{offset:?} is lost");
-                    prop_assert!(offset <= page.losses.to, "{offset:?} is missing without a gap");
+                    let is_displaced = self.is_displaced(offset);
+                    prop_assert!(is_displaced || self.given_up.contains(&offset), "{offset:?} is lost");
+                    let needs_gap = replay.is_none() || !is_displaced;
+                    prop_assert!(
+                        !needs_gap || offset <= page.losses.to,
+                        "{offset:?} is missing without a gap"
+                    );
                 }
             }
+            self.check_uncertain_gaps(after, &page)?;
             after = page.to;
+            replay = page.replay;
+        }
+        Ok(())
+    }
+
+    /// Checks that each uncertain gap of a page covers an offset that was given up, unless retention may have
+    /// caused it.
+    fn check_uncertain_gaps(&self, mut after: Offset, page: &Page) -> Result<(), TestCaseError> {
+        if self.topics.len() > self.retention.messages as usize {
+            return Ok(());
+        }
+        let delivered = page.messages.iter().map(|(offset, _)| *offset);
+        for next in delivered.chain([Offset(page.to.0 + 1)]) {
+            let to = page.losses.uncertain_to.min(Offset(next.0 - 1));
+            let covers_loss = || self.given_up.range(Offset(after.0 + 1)..=to).next().is_some();
+            prop_assert!(to <= after || covers_loss(), "the gap after {after:?} up to {to:?} is false");
+            after = next;
         }
         Ok(())
     }
@@ -222,11 +256,11 @@ fn commit_message(disk: &mut Disk, topic: usize) {
 fn run(mut partition: Partition, steps: Vec<Step>) -> Result<(), TestCaseError> {
     for step in steps {
         partition.apply(step);
-        partition.check_topics()?;
+        partition.check_subscribers()?;
     }
     for replica in 0..REPLICAS {
         partition.lead(replica);
-        partition.check_topics()?;
+        partition.check_subscribers()?;
     }
     Ok(())
 }

@@ -54,8 +54,15 @@ fn store_with_wrong_predecessor(replicas: &mut Replicas, offset: Offset) {
 
 /// The offsets that a reader of the first topic gets from the disk.
 fn read_first_topic(replicas: &mut Replicas) -> Vec<Offset> {
-    let request = PageRequest::new(name_of(&topic_name(0)), position(Offset(0)), None);
-    replicas.read_disk(&request, 4096).messages.iter().map(|message| message.0).collect()
+    let mut offsets = Vec::new();
+    let mut after = Offset(0);
+    while after < replicas.end() {
+        let request = PageRequest::new(name_of(&topic_name(0)), position(after), None);
+        let page = replicas.read_disk(&request, 4096);
+        offsets.extend(page.messages.iter().map(|message| message.0));
+        after = page.to;
+    }
+    offsets
 }
 
 fn read_chunk(replicas: &mut Replicas, kind: ReadKind) -> Box<SnapshotChunk> {
@@ -130,6 +137,19 @@ fn replica_keeps_its_messages_when_it_catches_up_from_a_copy_with_two_lost_block
     assert_eq!(read_first_topic(&mut replicas), [Offset(1), Offset(4)]);
 }
 
+#[test]
+fn replica_keeps_its_messages_when_it_catches_up_from_a_copy_that_never_had_their_topic() {
+    let absent = replicas_with_a_block_for_each(&[0, 1]);
+    let mut replicas = replicas_with_a_block_for_each(&[0, 1]);
+    lose_block(&mut replicas, Offset(1));
+    lose_block(&mut replicas, Offset(2));
+    replace_by_copy(&mut replicas, ReadKind::Snapshot);
+    replicas.publish(0, Properties::default(), Vec::new());
+
+    replace_after_catching_up(&mut replicas, absent.disk, ReadKind::Snapshot);
+    assert_eq!(read_first_topic(&mut replicas), [Offset(1), Offset(3)]);
+}
+
 /// Up to where a replay of the first topic from its start reports that messages may be missing.
 fn gap_in_replay(replicas: &mut Replicas) -> Offset {
     let mut replay =
@@ -159,6 +179,100 @@ fn copy_reports_a_lost_block_that_may_have_had_the_predecessor_of_a_repaired_mes
 }
 
 #[test]
+fn replay_on_a_copy_reports_that_the_last_message_of_a_topic_may_be_lost() {
+    let mut replicas = replicas_with_a_block_for_each(&[0, 0, 1]);
+    lose_block(&mut replicas, Offset(2));
+
+    for kind in [ReadKind::Snapshot, ReadKind::Backup] {
+        replace_by_copy(&mut replicas, kind);
+        assert_eq!(gap_in_replay(&mut replicas), Offset(2));
+    }
+}
+
+#[test]
+fn repair_of_a_copied_loss_keeps_its_gap_for_a_topic_without_a_head() {
+    let mut intact = replicas_with_a_block_for_each(&[0, 1]);
+    let mut replicas = replicas_with_a_block_for_each(&[0, 1]);
+    lose_block(&mut replicas, Offset(1));
+    replace_by_copy(&mut replicas, ReadKind::Snapshot);
+    replicas.disk.flush();
+
+    let mut chunk = read_chunk(&mut intact, ReadKind::Repair(Offset(0)));
+    chunk.to = Offset(1);
+    chunk.retained.truncate(1);
+    repair_from(&mut replicas, &chunk);
+    replicas.disk.sweep(START_MS);
+    assert_eq!(gap_in_replay(&mut replicas), Offset(1));
+}
+
+/// A disk on which a repair is stored just before the first block is read.
+struct RepairedMeanwhile<'a> {
+    replicas: &'a mut Replicas,
+    chunk: Option<SnapshotChunk>,
+}
+
+impl Source for RepairedMeanwhile<'_> {
+    type Error = Infallible;
+
+    fn block(&mut self, offset: Offset) -> Result<Arc<Block>, Infallible> {
+        if let Some(chunk) = self.chunk.take() {
+            repair_from(self.replicas, &chunk);
+        }
+        self.replicas.disk.block(offset)
+    }
+
+    fn head_block(&mut self, id: HeadBlockId) -> Result<Option<Arc<HeadBlock>>, Infallible> {
+        self.replicas.disk.head_block(id)
+    }
+
+    fn with_log<T>(&mut self, work: impl FnOnce(&mut StoredLog) -> T) -> Result<T, Infallible> {
+        self.replicas.disk.with_log(work)
+    }
+}
+
+#[test]
+fn read_during_a_repair_from_an_incomplete_block_reports_a_gap() {
+    let mut replicas = replicas_with_a_block_for_each(&[0, 0, 0]);
+    let chunk = Some(skip_second_of_three_messages(&mut replicas));
+    let classes = Arc::clone(&replicas.classes);
+    let context = Context { epoch: 1, origin: 1, classes, clock: replicas.clock() };
+    let kind = ReadKind::Page(PageRequest::new(name_of(&topic_name(0)), position(Offset(1)), None));
+    let request =
+        Read { context, partition: PARTITION, generation: GENERATION, end: Offset(3), step: 4096, kind };
+
+    let Ok(result) = read(&mut RepairedMeanwhile { replicas: &mut replicas, chunk }, &request, START_MS);
+    let ReadResult::Page(page) = result else { panic!("it is not a page") };
+    assert!(page.losses.uncertain_to >= Offset(2));
+}
+
+#[test]
+fn replay_reports_no_lost_block_that_is_too_old_anyway() {
+    let mut replicas = replicas_with_a_block_for_each(&[0, 0, 0]);
+    lose_block(&mut replicas, Offset(2));
+    replace_by_copy(&mut replicas, ReadKind::Snapshot);
+
+    replicas.disk.log.header.trims.present.aged_to = Offset(2);
+    assert_eq!(gap_in_replay(&mut replicas), Offset(0));
+}
+
+#[test]
+fn reader_of_a_copy_does_not_scan_the_blocks_before_a_lost_one() {
+    let topics = [vec![0], vec![1; 100], vec![2]].concat();
+    let mut replicas = Replicas::new(Retention { messages: 1000, ..RETENTION }, 1);
+    for topic in topics {
+        replicas.publish(topic, Properties::default(), Vec::new());
+    }
+    replicas.disk.flush();
+    let last = replicas.end();
+    lose_block(&mut replicas, last);
+    replace_by_copy(&mut replicas, ReadKind::Snapshot);
+
+    replicas.disk.blocks_read = 0;
+    assert_eq!(gap_in_replay(&mut replicas), last);
+    assert!(replicas.disk.blocks_read < 5, "{} blocks were read", replicas.disk.blocks_read);
+}
+
+#[test]
 fn repair_does_not_skip_a_message_that_the_other_replica_never_had() {
     let mut other = replicas_with_a_block_for_each(&[0, 0]);
     lose_block(&mut other, Offset(2));
@@ -170,17 +284,24 @@ fn repair_does_not_skip_a_message_that_the_other_replica_never_had() {
     assert_eq!(read_first_topic(&mut replicas), [Offset(2), Offset(3)]);
 }
 
+/// Removes the block of the second message, and returns an incomplete chunk for the second and the third. In
+/// it, the third message names the first as its predecessor.
+fn skip_second_of_three_messages(replicas: &mut Replicas) -> SnapshotChunk {
+    replicas.disk.blocks.remove(&Offset(2));
+    let entry = Arc::new(replicas.entry(Offset(3)).clone());
+    let retained = vec![Retained { offset: Offset(3), prev: Offset(1), entry }];
+    SnapshotChunk { retained, is_incomplete: true, ..SnapshotChunk::lost(Offset(1), Offset(3)) }
+}
+
 #[test]
 fn repair_from_an_incomplete_block_reports_a_gap_for_a_skipped_predecessor() {
     let mut replicas = replicas_with_a_block_for_each(&[0, 0, 0]);
-    let entry = Arc::new(replicas.entry(Offset(3)).clone());
-    let retained = vec![Retained { offset: Offset(3), prev: Offset(1), entry }];
-    let chunk = SnapshotChunk { retained, is_incomplete: true, ..SnapshotChunk::lost(Offset(1), Offset(3)) };
-    replicas.disk.blocks.remove(&Offset(2));
+    let chunk = skip_second_of_three_messages(&mut replicas);
     repair_from(&mut replicas, &chunk);
 
     let request = PageRequest::new(name_of(&topic_name(0)), position(Offset(1)), None);
     assert!(replicas.read_disk(&request, 4096).losses.uncertain_to >= Offset(2));
+    assert!(gap_in_replay(&mut replicas) >= Offset(2));
 }
 
 #[test]
