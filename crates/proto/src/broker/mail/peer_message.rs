@@ -126,6 +126,9 @@ pub(crate) struct ForwardedPublish<E = Arc<Entry>> {
     /// The sender's id for this publish, which is returned with the result.
     pub(crate) number: u64,
     pub(crate) attempt: Attempt,
+    /// The sender holds its further publishes back until it knows that the receiver leads, so it wants
+    /// [`ForwardResult::Accepted`].
+    pub(crate) is_first: bool,
     pub(crate) entry: E,
 }
 
@@ -142,6 +145,9 @@ pub(crate) enum ForwardResult {
     },
     /// The receiver does not lead the partition.
     NotLeader,
+    /// The receiver leads the partition and has queued the publish, whose result follows later. Without this
+    /// answer, the sender's other publishes would wait for a whole commit after each change of the leader.
+    Accepted,
 }
 
 impl ForwardResult {
@@ -203,8 +209,8 @@ impl PeerMessage {
         // Even the variants without entries are rebuilt, because the type of the message changes.
         Some(match message {
             PeerMessage::Replica(message) => Self::Replica(message.with_entries(to_entry)),
-            PeerMessage::Publish(ForwardedPublish { number, attempt, entry: received }) => {
-                Self::Publish(ForwardedPublish { number, attempt, entry: to_entry(received) })
+            PeerMessage::Publish(ForwardedPublish { number, attempt, is_first, entry: received }) => {
+                Self::Publish(ForwardedPublish { number, attempt, is_first, entry: to_entry(received) })
             }
             PeerMessage::Published { number, result } => Self::Published { number, result },
             PeerMessage::Follow(changes) => Self::Follow(changes),
@@ -265,8 +271,12 @@ mod tests {
             body: vec![7; 300].into(),
             ..Entry::default()
         };
-        let publish =
-            ForwardedPublish { number: 3, attempt: Attempt::default(), entry: Arc::new(entry.clone()) };
+        let publish = ForwardedPublish {
+            number: 3,
+            attempt: Attempt::default(),
+            is_first: false,
+            entry: Arc::new(entry.clone()),
+        };
         let partition = PartitionId { class: ClassId(1), index: 2 };
         let mut bytes = vec![];
         PeerMessage::Publish(publish).encode(partition, 300, Time(1000), &mut bytes);

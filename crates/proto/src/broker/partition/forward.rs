@@ -125,7 +125,7 @@ impl Partitions<'_> {
         publish: ForwardedPublish,
         now: Time,
     ) {
-        let ForwardedPublish { number, attempt, entry } = publish;
+        let ForwardedPublish { number, attempt, is_first, entry } = publish;
         let peer = from.peer.node;
         let link = from.link;
         let partition = self.state.partition(id);
@@ -142,6 +142,9 @@ impl Partitions<'_> {
             );
             self.outbox.return_result(peer, link, id, number, ForwardResult::OFFLINE);
         } else if partition.leads() {
+            if is_first {
+                self.outbox.return_result(peer, link, id, number, ForwardResult::Accepted);
+            }
             self.store_entry(id, entry, attempt, Origin::Peer { node: peer, link, number }, now);
         } else {
             debug!(
@@ -185,6 +188,10 @@ impl Partitions<'_> {
                         "ignoring \"not the leader\" from a former leader"
                     );
                 }
+                None
+            }
+            ForwardResult::Accepted => {
+                self.state.partition_mut(id).handle_accepted(number, from);
                 None
             }
             ForwardResult::Stored(position, replicas) => {
@@ -286,7 +293,7 @@ impl Partitions<'_> {
     }
 
     /// Takes the next publish to forward to a node, if that node leads. The publish then counts as sent. Also
-    /// returns `None` during a pause, and while the first publish to a new leader has no answer: a node that
+    /// returns `None` during a pause, and until a new leader has accepted the first publish: a node that
     /// is just becoming the leader could refuse the first one and store the second.
     pub(crate) fn poll_forward(
         &mut self,
@@ -302,6 +309,7 @@ impl Partitions<'_> {
         let forwarded = ForwardedPublish {
             number: publish.number,
             attempt: publish.attempt,
+            is_first: !partition.has_leader_answered(),
             entry: Arc::clone(&publish.entry),
         };
         partition.mark_next_sent(PublishStage::Forwarded, self.turn.routes().epoch, now);

@@ -536,6 +536,18 @@ impl Partition {
         if awaits_first_answer || is_paused { None } else { self.next_waiting() }
     }
 
+    pub(super) const fn has_leader_answered(&self) -> bool {
+        self.has_leader_answered
+    }
+
+    /// Handles the answer of the node `from` that it leads, and has queued a publish. This lets the other
+    /// publishes follow, unless another node leads by now, or that publish is waiting for another attempt.
+    pub(super) fn handle_accepted(&mut self, number: u64, from: NodeId) {
+        let is_current = |first: &Publish| first.number == number && first.stage == PublishStage::Forwarded;
+        self.has_leader_answered |=
+            self.leader == Some(from) && self.publishes.front().is_some_and(is_current);
+    }
+
     /// Restarts the publishes after a pause, because the new leader does not know yet that it leads.
     pub(super) fn wait_for_leader(&mut self, id: PartitionId, now: Time) {
         self.restart_publishes(id);

@@ -76,6 +76,7 @@ fn refused_publish_in_the_tail_has_an_unknown_outcome() {
     let publish = PeerMessage::Publish(ForwardedPublish {
         number: 7,
         attempt: Attempt::default(),
+        is_first: false,
         entry: Arc::new(entry(&topic, 1)),
     });
     let is_entry = |message: &PeerMessage| {
@@ -95,7 +96,7 @@ fn leader_drops_a_forwarded_publish_from_before_a_switch() {
     let mut shard = shard(config(), routes(1, 0, []));
     let publish = |version, number| {
         let entry = Arc::new(entry(&topic(), number));
-        let publish = ForwardedPublish { number, attempt: Attempt::default(), entry };
+        let publish = ForwardedPublish { number, attempt: Attempt::default(), is_first: false, entry };
         from_peer_with_version(2, partition, version, &PeerMessage::Publish(publish))
     };
     let commands = vec![
@@ -115,6 +116,32 @@ fn leader_drops_a_forwarded_publish_from_before_a_switch() {
 }
 
 #[test]
+fn leader_accepts_the_first_publish_of_a_node_before_it_is_committed() {
+    let partition = partition().0;
+    let routes = routes(1, 1, [(partition, PartitionInfo::of_two([1, 2].map(replica)))]);
+    let mut shard = shard(config(), Arc::clone(&routes));
+    let publish = |number, is_first| {
+        let entry = Arc::new(entry(&topic(), number));
+        let publish = ForwardedPublish { number, attempt: Attempt::default(), is_first, entry };
+        from_peer(2, partition, &PeerMessage::Publish(publish))
+    };
+    let commands = vec![
+        (RUNTIME, ShardCommand::Routes(routes)),
+        (LINKS, ShardCommand::PeerLink { peer: replica(2), link: Some(1) }),
+        publish(1, true),
+        publish(2, false),
+    ];
+    let mut answers = Vec::new();
+    for (_, command) in turn(&mut shard, commands, 100, NOW) {
+        if let Command::Links(LinksCommand::SendToPeer(messages)) = command {
+            answers.extend(decode(&messages));
+        }
+    }
+    answers.retain(|message| matches!(message, PeerMessage::Published { .. }));
+    assert_eq!(answers, [PeerMessage::Published { number: 1, result: ForwardResult::Accepted }]);
+}
+
+#[test]
 fn malformed_message_ends_its_link_and_later_messages_are_dropped() {
     let partition = partition().0;
     let routes = routes(1, 1, [(partition, PartitionInfo::of_two([1, 2].map(replica)))]);
@@ -122,6 +149,7 @@ fn malformed_message_ends_its_link_and_later_messages_are_dropped() {
     let publish = PeerMessage::Publish(ForwardedPublish {
         number: 7,
         attempt: Attempt::default(),
+        is_first: false,
         entry: Arc::new(entry(&topic(), 1)),
     });
     let mut malformed = from_peer(2, partition, &publish);

@@ -214,6 +214,23 @@ fn publishes_reach_their_new_partitions_once_and_in_order_whenever_each_shard_sw
     }
 }
 
+/// With slow disks, a commit can take a quarter of the time that a publish may wait.
+#[test]
+fn rerouted_publishes_follow_the_first_one_without_waiting_for_its_commit() {
+    let mut node = Node::new();
+    for _ in 0..3 {
+        node.publish(&topic_of_child(0), None);
+    }
+    node.switch(1);
+    node.connect();
+    let summary = |forwarded: Vec<(PartitionId, ForwardedPublish)>| {
+        Vec::from_iter(forwarded.into_iter().map(|(_, publish)| (publish.entry.number, publish.is_first)))
+    };
+    assert_eq!(summary(node.answer(ForwardResult::Accepted)), [(1, true)]);
+    assert_eq!(summary(node.forwarded), [(2, false), (3, false)]);
+    assert!(node.results.is_empty());
+}
+
 #[test]
 fn first_command_after_a_switch_makes_its_receiver_switch_even_in_a_full_ring() {
     let mut node = Node::new();
