@@ -33,11 +33,7 @@ pub(super) async fn run(operator: &Operator) {
     let purge_everywhere = async || {
         let purged = purge(operator).await?;
         for node in operator.nodes() {
-            // The marker needs a moment to reach all nodes.
-            if check_history(operator, node, purged).await.is_err() {
-                operator.stage.pause(300..=300).await;
-                check_history(operator, node, purged).await?;
-            }
+            await_marker(operator, node, purged).await?;
         }
         Ok(())
     };
@@ -57,31 +53,55 @@ struct Purge {
     asked_us: u64,
 }
 
+impl Purge {
+    /// Whether a node that returns this history knows of the purge.
+    fn is_shown_in(self, history: &[Place]) -> bool {
+        let (partition, position) = self.marker;
+        history.iter().any(|(of, at)| *of == partition && *at >= position)
+    }
+}
+
 async fn purge(operator: &Operator) -> Result<Purge, String> {
     let asked_us = operator.shared().time_us();
     let answer = operator.call(operator.any_node(), "POST /v1/purge", json!({ "topic": TOPIC })).await?;
     Ok(Purge { marker: receipt(&answer), asked_us })
 }
 
-/// Fails the run if a node returns purged messages although it knows of the purge. Returns an error if it
-/// does not know of it.
-async fn check_history(operator: &Operator, node: usize, purge: Purge) -> Result<(), String> {
+/// Returns an error if a node does not show a purge soon.
+async fn await_marker(operator: &Operator, node: usize, purge: Purge) -> Result<(), String> {
+    if check_history(operator, node, purge).await.is_ok_and(|shown| purge.is_shown_in(&shown)) {
+        return Ok(());
+    }
+    // The marker needs a moment to reach all nodes.
+    operator.stage.pause(300..=300).await;
+    let shown = check_history(operator, node, purge).await?;
+    // With little memory for messages, the marker itself may be evicted. A node that lags can show an empty
+    // history too, so this excuse is asked for only here, after the faults.
+    let (partition, _) = purge.marker;
+    if purge.is_shown_in(&shown) || (shown.is_empty() && operator.may_be_evicted(partition, purge.asked_us)) {
+        return Ok(());
+    }
+    let name = operator.shared().name(node);
+    Err(format!("{name} does not show the purge at {:?}, but {shown:?}", purge.marker))
+}
+
+/// Returns the history of a node. If that shows the purge, it is read again, and the run fails if the node
+/// then returns purged messages.
+async fn check_history(operator: &Operator, node: usize, purge: Purge) -> Result<Vec<Place>, String> {
     let marker = purge.marker;
     let name = operator.shared().name(node);
     let (partition, position) = marker;
     let first = history(operator, node).await?;
-    let is_known = first.iter().any(|(of, at)| *of == partition && *at >= position);
-    // With little memory for messages, the marker itself may be evicted.
-    if !(is_known || (first.is_empty() && operator.may_be_evicted(partition, purge.asked_us))) {
-        return Err(format!("{name} does not show the purge at {marker:?}, but {first:?}"));
+    if !purge.is_shown_in(&first) {
+        return Ok(first);
     }
     let second = history(operator, node).await?;
     let is_purged =
         |(of, at): &&Place| *of == partition && at.generation == position.generation && *at < position;
-    if is_known && let Some(message) = second.iter().find(is_purged) {
+    if let Some(message) = second.iter().find(is_purged) {
         operator.fail(format!("{name} returned the message at {message:?} after the purge at {marker:?}"));
     }
-    Ok(())
+    Ok(first)
 }
 
 /// The positions of the messages that a node returns for the topic.
