@@ -196,6 +196,12 @@ impl Shared {
         self.world.history.splits.borrow()
     }
 
+    /// Whether a partition has existed from the start, or since a switch that the monitor has recorded.
+    fn is_recorded(&self, partition: u32) -> bool {
+        let id = PartitionId::from_number(partition);
+        self.classes.contains(id) || self.splits().all.iter().any(|split| split.layout.contains(id))
+    }
+
     /// What the devices have done so far, in terms of the present partitions.
     fn device_history(&self) -> Vec<Entry> {
         let entries = self.world.history.entries();

@@ -370,10 +370,15 @@ impl Subscriber {
         }
         if let (Stream::Plain(stream), false) = (stream, self.plan.manual_acks) {
             let mut seen = self.shared.progress.subscriptions.borrow()[subscription].seen.clone();
+            // A single node can switch its classes and deliver from a child within one step of the network.
+            // The monitor records the split after that step, so the next message is checked instead.
+            if seen.keys().any(|partition| !self.shared.is_recorded(*partition)) {
+                return;
+            }
             let cursor = stream.cursor().map(|cursor| self.places(&cursor));
             // The cursor leaves out the partitions that do not exist any more, and that of a topic those that
             // it has left.
-            // On a single node, a topic may go on in a child before the monitor has recorded the split.
+            // A topic has left each partition in which it has only older messages.
             let is_topic = matches!(self.plan.target, Target::Topic(_));
             let newest = seen.values().max().copied();
             seen.retain(|partition, position| {
