@@ -45,9 +45,14 @@ pub fn repair<S: Source>(source: &mut S, chunk: &SnapshotChunk, wall_ms: u64) ->
         log.mark_changed();
     })?;
 
-    let retained = chunk.retained.iter();
-    let mut records =
-        Vec::from_iter(retained.map(|Retained { offset, prev, entry }| Record::of(entry, *offset, *prev)));
+    let mut records = Vec::new();
+    for Retained { offset, prev, entry } in &chunk.retained {
+        // A topic without a head retains nothing here. Its record would tell a copy that retention has removed
+        // the message, even if this replica has in fact never had it.
+        if read_head(source, &entry.topic)?.is_some() {
+            records.push(Record::of(entry, *offset, *prev));
+        }
+    }
     let obstacles = Neighbours::new(source).derive_totals(&mut records)?;
     // A repair can't wait for a damaged neighbour, because blocks are repaired one at a time.
     if obstacles.iter().any(Obstacle::is_temporary) {

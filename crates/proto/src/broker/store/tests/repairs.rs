@@ -201,7 +201,8 @@ fn repair_of_a_copied_loss_keeps_its_gap_for_a_topic_without_a_head() {
     chunk.to = Offset(1);
     chunk.retained.truncate(1);
     repair_from(&mut replicas, &chunk);
-    replicas.disk.sweep(START_MS);
+    assert_eq!(gap_in_replay(&mut replicas), Offset(1));
+    replace_by_copy(&mut replicas, ReadKind::Snapshot);
     assert_eq!(gap_in_replay(&mut replicas), Offset(1));
 }
 
