@@ -47,8 +47,8 @@ pub fn repair<S: Source>(source: &mut S, chunk: &SnapshotChunk, wall_ms: u64) ->
 
     let mut records = Vec::new();
     for Retained { offset, prev, entry } in &chunk.retained {
-        // A topic without a head retains nothing here. Its record would tell a copy that retention has removed
-        // the message, even if this replica has in fact never had it.
+        // A topic without a head retains nothing here. Its record would tell a copy that retention has
+        // removed the message, even if this replica has in fact never had it.
         if read_head(source, &entry.topic)?.is_some() {
             records.push(Record::of(entry, *offset, *prev));
         }
