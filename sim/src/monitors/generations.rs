@@ -49,6 +49,9 @@ impl Processes {
     ) {
         let period = Period::until(world.time_us());
         for (id, old) in before.records() {
+            if let Some(child) = child_of_later_generation(before, metadata, *id) {
+                self.check_end(world, (*id, old), before.is_on_disk(*id), child, metadata);
+            }
             match metadata.records().get(id) {
                 None if metadata.classes().is_some_and(|classes| classes.last_seal(*id).is_some()) => {}
                 None if was_unused(world, before, metadata, *id) => {}
@@ -59,7 +62,7 @@ impl Processes {
                     world.fail(ORACLE, format!("{id:?} was deleted, although no operator has allowed that"))
                 }
                 Some(record) if record.generation != old.generation => {
-                    self.check_end(world, (*id, old), record, metadata)
+                    self.check_end(world, (*id, old), metadata.is_on_disk(*id), record, metadata)
                 }
                 Some(_) => {}
             }
@@ -70,12 +73,12 @@ impl Processes {
         &self,
         world: &World,
         (id, old): (PartitionId, &PartitionRecord),
+        is_on_disk: bool,
         record: &PartitionRecord,
         metadata: &ClusterMetadata,
     ) {
         let facts = &world.history.facts;
         let now_us = world.time_us();
-        let is_on_disk = metadata.is_on_disk(id);
         // A restore or a recovery gives up the replicas on disk, and those in memory of the lost nodes.
         // `operations::recover` checks that the messages of the survivor are kept.
         let began_us = generation_began_us(world, id, old);
@@ -137,6 +140,22 @@ impl Processes {
                     .checked_sub(cluster.shortest_us(cluster.abandon_after_ms))
                     .is_some_and(is_abandoned))
     }
+}
+
+/// If a partition has begun a generation and has then split, both since `before`, this returns the record of
+/// one of its children. The monitors see both changes at once if they happen while the only node is starting.
+pub(super) fn child_of_later_generation<'a>(
+    before: &ClusterMetadata,
+    metadata: &'a ClusterMetadata,
+    id: PartitionId,
+) -> Option<&'a PartitionRecord> {
+    let generation = before.records().get(&id)?.generation;
+    let is_such_child = |child: PartitionId| {
+        let parent = metadata.classes().and_then(|classes| classes.parent_of(child));
+        !before.records().contains_key(&child)
+            && parent.is_some_and(|parent| parent.partition == id && parent.seal.generation > generation)
+    };
+    metadata.records().iter().find(|(child, _)| is_such_child(**child)).map(|(_, record)| record)
 }
 
 /// Whether a partition had no topic of the workload, and has gone with the split of another one of its class.

@@ -2,6 +2,7 @@
 //!
 //! `generations` has checked that each loss has a cause, so these facts may excuse what clients notice of it.
 
+use super::generations::child_of_later_generation;
 use crate::history::{Fact, Period};
 use crate::platform::World;
 use multibeam_testkit::core::PartitionId;
@@ -13,6 +14,12 @@ pub(super) fn note_changes(world: &World, before: &ClusterMetadata, metadata: &C
     // The change was applied during the last step, and a client may have noticed it then.
     let now_us = world.time_us();
     let last_step = Period::new(now_us.saturating_sub(world.plan.network.tick_ms * 1000), now_us);
+    // This comes before the split is recorded, so that the children inherit the facts.
+    for id in before.records().keys() {
+        if let Some(child) = child_of_later_generation(before, metadata, *id) {
+            note_next_generation(world, metadata, *id, child, last_step);
+        }
+    }
     let classes = before.classes().zip(metadata.classes());
     if let Some((old, new)) = classes {
         world.history.note_classes(&world.plan.workload.topics, old, new, last_step);
@@ -28,22 +35,7 @@ pub(super) fn note_changes(world: &World, before: &ClusterMetadata, metadata: &C
                 }
             }
             Some(record) if record.generation != old.generation => {
-                let has_copy = record.first_generation != record.generation;
-                facts.record(
-                    Fact::GenerationEnded { partition, next: record.generation, has_copy },
-                    last_step,
-                );
-                if let Some(kept) = record.ancestors.parent() {
-                    facts.record(Fact::LogKept { partition, next: record.generation, kept }, last_step);
-                }
-                // The clients name the partition in which their sessions were at the start of the run, or
-                // after a split that a restore has undone.
-                for other in
-                    ended_ancestors(metadata, *id).into_iter().chain(undone_children(world, metadata, *id))
-                {
-                    let ended = Fact::GenerationEnded { partition: other, next: record.generation, has_copy };
-                    facts.record(ended, last_step);
-                }
+                note_next_generation(world, metadata, *id, record, last_step);
             }
             Some(_) => {}
         }
@@ -59,6 +51,28 @@ pub(super) fn note_changes(world: &World, before: &ClusterMetadata, metadata: &C
         } else {
             facts.record(fact, Period::since(last_step.from_us));
         }
+    }
+}
+
+/// Records that a partition has begun the generation of `record` during a period.
+fn note_next_generation(
+    world: &World,
+    metadata: &ClusterMetadata,
+    id: PartitionId,
+    record: &PartitionRecord,
+    period: Period,
+) {
+    let facts = &world.history.facts;
+    let next = record.generation;
+    let has_copy = record.first_generation != next;
+    if let Some(kept) = record.ancestors.parent() {
+        facts.record(Fact::LogKept { partition: id.number(), next, kept }, period);
+    }
+    // The clients name the partition in which their sessions were at the start of the run, or after a split
+    // that a restore has undone.
+    let others = ended_ancestors(metadata, id).into_iter().chain(undone_children(world, metadata, id));
+    for partition in others.chain([id.number()]) {
+        facts.record(Fact::GenerationEnded { partition, next, has_copy }, period);
     }
 }
 
