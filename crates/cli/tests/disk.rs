@@ -149,11 +149,14 @@ fn start_with_a_lower_retention_or_without_the_store_deletes_nothing() {
     assert_eq!(history(&node, "order.1"), ["paid"; 3]);
 }
 
-/// A data directory with three messages, and their bodies. The page of the second one is zeroed.
-fn with_zeroed_page() -> (std::path::PathBuf, [String; 3]) {
+/// A data directory with three messages in these topics, and their bodies. The page of the second one is
+/// zeroed.
+fn with_zeroed_page(topics: [&str; 3]) -> (std::path::PathBuf, [String; 3]) {
     let node = single_node();
     let bodies = ["a", "b", "c"].map(|letter| letter.repeat(3_000));
-    bodies.iter().for_each(|body| drop(publish(&node, &["order.1", body])));
+    for (topic, body) in topics.into_iter().zip(&bodies) {
+        publish(&node, &[topic, body]);
+    }
     let data_dir = node.stop().1;
     let mut file = fs::read(data_dir.join("messages")).unwrap();
     let has_second = |page: &&mut [u8]| page.windows(100).any(|bytes| bytes == [b'b'; 100]);
@@ -164,7 +167,7 @@ fn with_zeroed_page() -> (std::path::PathBuf, [String; 3]) {
 
 #[test]
 fn backup_that_meets_a_zeroed_page_names_salvage() {
-    let (data_dir, _) = with_zeroed_page();
+    let (data_dir, _) = with_zeroed_page(["order.1"; 3]);
     let node = NodeProcess::start_in(Command::new(PROGRAM), ORDERS, data_dir.clone());
     let backup = command(&node, &["backup", data_dir.join("backup").to_str().unwrap()]);
     assert_eq!(backup.code, Some(1), "{backup:?}");
@@ -173,7 +176,7 @@ fn backup_that_meets_a_zeroed_page_names_salvage() {
 
 #[test]
 fn zeroed_page_stops_the_node_once_and_salvage_keeps_the_rest() {
-    let (data_dir, bodies) = with_zeroed_page();
+    let (data_dir, bodies) = with_zeroed_page(["order.1"; 3]);
     let node = NodeProcess::start_in(Command::new(PROGRAM), ORDERS, data_dir.clone());
     let reader = Subscriber::start(node.clients(), &[], &["order.1", "--start", "first"]);
     wait_until("the node has noted the damage", || data_dir.join("damaged").exists());
@@ -194,7 +197,7 @@ fn zeroed_page_stops_the_node_once_and_salvage_keeps_the_rest() {
 
 #[test]
 fn backup_with_a_lost_message_restores_the_earlier_ones_and_a_gap() {
-    let (old_dir, bodies) = with_zeroed_page();
+    let (old_dir, bodies) = with_zeroed_page(["order.1"; 3]);
     let [file, new_dir] = ["backup", "restored"].map(|name| old_dir.join(name).to_str().unwrap().to_owned());
     output(multibeam(&["salvage", "--data-dir", old_dir.to_str().unwrap(), "--backup", &file])).good();
     output(multibeam(&["restore", &file, "--data-dir", &new_dir])).good();
@@ -205,6 +208,25 @@ fn backup_with_a_lost_message_restores_the_earlier_ones_and_a_gap() {
     assert_eq!(read.bodies(), [bodies[0].as_str(), &bodies[2]]);
     drop(node);
     fs::remove_dir_all(old_dir).unwrap();
+}
+
+#[test]
+fn start_with_the_last_messages_gets_a_gap_for_a_lost_one() {
+    // These topics are in the same partition.
+    let (old_dir, _) = with_zeroed_page(["order.1", "order.3", "order.1"]);
+    let [file, new_dir] = ["backup", "restored"].map(|name| old_dir.join(name).to_str().unwrap().to_owned());
+    output(multibeam(&["salvage", "--data-dir", old_dir.to_str().unwrap(), "--backup", &file])).good();
+    output(multibeam(&["restore", &file, "--data-dir", &new_dir])).good();
+    output(multibeam(&["salvage", "--data-dir", old_dir.to_str().unwrap()])).good();
+    // The salvaged store knows the topic of the lost message, and the restored one does not.
+    for data_dir in [new_dir.into(), old_dir] {
+        let node = NodeProcess::start_in(Command::new(PROGRAM), ORDERS, data_dir);
+        let args = ["order.*", "--start", "last", "--count", "1", "--json"];
+        let read = output(client("sub", node.clients(), &args)).good();
+        let mut types = Vec::from_iter(read.json().iter().map(|line| line["type"].clone()));
+        types.retain(|kind| kind != "subscribed");
+        assert_eq!(types, ["gap", "message"], "{read:?}");
+    }
 }
 
 #[test]

@@ -2,7 +2,7 @@
 //!
 //! A replica that gives up one of its own blocks still has the heads and records that point into it, so
 //! only the readers of those topics meet the loss. A replica that has copied such a block never had those
-//! pointers. It lists the range here, and every reader scans the blocks of that range.
+//! pointers. It lists the range here, and every reader that passes it gets a gap for what is missing.
 
 use multibeam_wire::Offset;
 use serde::{Deserialize, Serialize};

@@ -101,6 +101,8 @@ struct LossCounter<'a> {
     evicted_to: Offset,
     /// The messages up to here were too old when the replay began, so damage to them is no loss for it.
     aged_before_replay: Offset,
+    /// The last selected message that is missing from an incomplete block, or 0.
+    damaged_to: Offset,
 }
 
 impl<'a> LossCounter<'a> {
@@ -112,6 +114,7 @@ impl<'a> LossCounter<'a> {
             losses: Losses::default(),
             gone: Losses::default(),
             aged_before_replay: Offset(0),
+            damaged_to: Offset(0),
         }
     }
 
@@ -180,10 +183,7 @@ impl<S: Source> Reader<'_, S> {
                 return Ok(Page { to, replay: Some(next), ..page });
             }
             // The subscriber wants only the last message of each topic.
-            Some((_, ReplayKind::Last)) => {
-                let Selection { offsets, to } = self.last_offsets(name, after, to)?;
-                return self.fill(Page { to, ..page }, offsets);
-            }
+            Some((_, ReplayKind::Last)) => return self.read_last_messages(name, after, page),
             Some((_, ReplayKind::All(baseline @ None))) => {
                 // The replay begins now. Later requests bring this baseline back, possibly to another
                 // replica.
@@ -237,9 +237,7 @@ impl<S: Source> Reader<'_, S> {
             page.to = page.to.min(range.from);
         }
         match self.follow_topics(request, page.to, counter)? {
-            Followed::Found(Selection { offsets, to }) => {
-                self.fill_counting(Page { to, ..page }, offsets, counter)
-            }
+            Followed::Found(Selection { offsets, to }) => self.fill(Page { to, ..page }, offsets, counter),
             Followed::NeedsScan => self.scan_page(request, page, counter),
         }
     }
@@ -341,6 +339,33 @@ impl<S: Source> Reader<'_, S> {
         Ok(Walk { from, records, end })
     }
 
+    /// Fills a page with the last message of each matching topic after an offset. The page may end earlier.
+    /// It has a gap where damage may have cost such a message.
+    fn read_last_messages(
+        &mut self,
+        name: &TopicLogName,
+        after: Offset,
+        mut page: Page,
+    ) -> Result<Page, S::Error> {
+        // An incomplete range may hide the last message of any topic that has no later one. The range gets
+        // pages of its own, so that it puts no gaps between other messages.
+        let head = if name.has_one_topic() { read_head(self.source, &name.text)? } else { None };
+        let relevant_after =
+            head.map_or(after, |head| head.last.max(after)).max(self.rule.trims.present.aged_to);
+        let range = self.source.with_log(|log| log.header.incomplete.first_after(relevant_after))?;
+        let is_in_range = range.is_some_and(|range| range.from <= after);
+        if let Some(range) = range {
+            page.to = page.to.min(if is_in_range { range.to } else { range.from });
+        }
+
+        let Selection { offsets, to } = self.last_offsets(name, after, page.to)?;
+        let mut counter = LossCounter::new(self.rule, Offset(0));
+        let page = self.fill(Page { to, ..page }, offsets, &mut counter)?;
+        // A last message that retention has just removed is no loss.
+        let lost_to = if is_in_range { page.to } else { counter.damaged_to };
+        Ok(Page { losses: Losses::uncertain(lost_to), ..page })
+    }
+
     /// Finds the last messages of the matching topics in a range, or in a first part of it. A topic whose
     /// last message is after the range is left out.
     fn last_offsets(
@@ -366,15 +391,9 @@ impl<S: Source> Reader<'_, S> {
         Ok(Selection { offsets: in_range.map(|head| head.last).collect(), to })
     }
 
-    /// Adds the messages at these offsets to a page, until it is full, for a replay in which nothing counts
-    /// as lost.
-    fn fill(&mut self, page: Page, offsets: Vec<Offset>) -> Result<Page, S::Error> {
-        self.fill_counting(page, offsets, &mut LossCounter::new(self.rule, Offset(0)))
-    }
-
     /// Adds the messages at these offsets to a page, until it is full. A full page ends before the first
     /// message that it leaves out. A message that is gone by now counts as an uncertain loss.
-    fn fill_counting(
+    fn fill(
         &mut self,
         mut page: Page,
         mut offsets: Vec<Offset>,
@@ -396,6 +415,17 @@ impl<S: Source> Reader<'_, S> {
                     let entry = record.to_entry(self.read.context.clock);
                     bytes += entry.bytes();
                     page.messages.push((offset, entry));
+                }
+                // The loss begins a page of its own, so that it puts no gaps between earlier messages.
+                None if block.is_incomplete && bytes > 0 => {
+                    page.to = Offset(offset.0 - 1);
+                    break;
+                }
+                None if block.is_incomplete => {
+                    let partition = self.read.partition;
+                    debug!(%partition, to = offset.0, "reporting a gap for an incomplete block");
+                    counter.add_uncertain(offset);
+                    counter.damaged_to = offset;
                 }
                 // A sweep has just removed the record, or its topic has begun anew in another partition.
                 Some(_) | None => {
