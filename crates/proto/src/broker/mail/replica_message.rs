@@ -239,6 +239,12 @@ impl SnapshotChunk {
         Self { from, to, evicted_to: to, ..Self::default() }
     }
 
+    /// The chunk that says in a repair that only these messages have survived after `from` and up to `to`.
+    /// They must be in that range, and in ascending order.
+    pub(crate) fn lost_except(from: Offset, to: Offset, retained: Vec<Retained>) -> Self {
+        Self { is_incomplete: !retained.is_empty(), retained, ..Self::lost(from, to) }
+    }
+
     /// The size of its messages and last values.
     pub(crate) fn entry_bytes(&self) -> usize {
         let retained = self.retained.iter().map(|retained| &retained.entry);

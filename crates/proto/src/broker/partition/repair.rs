@@ -7,7 +7,7 @@
 use super::Partitions;
 use super::storage::{AT_ONCE, Reader};
 use crate::broker::mail::peer_message::PeerMessage;
-use crate::broker::mail::replica_message::{EntryId, SnapshotChunk};
+use crate::broker::mail::replica_message::{EntryId, Retained, SnapshotChunk};
 use crate::broker::mail::store::{Damage, ReadKind, ReadResult};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -31,6 +31,8 @@ struct Repair {
     next_request: Time,
     /// The nodes that have no intact copy either, each with the offset up to which it has none.
     refused_by: BTreeMap<NodeId, Offset>,
+    /// The messages that their incomplete copies still have.
+    surviving: BTreeMap<Offset, Retained>,
 }
 
 impl Repair {
@@ -47,6 +49,11 @@ impl Repair {
         let refused_to = match chunk {
             // That replica has lost these messages too, while a third one may still have them.
             Some(chunk) if chunk.evicted_to > chunk.from && chunk.retained.is_empty() => chunk.to,
+            // It has lost some of them, so its copy counts only if no other replica has a complete one.
+            Some(chunk) if chunk.is_incomplete => {
+                self.surviving.extend(chunk.retained.into_iter().map(|message| (message.offset, message)));
+                chunk.to
+            }
             Some(chunk) => return Some(chunk),
             None => damage.to,
         };
@@ -54,9 +61,11 @@ impl Repair {
         None
     }
 
-    /// The offset up to which none of the nodes that have answered has the messages of the block.
-    fn lost_to(&self, damage: Damage) -> Offset {
-        self.refused_by.values().copied().fold(damage.to, Offset::min)
+    /// The chunk that gives up the part of the block of which no node that has answered has an intact copy.
+    fn give_up(&self, damage: Damage) -> SnapshotChunk {
+        let lost_to = self.refused_by.values().copied().fold(damage.to, Offset::min);
+        let surviving = self.surviving.range(..=lost_to).map(|(_, message)| message.clone()).collect();
+        SnapshotChunk::lost_except(damage.from, lost_to, surviving)
     }
 }
 
@@ -85,7 +94,7 @@ impl Partitions<'_> {
     }
 
     /// Sends the requests for one block if they are due. If no living in-sync replica is left to ask, it lets
-    /// the store replace the part that none has by an empty block, for which readers get a gap. Both are
+    /// the store replace the part that none has by an incomplete block, for which readers get a gap. Both are
     /// repeated until the store no longer reports the damage.
     fn request_repair(&mut self, damage: Damage, now: Time) {
         let state = &mut *self.state;
@@ -106,7 +115,7 @@ impl Partitions<'_> {
             record.in_sync.iter().map(|replica| replica.node).filter(may_have_copy).collect();
         // Dead replicas never answer, so the block is lost once no others are left.
         if others.len() <= record.dead || mutations::on(Mutation::DamageNotRepaired) {
-            let lost = SnapshotChunk::lost(damage.from, repair.lost_to(damage));
+            let lost = repair.give_up(damage);
             debug!(
                 %partition,
                 from = lost.from.0,
@@ -219,6 +228,7 @@ mod tests {
     use super::*;
     use crate::class::PartitionId;
     use multibeam_wire::Generation;
+    use std::sync::Arc;
 
     #[test]
     fn only_the_messages_that_all_replicas_lack_are_given_up() {
@@ -226,12 +236,34 @@ mod tests {
         let damage = Damage { partition, generation: Generation(1), from: Offset(1), to: Offset(9) };
         let mut repair = Repair::default();
         assert_eq!(repair.handle_answer(NodeId(1), damage, None), None);
-        assert_eq!(repair.lost_to(damage), damage.to);
+        assert_eq!(repair.give_up(damage), SnapshotChunk::lost(damage.from, damage.to));
 
         for (peer, to) in [(NodeId(2), Offset(3)), (NodeId(3), Offset(5))] {
             let lost = Box::new(SnapshotChunk::lost(damage.from, to));
             assert_eq!(repair.handle_answer(peer, damage, Some(lost)), None);
         }
-        assert_eq!(repair.lost_to(damage), Offset(3));
+        assert_eq!(repair.give_up(damage), SnapshotChunk::lost(damage.from, Offset(3)));
+    }
+
+    #[test]
+    fn incomplete_copies_are_merged_and_used_only_if_no_replica_has_a_complete_one() {
+        let partition = PartitionId::from_number(0);
+        let damage = Damage { partition, generation: Generation(1), from: Offset(1), to: Offset(9) };
+        let message = |offset| Retained { offset: Offset(offset), prev: Offset(0), entry: Arc::default() };
+        let incomplete = |to, offsets: &[u64]| {
+            SnapshotChunk::lost_except(
+                damage.from,
+                Offset(to),
+                offsets.iter().copied().map(message).collect(),
+            )
+        };
+        let mut repair = Repair::default();
+        assert_eq!(repair.handle_answer(NodeId(1), damage, Some(Box::new(incomplete(9, &[2, 6, 7])))), None);
+        assert_eq!(repair.handle_answer(NodeId(2), damage, Some(Box::new(incomplete(5, &[4])))), None);
+
+        // The second node may have an intact copy of the rest.
+        let given_up = repair.give_up(damage);
+        assert_eq!((given_up.to, given_up.is_incomplete), (Offset(5), true));
+        assert_eq!(given_up.retained, [message(2), message(4)]);
     }
 }

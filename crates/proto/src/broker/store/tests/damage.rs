@@ -123,7 +123,12 @@ impl Partition {
         }
         let mut from = block.from;
         while from < block.to {
-            let chunk = self.read_chunk(source, ReadKind::Repair(from), block.to);
+            let mut chunk = self.read_chunk(source, ReadKind::Repair(from), block.to);
+            // A shard keeps the messages of an incomplete copy, and drops its other fields.
+            if chunk.is_incomplete {
+                *chunk =
+                    SnapshotChunk::lost_except(chunk.from, chunk.to, std::mem::take(&mut chunk.retained));
+            }
             self.store_repair(replica, &chunk);
             from = chunk.to;
         }
@@ -175,19 +180,20 @@ impl Partition {
         chunk
     }
 
-    /// Whether later messages of its topic have displaced a message.
-    fn is_displaced(&self, offset: Offset) -> bool {
+    /// The number of messages that follow a message in its topic.
+    fn later_messages(&self, offset: Offset) -> usize {
         let topic = self.topics[offset.0 as usize - 1];
-        let later = self.topics[offset.0 as usize..].iter().filter(|other| **other == topic).count();
-        later >= self.retention.messages as usize
+        self.topics[offset.0 as usize..].iter().filter(|other| **other == topic).count()
     }
 
-    /// Checks subscribers of each topic and of all topics, with a cursor and from the oldest message.
+    /// Checks subscribers of each topic and of all topics: with a cursor, from the oldest message, and with
+    /// the last message of each topic.
     fn check_subscribers(&mut self) -> Result<(), TestCaseError> {
         let from_oldest = Replay { to: self.end(), kind: ReplayKind::All(None), wants_opening_gap: false };
         for topic in (0..USED_TOPICS).map(Some).chain([None]) {
             self.check_subscriber(topic, None)?;
             self.check_subscriber(topic, Some(from_oldest))?;
+            self.check_subscriber(topic, Some(Replay::new(ReplayKind::Last, self.end())))?;
         }
         Ok(())
     }
@@ -200,6 +206,7 @@ impl Partition {
         mut replay: Option<Replay>,
     ) -> Result<(), TestCaseError> {
         let name = name_of(&topic.map_or_else(|| ">".to_owned(), topic_name));
+        let wants_only_last = replay.is_some_and(|replay| replay.kind == ReplayKind::Last);
         let mut after = Offset(0);
         while after < self.end() {
             let request = PageRequest::new(name.clone(), position(after), replay);
@@ -208,11 +215,12 @@ impl Partition {
             };
             prop_assert!(page.to > after, "the subscriber is stuck after {after:?}");
             for offset in (after.0 + 1..=page.to.0).map(Offset) {
-                let is_wanted = topic.is_none_or(|topic| self.topics[offset.0 as usize - 1] == topic);
+                let is_match = topic.is_none_or(|topic| self.topics[offset.0 as usize - 1] == topic);
+                let later_messages = self.later_messages(offset);
                 if page.messages.iter().any(|(delivered, _)| *delivered == offset) {
-                    prop_assert!(is_wanted, "{offset:?} belongs to another topic than {topic:?}");
-                } else if is_wanted {
-                    let is_displaced = self.is_displaced(offset);
+                    prop_assert!(is_match, "{offset:?} belongs to another topic than {topic:?}");
+                } else if is_match && (later_messages == 0 || !wants_only_last) {
+                    let is_displaced = later_messages >= self.retention.messages as usize;
                     prop_assert!(is_displaced || self.given_up.contains(&offset), "{offset:?} is lost");
                     let needs_gap = replay.is_none() || !is_displaced;
                     prop_assert!(
