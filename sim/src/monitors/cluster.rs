@@ -367,9 +367,15 @@ impl ClusterMonitor {
     fn note_hand_overs(&mut self, before: &ClusterMetadata, metadata: &ClusterMetadata) {
         for (id, old) in before.records() {
             let Some(record) = metadata.records().get(id) else { continue };
-            let joined =
-                |metadata: &ClusterMetadata| metadata.members().get(&old.leader?).map(|member| member.joined);
-            if record.leader.is_some() && record.leader != old.leader && joined(before) == joined(metadata) {
+            let stays = |node: NodeId| {
+                let joined = |metadata: &ClusterMetadata| metadata.members().get(&node).map(|it| it.joined);
+                joined(before) == joined(metadata)
+            };
+            // One batch may name a successor and remove its node, which takes two epochs of the partition.
+            let has_lost_successor = record.leader_epoch > old.partition_epoch + 1
+                && old.in_sync.iter().any(|replica| !stays(replica.node));
+            let had_successor = record.leader.is_some() || has_lost_successor;
+            if had_successor && record.leader != old.leader && old.leader.is_none_or(stays) {
                 self.count("cluster_hand_over");
                 self.handed_over.insert((*id, old.leader_epoch));
             }
