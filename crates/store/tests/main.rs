@@ -527,6 +527,28 @@ fn block_that_no_replica_has_loses_only_its_own_messages() {
     assert_eq!((node.messages().unwrap(), node.store().metrics().lost_blocks), (Some(expected), 1));
 }
 
+/// The alert about lost messages depends on this count.
+#[test]
+fn block_that_is_only_partly_restored_counts_as_lost() {
+    let mut node = Node::new(KEEP_ALL);
+    node.run(60, 3).unwrap();
+    node.settle();
+    node.damage_block(2, |_| 0);
+    assert_eq!(node.messages().unwrap(), None);
+    let damage = *node.store().status().damaged.first().unwrap();
+
+    let entry = Arc::clone(&node.acknowledged[damage.to.0 as usize - 1]);
+    let retained = vec![Retained { offset: damage.to, prev: damage.from, entry }];
+    let chunk =
+        SnapshotChunk { retained, is_incomplete: true, ..SnapshotChunk::lost(damage.from, damage.to) };
+    let repairs = vec![(damage, chunk)];
+    node.store().write(vec![Write { context: node.context(), changes: Vec::new(), repairs }]).unwrap();
+    node.settle();
+
+    let metrics = node.store().metrics();
+    assert_eq!((metrics.lost_blocks, metrics.repaired_blocks), (1, 0));
+}
+
 /// Flips in the structure of redb may abort the process, so `.ci/power-loss` tries those on real nodes.
 #[test]
 fn any_flipped_bit_in_a_block_is_noticed() {

@@ -245,13 +245,13 @@ impl MessageStore {
             repairs.replaced.push((damage, chunk.to));
             let after = from.0;
             let to = chunk.to.0;
-            if chunk.evicted_to > from && chunk.retained.is_empty() {
+            if chunk.is_incomplete || (chunk.evicted_to > from && chunk.retained.is_empty()) {
                 state.metrics.lost_blocks += 1;
                 tracing::error!(
                     %partition,
                     after,
                     to,
-                    "no replica has the messages of a damaged block, so subscribers get a gap for them"
+                    "no replica has all messages of a damaged block, so subscribers get a gap for them"
                 );
             } else {
                 state.metrics.repaired_blocks += 1;

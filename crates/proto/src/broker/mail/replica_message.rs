@@ -242,6 +242,7 @@ impl SnapshotChunk {
     /// The chunk that says in a repair that only these messages have survived after `from` and up to `to`.
     /// They must be in that range, and in ascending order.
     pub(crate) fn lost_except(from: Offset, to: Offset, retained: Vec<Retained>) -> Self {
+        // Survivors may skip a lost predecessor. This mark makes the store list the range for their readers.
         Self { is_incomplete: !retained.is_empty(), retained, ..Self::lost(from, to) }
     }
 

@@ -31,12 +31,13 @@ struct Repair {
     next_request: Time,
     /// The nodes that have no intact copy either, each with the offset up to which it has none.
     refused_by: BTreeMap<NodeId, Offset>,
-    /// The messages that their incomplete copies still have.
+    /// The messages from the incomplete copies of the nodes in `refused_by`.
     surviving: BTreeMap<Offset, Retained>,
 }
 
 impl Repair {
-    /// Returns the chunk in the answer of another replica, or records the answer as a refusal.
+    /// Returns the chunk in the answer of another replica, or records the answer as a refusal. An incomplete
+    /// copy is a refusal too, but its messages are kept.
     fn handle_answer(
         &mut self,
         peer: NodeId,
@@ -51,7 +52,7 @@ impl Repair {
             Some(chunk) if chunk.evicted_to > chunk.from && chunk.retained.is_empty() => chunk.to,
             // It has lost some of them, so its copy counts only if no other replica has a complete one.
             Some(chunk) if chunk.is_incomplete => {
-                self.surviving.extend(chunk.retained.into_iter().map(|message| (message.offset, message)));
+                chunk.retained.into_iter().for_each(|message| self.add_survivor(message));
                 chunk.to
             }
             Some(chunk) => return Some(chunk),
@@ -61,10 +62,25 @@ impl Repair {
         None
     }
 
-    /// The chunk that gives up the part of the block of which no node that has answered has an intact copy.
-    fn give_up(&self, damage: Damage) -> SnapshotChunk {
+    /// A replica that lacks the predecessor of a message states an earlier one, so the latest is kept.
+    fn add_survivor(&mut self, message: Retained) {
+        let prev = message.prev;
+        let kept = self.surviving.entry(message.offset).or_insert(message);
+        kept.prev = kept.prev.max(prev);
+    }
+
+    /// Builds the replacement for the part of the block of which no node that has answered has a complete
+    /// copy. It contains the surviving messages.
+    fn merged_chunk(&self, damage: Damage) -> SnapshotChunk {
         let lost_to = self.refused_by.values().copied().fold(damage.to, Offset::min);
-        let surviving = self.surviving.range(..=lost_to).map(|(_, message)| message.clone()).collect();
+        let mut last_offsets = BTreeMap::new();
+        let mut surviving = Vec::new();
+        for (offset, message) in self.surviving.range(..=lost_to) {
+            // A message must not skip one that another replica has contributed. A sweep could take it for the
+            // first of its topic, and remove the earlier one when it expires.
+            let last_of_topic = last_offsets.insert(&message.entry.topic, *offset).unwrap_or_default();
+            surviving.push(Retained { prev: message.prev.max(last_of_topic), ..message.clone() });
+        }
         SnapshotChunk::lost_except(damage.from, lost_to, surviving)
     }
 }
@@ -115,7 +131,7 @@ impl Partitions<'_> {
             record.in_sync.iter().map(|replica| replica.node).filter(may_have_copy).collect();
         // Dead replicas never answer, so the block is lost once no others are left.
         if others.len() <= record.dead || mutations::on(Mutation::DamageNotRepaired) {
-            let lost = repair.give_up(damage);
+            let lost = repair.merged_chunk(damage);
             debug!(
                 %partition,
                 from = lost.from.0,
@@ -199,8 +215,8 @@ impl Partitions<'_> {
         self.outbox.answer(peer, partition, PeerMessage::Repair(damage, Some(chunk)));
     }
 
-    /// Handles the answer of another replica. A usable chunk goes to the store with the next write. After any
-    /// other answer, that node is not asked again for this block.
+    /// Handles the answer of another replica. A complete copy goes to the store with the next write. After
+    /// any other answer, that node is not asked again for this block.
     pub(crate) fn handle_repair(&mut self, peer: NodeId, damage: Damage, chunk: Option<Box<SnapshotChunk>>) {
         let partition = damage.partition;
         // All other replicas were asked at once, so another answer may have repaired the block already.
@@ -213,7 +229,7 @@ impl Partitions<'_> {
                 %partition,
                 %peer,
                 to = damage.to.0,
-                "another replica has no usable copy of a damaged block"
+                "another replica has no complete copy of a damaged block"
             );
             return;
         };
@@ -226,44 +242,74 @@ impl Partitions<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::broker::base::entry::Entry;
     use crate::class::PartitionId;
     use multibeam_wire::Generation;
     use std::sync::Arc;
 
+    fn damage() -> Damage {
+        let partition = PartitionId::from_number(0);
+        Damage { partition, generation: Generation(1), from: Offset(1), to: Offset(9) }
+    }
+
     #[test]
     fn only_the_messages_that_all_replicas_lack_are_given_up() {
-        let partition = PartitionId::from_number(0);
-        let damage = Damage { partition, generation: Generation(1), from: Offset(1), to: Offset(9) };
+        let damage = damage();
         let mut repair = Repair::default();
         assert_eq!(repair.handle_answer(NodeId(1), damage, None), None);
-        assert_eq!(repair.give_up(damage), SnapshotChunk::lost(damage.from, damage.to));
+        assert_eq!(repair.merged_chunk(damage), SnapshotChunk::lost(damage.from, damage.to));
 
         for (peer, to) in [(NodeId(2), Offset(3)), (NodeId(3), Offset(5))] {
             let lost = Box::new(SnapshotChunk::lost(damage.from, to));
             assert_eq!(repair.handle_answer(peer, damage, Some(lost)), None);
         }
-        assert_eq!(repair.give_up(damage), SnapshotChunk::lost(damage.from, Offset(3)));
+        assert_eq!(repair.merged_chunk(damage), SnapshotChunk::lost(damage.from, Offset(3)));
+    }
+
+    /// A message of a topic, with the predecessor that a replica states for it.
+    fn message(topic: &str, offset: u64, prev: u64) -> Retained {
+        let entry = Arc::new(Entry { topic: topic.into(), ..Entry::default() });
+        Retained { offset: Offset(offset), prev: Offset(prev), entry }
+    }
+
+    fn answer_with_incomplete_copy(repair: &mut Repair, peer: NodeId, to: Offset, messages: Vec<Retained>) {
+        let chunk = SnapshotChunk::lost_except(damage().from, to, messages);
+        assert_eq!(repair.handle_answer(peer, damage(), Some(Box::new(chunk))), None);
     }
 
     #[test]
-    fn incomplete_copies_are_merged_and_used_only_if_no_replica_has_a_complete_one() {
-        let partition = PartitionId::from_number(0);
-        let damage = Damage { partition, generation: Generation(1), from: Offset(1), to: Offset(9) };
-        let message = |offset| Retained { offset: Offset(offset), prev: Offset(0), entry: Arc::default() };
-        let incomplete = |to, offsets: &[u64]| {
-            SnapshotChunk::lost_except(
-                damage.from,
-                Offset(to),
-                offsets.iter().copied().map(message).collect(),
-            )
-        };
+    fn complete_copy_is_used_after_an_incomplete_one() {
         let mut repair = Repair::default();
-        assert_eq!(repair.handle_answer(NodeId(1), damage, Some(Box::new(incomplete(9, &[2, 6, 7])))), None);
-        assert_eq!(repair.handle_answer(NodeId(2), damage, Some(Box::new(incomplete(5, &[4])))), None);
+        answer_with_incomplete_copy(&mut repair, NodeId(1), Offset(9), vec![message("a", 2, 0)]);
+
+        let retained = vec![message("a", 2, 0), message("a", 9, 2)];
+        let complete = SnapshotChunk { from: Offset(1), to: Offset(9), retained, ..SnapshotChunk::default() };
+        let answer = Some(Box::new(complete));
+        assert_eq!(repair.handle_answer(NodeId(2), damage(), answer.clone()), answer);
+    }
+
+    #[test]
+    fn incomplete_copies_are_merged_up_to_the_end_of_the_shortest() {
+        let mut repair = Repair::default();
+        let longer = vec![message("a", 2, 0), message("a", 6, 2)];
+        answer_with_incomplete_copy(&mut repair, NodeId(1), Offset(9), longer);
+        answer_with_incomplete_copy(&mut repair, NodeId(2), Offset(5), vec![message("b", 4, 0)]);
 
         // The second node may have an intact copy of the rest.
-        let given_up = repair.give_up(damage);
-        assert_eq!((given_up.to, given_up.is_incomplete), (Offset(5), true));
-        assert_eq!(given_up.retained, [message(2), message(4)]);
+        let merged = repair.merged_chunk(damage());
+        assert_eq!((merged.to, merged.is_incomplete), (Offset(5), true));
+        assert_eq!(merged.retained, [message("a", 2, 0), message("b", 4, 0)]);
+    }
+
+    #[test]
+    fn merged_message_skips_no_predecessor_that_another_replica_knows() {
+        let mut repair = Repair::default();
+        let first = vec![message("a", 2, 1), message("b", 6, 3)];
+        answer_with_incomplete_copy(&mut repair, NodeId(1), Offset(9), first);
+        let second = vec![message("a", 4, 1), message("b", 6, 1)];
+        answer_with_incomplete_copy(&mut repair, NodeId(2), Offset(9), second);
+
+        let merged = repair.merged_chunk(damage());
+        assert_eq!(merged.retained, [message("a", 2, 1), message("a", 4, 2), message("b", 6, 3)]);
     }
 }
