@@ -102,7 +102,7 @@ impl SalvagedLog {
 
     /// Returns the part of the next block after an offset, without the records that were purged or removed.
     /// The records that stay are counted for their users. If summaries are lost, the records also restore the
-    /// heads and last values.
+    /// heads, the last values and the times of the replica.
     pub fn copy(&mut self, block: &Block, after: Offset) -> Block {
         if self.lacks_summaries {
             // At an offset without a record, a sweep may have removed a message. Only a lost summary would
@@ -116,6 +116,7 @@ impl SalvagedLog {
         let mut copy = Block::at(after);
         for record in block.records().filter(|record| record.offset > after) {
             if self.lacks_summaries {
+                self.restore_times(&record);
                 self.restore_head(&record);
             }
             let is_kept = match self.summary.heads.get(record.topic).and_then(Option::as_ref) {
@@ -144,6 +145,19 @@ impl SalvagedLog {
             header.evicted_to = header.evicted_to.max(to);
             header.incomplete.add(from, to);
         }
+    }
+
+    /// Brings the times of the oldest and the last message up to date with a record. A start at a time skips
+    /// all messages if the last one seems older, and the oldest one decides when a sweep is due.
+    fn restore_times(&mut self, record: &Record<'_>) {
+        let header = &mut self.summary.header;
+        // A summary that could be read already includes this record.
+        if record.offset <= header.commit {
+            return;
+        }
+        header.time_ms = record.time_ms;
+        let oldest_ms = header.sweeps.oldest_ms.get_or_insert(record.time_ms);
+        *oldest_ms = record.time_ms.min(*oldest_ms);
     }
 
     /// Brings the head and the last value of a topic up to date with one of its records.

@@ -882,6 +882,30 @@ fn messages_at_qos_0_displace_only_each_other() {
 }
 
 /// Only the lost summaries said that the topic begins after its first message.
+/// The checkpoint that a salvage writes if all summaries are lost.
+fn rebuild_from_blocks(replicas: &Replicas) -> Summary {
+    let mut salvaged = super::SalvagedLog::incomplete(Summary::default(), GENERATION, super::CellKey(1));
+    for block in replicas.disk.blocks.values() {
+        salvaged.copy(block, block.from);
+    }
+    salvaged.into_checkpoint(replicas.end())
+}
+
+#[test]
+fn replica_without_summaries_knows_the_times_of_its_first_and_last_messages() {
+    let retention = Retention { messages: 10, bytes: 1 << 20, age: None, burst: Duration::ZERO };
+    let mut replicas = Replicas::new(retention, 4_000);
+    for topic in 0..3 {
+        replicas.now = replicas.now + Duration::from_secs(1);
+        replicas.publish(topic, Properties::default(), Vec::new());
+    }
+    replicas.apply(&[Event::Flush]);
+
+    let checkpoint = rebuild_from_blocks(&replicas);
+    assert_eq!(checkpoint.header.sweeps.oldest_ms, Some(replicas.published[0].time_ms));
+    assert_eq!(checkpoint.into_restored().committed.time_ms, replicas.published[2].time_ms);
+}
+
 #[test]
 fn replica_without_summaries_reports_a_gap_for_a_swept_message() {
     let retention = Retention { messages: 2, bytes: 1 << 20, age: None, burst: Duration::ZERO };
@@ -891,11 +915,7 @@ fn replica_without_summaries_reports_a_gap_for_a_swept_message() {
     }
     replicas.apply(&[Event::Flush, Event::Sweep]);
 
-    let mut salvaged = super::SalvagedLog::incomplete(Summary::default(), GENERATION, super::CellKey(1));
-    for block in replicas.disk.blocks.values() {
-        salvaged.copy(block, block.from);
-    }
-    let mut checkpoint = salvaged.into_checkpoint(replicas.end());
+    let mut checkpoint = rebuild_from_blocks(&replicas);
     replicas.disk.log = StoredLog::restore(&mut checkpoint, 4_000, super::CellKey(1));
 
     let page = replicas.read_disk(&PageRequest::new(name_of("b.0"), position(Offset(0)), None), 4096);
