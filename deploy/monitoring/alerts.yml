@@ -281,6 +281,6 @@ groups:
         expr: increase(multibeam_disk_blocks_lost_total[15m]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "Node {{ $labels.instance }} has lost messages because no replica had an intact copy"
+          summary: "Node {{ $labels.instance }} has lost messages because no in-sync replica had an intact copy"
           description: "The log of the node names the partition and the offsets. Replace the disk."
           runbook: docs/operations/runbook.md#multibeamblockslost

@@ -180,7 +180,8 @@ fn describe(report: &Salvage) -> String {
     if !report.rebuilt.is_empty() {
         let _ = writeln!(
             text,
-            "unreadable: the state of {} partitions, whose latest messages may be lost",
+            "unreadable: the state of {} partitions, whose latest messages may be lost, and whose last \
+             values may go back to earlier ones",
             report.rebuilt.len()
         );
     }

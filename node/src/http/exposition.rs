@@ -159,7 +159,7 @@ fn write_storage(out: &mut Writer, storage: &StorageWatch) {
             "disk_blocks_lost",
             COUNTER,
             metrics.lost_blocks,
-            "Damaged blocks of messages of which no replica had an intact copy. Subscribers \
+            "Damaged blocks of messages of which no in-sync replica had an intact copy. Subscribers \
              get a gap for them.",
         ),
     ] {

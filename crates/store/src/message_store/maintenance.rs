@@ -251,7 +251,8 @@ impl MessageStore {
                     %partition,
                     after,
                     to,
-                    "no replica has all messages of a damaged block, so subscribers get a gap for them"
+                    "no in-sync replica has all messages of a damaged block, so subscribers get a gap for \
+                     the missing ones; if a node is down, keep its data directory, which may still have them"
                 );
             } else {
                 state.metrics.repaired_blocks += 1;

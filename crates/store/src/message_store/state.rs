@@ -51,7 +51,7 @@ pub struct StoreMetrics {
     /// Blocks that are known to be damaged and are not repaired yet.
     pub damaged_blocks: u64,
     pub repaired_blocks: u64,
-    /// Damaged blocks, or parts of them, of which no replica had an intact copy.
+    /// Damaged blocks, or parts of them, of which no in-sync replica had an intact copy.
     pub lost_blocks: u64,
 }
 

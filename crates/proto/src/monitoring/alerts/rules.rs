@@ -520,11 +520,11 @@ pub const RULES: &[Rule] = &[
         scope: Node,
         condition: |_, recent| recent.increase(minutes(15), |it| it.blocks_lost) > 0,
         pending_for: Duration::ZERO,
-        summary: "Messages are lost because no replica had an intact copy.",
+        summary: "Messages are lost because no in-sync replica had an intact copy.",
         remedy: "The log of the node names the partition and the offsets. Replace the disk.",
         prometheus: PrometheusRule {
             expression: "increase(multibeam_disk_blocks_lost_total[15m]) > 0",
-            summary: "Node {{ $labels.instance }} has lost messages because no replica had an intact copy",
+            summary: "Node {{ $labels.instance }} has lost messages because no in-sync replica had an intact copy",
         },
     },
 ];
