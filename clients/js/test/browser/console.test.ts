@@ -54,7 +54,7 @@ runScenarios("console", 2, {
     await page.getByText("All 3 nodes are healthy").waitFor();
     assert.ok(await page.locator("#try-it").isHidden());
     await page.locator("#nodes").getByText("Disk free").waitFor();
-    assert.ok(await page.locator("#nodes .scrolling").evaluate((it) => it.scrollWidth <= it.clientWidth));
+    assert.equal(await overflowOfNodes(page), 0);
     process.kill(failing!.pid, "SIGKILL");
     await page.getByText("1 of 3 nodes is down").waitFor();
     const problems = page.locator("#problems li");
@@ -272,6 +272,16 @@ async function openConsole(
   const page = await newPage(t, browser, options);
   await page.goto(`http://${node.admin}/${view}`);
   return page;
+}
+
+/** The pixels by which the table of nodes is too wide if the busiest thread has a long name. */
+function overflowOfNodes(page: Page): Promise<number> {
+  return page.locator("#nodes").evaluate((nodes) => {
+    const column = [...nodes.querySelectorAll("th")].findIndex((it) => it.textContent === "Busiest thread");
+    nodes.querySelector("table")!.rows[1]!.cells[column]!.textContent = "write-messages: 100 %";
+    const { scrollWidth, clientWidth } = nodes.querySelector(".scrolling")!;
+    return scrollWidth - clientWidth;
+  });
 }
 
 async function publish(client: Client, topic: string, count: number): Promise<void> {
