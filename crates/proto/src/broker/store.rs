@@ -22,6 +22,7 @@
 //! | `rule` | decides which records are retained, by the committed trims |
 //! | `aging` | finds out for the leader which trim is due |
 //! | `reader` | follows the records of a topic, or scans the blocks |
+//! | `times` | finds the messages that are older than a time |
 //! | `pages` | reads pages for subscriptions |
 //! | `matches` | keeps what pages need to know of the many topics of a filter |
 //! | `copies` | reads messages for other replicas |
@@ -57,6 +58,7 @@ mod summary;
 mod sweep;
 #[cfg(test)]
 mod tests;
+mod times;
 mod waypoints;
 
 pub use crate::broker::base::entry::Clock;

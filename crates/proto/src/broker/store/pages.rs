@@ -626,44 +626,4 @@ impl<S: Source> Reader<'_, S> {
         }
         Ok(Replay::after_recent(count, start))
     }
-
-    /// The highest offset in a range up to which all messages are known to be older than a time. This is a
-    /// binary search, so it may miss messages that a wrong clock has dated ahead of later ones.
-    pub(super) fn last_before(
-        &mut self,
-        time_ms: u64,
-        after: Offset,
-        to: Offset,
-    ) -> Result<Offset, S::Error> {
-        // Records that were swept for their age can't be read any more, but the last of them gives a lower
-        // bound.
-        let (aged_to, aged_ms) = self.source.with_log(|log| log.header.sweeps.aged)?;
-        let mut low = if aged_ms < time_ms { aged_to.clamp(after, to) } else { after };
-        let mut high = to;
-        while low < high {
-            let middle = Offset(low.0 + (high.0 - low.0).div_ceil(2));
-            let mut block = self.source.block(middle)?;
-            let searched_after = block.from;
-            // A block without records has no time to compare, so the next one with records stands in for it.
-            while block.bytes() == 0 && block.to < high {
-                block = self.source.block(Offset(block.to.0 + 1))?;
-            }
-            let records = || block.records().filter(|record| record.offset <= high);
-            let Some(older) = records().filter(|record| record.time_ms < time_ms).last() else {
-                // Nothing in this block is older, so the boundary is before it.
-                high = searched_after;
-                continue;
-            };
-            low = low.max(older.offset);
-            // The boundary is within this block, or nothing is left to search after it.
-            if records().any(|record| record.time_ms >= time_ms) || block.to >= high {
-                break;
-            }
-            // The offsets between this record and the end of its block have no records, and their times are
-            // unknown.
-            let later = self.last_before(time_ms, block.to, high)?;
-            return Ok(if later > block.to { later } else { low });
-        }
-        Ok(low)
-    }
 }

@@ -292,3 +292,21 @@ fn times_to_live_are_checked_again_while_a_sweep_counts_them() {
     assert!(disk.log.begin_sweep_if_due(START_MS, &disk.sweep_limits()));
     assert!(disk.next_trim(&classes, Clock { now: Time(0), wall_ms: START_MS }).next_ms.is_some());
 }
+
+#[test]
+fn messages_age_wherever_a_wrong_clock_has_dated_earlier_ones_ahead() {
+    let age = Some(Duration::from_secs(5));
+    let classes = classes_with(Retention { messages: 1000, bytes: 1 << 20, age, burst: Duration::ZERO });
+    for (before, misdated, old, young) in [(1, 1, 1, 0), (0, 40, 1, 1), (3, 50, 2, 9), (30, 5, 20, 4)] {
+        // Each message has a block of its own.
+        let mut disk = Disk::new(1);
+        let times = [(before, 0), (misdated, YEAR_MS), (old, 1000), (young, 9000)];
+        for after_ms in times.into_iter().flat_map(|(count, after_ms)| std::iter::repeat_n(after_ms, count)) {
+            let entry = Entry { topic: "a".into(), time_ms: START_MS + after_ms, ..Entry::default() };
+            commit(&mut disk, Arc::new(entry));
+            disk.flush();
+        }
+        let next = disk.next_trim(&classes, Clock { now: Time(0), wall_ms: START_MS + 10_000 });
+        assert_eq!(next.trim.aged_to, Offset((before + misdated + old) as u64));
+    }
+}
