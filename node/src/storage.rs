@@ -22,7 +22,8 @@ use crate::platform::{LinkThread, Platform, RuntimeMailbox};
 use multibeam_proto::Time;
 use multibeam_proto::commands::{ShardCommand, StoreCommand};
 use multibeam_proto::store::{
-    DiskState, ReadResult, Restored, StoreReply, StoreRequest, StoreStatus, Write, WriteFault, WriteHealth,
+    DiskState, ProgressWatch, ReadResult, Restored, StoreReply, StoreRequest, StoreStatus, Write, WriteFault,
+    WriteHealth,
 };
 use multibeam_proto::trace::latency::Histogram;
 use multibeam_store::{Disk, DiskJob, Entropy, MessageStore, StorageError, StoreMetrics, StoreSettings};
@@ -152,6 +153,7 @@ struct StoreTask<M> {
     /// By shard: since when a read has held its only reply slot. The shard's writes wait behind such a read,
     /// unseen by this task.
     blocked_since: BTreeMap<usize, Time>,
+    progress: ProgressWatch,
     health: WriteHealth,
     /// When the batch that is being written began.
     writing_since: Option<Time>,
@@ -189,6 +191,7 @@ pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
         waiting_since: None,
         reply_slots,
         blocked_since: BTreeMap::new(),
+        progress: ProgressWatch::default(),
         health: WriteHealth::default(),
         writing_since: None,
         maintaining_since: None,
@@ -199,7 +202,8 @@ pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
     loop {
         let now = thread.now();
         let can_wait = task.start_jobs(now) == Next::Sleep;
-        let wake_at = Time::earliest(task.next_maintenance(), task.health.next_update());
+        let wake_at = [task.next_maintenance(), task.health.next_update(), task.progress.next_update()];
+        let wake_at = wake_at.into_iter().flatten().min();
         // Setting the timer costs two system calls, and each write has a deadline. So a timer that expires
         // early enough is kept.
         if let Some(at) = wake_at.filter(|at| timer_at.is_none_or(|set| *at < set)) {
@@ -279,12 +283,13 @@ impl<M: RuntimeMailbox> StoreTask<M> {
         if self.mailbox.is_empty() { after_status } else { Next::Again }
     }
 
-    /// Decides from the free space and the oldest waiting write whether the store has a fault. Also publishes
-    /// the result for other threads, and logs when a stall begins or ends.
+    /// Decides from the free space and the progress of the writes whether the store has a fault. Also
+    /// publishes the result for other threads, and logs when a stall begins or ends.
     fn update_fault(&mut self, status: &StoreStatus, now: Time) -> Option<WriteFault> {
         let blocked_since = self.blocked_since.values().min().copied();
-        let oldest = [self.writing_since, self.waiting_since, blocked_since].into_iter().flatten().min();
-        let fault = self.health.update(status.space, oldest, now);
+        let oldest_write = Time::earliest(self.writing_since, self.waiting_since);
+        let in_vain_since = self.progress.update(self.storage.store.progress(), oldest_write, now);
+        let fault = self.health.update(status.space, Time::earliest(in_vain_since, blocked_since), now);
         *self.storage.disk_state.lock().unwrap_or_else(PoisonError::into_inner) =
             self.health.disk_state(status);
         let is_stalled = fault == Some(WriteFault::Stalled);

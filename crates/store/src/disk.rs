@@ -56,6 +56,15 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
     /// succeeds.
     fn sync(&self) -> io::Result<()>;
 
+    /// Lets the disk begin to store the earlier writes, after waiting for those of the previous call. The next
+    /// sync then has little left to do. It makes nothing durable, and some file systems ignore it.
+    ///
+    /// # Errors
+    /// As for [`Disk::sync`], which may not report the same error again.
+    fn write_back(&self) -> io::Result<()> {
+        Ok(())
+    }
+
     /// Marks a new file as complete. Until then it is empty again when it is opened next, because its
     /// creation was interrupted. Has no effect on a complete file.
     ///
@@ -74,6 +83,12 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
     /// those of [`Disk::run`].
     fn run_read(&self, job: DiskJob) {
         self.run(job);
+    }
+
+    /// Calls `work` once at a low priority, and waits for it. It may starve, so it must take no lock that
+    /// writes and reads of messages need.
+    fn run_at_low_priority(&self, work: &mut (dyn FnMut() + Send)) {
+        work();
     }
 
     /// The space that this file takes, and that of its volume. `None` if the volume has no limit.

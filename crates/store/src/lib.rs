@@ -20,6 +20,7 @@ mod error;
 mod journal;
 mod memory_disk;
 mod message_store;
+mod paced_disk;
 mod read_only_disk;
 mod settings;
 mod tables;

@@ -272,6 +272,10 @@ impl Disk for OpenMemoryDisk {
         })
     }
 
+    fn write_back(&self) -> io::Result<()> {
+        self.with(Access::Write, |_| Ok(()))
+    }
+
     fn keep(&self) -> io::Result<()> {
         self.with(Access::Write, |state| {
             state.kept = true;

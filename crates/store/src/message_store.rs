@@ -10,6 +10,7 @@
 
 mod estimate;
 mod export;
+mod flush;
 mod heads;
 mod horizon;
 mod maintenance;
@@ -28,13 +29,14 @@ use crate::catalog::Catalog;
 use crate::disk::Disk;
 use crate::error::StorageError;
 use crate::journal::{Batch, Journal};
+use crate::paced_disk::PacedDisk;
 use crate::settings::{BACKLOG_JOURNALS_MAX, StoreSettings};
 use heads::Pressure;
 use multibeam_proto::Time;
 use multibeam_proto::class::ClassId;
 use multibeam_proto::replication::SnapshotChunk;
 use multibeam_proto::store::{
-    self, Change, Damage, LogExtents, Read, ReadKind, ReadResult, Space, StoreStatus, Write,
+    self, Change, Damage, DiskProgress, LogExtents, Read, ReadKind, ReadResult, Space, StoreStatus, Write,
 };
 use multibeam_wire::link::StoreId;
 use redb::Database;
@@ -60,7 +62,8 @@ pub struct MessageStore {
     /// It is locked for a whole write, and before `catalog`.
     journal: Mutex<Journal>,
     messages: Database,
-    disk: Arc<dyn Disk>,
+    journal_disk: Arc<PacedDisk>,
+    messages_disk: Arc<PacedDisk>,
     /// It is locked for a whole step of maintenance, and before `state`.
     catalog: Mutex<Catalog>,
     /// It is never locked while waiting for the disk.
@@ -239,6 +242,14 @@ impl MessageStore {
         state.ring_used_bytes() + 2 * bytes as u64 >= state.ring_bytes / 4 * 3
     }
 
+    /// How far the disk has come with the work that writes wait for.
+    #[must_use]
+    pub fn progress(&self) -> DiskProgress {
+        // A flush must not hide a journal that hangs.
+        let messages = (!self.journal_disk.has_unsynced_writes()).then(|| self.messages_disk.steps());
+        DiskProgress { journal: self.journal_disk.steps(), messages }
+    }
+
     /// When [`MessageStore::maintain`] has to be called next. `None` while the node has no class on disk.
     #[must_use]
     pub fn next_maintenance(&self) -> Option<Time> {
@@ -268,7 +279,7 @@ impl MessageStore {
 
     /// Measures the free space, and updates the status for the shards.
     fn check_space(&self, now: Time) -> Result<(), StorageError> {
-        let usage = self.disk.usage()?;
+        let usage = self.messages_disk.usage()?;
         let mut state = lock(&self.state);
         state.set_usage(usage, &self.settings, now);
         state.next_space_check = now + SPACE_INTERVAL;

@@ -20,8 +20,8 @@ pub struct StoreSettings {
     pub topics_bytes_max: usize,
     /// Memory for pages of the file of messages, beside the kernel's cache.
     pub cache_bytes: usize,
-    /// The journal is flushed when its batches have this many bytes. Writes wait at twice as much, which is
-    /// also the size of its file.
+    /// The journal is flushed at the latest when its batches have this many bytes. Writes wait at twice as
+    /// much, which is also the size of its file.
     pub journal_bytes: usize,
     /// Interval at which a smaller journal is flushed, and sweeps are considered.
     pub flush_interval: Duration,

@@ -127,7 +127,7 @@ fn write_storage(out: &mut Writer, storage: &StorageWatch) {
             "disk_stalled",
             GAUGE,
             u64::from(storage.is_stalled()),
-            "1 while a write of messages has been waiting for the disk for more than 1.5 s, otherwise 0.",
+            "1 while a write of messages waits for a disk that has stored nothing for 1.5 s, otherwise 0.",
         ),
         ("disk_topics", GAUGE, metrics.topics, "Topics on disk."),
         ("disk_written_bytes", COUNTER, metrics.written_bytes, "Bytes written to the journal."),

@@ -64,9 +64,9 @@ mod waypoints;
 pub use crate::broker::base::entry::Clock;
 pub use crate::broker::base::trim::{Limits, Trim, Trims};
 pub use crate::broker::mail::store::{
-    CellKey, Change, Context, Damage, DiskState, LogExtent, LogExtents, NextTrim, Read, ReadKind, ReadResult,
-    RefusedUsers, Restored, RestoredReplica, Space, StoreReply, StoreRequest, StoreStatus, UserAmounts,
-    Write, WriteFault, WriteHealth,
+    CellKey, Change, Context, Damage, DiskProgress, DiskState, LogExtent, LogExtents, NextTrim,
+    ProgressWatch, Read, ReadKind, ReadResult, RefusedUsers, Restored, RestoredReplica, Space, StoreReply,
+    StoreRequest, StoreStatus, UserAmounts, Write, WriteFault, WriteHealth,
 };
 pub use archive::{FetchedHeads, HeadBlock, HeadBlockId, MissingHeads, archive_heads};
 pub use block::Block;

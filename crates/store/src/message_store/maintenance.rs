@@ -5,28 +5,24 @@
 //! messages that are no longer retained, and a *repair* replaces a block whose checksum is wrong. Ages are
 //! measured at the *horizon*, which is the present time as far as the store believes its wall clock.
 
+use super::flush::Rewrites;
 use super::heads::Pressure;
 use super::source::{ReplicaSource, Unreadable};
 use super::{MessageStore, SPACE_INTERVAL, lock};
-use crate::catalog::{Catalog, Listed, head_block_key};
-use crate::error::{StorageError, catch_damage};
+use crate::catalog::Catalog;
+use crate::error::StorageError;
 use crate::settings::{SWEPT_PER_FLUSHED, StoreSettings};
-use crate::tables::{self, BLOCKS, begin_write};
 use multibeam_proto::Time;
 use multibeam_proto::class::PartitionId;
-use multibeam_proto::store::{self, Context, Damage, Flush, Rewrite, Source, Space, Summary, SweepLimits};
+use multibeam_proto::store::{self, Context, Damage, Rewrite, Source, Space, SweepLimits};
 use multibeam_wire::Offset;
 use multibeam_wire::link::{Incarnation, StoreId};
 use redb::{ReadableDatabase, WriteTransaction};
-use std::sync::Arc;
 use std::time::Duration;
 use tracing::debug;
 
 /// Pause between the steps of long work, which leaves the disk to the journal and to readers.
 const STEP_PAUSE: Duration = Duration::from_millis(50);
-
-/// Replacements for the blocks of the replica with a number.
-type Rewrites = Vec<(u64, Rewrite)>;
 
 /// The repairs of one step.
 #[derive(Default)]
@@ -95,7 +91,10 @@ impl MessageStore {
     /// the size of the next steps.
     pub fn handle_maintenance_time(&self, time: Duration) {
         let state = &mut *lock(&self.state);
-        state.pace.get_or_insert_default().handle_flush(state.last_flush_bytes, time);
+        let pace = state.pace.get_or_insert_default();
+        pace.handle_flush(state.last_flush_bytes, time);
+        self.journal_disk.set_unsynced_bytes_max(pace.unsynced_bytes_max());
+        self.messages_disk.set_unsynced_bytes_max(pace.unsynced_bytes_max());
     }
 
     /// Flushes the journal if the last write has brought other classes. The journal does not have them, and a
@@ -197,12 +196,11 @@ impl MessageStore {
         let is_due = state.is_flush_urgent() || (has_changes && now >= state.next_flush);
         if is_due || has_archived || has_chores(catalog) || !rewrites.is_empty() {
             state.next_flush = now + self.settings.flush_interval;
+            let priority = state.flush_priority(&rewrites);
             drop(state);
-            catch_damage(|| {
-                let transaction = begin_write(&self.messages)?;
-                catalog.collect_garbage(&transaction, self.settings.sweeps.step_bytes)?;
-                self.write_checkpoints(&transaction, catalog, context, horizon_ms)?;
-                self.flush(transaction, catalog, rewrites)
+            self.flush(catalog, &rewrites, priority, |transaction, catalog| {
+                catalog.collect_garbage(transaction, self.settings.sweeps.step_bytes)?;
+                self.write_checkpoints(transaction, catalog, context, horizon_ms)
             })?;
             state = lock(&self.state);
         }
@@ -365,96 +363,5 @@ impl MessageStore {
             }
         }
         Ok(())
-    }
-
-    /// Stores all that the batches so far have changed, without sweeps or checkpoints. Returns the new
-    /// summaries by the numbers of their replicas.
-    pub(super) fn flush_now(&self, catalog: &mut Catalog) -> Result<Vec<(u64, Summary)>, StorageError> {
-        catch_damage(|| self.flush(begin_write(&self.messages)?, catalog, Vec::new()))
-    }
-
-    /// Stores all that the batches so far have changed, and commits the transaction. Returns the new
-    /// summaries by the numbers of their replicas. The blocks of sweeps and repairs in `rewrites` are stored
-    /// with them. Afterwards, the journal may overwrite those batches.
-    fn flush(
-        &self,
-        transaction: WriteTransaction,
-        catalog: &mut Catalog,
-        rewrites: Rewrites,
-    ) -> Result<Vec<(u64, Summary)>, StorageError> {
-        // The changes of all replicas and the mark in the journal are taken under one lock, so that a start
-        // replays exactly the batches that this flush lacks.
-        let mut state = lock(&self.state);
-        catalog.flushes += 1;
-        catalog.flushed = state.applied;
-        catalog.last_number = state.last_number;
-        catalog.origin = state.origin;
-        if let Some(context) = &state.context {
-            catalog.classes = Some((context.epoch, Arc::clone(&context.classes)));
-        }
-        // A replica that was deleted or reset leaves the catalog now. Later steps remove its blocks.
-        let is_current = |number: &u64, partition| {
-            state.replicas.get(partition).is_some_and(|replica| replica.number == *number)
-        };
-        let former: Vec<u64> = catalog
-            .replicas
-            .iter()
-            .filter(|(number, listed)| !is_current(number, &listed.partition))
-            .map(|(number, _)| *number)
-            .collect();
-        let flushes = state.replicas.iter_mut().filter_map(|(partition, replica)| {
-            Some((*partition, replica.number, replica.log.begin_flush()?))
-        });
-        let flushes: Vec<(PartitionId, u64, Flush)> = flushes.collect();
-        let batch_bytes = state.unflushed_bytes;
-        drop(state);
-
-        catalog.replicas.retain(|number, _| !former.contains(number));
-        catalog.garbage.extend(former);
-        let mut table = transaction.open_table(BLOCKS)?;
-        // The old blocks go first, because a new one may have the same key.
-        for (number, rewrite) in &rewrites {
-            rewrite.removed.iter().try_for_each(|to| table.remove((*number, to.0)).map(drop))?;
-        }
-        let rewritten = rewrites.iter().map(|(number, rewrite)| (*number, &rewrite.blocks));
-        for (number, blocks) in
-            rewritten.chain(flushes.iter().map(|(_, number, flush)| (*number, &flush.blocks)))
-        {
-            for block in blocks {
-                table.insert((number, block.to.0), &*tables::encode((number, block.to.0), block))?;
-            }
-        }
-        drop(table);
-        for (partition, number, flush) in &flushes {
-            let listed = catalog.replicas.entry(*number).or_insert_with(|| Listed::new(*partition));
-            listed.add_summary(&transaction, *number, &flush.summary)?;
-            for key in flush.replaced_head_blocks.iter().map(|id| head_block_key(*number, *id)) {
-                tables::remove_documents(&transaction, key, (key.0, key.1 + 1))?;
-            }
-            for (id, block) in &flush.head_blocks {
-                tables::put_document(&transaction, head_block_key(*number, *id), block)?;
-            }
-        }
-        catalog.write(&transaction)?;
-        transaction.commit()?;
-
-        let mut state = lock(&self.state);
-        for (partition, number, flush) in &flushes {
-            // A write may have replaced the replica while the state was not locked.
-            if let Some(replica) =
-                state.replicas.get_mut(partition).filter(|replica| replica.number == *number)
-            {
-                replica.log.end_flush(flush);
-            }
-        }
-        // Only now may the journal overwrite these batches. Before the commit, a power loss would have left
-        // them in neither file (D14).
-        state.flushed = catalog.flushed;
-        state.stored_classes = catalog.classes.clone().map(|(_, classes)| classes);
-        state.unflushed_bytes -= batch_bytes;
-        state.last_flush_bytes = batch_bytes;
-        state.summary_bytes = catalog.replicas.values().map(|listed| listed.bytes() as u64).sum();
-        state.metrics.flushes += 1;
-        Ok(flushes.into_iter().map(|(_, number, flush)| (number, flush.summary)).collect())
     }
 }

@@ -9,6 +9,7 @@ use crate::catalog::Catalog;
 use crate::disk::Disk;
 use crate::error::{StorageError, catch_damage};
 use crate::journal::{Ending, Journal, Mark, Ring};
+use crate::paced_disk::PacedDisk;
 use crate::settings::{BACKLOG_JOURNALS_MAX, StoreSettings};
 use crate::tables::{self, BLOCKS};
 use multibeam_proto::Time;
@@ -53,6 +54,10 @@ impl MessageStore {
         if is_new && !journal.is_empty()? {
             return Err(StorageError::Incomplete("the file 'messages' is missing or empty"));
         }
+        let journal_disk = Arc::new(PacedDisk::new(journal));
+        let messages_disk = Arc::new(PacedDisk::new(disk));
+        let journal: Arc<dyn Disk> = journal_disk.clone();
+        let disk: Arc<dyn Disk> = messages_disk.clone();
         let messages = tables::open(&disk, Database::builder().set_cache_size(settings.cache_bytes))?;
         if is_new {
             create(&messages, entropy)?;
@@ -82,7 +87,8 @@ impl MessageStore {
             settings,
             journal: Mutex::new(journal),
             messages,
-            disk,
+            journal_disk,
+            messages_disk,
             catalog: Mutex::new(catalog),
             state: Mutex::new(state),
         };

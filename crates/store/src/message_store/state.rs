@@ -30,6 +30,9 @@ const JOURNAL_PART: u64 = 16;
 /// A disk is nearly full when its messages can grow by less than this part, or by less than the reserve.
 const GROWTH_PART: u64 = 8;
 
+/// A flush begins at the latest when the batches have this size. It gets larger only if flushes fall behind.
+const FLUSH_AT_BYTES: usize = 4 << 20;
+
 /// A flush may need this much space, beside twice the size of its batches.
 const FLUSH_BYTES_MIN: u64 = 4 << 20;
 
@@ -353,7 +356,7 @@ impl State {
 
     /// Whether enough is unflushed for a flush before its interval.
     pub(super) fn is_flush_urgent(&self) -> bool {
-        self.unflushed_bytes >= self.paced(self.journal_bytes_max)
+        self.unflushed_bytes >= self.paced(self.journal_bytes_max).min(FLUSH_AT_BYTES)
             || self.ring_used_bytes() >= self.ring_bytes / 2
     }
 

@@ -6,6 +6,7 @@ use rustix::fs::{Advice, FallocateFlags, FlockOperation, fadvise, fallocate, flo
 use rustix::io::Errno;
 use std::fs::{File, OpenOptions};
 use std::io;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
@@ -124,9 +125,9 @@ const DISK_JOBS_MAX: usize = 1024;
 /// Reads of one file that may wait for the disk at the same time.
 const READERS: usize = 4;
 
-/// Readers have a lower priority, so that subscribers that catch up do not delay live messages when the
-/// processors are busy.
-const READER_NICENESS: i32 = 10;
+/// Readers and flushes have a lower priority, so that they do not delay live messages when the processors are
+/// busy.
+const BACKGROUND_NICENESS: i32 = 10;
 
 /// Starts threads that wait for the disk. They end after the last job once the sender is dropped.
 fn start_threads(names: impl IntoIterator<Item = String>, niceness: i32) -> io::Result<SyncSender<DiskJob>> {
@@ -179,6 +180,20 @@ impl Disk for DiskFile {
         self.file.sync_data().map_err(|error| named("write", &self.path, &error))
     }
 
+    #[allow(unsafe_code, reason = "rustix does not have the call")]
+    fn write_back(&self) -> io::Result<()> {
+        let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE;
+        // SAFETY: the descriptor is open, and the call uses no memory of this process. The range 0..0 means
+        // the whole file.
+        if unsafe { libc::sync_file_range(self.file.as_raw_fd(), 0, 0, flags) } == 0 {
+            return Ok(());
+        }
+        let error = io::Error::last_os_error();
+        // Some sandboxes do not offer the call, which says nothing about the disk.
+        let is_missing = matches!(error.raw_os_error(), Some(libc::ENOSYS | libc::EOPNOTSUPP | libc::EPERM));
+        if is_missing { Ok(()) } else { Err(named("write", &self.path, &error)) }
+    }
+
     fn keep(&self) -> io::Result<()> {
         let keep = || {
             if !self.path.try_exists()? {
@@ -196,8 +211,22 @@ impl Disk for DiskFile {
 
     fn run_read(&self, job: DiskJob) {
         let names = (0..READERS).map(|index| format!("read-{index}"));
-        let readers = self.reads.get_or_init(|| start_threads(names, READER_NICENESS).ok());
+        let readers = self.reads.get_or_init(|| start_threads(names, BACKGROUND_NICENESS).ok());
         let _ = readers.as_ref().unwrap_or(&self.jobs).send(job);
+    }
+
+    fn run_at_low_priority(&self, work: &mut (dyn FnMut() + Send)) {
+        // Without privileges a thread cannot raise its priority again, so the work gets a thread of its own.
+        let has_run = std::thread::scope(|scope| {
+            let run = || {
+                let _ = rustix::process::nice(BACKGROUND_NICENESS);
+                work();
+            };
+            std::thread::Builder::new().name("flush".to_owned()).spawn_scoped(scope, run).is_ok()
+        });
+        if !has_run {
+            work();
+        }
     }
 
     fn usage(&self) -> io::Result<Option<Usage>> {
@@ -292,6 +321,17 @@ mod tests {
         assert!(DataDir::open(&path).is_err(), "the file is still in use");
         release.send(()).unwrap();
         assert_eq!(results.iter().collect::<Vec<_>>(), [1, 2]);
+    }
+
+    #[test]
+    fn work_at_low_priority_leaves_that_of_its_caller() {
+        let folder = tempfile::tempdir().unwrap();
+        let disk = DataDir::open(folder.path()).unwrap().open_disk("messages").unwrap();
+        let niceness = || rustix::process::nice(0).unwrap();
+        let own = niceness();
+        let mut of_work = None;
+        disk.run_at_low_priority(&mut || of_work = Some(niceness()));
+        assert_eq!((of_work, niceness()), (Some((own + BACKGROUND_NICENESS).min(19)), own));
     }
 
     #[test]

@@ -6,7 +6,7 @@
 mod health;
 mod shares;
 
-pub use health::{DiskState, WriteFault, WriteHealth};
+pub use health::{DiskProgress, DiskState, ProgressWatch, WriteFault, WriteHealth};
 pub(crate) use shares::UserCells;
 pub use shares::{CellKey, RefusedUsers, UserAmounts};
 

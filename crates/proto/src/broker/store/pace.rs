@@ -1,7 +1,7 @@
 //! [`FlushPace`]: chooses the size of flushes by the speed of the disk.
 //!
-//! When publishers are faster than the disk, each write waits for the end of a flush. A long flush can't be
-//! told from a disk that hangs, so a slow disk needs small ones.
+//! When publishers are faster than the disk, each write waits for the end of a flush. A slow disk therefore
+//! needs small ones, or publishes would pass their deadlines.
 
 use std::time::Duration;
 
@@ -28,6 +28,13 @@ impl FlushPace {
     #[must_use]
     pub const fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// The bytes after which a write is synced on its way. The disk stores them before it would count as
+    /// stalled, and a flush of the intended size needs no such sync.
+    #[must_use]
+    pub const fn unsynced_bytes_max(&self) -> usize {
+        self.bytes + self.bytes / 4 + BYTES_MIN
     }
 
     /// Handles the time of a step of maintenance that has flushed batches of `bytes`.

@@ -6,8 +6,11 @@ use crate::time::Time;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
-/// A store is stalled once a write has waited this long.
+/// A store is stalled once a write has waited this long, and the disk has stored nothing meanwhile.
 const STALLED_AFTER: Duration = Duration::from_millis(1500);
+
+/// While a write waits, the progress of the disk is examined at this interval.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Once a write has waited this long, other nodes begin to copy the store's replicas. That has to leave time
 /// for a copy within the 10 s of P12, because a partition may need it to accept publishes.
@@ -25,7 +28,7 @@ pub enum WriteFault {
     Recovering,
     /// Only the reserve of its volume is left.
     Full,
-    /// A write has been waiting for the disk for 1.5 s.
+    /// A write is waiting, and the disk has stored nothing for 1.5 s.
     Stalled,
 }
 
@@ -65,6 +68,40 @@ impl DiskState {
     }
 }
 
+/// Counts of the pieces that a disk has stored. Any change shows that it is working.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskProgress {
+    pub journal: u64,
+    /// `None` while writes wait for the journal, and so gain nothing from the progress of a flush.
+    pub messages: Option<u64>,
+}
+
+/// Decides from when on a write counts as waiting for a disk that does not work.
+#[derive(Debug, Default)]
+pub struct ProgressWatch {
+    progress: DiskProgress,
+    progressed_at: Time,
+    /// `None` while no write waits.
+    next_update: Option<Time>,
+}
+
+impl ProgressWatch {
+    /// Returns since when the disk has stored nothing for the write that has waited since `waiting_since`.
+    pub fn update(&mut self, progress: DiskProgress, waiting_since: Option<Time>, now: Time) -> Option<Time> {
+        if std::mem::replace(&mut self.progress, progress) != progress {
+            self.progressed_at = now;
+        }
+        self.next_update = waiting_since.map(|_| now + PROGRESS_INTERVAL);
+        waiting_since.map(|since| since.max(self.progressed_at))
+    }
+
+    /// When [`ProgressWatch::update`] has to be called again.
+    #[must_use]
+    pub const fn next_update(&self) -> Option<Time> {
+        self.next_update
+    }
+}
+
 /// See the module's documentation.
 #[derive(Debug, Default)]
 pub struct WriteHealth {
@@ -78,8 +115,8 @@ pub struct WriteHealth {
 }
 
 impl WriteHealth {
-    /// Returns the present fault. `waiting_since` is when the oldest unfinished write began to wait for a
-    /// flush or for its sync.
+    /// Returns the present fault. `waiting_since` says since when a write has waited in vain, see
+    /// [`ProgressWatch`].
     pub fn update(&mut self, space: Space, waiting_since: Option<Time>, now: Time) -> Option<WriteFault> {
         // The earlier fault may have lasted until now, so the time of recovery counts from this call.
         if self.fault.is_some_and(WriteFault::prevents_writes) {
@@ -138,6 +175,18 @@ mod tests {
             health.disk_state(&StoreStatus::default()) == DiskState::Hanging
         });
         assert_eq!(hangs, [false, true, true, false]);
+    }
+
+    #[test]
+    fn slow_disk_is_stalled_only_once_it_stops_storing() {
+        let at = |seconds: u64| Time(seconds * 1_000_000);
+        let mut watch = ProgressWatch::default();
+        let mut health = WriteHealth::default();
+        let faults = [(1, 1), (2, 2), (3, 3), (4, 3), (5, 3)].map(|(now, steps)| {
+            let progress = DiskProgress { journal: 0, messages: Some(steps) };
+            health.update(Space::Enough, watch.update(progress, Some(at(0)), at(now)), at(now))
+        });
+        assert_eq!(faults, [None, None, None, None, Some(WriteFault::Stalled)]);
     }
 
     #[test]
