@@ -7,6 +7,8 @@
 //! | module | what it has |
 //! | --- | --- |
 //! | `pattern`, `scope` | the topics that a class matches |
+//! | `floor` | what a class on disk keeps when the disk fills |
+//! | `encoding` | the stored form of a class |
 //! | `layout` | the partition sets of the classes, and the partition of each topic |
 //! | `change` | the sets after a change of the classes |
 //! | `plan` | a change that moves topics, while it is pending and after its switch |
@@ -19,7 +21,9 @@
 mod assessment;
 mod change;
 mod defaults;
+mod encoding;
 mod estimate;
+mod floor;
 mod hash;
 mod inheritance;
 mod lane;
@@ -40,6 +44,7 @@ pub use defaults::{
 };
 pub(crate) use estimate::TopicSize;
 pub use estimate::{Amounts, Estimate, EstimateRequest, NodeEstimate};
+pub use floor::{FLOOR_AGE, FLOOR_BYTES, FLOOR_MESSAGES, Floor, WhenFull};
 pub use hash::stable_hash;
 pub use lane::{GroupOrder, Lane, LaneId};
 pub use layout::{Layout, PartitionSet, SetOrigin};
@@ -141,7 +146,7 @@ impl Storage {
 /// `burst` and within its last [`BURST_BYTES_MAX`]. Such a message beyond the other two limits is *surplus*.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct Retention {
-    /// Number of messages.
+    /// Number of messages. It is [`ALL_MESSAGES`] in a class on disk that states neither this nor `bytes`.
     pub messages: u32,
     /// Bytes of the stored frames.
     pub bytes: u32,
@@ -154,6 +159,7 @@ pub struct Retention {
 
 /// Policy for all topics that match a pattern.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
+#[serde(remote = "Self")]
 pub struct Class {
     pub pattern: Pattern,
     /// The least number of partitions, at most [`PARTITIONS_MAX`]. Partitions never merge, so a class that
@@ -161,6 +167,9 @@ pub struct Class {
     pub partitions: u16,
     pub overflow: Overflow,
     pub storage: Storage,
+    /// Only a class on disk can shorten its topics.
+    #[serde(default, skip_serializing_if = "WhenFull::is_default")]
+    pub when_full: WhenFull,
     pub retain: Retention,
     /// Subscribes each session to the whole class when it connects, if the client asks for it. At most one
     /// class can do so, and it must have one partition.
@@ -187,6 +196,12 @@ pub const REPLICAS_MAX: u8 = 7;
 
 /// Highest limit of retained messages of a topic on disk.
 pub const DISK_RETAIN_MESSAGES_MAX: u32 = 1_000_000_000;
+
+/// The [`Retention::messages`] of a class on disk that keeps all messages while the disk has room.
+pub const ALL_MESSAGES: u32 = u32::MAX;
+
+/// The [`Retention::bytes`] of such a class.
+pub const ALL_MESSAGES_BYTES: u32 = 1 << 30;
 
 /// Highest limit of retained bytes of a topic on disk.
 pub const DISK_RETAIN_BYTES_MAX: u32 = 4_000_000_000;
@@ -238,27 +253,41 @@ pub const USER_PATTERN: &str = "user.{id}.msg";
 /// Pattern of the built-in class for the notices of the operator.
 pub const NOTICE_PATTERN: &str = "$notice.>";
 
+impl Retention {
+    /// Whether any of these limits is lower than that of the `other` ones.
+    fn is_less_than(self, other: Self) -> bool {
+        self.messages < other.messages
+            || self.bytes < other.bytes
+            || self.age.unwrap_or(Duration::MAX) < other.age.unwrap_or(Duration::MAX)
+            || self.burst < other.burst
+    }
+}
+
 impl Class {
-    /// Whether a topic may keep fewer messages with these settings than with the `other` ones.
+    /// Whether a topic may keep fewer messages with these settings than with the `other` ones, now or when
+    /// the disk fills.
     #[must_use]
     pub fn retains_less_than(&self, other: &Self) -> bool {
-        let Retention { messages, bytes, age, burst } = self.retain;
-        messages < other.retain.messages
-            || bytes < other.retain.bytes
-            || age.unwrap_or(Duration::MAX) < other.retain.age.unwrap_or(Duration::MAX)
-            || burst < other.retain.burst
+        self.retain.is_less_than(other.retain)
+            || (other.storage == Storage::Disk && self.promised().is_less_than(other.promised()))
+    }
+
+    /// Whether it has a setting that feature level 1 does not know.
+    #[must_use]
+    pub fn needs_level_2(&self) -> bool {
+        self.floor() != Floor::Limits
     }
 
     /// Whether [`Class::adopt_settings`] covers all differences from another class.
     fn differs_only_in_settings(&self, other: &Self) -> bool {
         self.pattern == other.pattern
-            && (self.partitions, self.storage, self.on_connect)
-                == (other.partitions, other.storage, other.on_connect)
+            && (self.partitions, self.storage, self.when_full, self.on_connect)
+                == (other.partitions, other.storage, other.when_full, other.on_connect)
     }
 
     /// Takes those settings of another class that do not depend on its partitions.
     fn adopt_settings(&mut self, other: &Self) {
-        let Self { partitions, storage, on_connect, .. } = *self;
-        *self = Self { partitions, storage, on_connect, ..other.clone() };
+        let Self { partitions, storage, when_full, on_connect, .. } = *self;
+        *self = Self { partitions, storage, when_full, on_connect, ..other.clone() };
     }
 }

@@ -10,7 +10,7 @@ use crate::journal::{Mark, Ring};
 use crate::message_store::StoredHorizon;
 use crate::tables::{self, BLOCKS, Document, Key};
 use multibeam_proto::class::{ClassSet, PartitionId};
-use multibeam_proto::store::{CellKey, HeadBlockId, Summary};
+use multibeam_proto::store::{CellKey, FileUse, HeadBlockId, Summary};
 use multibeam_wire::Generation;
 use multibeam_wire::link::Incarnation;
 use redb::{ReadTransaction, ReadableTable, WriteTransaction};
@@ -20,11 +20,15 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// Format of both files. Increase it with any change, and keep reading the earlier ones.
-pub(crate) const FORMAT: u8 = 10;
+pub(crate) const FORMAT: u8 = 11;
+
+/// A store keeps this format until it has something that needs feature level 2, so that a rollback works.
+const FORMAT_OF_LEVEL_1: u8 = 10;
 
 /// The documents of the store itself. The numbers of replicas begin at 1.
 pub(crate) const FORMAT_KEY: Key = (0, 0);
 pub(crate) const CATALOG_KEY: Key = (0, 1);
+const FILE_USE_KEY: Key = (0, 2);
 
 /// The document of a head block. The summaries of a replica have lower numbers.
 pub(crate) const fn head_block_key(number: u64, id: HeadBlockId) -> Key {
@@ -63,6 +67,9 @@ pub(crate) struct Catalog {
     pub(crate) replicas: BTreeMap<u64, Listed>,
     /// The numbers of former replicas whose blocks are still to be removed.
     pub(crate) garbage: Vec<u64>,
+    /// A document of its own, which exactly the stores of [`FORMAT`] have.
+    #[serde(skip)]
+    pub(crate) file_use: Option<FileUse>,
 }
 
 /// A replica in the catalog.
@@ -86,13 +93,21 @@ impl Catalog {
     /// Reads the catalog. Fails if the file has another format, or if both copies of a document are damaged.
     pub(crate) fn read(transaction: &ReadTransaction) -> Result<Self, StorageError> {
         match tables::read_document(transaction, FORMAT_KEY)?.value {
-            FORMAT => Ok(tables::read_document(transaction, CATALOG_KEY)?.value),
+            FORMAT_OF_LEVEL_1 => Ok(tables::read_document(transaction, CATALOG_KEY)?.value),
+            FORMAT => {
+                let file_use = Some(tables::read_document(transaction, FILE_USE_KEY)?.value);
+                Ok(Self { file_use, ..tables::read_document(transaction, CATALOG_KEY)?.value })
+            }
             other => Err(StorageError::Format(other)),
         }
     }
 
     pub(crate) fn write(&self, transaction: &WriteTransaction) -> Result<(), StorageError> {
-        tables::put_document(transaction, FORMAT_KEY, &FORMAT)?;
+        let format = if self.file_use.is_some() { FORMAT } else { FORMAT_OF_LEVEL_1 };
+        tables::put_document(transaction, FORMAT_KEY, &format)?;
+        if let Some(file_use) = &self.file_use {
+            tables::put_document(transaction, FILE_USE_KEY, file_use)?;
+        }
         tables::put_document(transaction, CATALOG_KEY, self)
     }
 

@@ -2,10 +2,11 @@
 //! unsynced write survives, is lost, or is torn between its sectors.
 
 use crate::disk::{Disk, DiskJob};
-use crate::disk::{SECTOR_BYTES, Usage};
+use crate::disk::{PAGE_BYTES, SECTOR_BYTES, Usage};
 use crate::error::StorageError;
 use crate::tables::{self, BLOCKS};
 use redb::{ReadableDatabase, ReadableTable};
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::{fmt, io};
 
@@ -22,6 +23,8 @@ struct State {
     /// The content that reads see, with the unsynced changes.
     present: Vec<u8>,
     unsynced: Vec<Change>,
+    /// The numbers of the pages that have been written.
+    written_pages: BTreeSet<u64>,
     /// Number of the process that has it open. Calls of earlier processes fail.
     process: u64,
     /// The file has been given its name; before that, the next process finds it empty.
@@ -34,6 +37,8 @@ struct State {
     syncs: u64,
     /// The free and the total bytes of the volume, if it has a limit.
     volume: Option<(u64, u64)>,
+    /// The size of a volume that this file fills. It applies unless `volume` is set.
+    capacity: Option<u64>,
 }
 
 impl State {
@@ -41,6 +46,7 @@ impl State {
         self.durable.clear();
         self.present.clear();
         self.unsynced.clear();
+        self.written_pages.clear();
     }
 }
 
@@ -179,6 +185,12 @@ impl MemoryDisk {
         self.state().volume = volume;
     }
 
+    /// Puts the file on a volume of this size, whose free space shrinks as the file grows. Writes never fail
+    /// for that.
+    pub fn set_capacity(&self, volume_bytes: Option<u64>) {
+        self.state().capacity = volume_bytes;
+    }
+
     /// Number of failed calls.
     #[must_use]
     pub fn failures(&self) -> u64 {
@@ -237,6 +249,14 @@ impl OpenMemoryDisk {
     fn change(&self, change: Change) -> io::Result<()> {
         self.with(Access::Write, |state| {
             change.apply(&mut state.present);
+            let page_bytes = PAGE_BYTES as u64;
+            match &change {
+                Change::Len(len) => _ = state.written_pages.split_off(&len.div_ceil(page_bytes)),
+                Change::Write(offset, data) => {
+                    let end = (offset + data.len() as u64).div_ceil(page_bytes);
+                    state.written_pages.extend(offset / page_bytes..end);
+                }
+            }
             state.unsynced.push(change);
             Ok(())
         })
@@ -285,11 +305,13 @@ impl Disk for OpenMemoryDisk {
 
     fn usage(&self) -> io::Result<Option<Usage>> {
         self.with(Access::Read, |state| {
-            Ok(state.volume.map(|(free_bytes, volume_bytes)| Usage {
-                file_bytes: 0,
-                free_bytes,
-                volume_bytes,
-            }))
+            let fixed = |(free_bytes, volume_bytes)| Usage { file_bytes: 0, free_bytes, volume_bytes };
+            let filled = |volume_bytes: u64| {
+                // Like a real file, it takes no space where nothing was written.
+                let file_bytes = (state.written_pages.len() * PAGE_BYTES) as u64;
+                Usage { file_bytes, free_bytes: volume_bytes.saturating_sub(file_bytes), volume_bytes }
+            };
+            Ok(state.volume.map(fixed).or_else(|| state.capacity.map(filled)))
         })
     }
 

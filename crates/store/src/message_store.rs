@@ -17,6 +17,7 @@ mod maintenance;
 mod open;
 mod salvage;
 mod source;
+mod space;
 mod state;
 
 pub use export::ExportError;
@@ -130,9 +131,14 @@ impl MessageStore {
         // A salvage without the cluster's metadata takes the classes from the file. If those were from before
         // the switch, it would leave out the children of a parent that this batch deletes.
         let deletes = || batch.changes.iter().any(|(_, change)| matches!(change, Change::Delete));
-        let needs_classes = state.has_unstored_switch() && deletes() && state.can_flush();
+        let needs_classes = state.has_unstored_switch() && deletes();
+        // An earlier version would take a batch that it can't read for damage, so the file has to say first
+        // that it has a newer format.
+        state.needs_level_2 = state.needs_level_2 || batch.changes.iter().any(|(_, it)| it.needs_level_2());
+        let needs_format = state.needs_level_2 && !state.has_level_2_format;
+        let needs_flush = (needs_classes || needs_format) && state.can_flush();
         drop(state);
-        if needs_classes {
+        if needs_flush {
             self.flush_now(&mut lock(&self.catalog))?;
         }
         // A write that only brings repairs or a context needs no sync.
@@ -285,8 +291,8 @@ impl MessageStore {
         state.next_space_check = now + SPACE_INTERVAL;
         state.checked_bytes = state.metrics.written_bytes;
         // While publishes are refused there is no write, so only the maintenance can notice that the volume
-        // has space again.
-        if state.status.space > Space::Enough {
+        // has space again. A crowded store must not wait long for its sweeps either.
+        if state.status.space > Space::Enough || state.status.is_crowded {
             state.next_maintenance = state.next_maintenance.min(state.next_space_check);
         }
         Ok(())

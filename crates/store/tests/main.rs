@@ -8,6 +8,7 @@ mod backups;
 mod expiry;
 mod journal;
 mod salvaging;
+mod shortening;
 mod splits;
 
 use multibeam_proto::Time;
@@ -127,11 +128,16 @@ impl Node {
         self.store().write(vec![Write { context: self.context(), changes, repairs: Vec::new() }])
     }
 
+    /// The limits that a leader would state.
+    fn limits(&self) -> Limits {
+        let of_class = Limits::of(self.context().classes.class(PARTITION.class));
+        self.store().status().shortened.get(&PARTITION).map_or(of_class, |it| of_class.shortened_like(it.due))
+    }
+
     fn entry(&self, topic: &str) -> Arc<Entry> {
         let body = format!("message {:040}", self.acknowledged.len()).into_bytes();
-        let limits = Limits::of(self.context().classes.class(PARTITION.class));
         Arc::new(Entry {
-            trim: Some(Box::new(Trim { limits, ..Trim::default() })),
+            trim: Some(Box::new(Trim { limits: self.limits(), ..Trim::default() })),
             topic: topic.into(),
             body: body.into(),
             time_ms: self.context().clock.wall_ms,
@@ -146,7 +152,8 @@ impl Node {
 
     /// Commits a trim if one is needed, as a leader does.
     fn trim(&mut self) -> Result<(), StorageError> {
-        if let ReadResult::Trim(next) = self.read(ReadKind::Trim { agreed_ms: u64::MAX }, Offset(u64::MAX))?
+        let kind = ReadKind::Trim { limits: self.limits(), agreed_ms: u64::MAX };
+        if let ReadResult::Trim(next) = self.read(kind, Offset(u64::MAX))?
             && next.is_needed
         {
             self.commit(vec![Arc::new(Entry { trim: Some(Box::new(next.trim)), ..Entry::default() })])?;

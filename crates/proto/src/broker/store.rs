@@ -32,6 +32,7 @@
 //! | `expiry` | estimates how many records have outlived their time to live |
 //! | `pace` | makes the flushes of a slow disk smaller |
 //! | `headroom` | decides whether the disk is nearly full |
+//! | `shortening` | decides how a crowded disk lowers the limits of topics |
 //! | `archive` | moves idle heads to the file, and finds them there |
 //! | `estimate` | estimates what a change of the classes would move |
 //! | `salvage` | copies what is left of a replica in a damaged file |
@@ -53,6 +54,7 @@ mod reader;
 mod repair;
 mod rule;
 mod salvage;
+mod shortening;
 mod stored_log;
 mod summary;
 mod sweep;
@@ -62,11 +64,11 @@ mod times;
 mod waypoints;
 
 pub use crate::broker::base::entry::Clock;
-pub use crate::broker::base::trim::{Limits, Trim, Trims};
+pub use crate::broker::base::trim::{Limits, Shortened, Trim, Trims};
 pub use crate::broker::mail::store::{
     CellKey, Change, Context, Damage, DiskProgress, DiskState, LogExtent, LogExtents, NextTrim,
-    ProgressWatch, Read, ReadKind, ReadResult, RefusedUsers, Restored, RestoredReplica, Space, StoreReply,
-    StoreRequest, StoreStatus, UserAmounts, Write, WriteFault, WriteHealth,
+    ProgressWatch, Read, ReadKind, ReadResult, RefusedUsers, Restored, RestoredReplica, Shortening, Space,
+    StoreReply, StoreRequest, StoreStatus, UserAmounts, Write, WriteFault, WriteHealth,
 };
 pub use archive::{FetchedHeads, HeadBlock, HeadBlockId, MissingHeads, archive_heads};
 pub use block::Block;
@@ -76,6 +78,7 @@ pub use pace::FlushPace;
 pub use reader::{Source, read};
 pub use repair::repair;
 pub use salvage::SalvagedLog;
+pub use shortening::{FileUse, Fill, plan_shortening};
 pub use stored_log::{Flush, StoredLog};
 pub use summary::Summary;
 pub use sweep::{Rewrite, SweepLimits, sweep};

@@ -11,7 +11,7 @@
 //!
 //! Partitions never merge. A class that would need that gets one set which begins empty.
 
-use super::{Class, ClassError, ClassId, Layout, PartitionSet, Scope, SetOrigin, Storage};
+use super::{Class, ClassError, ClassId, Layout, PartitionSet, Scope, SetOrigin, Storage, WhenFull};
 use std::ops::Range;
 
 /// The topics that a present set and a new class have in common.
@@ -124,7 +124,11 @@ fn set_for(class: &Class, piece: Piece<'_>, ids: &mut Ids) -> Result<PartitionSe
     // Removing a class must not take its messages off the disk.
     let storage =
         if is_main || class.storage == Storage::Disk { class.storage } else { from.settings.storage };
-    let settings = Class { partitions, storage, on_connect: class.on_connect && is_main, ..class.clone() };
+    // Nor must it lower their floor.
+    let keeps_floor = !is_main && from.settings.refuses_when_full();
+    let when_full = if keeps_floor { WhenFull::Refuse } else { class.when_full };
+    let on_connect = class.on_connect && is_main;
+    let settings = Class { partitions, storage, when_full, on_connect, ..class.clone() };
 
     let is_unchanged = scope == from.scope
         && key == from.key

@@ -1,8 +1,8 @@
 //! The built-in classes, and the defaults of the classes that an operator adds.
 
 use super::{
-    BURST_DEFAULT, Class, LIVE_PATTERN, NOTICE_PATTERN, OWN_PATTERN, Overflow, PartitionSet, Pattern,
-    RETAIN_BYTES_MAX, Retention, Storage, USER_PATTERN, is_internal,
+    BURST_DEFAULT, Class, FLOOR_MESSAGES, LIVE_PATTERN, NOTICE_PATTERN, OWN_PATTERN, Overflow, PartitionSet,
+    Pattern, RETAIN_BYTES_MAX, Retention, Storage, USER_PATTERN, WhenFull, is_internal,
 };
 use std::time::Duration;
 
@@ -67,8 +67,9 @@ pub fn catch_all() -> Class {
         partitions: 1,
         overflow: Overflow::Gap,
         storage: Storage::Memory,
+        when_full: WhenFull::Refuse,
         retain: Retention {
-            messages: 1000,
+            messages: FLOOR_MESSAGES,
             bytes: RETAIN_BYTES_MAX,
             // A message waits for as long as a session or a group does by default.
             age: Some(Duration::from_secs(7 * 24 * 3600)),

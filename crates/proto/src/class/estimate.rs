@@ -4,7 +4,7 @@
 //! The numbers serve the operator's decision, and need not be exact. A plan checks for itself that its copies
 //! fit (G10), and that the topics of a set that begins empty have nothing stored.
 
-use super::{BURST_BYTES_MAX, ClassId, Layout, PartitionId, Retention, SetOrigin};
+use super::{BURST_BYTES_MAX, ClassId, Layout, PartitionId, Retention, SetOrigin, Storage};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -86,7 +86,12 @@ impl EstimateRequest {
         }
         let (from, _) = self.before.set_of(topic);
         let (to, _) = self.after.set_of(topic);
-        (from.id == partition.class).then(|| (to.id, size.amounts(from.settings.retain, to.settings.retain)))
+        let mut amounts = size.amounts(from.settings.retain, to.settings.retain);
+        if from.settings.storage == Storage::Disk {
+            let when_full = size.amounts(from.settings.promised(), to.settings.promised());
+            amounts.excess_messages = amounts.excess_messages.max(when_full.excess_messages);
+        }
+        (from.id == partition.class).then_some((to.id, amounts))
     }
 
     /// The number of partitions that a valid topic or filter gains.

@@ -1,9 +1,9 @@
 //! Checks classes and their partition sets against the limits.
 
 use super::{
-    ALL_PARTITIONS_MAX, CLASSES_MAX, Class, DISK_RETAIN_BYTES_MAX, DISK_RETAIN_MESSAGES_MAX, Layout,
-    NOTICE_PATTERN, Overflow, PARTITIONS_MAX, REPLICAS_MAX, RETAIN_BYTES_MAX, RETAIN_MESSAGES_MAX, SETS_MAX,
-    Storage,
+    ALL_MESSAGES, ALL_PARTITIONS_MAX, CLASSES_MAX, Class, DISK_RETAIN_BYTES_MAX, DISK_RETAIN_MESSAGES_MAX,
+    Layout, NOTICE_PATTERN, Overflow, PARTITIONS_MAX, REPLICAS_MAX, RETAIN_BYTES_MAX, RETAIN_MESSAGES_MAX,
+    SETS_MAX, Storage, WhenFull,
 };
 
 /// Why a list of classes is invalid, or cannot replace the present one.
@@ -94,7 +94,12 @@ fn check_ranges(class: &Class) -> Result<(), ClassError> {
         Storage::Memory => (RETAIN_MESSAGES_MAX, RETAIN_BYTES_MAX),
         Storage::Disk => (DISK_RETAIN_MESSAGES_MAX, DISK_RETAIN_BYTES_MAX),
     };
-    range("retain_messages", class.retain.messages.into(), messages_max.into())?;
+    if class.storage == Storage::Memory || class.retain.messages != ALL_MESSAGES {
+        range("retain_messages", class.retain.messages.into(), messages_max.into())?;
+    }
+    if class.storage == Storage::Memory && class.when_full == WhenFull::Shorten {
+        return error("when_full", "left out in a class in memory".to_owned());
+    }
     range("retain_bytes", class.retain.bytes.into(), bytes_max.into())?;
     range("replicas", class.replicas.into(), REPLICAS_MAX.into())?;
     range("min_in_sync", class.min_in_sync.into(), class.replicas.into())?;

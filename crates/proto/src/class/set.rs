@@ -319,6 +319,15 @@ impl ClassSet {
         self.class(id).storage == Storage::Disk
     }
 
+    /// Whether any present, pending or former class has a setting that feature level 1 does not know.
+    #[must_use]
+    pub fn needs_level_2(&self) -> bool {
+        let former = self.switches.iter().map(|switch| &switch.before);
+        let layouts = former.chain([&self.layout]).chain(self.plan().map(Plan::layout));
+        let settings = layouts.flat_map(Layout::sets).map(|set| &set.settings);
+        settings.chain(&self.classes).chain(self.intended()).any(Class::needs_level_2)
+    }
+
     /// Ids of all partitions.
     pub fn partitions(&self) -> impl Iterator<Item = PartitionId> {
         self.layout.partitions()

@@ -141,7 +141,7 @@ impl Member {
 
 /// Formats and rules that this build supports: of messages between nodes, of the metadata, and of what
 /// applying a batch does. A change needs the next level, and is only used once the cluster has that level.
-pub const FEATURE_LEVEL: u16 = 1;
+pub const FEATURE_LEVEL: u16 = 2;
 
 /// The agreed state of one partition.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]

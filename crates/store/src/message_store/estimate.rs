@@ -1,8 +1,7 @@
 //! What the store contributes to the preview of a change of the classes: the amounts that would move, and the
 //! space for their copies.
 
-use super::state::RESERVE_PART;
-use super::{MessageStore, lock};
+use super::{MessageStore, StoreMetrics, lock};
 use multibeam_proto::class::{Estimate, EstimateRequest};
 use multibeam_proto::store::HeadScan;
 
@@ -20,11 +19,8 @@ impl MessageStore {
     #[must_use]
     pub fn free_bytes(&self) -> Option<u64> {
         let state = lock(&self.state);
-        let usage = state.metrics.usage?;
-        let reserve = state.reserve_bytes.min(usage.volume_bytes / RESERVE_PART);
-        // The file uses the pages again that sweeps have freed, and needs a quarter more than its content.
-        let used_bytes: u64 = state.logs().map(|(_, log)| log.bytes() + log.archive_bytes()).sum();
-        let reusable_bytes = usage.file_bytes.saturating_sub(used_bytes + used_bytes / 4);
-        Some((usage.free_bytes.saturating_sub(reserve) + reusable_bytes) / 5 * 4)
+        let StoreMetrics { usage, used_bytes, capacity_bytes, .. } = state.metrics;
+        // Even a dense file needs a quarter more than its content.
+        usage.map(|_| capacity_bytes.saturating_sub(used_bytes) / 5 * 4)
     }
 }

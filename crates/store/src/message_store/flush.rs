@@ -90,7 +90,9 @@ impl State {
         catalog.origin = self.origin;
         if let Some(context) = &self.context {
             catalog.classes = Some((context.epoch, Arc::clone(&context.classes)));
+            self.needs_level_2 = self.needs_level_2 || context.classes.needs_level_2();
         }
+        catalog.file_use = self.needs_level_2.then_some(self.file_use);
         let is_current = |number: &u64, partition| {
             self.replicas.get(partition).is_some_and(|replica| replica.number == *number)
         };
@@ -118,6 +120,7 @@ impl State {
         // Only now may the journal overwrite these batches. Before the commit, a power loss would have left
         // them in neither file (D14).
         self.flushed = catalog.flushed;
+        self.has_level_2_format = catalog.file_use.is_some();
         self.stored_classes = catalog.classes.clone().map(|(_, classes)| classes);
         self.unflushed_bytes -= changes.batch_bytes;
         self.last_flush_bytes = changes.batch_bytes;

@@ -80,8 +80,8 @@ impl MessageStore {
         let mut state = lock(&self.state);
         let pause = match state.status.space {
             _ if has_more => STEP_PAUSE,
-            Space::Enough => self.settings.flush_interval,
-            Space::Low | Space::Full => SPACE_INTERVAL,
+            Space::Enough if !state.status.is_crowded => self.settings.flush_interval,
+            Space::Enough | Space::Low | Space::Full => SPACE_INTERVAL,
         };
         state.next_maintenance = now + pause.min(self.settings.flush_interval);
         Ok(())

@@ -19,7 +19,7 @@ use crate::journal::{Ending, Journal, Mark};
 use crate::settings::StoreSettings;
 use crate::tables::{self, BLOCKS};
 use multibeam_proto::class::PartitionId;
-use multibeam_proto::store::{Block, HeadBlock, SalvagedLog, StoredLog, Summary};
+use multibeam_proto::store::{Block, FileUse, HeadBlock, SalvagedLog, StoredLog, Summary};
 use multibeam_wire::link::StoreId;
 use multibeam_wire::{Generation, Offset};
 use redb::{Database, WriteTransaction};
@@ -163,6 +163,8 @@ fn load(
         is_journal_obsolete: false,
         closed: None,
         garbage: Vec::new(),
+        // The copy is a new file.
+        file_use: catalog.file_use.map(|_| FileUse::default()),
         origin: state.origin,
         last_number: state.last_number,
         ..catalog

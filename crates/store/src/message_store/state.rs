@@ -1,7 +1,7 @@
 //! [`State`]: what the store keeps in memory.
 //!
-//! The *head* of a topic names its last record. The *reserve* is the free space on the volume below which
-//! publishes are refused. The *horizon* is the present time, as far as the store believes its wall clock.
+//! The *head* of a topic names its last record. The *horizon* is the present time, as far as the store
+//! believes its wall clock.
 
 use super::horizon::Horizon;
 use crate::catalog::Catalog;
@@ -13,22 +13,12 @@ use multibeam_proto::Time;
 use multibeam_proto::class::{ClassSet, PartitionId};
 use multibeam_proto::replication::SnapshotChunk;
 use multibeam_proto::store::{
-    Change, Context, Damage, FlushPace, Headroom, RefusedUsers, Space, StoreStatus, StoredLog,
+    Change, Context, Damage, FileUse, FlushPace, Headroom, Space, StoreStatus, StoredLog,
 };
 use multibeam_wire::Offset;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tracing::debug;
-
-/// The reserve is at most this part of the volume.
-pub(super) const RESERVE_PART: u64 = 10;
-
-/// The journal is flushed when its batches reach this part of the reserve, so that a small volume always has
-/// space for the flush.
-const JOURNAL_PART: u64 = 16;
-
-/// A disk is nearly full when its messages can grow by less than this part, or by less than the reserve.
-const GROWTH_PART: u64 = 8;
 
 /// A flush begins at the latest when the batches have this size. It gets larger only if flushes fall behind.
 const FLUSH_AT_BYTES: usize = 4 << 20;
@@ -44,6 +34,9 @@ pub struct StoreMetrics {
     /// The file of messages and its volume, if that is known.
     pub usage: Option<Usage>,
     pub space: Space,
+    /// The part of the file that is in use, and what the file could have.
+    pub used_bytes: u64,
+    pub capacity_bytes: u64,
     pub topics: u64,
     /// The memory of the heads of these topics.
     pub topic_bytes: u64,
@@ -90,7 +83,12 @@ pub(super) struct State {
     pub(super) pace: Option<FlushPace>,
     /// The size of the batches that the last step of maintenance has flushed.
     pub(super) last_flush_bytes: usize,
-    headroom: Headroom,
+    pub(super) headroom: Headroom,
+    pub(super) file_use: FileUse,
+    /// Whether the store has, or is about to get, something that feature level 1 does not know.
+    pub(super) needs_level_2: bool,
+    /// Whether the file says so already.
+    pub(super) has_level_2_format: bool,
     /// The replicas that a backup is reading.
     pub(super) exported: BTreeMap<PartitionId, super::export::SweepPause>,
     /// The newest context that a shard has sent.
@@ -129,6 +127,9 @@ impl State {
             reserve_bytes: settings.reserve_bytes,
             status: Arc::new(StoreStatus { cell_key, ..StoreStatus::default() }),
             flushed,
+            file_use: catalog.file_use.unwrap_or_default(),
+            needs_level_2: catalog.file_use.is_some(),
+            has_level_2_format: catalog.file_use.is_some(),
             horizon: Horizon::new(catalog.horizon),
             stored_classes: catalog.classes.clone().map(|(_, classes)| classes),
             ..Self::default()
@@ -196,8 +197,13 @@ impl State {
             return;
         };
         let bytes_before = log.head_bytes();
+        let limits_before = log.limits();
         log.apply(change);
         self.head_bytes += log.head_bytes() - bytes_before;
+        // The next leader of the partition finds shortened limits in the status.
+        if log.limits() != limits_before {
+            self.next_space_check = Time(0);
+        }
     }
 
     /// Removes a replica from memory. The next flush notices that, and later ones remove its blocks.
@@ -243,96 +249,6 @@ impl State {
         // Changing the status copies it while the shards share it, so it is left alone if nothing changes.
         if self.is_damaged(partition) {
             Arc::make_mut(&mut self.status).damaged.retain(|damage| damage.partition != partition);
-        }
-    }
-
-    /// Derives from the free space what the shards have to know: whether publishes are accepted, whether the
-    /// node should get further replicas, and which users have used up their share. It also counts the memory
-    /// of the heads again. `usage` is `None` if the volume has no limit.
-    pub(super) fn set_usage(&mut self, usage: Option<Usage>, settings: &StoreSettings, now: Time) {
-        self.metrics.usage = usage;
-        self.head_bytes = self.count_head_bytes(settings.topics_bytes_max);
-        let mut space = Space::Enough;
-        let mut is_nearly_full = false;
-        let mut refused = RefusedUsers::default();
-        // A node without classes on disk needs no space.
-        if let Some(Usage { file_bytes, free_bytes, volume_bytes }) = usage.filter(|_| self.context.is_some())
-        {
-            let reserve = self.reserve_bytes.min(volume_bytes / RESERVE_PART);
-            self.journal_bytes_max = settings.journal_bytes.min((reserve / JOURNAL_PART).max(1) as usize);
-            // The file seldom shrinks, but the pages that sweeps have freed are used again. This is an
-            // estimate of them.
-            let used_bytes = self.logs().map(|(_, log)| log.bytes() + log.archive_bytes()).sum::<u64>()
-                + self.summary_bytes;
-            let reusable_bytes = file_bytes.saturating_sub(used_bytes + used_bytes / 4);
-            let needed_bytes = reserve + 2 * self.unflushed_bytes as u64;
-            // Space inside the file counts for at most a third of the reserve, so publishes are refused
-            // before the volume counts as full.
-            if free_bytes < reserve / 2 {
-                space = Space::Full;
-            } else if free_bytes + reusable_bytes.min(reserve / 3) < needed_bytes {
-                space = Space::Low;
-            }
-            // A disk counts as nearly full with less space than this, and until it has twice as much again.
-            let margin_bytes = reserve.max(used_bytes / GROWTH_PART);
-            is_nearly_full = self.headroom.update(
-                free_bytes.saturating_sub(needed_bytes),
-                reusable_bytes,
-                margin_bytes,
-                now,
-            );
-            let available_bytes =
-                if space == Space::Enough { free_bytes + reusable_bytes - needed_bytes } else { 0 };
-            // The copy of a message must not count against its user a second time (G10).
-            let (copies, originals): (Vec<_>, Vec<_>) = self.logs().partition(|(id, _)| self.is_copy(*id));
-            let copied_bytes: u64 = copies.iter().map(|(_, log)| log.bytes() + log.archive_bytes()).sum();
-            refused = RefusedUsers::new(
-                originals.iter().map(|(_, log)| log.bytes_by_user()),
-                used_bytes - copied_bytes,
-                available_bytes + copied_bytes,
-            );
-        }
-        if is_nearly_full != self.status.is_nearly_full {
-            debug!(is_nearly_full, "the headroom of the disk has changed");
-            Arc::make_mut(&mut self.status).is_nearly_full = is_nearly_full;
-        }
-        if refused != self.status.refused_bytes {
-            if self.status.refused_bytes.is_empty() && !refused.is_empty() && space == Space::Enough {
-                tracing::warn!(
-                    "one user has filled most of the disk, so its publishes to classes on disk are \
-                     refused; enlarge the volume, or lower the retention"
-                );
-            }
-            Arc::make_mut(&mut self.status).refused_bytes = refused;
-        }
-        if space != self.status.space {
-            let free_bytes = usage.map(|usage| usage.free_bytes);
-            match (self.status.space, space) {
-                (_, Space::Enough) => {
-                    tracing::info!(free_bytes, "the disk has space again, and publishes are accepted")
-                }
-                (Space::Enough, _) => tracing::warn!(
-                    free_bytes,
-                    "the disk is almost full, so other replicas take over if they can, and otherwise \
-                     publishes to classes on disk are refused; free some space, or lower the retention"
-                ),
-                (Space::Low | Space::Full, _) => {
-                    debug!(free_bytes, ?space, "the disk is still short of space")
-                }
-            }
-            Arc::make_mut(&mut self.status).space = space;
-        }
-    }
-
-    /// Whether a partition is the child of a split, and its parent in this store still has the same messages.
-    fn is_copy(&self, partition: PartitionId) -> bool {
-        let Some(Context { classes, .. }) = &self.context else { return false };
-        let has_originals = |id: PartitionId| {
-            self.replicas.get(&id).is_some_and(|parent| parent.log.has_moved_records(id, classes))
-        };
-        match classes.plan().and_then(|plan| plan.parent_of(partition)) {
-            Some(parent) => self.replicas.contains_key(&parent),
-            None => classes.parent_of(partition).is_some_and(|parent| has_originals(parent.partition)),
         }
     }
 

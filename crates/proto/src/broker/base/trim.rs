@@ -4,7 +4,7 @@
 //! the leader has appended and that are committed, so all replicas retain the same messages at the same
 //! commit offset.
 
-use crate::class::{Class, Overflow, Retention};
+use crate::class::{Class, Floor, Overflow, Retention};
 use multibeam_wire::Offset;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -13,18 +13,91 @@ use std::time::Duration;
 /// effect.
 const FORMER_MAX: usize = 16;
 
-/// The settings of a class that decide what its topics retain.
+/// The settings of a class that decide what its topics retain, as far as the disk has room for that.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(into = "StoredLimits", try_from = "StoredLimits")]
 pub struct Limits {
     pub retention: Retention,
     /// In a class that conflates, messages with QoS 0 displace others too.
     pub conflates: bool,
+    pub floor: Floor,
+    pub shortened: Shortened,
+}
+
+/// Which limits a crowded disk has lowered below those of the class (F3).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Shortened {
+    #[default]
+    No,
+    Bytes,
+    /// The age too. The bytes are at their floor.
+    Age,
+}
+
+/// The last byte is `conflates` alone in limits that feature level 1 knows.
+#[derive(Serialize, Deserialize)]
+struct StoredLimits {
+    retention: Retention,
+    flags: u8,
+}
+
+const FLOOR_SHIFT: u8 = 1;
+const SHORTENED_SHIFT: u8 = 3;
+
+impl From<Limits> for StoredLimits {
+    fn from(Limits { retention, conflates, floor, shortened }: Limits) -> Self {
+        let flags = u8::from(conflates) | (floor as u8) << FLOOR_SHIFT | (shortened as u8) << SHORTENED_SHIFT;
+        Self { retention, flags }
+    }
+}
+
+impl TryFrom<StoredLimits> for Limits {
+    type Error = &'static str;
+
+    fn try_from(StoredLimits { retention, flags }: StoredLimits) -> Result<Self, Self::Error> {
+        let floors = [Floor::Limits, Floor::LastMessages, Floor::Newest];
+        let degrees = [Shortened::No, Shortened::Bytes, Shortened::Age];
+        let floor = *floors.get(usize::from(flags >> FLOOR_SHIFT & 0b11)).ok_or("unknown floor")?;
+        let shortened = *degrees.get(usize::from(flags >> SHORTENED_SHIFT)).ok_or("unknown flags")?;
+        Ok(Self { retention, conflates: flags & 1 == 1, floor, shortened })
+    }
 }
 
 impl Limits {
     #[must_use]
     pub fn of(class: &Class) -> Self {
-        Self { retention: class.retain, conflates: class.overflow == Overflow::Conflate }
+        let conflates = class.overflow == Overflow::Conflate;
+        Self { retention: class.retain, conflates, floor: class.floor(), shortened: Shortened::No }
+    }
+
+    /// These limits of a class, lowered as far as the `other` ones are, and as its floor allows.
+    #[inline]
+    #[must_use]
+    pub fn shortened_like(mut self, other: Self) -> Self {
+        if other.shortened == Shortened::No || self.floor == Floor::Limits {
+            return self;
+        }
+        if other.retention.bytes < self.retention.bytes {
+            self.retention.bytes = other.retention.bytes;
+            self.shortened = Shortened::Bytes;
+        }
+        let age = |limits: Self| limits.retention.age.unwrap_or(Duration::MAX);
+        if other.shortened == Shortened::Age && self.floor == Floor::Newest && age(other) < age(self) {
+            self.retention.age = other.retention.age;
+            self.shortened = Shortened::Age;
+        }
+        self
+    }
+
+    /// Whether messages with QoS 0 are *spent* after their burst, and no longer retained (F1).
+    pub(crate) fn frees_spent(self) -> bool {
+        self.floor == Floor::Newest && !self.retention.burst.is_zero()
+    }
+
+    /// Whether feature level 1 does not know such limits.
+    #[must_use]
+    pub fn needs_level_2(self) -> bool {
+        self.floor != Floor::Limits
     }
 }
 
@@ -32,7 +105,7 @@ impl Default for Limits {
     /// A log without a trim retains everything.
     fn default() -> Self {
         let retention = Retention { messages: u32::MAX, bytes: u32::MAX, age: None, burst: Duration::ZERO };
-        Self { retention, conflates: false }
+        Self { retention, conflates: false, floor: Floor::Limits, shortened: Shortened::No }
     }
 }
 

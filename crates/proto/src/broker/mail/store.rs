@@ -12,7 +12,7 @@ pub use shares::{CellKey, RefusedUsers, UserAmounts};
 
 use super::replica_message::SnapshotChunk;
 use crate::broker::base::entry::{Clock, Entry};
-use crate::broker::base::trim::Trim;
+use crate::broker::base::trim::{Limits, Trim};
 use crate::broker::log::{Page, PageRequest};
 use crate::class::{ClassSet, PartitionId};
 use multibeam_wire::link::Incarnation;
@@ -82,6 +82,26 @@ pub enum Change {
 }
 
 impl Change {
+    /// Whether a build of feature level 1 could not read it.
+    #[must_use]
+    pub fn needs_level_2(&self) -> bool {
+        let has_new_trim =
+            |entry: &Entry| entry.trim.as_ref().is_some_and(|trim| trim.limits.needs_level_2());
+        match self {
+            Self::Append(entries) | Self::Open { entries, .. } => {
+                entries.iter().any(|entry| has_new_trim(entry))
+            }
+            Self::Snapshot(chunk) => chunk.trims.as_ref().is_some_and(|trims| {
+                trims.present.limits.needs_level_2()
+                    || trims.former.iter().any(|it| it.limits.needs_level_2())
+            }),
+            Self::Trim(trim) => trim.limits.needs_level_2(),
+            Self::Reset(_) | Self::Commit(_) | Self::Delete | Self::Relabel(_) | Self::DropMoved { .. } => {
+                false
+            }
+        }
+    }
+
     /// The memory of its messages or its chunk, which is more than the encoded size.
     #[must_use]
     pub fn bytes(&self) -> usize {
@@ -125,9 +145,9 @@ pub enum ReadKind {
     /// The messages after an offset, for a backup. They include those that only messages after [`Read::end`]
     /// have displaced.
     Backup(Offset),
-    /// The next trim, for the leader. Its time is at most the one on which the cluster agrees, in
-    /// milliseconds since 1970.
-    Trim { agreed_ms: u64 },
+    /// The next trim with these limits, for the leader. Its time is at most the one on which the cluster
+    /// agrees, in milliseconds since 1970.
+    Trim { limits: Limits, agreed_ms: u64 },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -172,12 +192,27 @@ pub enum Space {
     Full,
 }
 
+/// How the space on the disk limits a replica (F3).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Shortening {
+    /// The limits of its last committed trim.
+    pub present: Limits,
+    /// The limits that a leader on this disk should state after those.
+    pub due: Limits,
+    /// Whether the present bytes leave some topic fewer than [`crate::class::FLOOR_MESSAGES`].
+    pub keeps_few: bool,
+}
+
 /// What the store tells all shards whenever it changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct StoreStatus {
     pub space: Space,
     /// Whether so little space is left that the node should get no further replicas.
     pub is_nearly_full: bool,
+    /// Whether the messages take half of the space that they could have (F2).
+    pub is_crowded: bool,
+    /// The replicas whose limits are lower than those of their class, or should be.
+    pub shortened: BTreeMap<PartitionId, Shortening>,
     /// Why the partitions should not depend on this store now.
     pub fault: Option<WriteFault>,
     /// The key for the set of refused users.

@@ -9,13 +9,16 @@
 //! A *trim* is a statement in the log of which messages are still retained. Replicas remove messages only by
 //! committed trims, and never by their own classes or clocks, which may be outdated or wrong.
 //!
+//! The limits are those of the class, unless a crowded disk has lowered them. Each step begins at the limits
+//! in the log, so the disk of a follower changes nothing (F3).
+//!
 //! A message carries a trim where it can, because an entry of its own costs an offset and a sync.
 
 use super::Partitions;
 use super::replication::Entry;
 use super::storage::Reader;
 use crate::broker::base::trim::{Limits, Trim};
-use crate::broker::mail::store::{NextTrim, ReadKind};
+use crate::broker::mail::store::{NextTrim, ReadKind, Shortening};
 use crate::class::PartitionId;
 use crate::time::Time;
 use multibeam_wire::{Offset, Position};
@@ -57,7 +60,18 @@ impl TrimSchedule {
         Self { limits: tail.rev().find_map(|entry| Some(entry.trim.as_ref()?.limits)), ..Self::default() }
     }
 
-    /// The trim that the next message has to carry, if any. `limits` are those of the class now.
+    /// The limits that the log should have, given those of the class and the advice of the store.
+    #[inline]
+    fn wanted_limits(&self, of_class: Limits, shortening: Option<&Shortening>) -> Limits {
+        // The store lags, and its advice is outdated once the log has other limits.
+        let current = shortening.filter(|step| self.limits.is_none_or(|stated| stated == step.present));
+        current
+            .map(|step| step.due)
+            .or(self.limits)
+            .map_or(of_class, |limits| of_class.shortened_like(limits))
+    }
+
+    /// The trim that the next message has to carry, if any. `limits` are those that the log should have.
     #[inline]
     pub(super) fn trim_to_carry(&self, limits: Limits) -> Option<Trim> {
         if self.limits != Some(limits) {
@@ -111,7 +125,13 @@ impl Partitions<'_> {
     /// outdated.
     #[inline]
     pub(super) fn limits_to_state(&self, partition: PartitionId) -> Option<Limits> {
-        self.turn.has_lease.then(|| Limits::of(self.turn.config.classes.class(partition.class)))
+        self.turn.has_lease.then(|| self.wanted_limits(partition))
+    }
+
+    #[inline]
+    fn wanted_limits(&self, id: PartitionId) -> Limits {
+        let of_class = Limits::of(self.turn.config.classes.class(id.class));
+        self.state.partition(id).trims.wanted_limits(of_class, self.state.storage.status.shortened.get(&id))
     }
 
     /// As the leader on disk, asks the store for the next trim if a check is due. Returns when this has to be
@@ -119,12 +139,10 @@ impl Partitions<'_> {
     /// answer, or only a new message can make a check necessary.
     pub(super) fn check_trims(&mut self, id: PartitionId, now: Time) -> Option<Time> {
         let is_damaged = self.state.storage.is_damaged(id);
+        let replication = &self.state.partition(id).replication;
+        let leader_epoch = replication.leader_epoch().filter(|_| replication.is_on_disk())?;
+        let limits = self.wanted_limits(id);
         let partition = self.state.partition_mut(id);
-        if !partition.replication.is_on_disk() {
-            return None;
-        }
-        let leader_epoch = partition.replication.leader_epoch()?;
-        let limits = Limits::of(self.turn.config.classes.class(id.class));
         let end = partition.applied();
         let due_at = partition.trims.next_check(limits, end, self.turn.wall_ms(now), now)?;
         if now < due_at {
@@ -141,7 +159,7 @@ impl Partitions<'_> {
         partition.trims.is_reading = true;
         let needs = Position { generation: partition.generation(), offset: end };
         let reader = Reader::Trim { partition: id, leader_epoch, end };
-        self.state.storage.queue_read(reader, id, needs, end, ReadKind::Trim { agreed_ms });
+        self.state.storage.queue_read(reader, id, needs, end, ReadKind::Trim { limits, agreed_ms });
         None
     }
 
@@ -171,12 +189,12 @@ impl Partitions<'_> {
             return;
         };
         if limits != Some(trim.limits) {
-            debug!(partition = %id, "ignoring a trim, because the lease is lost or the class has changed");
+            debug!(partition = %id, "ignoring a trim, because the lease is lost or the limits have changed");
             return;
         }
         let has_new_limits = partition.trims.limits.is_some_and(|stated| stated != trim.limits);
-        // The trim gets an entry of its own if it removes something now, or if the class has other limits
-        // than the log has stated.
+        // The trim gets an entry of its own if it removes something now, or if it has other limits than the
+        // log has stated.
         if is_needed || has_new_limits {
             if let Err(reason) =
                 partition.replication.append_trim(trim, partition.last_time_ms(), self.turn.now)
@@ -198,13 +216,35 @@ impl Partitions<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::class::Retention;
+    use crate::broker::base::trim::Shortened;
+    use crate::class::{Floor, Retention};
 
     const NOW: Time = Time(1_000_000);
     const WALL_MS: u64 = 1_700_000_000_000;
 
     fn limits(age: Duration) -> Limits {
-        Limits { retention: Retention { age: Some(age), ..Limits::default().retention }, conflates: false }
+        Limits { retention: Retention { age: Some(age), ..Limits::default().retention }, ..Limits::default() }
+    }
+
+    #[test]
+    fn steps_begin_at_the_limits_in_the_log() {
+        let of_class = Limits { floor: Floor::Newest, ..Limits::default() };
+        let lowered = |bytes| Limits {
+            retention: Retention { bytes, ..of_class.retention },
+            shortened: Shortened::Bytes,
+            ..of_class
+        };
+        let wanted = |stated, step: Option<(Limits, Limits)>| {
+            let step = step.map(|(present, due)| Shortening { present, due, keeps_few: false });
+            TrimSchedule { limits: stated, ..TrimSchedule::default() }.wanted_limits(of_class, step.as_ref())
+        };
+        let [high, low] = [90_000, 60_000].map(lowered);
+        assert_eq!(wanted(None, Some((high, high))), high, "a new leader continues the log");
+        assert_eq!(wanted(Some(high), Some((high, low))), low);
+        assert_eq!(wanted(Some(low), Some((high, high))), low, "the store has not seen the last step");
+        assert_eq!(wanted(Some(low), None), low);
+        assert_eq!(wanted(Some(low), Some((low, of_class))), of_class);
+        assert_eq!(Limits::default().shortened_like(low), Limits::default(), "the class has become strict");
     }
 
     #[test]

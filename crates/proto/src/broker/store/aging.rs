@@ -69,11 +69,10 @@ impl StoredLog {
 }
 
 impl<S: Source> Reader<'_, S> {
-    /// The trim that applies the present class. Deleting can't be undone, so its time has passed both by the
+    /// The trim that applies these limits. Deleting can't be undone, so its time has passed both by the
     /// agreed clock of the cluster and by the horizon of this store. The result also says whether it is
     /// needed now, and when the next one will be. It changes nothing: the leader has to append it.
-    pub(super) fn next_trim(&mut self, agreed_ms: u64) -> Result<NextTrim, S::Error> {
-        let limits = Limits::of(self.read.context.classes.class(self.read.partition.class));
+    pub(super) fn next_trim(&mut self, limits: Limits, agreed_ms: u64) -> Result<NextTrim, S::Error> {
         let last = self.rule.trims.present;
         let time_ms = self.horizon_ms.min(agreed_ms);
         let burst = Some(limits.retention.burst).filter(|burst| !burst.is_zero());

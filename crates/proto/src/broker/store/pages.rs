@@ -130,6 +130,9 @@ impl<'a> LossCounter<'a> {
         // These messages are already swept, and the head knows which of them had expired.
         if to <= head.start {
             losses.overflow_to = to.min(head.overflow_to());
+        } else if head.run.first <= head.start && to <= self.rule.spent_to() {
+            // All later ones have QoS 0 and are spent, which is no loss either.
+            losses.overflow_to = head.overflow_to();
         }
         // The head of a topic that was evicted as a whole begins again where the evicted topics end.
         if to > self.evicted_to {

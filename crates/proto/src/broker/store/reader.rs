@@ -78,7 +78,9 @@ pub fn read<S: Source>(source: &mut S, read: &Read, horizon_ms: u64) -> Result<R
             ReadKind::Snapshot(from) | ReadKind::Repair(from) | ReadKind::Backup(from) => {
                 ReadResult::Chunk(Box::new(reader.chunk(*from)?))
             }
-            ReadKind::Trim { agreed_ms } => ReadResult::Trim(Box::new(reader.next_trim(*agreed_ms)?)),
+            ReadKind::Trim { limits, agreed_ms } => {
+                ReadResult::Trim(Box::new(reader.next_trim(*limits, *agreed_ms)?))
+            }
         };
         // If the limits were raised meanwhile, the read has let later messages displace some that are
         // retained. If a repair has added an incomplete range, the read may have passed it without a gap.

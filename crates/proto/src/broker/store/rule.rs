@@ -2,16 +2,18 @@
 //!
 //! The leader states the limits of the class, and the offsets up to which messages are too old, in *trims*,
 //! which are entries of the log. During its *burst*, a young message is retained even beyond the limits. A
-//! *run* is a message without QoS 0, together with those with QoS 0 that follow it in its topic.
+//! *run* is a message without QoS 0, together with those with QoS 0 that follow it in its topic. A class
+//! that shortens its topics keeps a message with QoS 0 only during its burst, or for the sake of its run.
+//! Afterwards it is *spent*.
 //!
 //! The rule depends only on the committed log. Reads apply it, so it does not matter when a sweep removes the
 //! other records.
 
-use super::block::{Record, Totals};
+use super::block::{Record, Run, Totals};
 use super::stored_log::StoredLog;
 use super::summary::Head;
 use crate::broker::base::trim::{FormerLimits, Limits, Trim, Trims};
-use crate::class::BURST_BYTES_MAX;
+use crate::class::{BURST_BYTES_MAX, FLOOR_MESSAGES, Floor, RETAIN_BYTES_MAX};
 use crate::mutations::{self, Mutation};
 use multibeam_wire::Offset;
 
@@ -36,7 +38,16 @@ impl Rule {
 
     /// Whether a topic retains no message at all.
     pub(super) fn is_empty(&self, head: &Head) -> bool {
-        head.is_empty() || head.last <= self.trims.present.aged_to
+        let is_run_kept =
+            || Candidate::first_of(head.run, head.totals).is_some_and(|first| self.allows(head, first));
+        let is_last_spent = head.run.at_most_once > 0 && head.last <= self.spent_to();
+        head.is_empty() || head.last <= self.trims.present.aged_to || (is_last_spent && !is_run_kept())
+    }
+
+    /// The messages with QoS 0 up to here are spent, unless their run keeps them.
+    pub(super) fn spent_to(&self) -> Offset {
+        let Trim { limits, burst_to, .. } = self.trims.present;
+        if limits.frees_spent() { burst_to } else { Offset(0) }
     }
 
     /// Whether a record is retained. The messages that a topic does not retain all come before those that it
@@ -54,7 +65,8 @@ impl Rule {
         let has_allowed = |former: &FormerLimits| {
             let totals =
                 head.totals_before(former.replaced_at).filter(|_| message.offset < former.replaced_at);
-            totals.is_none_or(|totals| message.is_kept(former.limits, totals, former.burst_to))
+            let was_spent = message.can_be_spent(former.limits) && message.offset <= former.burst_to;
+            !was_spent && totals.is_none_or(|totals| message.is_kept(former.limits, totals, former.burst_to))
         };
         message.offset > self.trims.present.aged_to
             && allows(&self.trims.present)
@@ -62,9 +74,20 @@ impl Rule {
             && self.trims.former.iter().all(has_allowed)
     }
 
-    /// Whether a record is within the limits of its topic for the number and the bytes of messages.
+    /// Whether a record is within the limits of its topic for the number and the bytes of messages, so that
+    /// it stays after its burst.
     pub(super) fn fits(&self, head: &Head, record: &Record<'_>) -> bool {
         Candidate::of_run(record).any(|message| message.fits(self.trims.present.limits, head.totals))
+    }
+
+    /// The bytes that the limit would have to fall below to remove a record that [fits](Rule::fits). `None`
+    /// if the floor of its class keeps it.
+    pub(super) fn bytes_to_keep(&self, head: &Head, record: &Record<'_>) -> Option<u64> {
+        let limits = self.trims.present.limits;
+        let lowest = super::shortening::with_lowest_bytes(limits)?;
+        let keepers = || Candidate::of_run(record).filter(|message| message.fits(limits, head.totals));
+        let is_floor = keepers().any(|message| message.fits(lowest, head.totals));
+        keepers().map(|message| message.bytes_from(head.totals)).min().filter(|_| !is_floor)
     }
 
     /// Whether the trims since an earlier rule may have removed the message at an offset.
@@ -100,33 +123,52 @@ impl Candidate {
             reliable: record.run.is_none().then_some(totals.reliable()),
             bytes_before: totals.bytes.saturating_sub(record.bytes()),
         };
-        let first = record.run.filter(|run| run.first > Offset(0)).map(|run| Self {
+        std::iter::once(own).chain(record.run.and_then(|run| Self::first_of(run, totals)))
+    }
+
+    /// The first message of a run that has led to these totals.
+    fn first_of(run: Run, totals: Totals) -> Option<Self> {
+        (run.first > Offset(0)).then(|| Self {
             offset: run.first,
             messages: totals.messages.saturating_sub(run.at_most_once.into()),
             reliable: Some(totals.reliable()),
             bytes_before: totals.bytes.saturating_sub(run.bytes.into()),
-        });
-        std::iter::once(own).chain(first)
+        })
+    }
+
+    fn can_be_spent(self, limits: Limits) -> bool {
+        self.reliable.is_none() && limits.frees_spent()
     }
 
     /// Whether it fits, or belongs to a burst. Bursts have ended up to `burst_to`.
     fn is_kept(self, limits: Limits, totals: Totals, burst_to: Offset) -> bool {
         let has_bursts = !limits.retention.burst.is_zero() && !mutations::on(Mutation::BurstEvicted);
         let is_young = has_bursts && self.offset > burst_to;
-        self.fits(limits, totals) || (is_young && self.bytes_from(totals) <= BURST_BYTES_MAX.into())
+        let is_in_burst =
+            || self.bytes_from(totals) <= BURST_BYTES_MAX.into() || self.is_within(limits, totals);
+        self.fits(limits, totals) || (is_young && is_in_burst())
+    }
+
+    /// Whether it stays after its burst.
+    fn fits(self, limits: Limits, totals: Totals) -> bool {
+        !self.can_be_spent(limits) && self.is_within(limits, totals)
     }
 
     /// Whether it is within the limits at a moment at which its topic has these totals.
-    fn fits(self, Limits { retention, conflates }: Limits, totals: Totals) -> bool {
+    fn is_within(self, Limits { retention, conflates, floor, .. }: Limits, totals: Totals) -> bool {
         let later = totals.messages.saturating_sub(self.messages);
         // Messages with QoS 0 do not displace others (K6).
         let displacing = match self.reliable {
             Some(reliable) if !conflates => later.min(totals.reliable().saturating_sub(reliable)),
             Some(_) | None => later,
         };
+        let is_within = |messages: u32, bytes: u32| {
+            displacing < messages.into() && self.bytes_from(totals) <= bytes.into()
+        };
         // The last message of a topic stays even if it exceeds the limits by itself.
         later == 0
-            || (displacing < retention.messages.into() && self.bytes_from(totals) <= retention.bytes.into())
+            || is_within(retention.messages, retention.bytes)
+            || (floor == Floor::LastMessages && is_within(FLOOR_MESSAGES, RETAIN_BYTES_MAX))
     }
 
     /// The bytes of the message and of the later ones of its topic.

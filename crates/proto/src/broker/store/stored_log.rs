@@ -12,10 +12,12 @@ use super::archive::{Archive, HeadBlock, HeadBlockId};
 use super::block::{Block, Blocks, Record, Run};
 use super::matches::Matches;
 use super::moved::Residents;
+use super::shortening::Gauge;
 use super::summary::{Head, ReplicaState, Summary};
 use super::sweep::Sweep;
 use super::waypoints::Waypoints;
 use crate::broker::base::entry::Entry;
+use crate::broker::base::trim::Limits;
 use crate::broker::mail::replica_message::EntryId;
 use crate::broker::mail::replica_message::{SnapshotChunk, StoredNumber};
 use crate::broker::mail::store::{CellKey, Change, LogExtent, UserAmounts};
@@ -50,6 +52,7 @@ pub struct StoredLog {
     /// What has changed since the last flush began. Its header is filled in by the next one.
     changes: Option<Summary>,
     pub(super) sweep: Option<Sweep>,
+    pub(super) gauge: Gauge,
     /// Tells sweeps which topics to drop, see [`StoredLog::handle_classes`].
     pub(super) residents: Residents,
     pub(super) waypoints: Waypoints,
@@ -68,7 +71,7 @@ pub struct Flush {
 /// Why the first messages of a topic are removed. Subscribers learn that as the reason of their gap.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Removal {
-    /// The time to live of all these messages has ended.
+    /// All these messages are spent, or their time to live has ended.
     Expired,
     /// Anything else, such as a limit of the class or a purge.
     Evicted,
@@ -88,6 +91,7 @@ impl StoredLog {
             changes: Some(Summary::default()),
             residents: Residents::default(),
             sweep: None,
+            gauge: Gauge::default(),
             waypoints: Waypoints::default(),
             matches: Matches::default(),
         }
@@ -111,6 +115,7 @@ impl StoredLog {
             changes: None,
             residents: Residents::default(),
             sweep: None,
+            gauge: Gauge::default(),
             waypoints: Waypoints::default(),
             matches: Matches::default(),
         }
@@ -154,6 +159,12 @@ impl StoredLog {
     #[must_use]
     pub const fn archive_bytes(&self) -> u64 {
         self.archive.file_bytes()
+    }
+
+    /// The limits of its last committed trim.
+    #[must_use]
+    pub const fn limits(&self) -> Limits {
+        self.header.trims.present.limits
     }
 
     /// The last committed offset.
@@ -411,7 +422,8 @@ impl StoredLog {
         let bytes = self.unflushed.push(&stored) as u64;
         let sweeps = &mut self.header.sweeps;
         // Once a topic has reached its limits, each record displaces about as many bytes as it adds.
-        let is_full = totals.exceed(self.header.trims.present.limits.retention);
+        let limits = self.header.trims.present.limits;
+        let is_full = totals.exceed(limits.retention) || (limits.frees_spent() && record.run.is_some());
         sweeps.bytes += bytes;
         sweeps.displaced_bytes += if is_full { bytes } else { 0 };
         sweeps.oldest_ms =

@@ -4,7 +4,7 @@
 //! that is young enough. A complete one runs when about half of the records have been displaced by newer ones
 //! and may no longer be young, when about half have outlived their time to live, and once a week to find
 //! damaged blocks. One also runs after a change of the classes has moved topics away, and after a repair that
-//! could not derive the totals of its records.
+//! could not derive the totals of its records. A crowded store sweeps sooner, see [`super::shortening`].
 //!
 //! What is retained follows from the *trims*, which the leader appends to the log. A record is *displaced*
 //! when later messages of its topic fill the limits, but stays as *surplus* while it is young, that is,
@@ -131,6 +131,7 @@ impl StoredLog {
         // A replica whose disk is too full to catch up applies its leader's latest trim early, to free space.
         let class_limits = self.header.early_trim.unwrap_or(trim).limits;
         let retention = class_limits.retention;
+        let part = self.gauge.worthwhile_part();
         let sweeps = &mut self.header.sweeps;
         if self.sweep.is_some() {
             return true;
@@ -145,7 +146,7 @@ impl StoredLog {
         let since_checked = Duration::from_millis(wall_ms.saturating_sub(checked_ms));
         // Displaced records stay while they are young, unless their topic has more than a burst may have.
         let may_remove_displaced = retention.burst.is_zero()
-            || (since_checked >= retention.burst && trim.burst_to > sweeps.burst_to)
+            || (since_checked >= retention.burst * 2 / part && trim.burst_to > sweeps.burst_to)
             || sweeps.displaced_bytes >= sweeps.surplus_bytes.max(BURST_BYTES_MAX.into());
         let displaced_bytes = sweeps.displaced_bytes + sweeps.surplus_bytes;
         let expired_bytes = self.header.expiring.expired_bytes(wall_ms.min(trim.time_ms));
@@ -156,7 +157,9 @@ impl StoredLog {
         let is_complete = have_expired
             || sweeps.is_unfinished
             || moved_version.is_some()
-            || (may_remove_displaced && displaced_bytes >= limits.displaced_bytes_min.max(sweeps.bytes / 2))
+            || (may_remove_displaced
+                && displaced_bytes >= limits.displaced_bytes_min.max(sweeps.bytes / u64::from(part)))
+            || self.gauge.is_measure_due
             || class_limits != applied_limits
             || since_checked >= interval;
         // A sweep for age is cheap, because it only reads the oldest blocks.
@@ -166,6 +169,7 @@ impl StoredLog {
         let has_aged = aged_to > sweeps.aged_to && sweeps.oldest_ms.is_some_and(is_overdue);
         if is_complete {
             sweeps.complete = Some((wall_ms, class_limits));
+            self.gauge.begin_measure(trim.limits);
             sweeps.burst_to = trim.burst_to;
             // The estimates are reset here, so after a restart only this flag shows that work is left.
             sweeps.is_unfinished = true;
@@ -233,7 +237,8 @@ impl StoredLog {
             if !is_retained && let Some(head) = head.filter(|head| record.offset > head.start) {
                 // The head may be archived, and only one in memory can be changed.
                 self.load_head(record.topic, head.clone());
-                let removal = if is_expired { Removal::Expired } else { Removal::Evicted };
+                let is_spent = record.run.is_some() && record.offset <= rule.spent_to();
+                let removal = if is_expired || is_spent { Removal::Expired } else { Removal::Evicted };
                 self.raise_start(record.topic, record.offset, wall_ms, removal);
             }
             let is_complete = self.sweep.is_some_and(|sweep| sweep.complete_to.is_some());
@@ -242,6 +247,9 @@ impl StoredLog {
             }
             if is_complete && is_retained && head.is_some_and(|head| !rule.fits(head, &record)) {
                 self.header.sweeps.surplus_bytes += record.share_bytes();
+            }
+            if let Some(head) = head.filter(|_| is_complete && is_retained) {
+                self.gauge.measure(&rule, head, &record);
             }
             // A search by time can no longer read the times of these records, so the last one is remembered.
             if record.offset <= rule.trims.present.aged_to {
@@ -337,6 +345,7 @@ pub fn sweep<S: Source>(
         let is_done = is_done(&sweep);
         header.sweeps.bytes = (header.sweeps.bytes + kept_bytes as u64).saturating_sub(freed_bytes as u64);
         if is_done {
+            log.gauge.end_measure(header.sweeps.bytes);
             header.sweeps.is_unfinished = false;
             header.moved.dropped_version = sweep.moved_version.unwrap_or(header.moved.dropped_version);
             header.sweeps.aged_to = sweep.aged_to;

@@ -171,7 +171,10 @@ impl Disk {
     }
 
     fn next_trim(&mut self, classes: &Arc<ClassSet>, clock: Clock) -> NextTrim {
-        let kind = ReadKind::Trim { agreed_ms: clock.wall_ms };
+        let kind = ReadKind::Trim {
+            limits: super::Limits::of(classes.class(PARTITION.class)),
+            agreed_ms: clock.wall_ms,
+        };
         let ReadResult::Trim(next) = self.read(classes, clock, 1, kind) else { panic!("it is not a trim") };
         *next
     }

@@ -48,13 +48,14 @@ impl Remains {
             return Ok(FoundCatalog { catalog, is_latest: true });
         }
         let formats: Vec<u8> = self.loose()?.documents(catalog::FORMAT_KEY)?;
-        if let Some(newer) = formats.into_iter().find(|format| *format > catalog::FORMAT) {
+        if let Some(newer) = formats.iter().copied().find(|format| *format > catalog::FORMAT) {
             return Err(StorageError::Format(newer));
         }
         let versions: Vec<Catalog> = self.loose()?.documents(catalog::CATALOG_KEY)?;
         let latest = versions.into_iter().max_by_key(|catalog| catalog.flushes);
+        let file_use = formats.contains(&catalog::FORMAT).then(Default::default);
         latest
-            .map(|catalog| FoundCatalog { catalog, is_latest: false })
+            .map(|catalog| FoundCatalog { catalog: Catalog { file_use, ..catalog }, is_latest: false })
             .ok_or_else(|| StorageError::fatal_damage("its list of partitions is lost"))
     }
 
