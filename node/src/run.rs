@@ -25,7 +25,7 @@ use multibeam_proto::class::PlanId;
 use multibeam_proto::shard::{Access, Routes, Shard, ShardSetup};
 use multibeam_proto::store::Restored;
 use multibeam_proto::{Replica, ShardId};
-use multibeam_store::StorageError;
+use multibeam_store::{StorageError, StoreSettings};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -443,9 +443,10 @@ fn open_files<P: Platform>(
             config.data_dir.display()
         )));
     }
+    let settings = StoreSettings { defers_syncs: !config.cluster.is_configured(), ..config.store };
     // If the store is damaged, `stop_reason` also leaves a note in the data directory that refuses later
     // starts.
-    let (storage, restored) = Storage::open(platform, config.store)
+    let (storage, restored) = Storage::open(platform, settings)
         .map_err(|error| RunError::Storage(storage::stop_reason(platform, config, &error)))?;
     Ok((opened, storage, restored))
 }

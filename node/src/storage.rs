@@ -26,7 +26,9 @@ use multibeam_proto::store::{
     WriteHealth,
 };
 use multibeam_proto::trace::latency::Histogram;
-use multibeam_store::{Disk, DiskJob, Entropy, MessageStore, StorageError, StoreMetrics, StoreSettings};
+use multibeam_store::{
+    Disk, DiskJob, Entropy, MessageStore, StorageError, StoreMetrics, StoreSettings, Written,
+};
 use multibeam_wire::link::{Incarnation, StoreId};
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -121,7 +123,7 @@ impl StorageWatch {
 /// A job that has ended.
 enum Done {
     /// The writes of these shards.
-    Written(Vec<usize>),
+    Written(Vec<usize>, Written),
     Read {
         shard: usize,
         number: u64,
@@ -265,11 +267,11 @@ impl<M: RuntimeMailbox> StoreTask<M> {
             self.waiting_since = None;
             self.writing_since = Some(now);
             self.storage.journal.run(self.job(move |store| {
-                store.write(writes)?;
+                let written = store.write(writes)?;
                 // This comes before the reply, because a salvage needs the classes of each acknowledged
                 // message.
                 store.store_new_classes()?;
-                Ok(Done::Written(shards))
+                Ok(Done::Written(shards, written))
             }));
         }
         if self.next_maintenance().is_some_and(|at| at <= now) {
@@ -360,14 +362,13 @@ impl<M: RuntimeMailbox> StoreTask<M> {
         let mut reply =
             |shard, reply| self.mailbox.send_to_shard(shard, ShardCommand::FromStore(Box::new(reply)));
         match done {
-            Done::Written(shards) => {
+            Done::Written(shards, written) => {
                 shards.into_iter().for_each(|shard| reply(shard, StoreReply::Written));
                 let began = self.writing_since.take().expect("a batch was being written");
-                self.storage
-                    .sync_times
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .record(now.0 - began.0);
+                if written == Written::Synced {
+                    let mut times = self.storage.sync_times.lock().unwrap_or_else(PoisonError::into_inner);
+                    times.record(now.0 - began.0);
+                }
             }
             Done::Read { shard, number, result } => {
                 self.blocked_since.remove(&shard);

@@ -29,6 +29,8 @@ mod version;
 pub use disk::{Backend, Disk, DiskJob, Usage};
 pub use error::{StorageError, is_panic_caught};
 pub use memory_disk::{MemoryDisk, OpenMemoryDisk, stored_blocks};
-pub use message_store::{Entropy, ExportError, LostRange, MessageStore, Salvage, StoreMetrics, salvage};
+pub use message_store::{
+    Entropy, ExportError, LostRange, MessageStore, Salvage, StoreMetrics, Written, salvage,
+};
 pub use settings::StoreSettings;
 pub use version::{newer_database_format, newer_store_format};

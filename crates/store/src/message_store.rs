@@ -19,17 +19,19 @@ mod salvage;
 mod source;
 mod space;
 mod state;
+mod write;
 
 pub use export::ExportError;
 pub(crate) use horizon::StoredHorizon;
 pub use open::Entropy;
 pub use salvage::{LostRange, Salvage, salvage};
 pub use state::StoreMetrics;
+pub use write::Written;
 
 use crate::catalog::Catalog;
 use crate::disk::Disk;
 use crate::error::StorageError;
-use crate::journal::{Batch, Journal};
+use crate::journal::Journal;
 use crate::paced_disk::PacedDisk;
 use crate::settings::{BACKLOG_JOURNALS_MAX, StoreSettings};
 use heads::Pressure;
@@ -37,7 +39,7 @@ use multibeam_proto::Time;
 use multibeam_proto::class::ClassId;
 use multibeam_proto::replication::SnapshotChunk;
 use multibeam_proto::store::{
-    self, Change, Damage, DiskProgress, LogExtents, Read, ReadKind, ReadResult, Space, StoreStatus, Write,
+    self, Damage, DiskProgress, LogExtents, Read, ReadKind, ReadResult, Space, StoreStatus, Write,
 };
 use multibeam_wire::link::StoreId;
 use redb::Database;
@@ -47,9 +49,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tracing::debug;
 
-/// Writes check the free space at this interval, and whenever they have added this part of the journal.
+/// Writes check the free space at this interval.
 const SPACE_INTERVAL: Duration = Duration::from_secs(1);
-const SPACE_CHECK_PART: usize = 16;
 
 /// The message store of a node.
 ///
@@ -110,78 +111,6 @@ impl MessageStore {
             .filter(|(_, log)| !log.is_empty())
             .map(|(partition, log)| (partition, log.extent()))
             .collect()
-    }
-
-    /// Stores the changes of several shards with one sync. Reads see them once this has returned. The repairs
-    /// that they bring are only queued for the next maintenance. From time to time, this also measures the
-    /// free space.
-    ///
-    /// # Errors
-    /// See [`StorageError`]. The changes may be stored or not.
-    pub fn write(&self, writes: Vec<Write>) -> Result<(), StorageError> {
-        let mut journal = lock(&self.journal);
-        let mut batch = Batch::default();
-        let mut state = lock(&self.state);
-        for Write { context, changes, repairs } in writes {
-            batch.origin = context.origin;
-            batch.changes.extend(changes);
-            state.repairs.extend(repairs);
-            state.set_context(context);
-        }
-        // A salvage without the cluster's metadata takes the classes from the file. If those were from before
-        // the switch, it would leave out the children of a parent that this batch deletes.
-        let deletes = || batch.changes.iter().any(|(_, change)| matches!(change, Change::Delete));
-        let needs_classes = state.has_unstored_switch() && deletes();
-        // An earlier version would take a batch that it can't read for damage, so the file has to say first
-        // that it has a newer format.
-        state.needs_level_2 = state.needs_level_2 || batch.changes.iter().any(|(_, it)| it.needs_level_2());
-        let needs_format = state.needs_level_2 && !state.has_level_2_format;
-        let needs_flush = (needs_classes || needs_format) && state.can_flush();
-        drop(state);
-        if needs_flush {
-            self.flush_now(&mut lock(&self.catalog))?;
-        }
-        // A write that only brings repairs or a context needs no sync.
-        if !batch.changes.is_empty() {
-            self.store_batch(&mut journal, &batch)?;
-        }
-        let state = lock(&self.state);
-        let now = state.context.as_ref().map_or(Time(0), |context| context.clock.now);
-        let unchecked_bytes = (state.metrics.written_bytes - state.checked_bytes) as usize;
-        let is_due =
-            now >= state.next_space_check || unchecked_bytes >= state.journal_bytes_max / SPACE_CHECK_PART;
-        drop(state);
-        if is_due { self.check_space(now) } else { Ok(()) }
-    }
-
-    /// Makes a batch durable, and applies it in memory.
-    fn store_batch(&self, journal: &mut Journal, batch: &Batch) -> Result<(), StorageError> {
-        let encoded = batch.encode();
-        let fits = |journal: &Journal| journal.has_capacity(&encoded, lock(&self.state).flushed);
-        let mut catalog_for_flush = None;
-        if !fits(journal) {
-            // This waits for a flush that is running, which may free enough of the ring.
-            let catalog = lock(&self.catalog);
-            if !fits(journal) {
-                debug!(bytes = encoded.len(), "flushing a batch directly, because the journal has no space");
-                catalog_for_flush = Some(catalog);
-            }
-        }
-        if catalog_for_flush.is_none() {
-            journal.append(&encoded)?;
-        }
-        // This first reads the archived heads of the batch's topics from the file.
-        let mut state = self.lock_with_heads(batch)?;
-        state.apply(batch, self.settings.sweeps.block_bytes);
-        state.applied = journal.end();
-        state.unflushed_bytes += encoded.len();
-        state.metrics.written_bytes += encoded.len() as u64;
-        drop(state);
-        // A batch for which the ring has no space becomes durable with a flush.
-        if let Some(mut catalog) = catalog_for_flush {
-            self.flush_now(&mut catalog)?;
-        }
-        Ok(())
     }
 
     /// Answers a read of a shard.
@@ -245,7 +174,7 @@ impl MessageStore {
         // The volume has no space for a flush. A batch that does not fit into the ring would need one, and
         // its failure would end the process.
         let bytes: usize = writes.flat_map(|write| &write.changes).map(|(_, change)| change.bytes()).sum();
-        state.ring_used_bytes() + 2 * bytes as u64 >= state.ring_bytes / 4 * 3
+        state.ring_used_bytes() + 2 * (bytes + state.deferral.bytes()) as u64 >= state.ring_bytes / 4 * 3
     }
 
     /// How far the disk has come with the work that writes wait for.

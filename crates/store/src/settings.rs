@@ -23,7 +23,7 @@ pub struct StoreSettings {
     /// The journal is flushed at the latest when its batches have this many bytes. Writes wait at twice as
     /// much, which is also the size of its file.
     pub journal_bytes: usize,
-    /// Interval at which a smaller journal is flushed, and sweeps are considered.
+    /// Interval at which deferred changes are synced, a smaller journal is flushed, and sweeps are considered.
     pub flush_interval: Duration,
     /// The summaries of a replica are merged once the later ones are larger than the first, and than this
     /// many bytes.
@@ -33,6 +33,9 @@ pub struct StoreSettings {
     /// They keep idempotency keys for at least this long, however many there are.
     pub idempotency_window: Duration,
     pub sweeps: SweepLimits,
+    /// Whether messages that nobody waits to have acknowledged are answered before their sync. That is only
+    /// safe without other replicas (S1).
+    pub defers_syncs: bool,
 }
 
 impl StoreSettings {
@@ -67,6 +70,7 @@ impl Default for StoreSettings {
             summary_bytes_min: 256 << 10,
             numbers_max: 1 << 21,
             idempotency_window: Duration::from_mins(2),
+            defers_syncs: false,
             sweeps: SweepLimits {
                 // With its key and its checksum, a block fits into a page of 4 KiB.
                 block_bytes: 4000,

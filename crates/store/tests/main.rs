@@ -5,6 +5,7 @@
 
 mod archive;
 mod backups;
+mod deferral;
 mod expiry;
 mod journal;
 mod salvaging;
@@ -125,7 +126,7 @@ impl Node {
 
     fn write(&self, changes: Vec<Change>) -> Result<(), StorageError> {
         let changes = changes.into_iter().map(|change| (PARTITION, change)).collect();
-        self.store().write(vec![Write { context: self.context(), changes, repairs: Vec::new() }])
+        self.store().write(vec![Write { context: self.context(), changes, repairs: Vec::new() }]).map(drop)
     }
 
     /// The limits that a leader would state.

@@ -30,7 +30,7 @@ impl Node {
     fn add(&mut self, topic: &str, count: usize, bytes: usize, qos: &str) {
         let mut entry = Entry { body: vec![7; bytes].into(), ..Entry::clone(&self.entry(topic)) };
         Headers::encode([("$qos", qos)], &mut entry.properties.headers);
-        self.commit(vec![Arc::new(entry); count]).unwrap();
+        self.commit(std::iter::repeat_n(Arc::new(entry), count).collect()).unwrap();
         self.wait(Duration::from_secs(1)).unwrap();
         self.trim().unwrap();
     }

@@ -141,6 +141,7 @@ impl ClassTable {
             pattern: base.pattern,
             partitions: number(self.partitions.as_ref(), base.partitions),
             storage: self.storage.unwrap_or(base.storage),
+            when_full: base.when_full,
             overflow,
             retain: Retention {
                 messages: number(self.retain_messages.as_ref(), base.retain.messages),

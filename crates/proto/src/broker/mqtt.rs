@@ -71,7 +71,6 @@ use connection::{ChargeChange, Connection, Wait};
 use multibeam_wire::mqtt::{Violation, connect_version, reason};
 use multibeam_wire::{CloseClass, CloseCode, ErrorCode, GoAwayReason};
 use news::News;
-use ownership::Save;
 use shared::{Holds, Restarts};
 use smol_str::SmolStr;
 use std::ops::Index;
@@ -311,10 +310,10 @@ impl Mqtt<'_> {
         let connection = &mut self.state.connections[id.slot];
         // This counts a save against the rate of the user, and returns when the save may begin.
         let schedule = || self.broker.schedule_save(id, now);
-        if let Some(Save { claim, version, urgency }) = connection.ownership.poll_save(now, schedule) {
+        if let Some(save) = connection.ownership.poll_save(now, schedule) {
             let state = connection.session.encode();
             self.broker.turn().work += work::FRAME + work::of_parsed(state.len());
-            self.state.store.save(claim, version, state, urgency);
+            self.state.store.save(save, state);
         }
     }
 

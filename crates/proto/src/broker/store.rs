@@ -19,6 +19,7 @@
 //! | `summary` | the state that a start loads, and the merging of its changes |
 //! | `numbers` | decides which sequence numbers a checkpoint keeps |
 //! | `stored_log` | applies changes to one replica, and hands out what has to be flushed |
+//! | `deferral` | decides which writes of a standalone node need no sync |
 //! | `rule` | decides which records are retained, by the committed trims |
 //! | `aging` | finds out for the leader which trim is due |
 //! | `reader` | follows the records of a topic, or scans the blocks |
@@ -41,6 +42,7 @@ mod aging;
 mod archive;
 mod block;
 mod copies;
+mod deferral;
 mod estimate;
 mod expiry;
 mod headroom;
@@ -72,6 +74,7 @@ pub use crate::broker::mail::store::{
 };
 pub use archive::{FetchedHeads, HeadBlock, HeadBlockId, MissingHeads, archive_heads};
 pub use block::Block;
+pub use deferral::Deferral;
 pub use estimate::HeadScan;
 pub use headroom::Headroom;
 pub use pace::FlushPace;

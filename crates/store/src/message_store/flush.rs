@@ -84,6 +84,7 @@ impl State {
     /// Takes the changes of all replicas together with the mark in the journal, so that a start replays
     /// exactly the batches that this flush lacks.
     fn begin_flush(&mut self, catalog: &mut Catalog) -> Changes {
+        self.deferral.handle_flush();
         catalog.flushes += 1;
         catalog.flushed = self.applied;
         catalog.last_number = self.last_number;

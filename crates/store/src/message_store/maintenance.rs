@@ -24,6 +24,9 @@ use tracing::debug;
 /// Pause between the steps of long work, which leaves the disk to the journal and to readers.
 const STEP_PAUSE: Duration = Duration::from_millis(50);
 
+/// A standalone node flushes small amounts only after so many intervals (S3).
+const STANDALONE_FLUSH_INTERVALS: u32 = 6;
+
 /// The repairs of one step.
 #[derive(Default)]
 struct Repairs {
@@ -41,6 +44,7 @@ impl MessageStore {
     /// See [`StorageError`].
     pub fn maintain(&self, now: Time) -> Result<(), StorageError> {
         self.check_failure()?;
+        let _pause = self.pause_deferral()?;
         let mut catalog = lock(&self.catalog);
         self.check_space(now)?;
         let mut state = lock(&self.state);
@@ -107,7 +111,11 @@ impl MessageStore {
         let classes = state.context.as_ref().map(|context| &context.classes);
         let is_due = classes != state.stored_classes.as_ref() && classes.is_some() && state.can_flush();
         drop(state);
-        if is_due { self.flush_now(&mut lock(&self.catalog)).map(drop) } else { Ok(()) }
+        if !is_due {
+            return Ok(());
+        }
+        let _pause = self.pause_deferral()?;
+        self.flush_now(&mut lock(&self.catalog)).map(drop)
     }
 
     /// Replaces the reserve by that of `settings`.
@@ -121,6 +129,7 @@ impl MessageStore {
     /// # Errors
     /// See [`StorageError`].
     pub fn flush_journal(&self) -> Result<(), StorageError> {
+        let _pause = self.pause_deferral()?;
         self.finish(&mut lock(&self.catalog))
     }
 
@@ -130,6 +139,7 @@ impl MessageStore {
     /// # Errors
     /// See [`StorageError`].
     pub fn close(&self, process: Incarnation) -> Result<(), StorageError> {
+        let _pause = self.pause_deferral()?;
         let mut catalog = lock(&self.catalog);
         // Only a replica that has accepted a leader's tail in this process is known to be current. If the
         // others were listed too, a disk that went back to a snapshot would be trusted after one start and
@@ -149,6 +159,7 @@ impl MessageStore {
     /// # Errors
     /// See [`StorageError`].
     pub fn replace_id(&self, new_id: StoreId) -> Result<(), StorageError> {
+        let _pause = self.pause_deferral()?;
         let mut catalog = lock(&self.catalog);
         catalog.store_id = new_id.0;
         catalog.closed = None;
@@ -195,7 +206,10 @@ impl MessageStore {
         let has_changes = state.applied != state.flushed || state.logs().any(|(_, log)| log.has_changes());
         let is_due = state.is_flush_urgent() || (has_changes && now >= state.next_flush);
         if is_due || has_archived || has_chores(catalog) || !rewrites.is_empty() {
-            state.next_flush = now + self.settings.flush_interval;
+            // Even a small flush writes about 100 KB, which would be most of the wear of a quiet node.
+            let saves_writes = self.settings.defers_syncs && !state.status.is_crowded;
+            let intervals = if saves_writes { STANDALONE_FLUSH_INTERVALS } else { 1 };
+            state.next_flush = now + self.settings.flush_interval * intervals;
             let priority = state.flush_priority(&rewrites);
             drop(state);
             self.flush(catalog, &rewrites, priority, |transaction, catalog| {

@@ -147,6 +147,8 @@ fn open_journal(
     let read = |key| Ok(tables::read_document(messages, key)?.value);
     let replay = |batch: &_| state.replay(batch, settings.sweeps.block_bytes, read);
     let (journal, ending) = Journal::open(disk, ring, catalog.flushed, replay)?;
+    // This does not depend on the settings, because the node may have joined a cluster since its crash.
+    state.skip_reservations(settings.sweeps.block_bytes, read)?;
     match ending {
         Ending::Intact => {}
         Ending::Foreign => {

@@ -145,6 +145,7 @@ fn load(
         let (_, ending) = Journal::open(journal, ring, catalog.flushed, |batch| {
             state.replay(batch, block_bytes, |key| source.head_block(key))
         })?;
+        state.skip_reservations(block_bytes, |key| source.head_block(key))?;
         let is_intact =
             ending == Ending::Intact || (catalog.is_journal_obsolete && ending != Ending::BatchMissing);
         // A later catalog may have had batches that were too large for the journal.

@@ -13,7 +13,7 @@ use multibeam_proto::Time;
 use multibeam_proto::class::{ClassSet, PartitionId};
 use multibeam_proto::replication::SnapshotChunk;
 use multibeam_proto::store::{
-    Change, Context, Damage, FileUse, FlushPace, Headroom, Space, StoreStatus, StoredLog,
+    Change, Context, Damage, Deferral, FileUse, FlushPace, Headroom, Space, StoreStatus, StoredLog,
 };
 use multibeam_wire::Offset;
 use std::collections::{BTreeMap, BTreeSet};
@@ -75,6 +75,7 @@ pub(super) struct State {
     pub(super) flushed: Mark,
     /// The size of the unflushed batches without their padding.
     pub(super) unflushed_bytes: usize,
+    pub(super) deferral: Deferral,
     /// The size of the journal's file.
     pub(super) ring_bytes: u64,
     /// The journal is flushed at the latest when it has this many bytes.
@@ -152,7 +153,7 @@ impl State {
         }
     }
 
-    /// Applies a batch that the journal has synced. The heads that it needs must be in memory. `block_bytes`
+    /// Applies a batch that is synced or deferred. The heads that it needs must be in memory. `block_bytes`
     /// is the size of the blocks of a replica that the batch creates.
     pub(super) fn apply(&mut self, batch: &Batch, block_bytes: usize) {
         self.origin = batch.origin;
@@ -180,7 +181,8 @@ impl State {
                 | Change::Commit(_)
                 | Change::Snapshot(_)
                 | Change::Trim(_)
-                | Change::DropMoved { .. } => {
+                | Change::DropMoved { .. }
+                | Change::Reserve(_) => {
                     self.apply_to_log(*partition, change);
                 }
             }
@@ -303,7 +305,7 @@ impl State {
 /// Logs a change, unless it is one of those that each message causes.
 fn log_change(partition: PartitionId, change: &Change) {
     match change {
-        Change::Append(_) | Change::Commit(_) => {}
+        Change::Append(_) | Change::Commit(_) | Change::Reserve(_) => {}
         Change::Reset(generation) => {
             debug!(%partition, generation = generation.0, "storing an empty replica")
         }

@@ -31,7 +31,7 @@ impl Disk {
             Change::Delete => *self = Self::default(),
             Change::Relabel(generation) => self.generation = generation,
             // This disk keeps all entries, so that they can be compared.
-            Change::Trim(_) | Change::DropMoved { .. } => {}
+            Change::Trim(_) | Change::DropMoved { .. } | Change::Reserve(_) => {}
             Change::Append(entries) => {
                 self.entries.extend(entries);
                 self.is_copying = false;

@@ -51,6 +51,18 @@ pub(crate) fn condition(tag: Option<NonZeroU64>) -> Vec<u8> {
     headers
 }
 
+/// The header of a record that has changed only by deliveries which nobody acknowledges.
+const UNSYNCED_HEADER: &str = "$unsynced";
+
+/// Adds the header that lets a standalone node defer the sync of a record (S1).
+pub(crate) fn add_unsynced(headers: &mut Vec<u8>) {
+    let existing = std::mem::take(headers);
+    Headers::encode(
+        [(UNSYNCED_HEADER, "")].into_iter().chain(Headers::from_encoded(&existing).iter()),
+        headers,
+    );
+}
+
 /// The header of a publish that depends on other topics, see [`add_absence_condition`].
 pub(crate) const ABSENCE_HEADER: &str = "$unless";
 
@@ -281,9 +293,17 @@ impl Entry {
         })
     }
 
-    /// Whether it has no other header than that of a [`condition`].
+    /// Whether it has no other header than that of a [`condition`], and that of [`add_unsynced`].
     pub(crate) fn has_only_condition(&self) -> bool {
-        Headers::from_encoded(&self.properties.headers).iter().map(|(name, _)| name).eq([CONDITION_HEADER])
+        let names = Headers::from_encoded(&self.properties.headers).iter().map(|(name, _)| name);
+        names.skip_while(|name| *name == UNSYNCED_HEADER).eq([CONDITION_HEADER])
+    }
+
+    /// Whether nobody relies on it after a crash, because it has QoS 0 or only records the delivery of such
+    /// messages.
+    pub(crate) fn needs_no_sync(&self) -> bool {
+        let first = Headers::from_encoded(&self.properties.headers).iter().next();
+        matches!(first, Some((QOS_HEADER, "0") | (UNSYNCED_HEADER, _)))
     }
 
     /// When its time to live is over.

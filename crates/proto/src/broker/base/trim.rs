@@ -134,7 +134,8 @@ pub(crate) struct FormerLimits {
     pub(crate) replaced_at: Offset,
 }
 
-/// The last consecutive entries that have only trims: those after one offset and up to another.
+/// The last consecutive offsets that have only trims, or that a start has skipped: those after one offset and
+/// up to another.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub(crate) struct TrimRun {
     after: Offset,
@@ -144,11 +145,16 @@ pub(crate) struct TrimRun {
 impl TrimRun {
     /// Records that the entry at an offset has only a trim.
     pub(crate) const fn push(&mut self, offset: Offset) {
+        self.extend(Offset(offset.0 - 1), offset);
+    }
+
+    /// Records that the offsets after one and up to another have no messages.
+    pub(crate) const fn extend(&mut self, after: Offset, to: Offset) {
         // A message has come in between, so a new run begins.
-        if offset.0 != self.to.0 + 1 {
-            self.after = Offset(offset.0 - 1);
+        if after.0 != self.to.0 {
+            self.after = after;
         }
-        self.to = offset;
+        self.to = to;
     }
 
     /// The end of a log without the trims that follow its last message.

@@ -31,7 +31,7 @@ pub enum StoreRequest {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum StoreReply {
-    /// The changes are synced, and reads see them.
+    /// Reads see the changes. They are synced, unless a standalone node has deferred that (S1).
     Written,
     Read(u64, ReadResult),
 }
@@ -79,6 +79,9 @@ pub enum Change {
     /// The home shard has switched to the classes of this version, and never again reads the topics that they
     /// have taken from the partition (G5). `seal` is the last position of such a topic, if that is known.
     DropMoved { version: u32, seal: Option<Position> },
+    /// So many offsets after the end of the log may get messages without a sync (S2). Only the store itself
+    /// adds this change.
+    Reserve(u64),
 }
 
 impl Change {
@@ -96,10 +99,17 @@ impl Change {
                     || trims.former.iter().any(|it| it.limits.needs_level_2())
             }),
             Self::Trim(trim) => trim.limits.needs_level_2(),
+            Self::Reserve(_) => true,
             Self::Reset(_) | Self::Commit(_) | Self::Delete | Self::Relabel(_) | Self::DropMoved { .. } => {
                 false
             }
         }
+    }
+
+    /// Whether it has a message that a reservation would have saved the sync for.
+    #[must_use]
+    pub fn wants_reservation(&self) -> bool {
+        matches!(self, Self::Append(entries) if entries.iter().any(|entry| entry.needs_no_sync()))
     }
 
     /// The memory of its messages or its chunk, which is more than the encoded size.
@@ -115,7 +125,8 @@ impl Change {
             | Self::Delete
             | Self::Relabel(_)
             | Self::Trim(_)
-            | Self::DropMoved { .. } => 0,
+            | Self::DropMoved { .. }
+            | Self::Reserve(_) => 0,
         }
     }
 }

@@ -17,7 +17,7 @@ use crate::broker::log::frames::IndexEntry;
 use crate::broker::subscription::delivery::{Blocked, Offered, Sink};
 use crate::broker::subscription::lookahead::Gap;
 use crate::broker::subscription::merge::OrderedSink;
-use crate::broker::subscription::outgoing::{CursorView, Outgoing};
+use crate::broker::subscription::outgoing::{CursorView, Outgoing, SentKind};
 use crate::class::PartitionId;
 use crate::http::Event;
 use crate::time::Time;
@@ -44,6 +44,7 @@ pub(super) struct Deliveries<'a> {
     has_refused: bool,
     /// A packet id was just reserved, so the save that this needs can cover further ones.
     has_reserved: bool,
+    last_sent: SentKind,
 }
 
 /// The native subscription in one partition whose messages are being written.
@@ -91,7 +92,7 @@ impl Sink for Deliveries<'_> {
         if gap.reason == GapReason::Generation {
             self.continue_in(gap.to.generation, from.turn());
         }
-        self.pass(gap.to, from.now());
+        self.pass(gap.to, SentKind::AwaitsAck, from.now());
         Ok(())
     }
 
@@ -105,12 +106,16 @@ impl Sink for Deliveries<'_> {
     ) -> Result<(), Blocked> {
         self.adopt_packets(message.position(), from.turn());
         self.write_message(from, source.sub, message).map_err(|Waits| self.refuse())?;
-        self.pass(message.position(), from.now());
+        self.pass(message.position(), self.last_sent, from.now());
         Ok(())
     }
 
+    fn last_sent(&self) -> SentKind {
+        self.last_sent
+    }
+
     fn progress(&mut self, from: &mut Outgoing<'_>, _source: &CursorView<'_>, to: Position) {
-        self.pass(to, from.now());
+        self.pass(to, SentKind::Progress, from.now());
     }
 
     fn has_capacity(&self, turn: &Turn) -> bool {
@@ -181,6 +186,7 @@ impl<'a> Deliveries<'a> {
             has_freed: false,
             has_refused: false,
             has_reserved: false,
+            last_sent: SentKind::AwaitsAck,
         }
     }
 
@@ -286,12 +292,15 @@ impl<'a> Deliveries<'a> {
     }
 
     /// The native subscription has moved to a position. Unsent packets before it have lost their messages.
-    fn pass(&mut self, to: Position, now: Time) {
+    fn pass(&mut self, to: Position, kind: SentKind, now: Time) {
         let Source { index, place, .. } = self.source;
         let session = &mut self.connection.session;
         if let Some(cursor) = session.subscriptions[index].cursor(place) {
             cursor.advance(to);
-            self.connection.ownership.note_change(now);
+            match kind {
+                SentKind::AwaitsAck => self.connection.ownership.note_change(now),
+                SentKind::AtMostOnce | SentKind::Progress => self.connection.ownership.note_progress(now),
+            }
         }
         self.has_freed |= self.has_unsent && session.in_flight.pass(place, to);
     }
@@ -418,8 +427,12 @@ impl<'a> Deliveries<'a> {
         message: Offered<'_>,
     ) -> Result<(), Waits> {
         let (entry, delivery) = message.decode();
+        self.last_sent = SentKind::AtMostOnce;
         // The client has asked not to get its own messages.
         let Some(flags) = self.prepare(from, message, entry, &delivery) else { return Ok(()) };
+        if flags.qos != Qos::AtMostOnce {
+            self.last_sent = SentKind::AwaitsAck;
+        }
         if self.is_sent_by_another(from, message, entry) {
             return Ok(());
         }

@@ -30,11 +30,14 @@ pub(super) struct Ownership {
 }
 
 /// A save of the session that has to begin now.
+#[derive(Clone, Copy)]
 pub(super) struct Save {
     pub(super) claim: ClaimId,
     pub(super) version: u32,
     /// Whether a packet waits for it.
     pub(super) urgency: Urgency,
+    /// It is false if the cursors have only passed messages that nobody acknowledges.
+    pub(super) needs_sync: bool,
 }
 
 #[derive(Debug)]
@@ -63,6 +66,8 @@ struct Owned {
     present_from: u32,
     /// A packet waits for a save that has not begun.
     is_required: bool,
+    /// See [`Save::needs_sync`].
+    needs_sync: bool,
     /// The required save is counted against the rate of the user, and begins at `due_at`.
     is_scheduled: bool,
     /// The version of the last save that has begun.
@@ -94,6 +99,7 @@ impl Ownership {
             confirms_from: Time(0),
             present_from: NO_SAVE,
             is_required: false,
+            needs_sync: false,
             is_scheduled: false,
             begun: NO_SAVE,
             saved: NO_SAVE,
@@ -201,6 +207,12 @@ impl Ownership {
 
     /// The state has changed in a way that nothing waits for. A save that is due already is not postponed.
     pub(super) fn note_change(&mut self, now: Time) {
+        self.change(|owned| owned.needs_sync = true);
+        self.note_progress(now);
+    }
+
+    /// As [`Ownership::note_change`], for a cursor that has passed no message with an acknowledgement.
+    pub(super) fn note_progress(&mut self, now: Time) {
         self.change(|owned| {
             if owned.is_persistent && owned.due_at.is_none() {
                 owned.due_at = Some(now + SESSION_SAVE_DELAY);
@@ -264,7 +276,8 @@ impl Ownership {
         owned.is_used = true;
         let urgency =
             if std::mem::take(&mut owned.is_required) { Urgency::Urgent } else { Urgency::Background };
-        Some(Save { claim, version: owned.begun, urgency })
+        let needs_sync = std::mem::take(&mut owned.needs_sync) || urgency == Urgency::Urgent;
+        Some(Save { claim, version: owned.begun, urgency, needs_sync })
     }
 
     /// The saves up to `version` are stored. Returns whether they include the one that deliveries wait for

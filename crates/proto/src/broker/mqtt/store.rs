@@ -16,6 +16,7 @@ pub use record::session_topic;
 pub(super) use record::{SessionKey, Will};
 
 use super::news::News;
+use super::ownership::Save;
 use crate::broker::base::budget::Budget;
 use crate::broker::base::routes::Routes;
 use crate::broker::base::stats::Stat;
@@ -121,9 +122,14 @@ impl SessionStore {
         self.records.holder(id)?.resumed().map(|resumed| resumed.state)
     }
 
-    /// Stores the state of a session, and later reports [`News::Saved`] with `version` or a higher one.
-    pub(super) fn save(&mut self, id: ClaimId, version: u32, state: Vec<u8>, urgency: Urgency) {
-        self.records.save(id, version, urgency, |session| session.set_state(state));
+    /// Stores the state of a session, and later reports [`News::Saved`] with its version or a higher one.
+    pub(super) fn save(&mut self, Save { claim, version, urgency, needs_sync }: Save, state: Vec<u8>) {
+        let change = |session: &mut StoredSession| session.set_state(state);
+        if needs_sync {
+            self.records.save(claim, version, urgency, change);
+        } else {
+            self.records.save_unsynced(claim, version, urgency, change);
+        }
     }
 
     /// The connection of a session has ended. It gets no further news. `charge` is called if the session goes

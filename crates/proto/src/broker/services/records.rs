@@ -35,6 +35,7 @@ use super::topics::{
     self, Mailbox, Message, Priority, SendId, SendResult, ServiceTopics, WatchStart, Watched,
 };
 use crate::broker::base::budget::{Shares, Usage};
+use crate::broker::base::entry::add_unsynced;
 use crate::broker::base::fair_queue::{FairQueue, UserKey};
 use crate::broker::base::identity::UserId;
 use crate::broker::base::routes::{Membership, Routes};
@@ -105,6 +106,8 @@ struct Claimed<H: Holder> {
     is_paused: bool,
     /// It counts in [`Records::taking`].
     is_taking: bool,
+    /// Since it was last idle, it has only had [`Records::save_unsynced`].
+    is_unsynced: bool,
     /// Whether it is in the queue of each [`Urgency`].
     is_queued: [bool; 2],
 }
@@ -220,6 +223,23 @@ impl<H: Holder> Records<H> {
     /// Changes the content of an open claim. [`News::Saved`] later reports `version` or a higher one.
     pub(crate) fn save(&mut self, id: ClaimId, version: u32, urgency: Urgency, change: impl FnOnce(&mut H)) {
         self.update(id, urgency, |claim, _| claim.save(version, change));
+    }
+
+    /// As [`Records::save`], for a change that only passes messages which nobody acknowledges. Unless the
+    /// write has other changes too, a standalone node defers its sync (S1).
+    pub(crate) fn save_unsynced(
+        &mut self,
+        id: ClaimId,
+        version: u32,
+        urgency: Urgency,
+        change: impl FnOnce(&mut H),
+    ) {
+        let is_alone =
+            self.all.get(&id).is_some_and(|claimed| claimed.is_unsynced || claimed.claim.is_idle());
+        self.save(id, version, urgency, change);
+        if let Some(claimed) = self.all.get_mut(&id) {
+            claimed.is_unsynced = is_alone;
+        }
     }
 
     /// Changes a holder without storing anything for that.
@@ -348,6 +368,7 @@ impl<H: Holder> Records<H> {
                 repeats: 0,
                 is_paused: false,
                 is_taking: true,
+                is_unsynced: false,
                 is_queued: [false; 2],
             }),
         );
@@ -376,6 +397,7 @@ impl<H: Holder> Records<H> {
         let Some(claimed) = self.all.get_mut(&id) else { return };
         let mut events = Vec::new();
         call(&mut claimed.claim, &mut events);
+        claimed.is_unsynced = false;
         let user = claimed.payer.user;
         if claimed.claim.is_owner() && std::mem::take(&mut claimed.is_taking) {
             self.taking.adjust(user, 1, 0);
@@ -645,7 +667,8 @@ impl<H: Holder> Records<H> {
     /// Asks a claim for its next operation, and hands that to the internal client. `own` is the membership of
     /// this node, by which a write names its owner. A due message that may no longer be published is dropped.
     fn begin_operation(&mut self, id: ClaimId, own: Membership, topics: &mut ServiceTopics, turn: &mut Turn) {
-        let Claimed { claim, payer, .. } = &mut **self.all.get_mut(&id).expect("the claim exists");
+        let Claimed { claim, payer, is_unsynced, .. } =
+            &mut **self.all.get_mut(&id).expect("the claim exists");
         // The claim has an operation in progress, whose result queues it again, or has nothing to do.
         let Some(operation) = claim.poll(own, turn.setup.id.0) else { return };
         turn.work += work::FRAME;
@@ -657,7 +680,11 @@ impl<H: Holder> Records<H> {
             }
             Operation::Write(write) => {
                 let ttl = write.record.as_ref().and_then(|record| holder.ttl(record, turn));
-                let message = write.message(holder.topic(), payer.user, ttl);
+                let mut message = write.message(holder.topic(), payer.user, ttl);
+                // A cluster syncs everything, and need not carry the header.
+                if *is_unsynced && turn.routes().members.len() == 1 {
+                    add_unsynced(&mut message.properties.headers);
+                }
                 turn.work += work::of_bytes(message.body.len());
                 if let Some(stat) = H::WRITES {
                     turn.stats.add(stat, 1);

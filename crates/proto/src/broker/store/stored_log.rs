@@ -38,7 +38,7 @@ const NAME_OVERHEAD: usize = 32;
 
 /// One generation of a replica: its heads, its tail, and what was committed since the last flush.
 ///
-/// It gets only changes that the journal has synced. Retention judges by committed messages alone (D17).
+/// It gets only changes that are synced or deferred. Retention judges by committed messages alone (D17).
 #[derive(Debug)]
 pub struct StoredLog {
     pub(super) header: ReplicaState,
@@ -53,6 +53,8 @@ pub struct StoredLog {
     changes: Option<Summary>,
     pub(super) sweep: Option<Sweep>,
     pub(super) gauge: Gauge,
+    /// See [`super::deferral`].
+    pub(super) reserved_to: Option<Offset>,
     /// Tells sweeps which topics to drop, see [`StoredLog::handle_classes`].
     pub(super) residents: Residents,
     pub(super) waypoints: Waypoints,
@@ -92,6 +94,7 @@ impl StoredLog {
             residents: Residents::default(),
             sweep: None,
             gauge: Gauge::default(),
+            reserved_to: None,
             waypoints: Waypoints::default(),
             matches: Matches::default(),
         }
@@ -116,6 +119,7 @@ impl StoredLog {
             residents: Residents::default(),
             sweep: None,
             gauge: Gauge::default(),
+            reserved_to: None,
             waypoints: Waypoints::default(),
             matches: Matches::default(),
         }
@@ -247,7 +251,9 @@ impl StoredLog {
     /// # Panics
     /// If the change does not continue the replica, or is one that replaces it.
     pub fn apply(&mut self, change: &Change) {
-        self.mark_changed();
+        if !matches!(change, Change::Reserve(_)) {
+            self.mark_changed();
+        }
         match change {
             Change::Append(entries) => {
                 self.header.tail.extend(entries.iter().cloned());
@@ -283,6 +289,7 @@ impl StoredLog {
                 }
             }
             Change::DropMoved { version, seal } => self.handle_moved(*version, *seal),
+            Change::Reserve(offsets) => self.reserve(*offsets),
             Change::Reset(_) | Change::Delete => unreachable!("the store replaces or removes the replica"),
         }
     }
@@ -538,8 +545,10 @@ impl StoredLog {
     }
 
     /// Takes what has changed since the last call, or returns `None` if nothing has. The blocks stay readable
-    /// here until [`StoredLog::end_flush`], because the file does not have them before that.
+    /// here until [`StoredLog::end_flush`], because the file does not have them before that. This ends the
+    /// reservation.
     pub fn begin_flush(&mut self) -> Option<Flush> {
+        self.reserved_to = None;
         let summary = Summary { header: self.header.clone(), ..self.changes.take()? };
         self.unflushed.seal();
         Some(Flush {

@@ -99,8 +99,8 @@ pub(super) struct ReplicaState {
     pub(super) is_rebuilt: bool,
     /// The time of the last committed message.
     pub(super) time_ms: u64,
-    /// The entry at the commit offset. It is unknown only in the middle of a snapshot, and after a restore
-    /// from a backup.
+    /// The entry at the commit offset. It is unknown only in the middle of a snapshot, after a restore from a
+    /// backup, and after skipped offsets.
     pub(super) last_entry: Option<EntryId>,
     /// Up to here, topics may have had messages of which no head tells.
     pub(super) evicted_to: Offset,

@@ -5,7 +5,7 @@
 //! counts the deliveries in flight, and serves the subscriptions round-robin.
 
 use super::lookahead::{Gap, Lookahead, Next};
-use super::outgoing::{CursorView, NO_CREDIT, Outgoing};
+use super::outgoing::{CursorView, NO_CREDIT, Outgoing, SentKind};
 use crate::broker::base::{SubIndex, Turn};
 use crate::broker::log::frames::IndexEntry;
 use crate::broker::log::topic_log::TopicLog;
@@ -36,6 +36,11 @@ pub(crate) trait Sink {
         source: &CursorView<'_>,
         message: Offered<'_>,
     ) -> Result<(), Blocked>;
+
+    /// How the last message was sent.
+    fn last_sent(&self) -> SentKind {
+        SentKind::AwaitsAck
+    }
 
     /// The subscription has no further message up to this position.
     fn progress(&mut self, from: &mut Outgoing<'_>, source: &CursorView<'_>, to: Position);
@@ -196,7 +201,7 @@ impl<'a> Outgoing<'a> {
                         let batch = ahead.take_one();
                         // The message counts as in flight until it is acknowledged, but takes no bytes of the
                         // window.
-                        self.charge_one(sub, batch.to, NO_CREDIT);
+                        self.charge(sub, batch.to, NO_CREDIT, sink.last_sent());
                         self.messages_sent(sub, &batch);
                     }
                 }

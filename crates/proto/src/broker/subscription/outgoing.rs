@@ -46,8 +46,17 @@ pub(crate) struct SentToMember {
     pub(crate) sub: SubIndex,
     pub(crate) number: DeliveryNumber,
     pub(crate) to: Position,
-    /// It is neither a message nor a gap, and only passes over the messages of other lanes.
-    pub(crate) is_progress: bool,
+    pub(crate) kind: SentKind,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SentKind {
+    /// A message or a gap that the client acknowledges.
+    AwaitsAck,
+    /// A message with QoS 0, which counts as acknowledged once it is sent.
+    AtMostOnce,
+    /// Neither a message nor a gap. It only passes over the messages of other lanes.
+    Progress,
 }
 
 /// The credit of a delivery that takes no bytes of the client's window. It still has a number, and has to be
@@ -414,21 +423,15 @@ impl<'a> Outgoing<'a> {
 
     /// Counts one delivery as in flight, which moves a subscription to the position `to`.
     pub(crate) fn charge_one(&mut self, sub: SubIndex, to: Position, credit: u32) {
-        let is_progress = false;
-        self.charge(sub, to, credit, is_progress);
+        self.charge(sub, to, credit, SentKind::AwaitsAck);
     }
 
     /// Counts one delivery as in flight. For a member of a group, it also records the position that its
     /// acknowledgement will cover.
-    fn charge(&mut self, sub: SubIndex, to: Position, credit: u32, is_progress: bool) {
+    pub(super) fn charge(&mut self, sub: SubIndex, to: Position, credit: u32, kind: SentKind) {
         self.client.window.add(self.runs, 1, credit, self.now);
         if self.client.is_in_group {
-            self.sent_to_member.push(SentToMember {
-                sub,
-                number: self.client.window.sent(),
-                to,
-                is_progress,
-            });
+            self.sent_to_member.push(SentToMember { sub, number: self.client.window.sent(), to, kind });
         }
     }
 
@@ -485,8 +488,7 @@ impl<'a> Outgoing<'a> {
     /// Moves a cursor to the position of a `Next::Progress` that was sent. It counts as a delivery without
     /// credit.
     pub(crate) fn progress_sent(&mut self, sub: SubIndex, to: Position) {
-        let is_progress = true;
-        self.charge(sub, to, NO_CREDIT, is_progress);
+        self.charge(sub, to, NO_CREDIT, SentKind::Progress);
         // Unlike `move_cursor`, this leaves `has_delivered` as it is, because the client has got neither a
         // message nor a gap.
         let next = self.log(sub).index_after(to);

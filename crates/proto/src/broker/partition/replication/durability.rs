@@ -88,7 +88,7 @@ impl Durability {
         self.changes_bytes += change.bytes();
         match &change {
             // None of these changes the commit offset, or replaces anything that is synced.
-            Change::Append(_) | Change::Trim(_) | Change::DropMoved { .. } => {}
+            Change::Append(_) | Change::Trim(_) | Change::DropMoved { .. } | Change::Reserve(_) => {}
             Change::Open { epoch, .. } => {
                 self.tail_epoch = *epoch;
                 // The log is now that of a leader which has all committed messages.

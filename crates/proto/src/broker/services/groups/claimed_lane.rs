@@ -14,7 +14,7 @@ use crate::broker::log::TopicLogName;
 use crate::broker::log::losses::Done;
 use crate::broker::services::Services;
 use crate::broker::services::records::{ClaimId, News, Records, Urgency, is_disk_fault};
-use crate::broker::subscription::outgoing::SentToMember;
+use crate::broker::subscription::outgoing::{SentKind, SentToMember};
 use crate::class::Retention;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
@@ -75,6 +75,8 @@ pub(super) struct ClaimedLane {
     /// The progress up to here is saved without a delay, because a member would otherwise get its deliveries
     /// again after a failure.
     urgent_to: Option<Position>,
+    /// The last delivery that a member has to acknowledge. The progress after it needs no sync (S1).
+    synced_to: Option<Position>,
     /// Since when the progress has been past `saving` and `urgent_to`.
     passed_at: Option<Time>,
     /// The version of the last save, and that of the last one that is stored.
@@ -162,7 +164,10 @@ impl ClaimedLane {
             // The dropped send is covered by this one, so its position only counts later.
             consumer.sends.truncate(SENDS_MAX - 1);
             consumer.sends.push_back((sent.number, sent.to));
-            if !sent.is_progress || now < consumer.began_at + STARTING {
+            if sent.kind == SentKind::AwaitsAck {
+                self.synced_to = self.synced_to.max(Some(sent.to));
+            }
+            if sent.kind != SentKind::Progress || now < consumer.began_at + STARTING {
                 self.urgent_to = self.urgent_to.max(Some(sent.to));
             }
         }
@@ -301,14 +306,21 @@ impl ClaimedLane {
             has_native_member && records.holder(id).is_some_and(|held| !held.progress.has_native_member);
         if self.next_save(lane, turn) <= turn.now || (lacks_mark && self.paused_until <= turn.now) {
             turn.work += work::MATCH;
+            let has_moved = self.saving.is_some() && self.saving < self.progress;
+            let needs_sync = !has_moved || self.saving < self.synced_to || lacks_mark;
             self.saving = self.progress;
             self.passed_at = None;
             self.version = self.version.wrapping_add(1);
             self.renew_at = turn.now + turn.config.group_expiry / RENEWALS;
-            records.save(id, self.version, Urgency::Urgent, |held| {
+            let change = |held: &mut HeldProgress| {
                 held.advance(self.progress);
                 held.progress.has_native_member |= has_native_member;
-            });
+            };
+            if needs_sync {
+                records.save(id, self.version, Urgency::Urgent, change);
+            } else {
+                records.save_unsynced(id, self.version, Urgency::Urgent, change);
+            }
         }
     }
 

@@ -183,6 +183,11 @@ impl<H: Holder> Claim<H> {
         self.phase == Phase::Done
     }
 
+    /// Whether it is open, and has stored all its changes.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.phase == Phase::Open && !self.is_dirty && self.pending.is_none()
+    }
+
     pub(crate) const fn is_owner(&self) -> bool {
         self.is_owner
     }

@@ -87,7 +87,8 @@ impl StoredLog {
             | Change::Trim(_)
             | Change::Reset(_)
             | Change::Delete
-            | Change::DropMoved { .. } => return,
+            | Change::DropMoved { .. }
+            | Change::Reserve(_) => return,
         };
         for topic in topics {
             match self.find_head(&topic, fetched) {
