@@ -27,6 +27,10 @@ const CHAIN_STEPS_SAMPLED: u64 = 64;
 /// page.
 const CHAIN_BYTES_SAMPLED: u64 = 64 << 10;
 
+/// A topic is sparse if less than this part of the blocks have its records. A scan would then read mostly in
+/// vain, however long the chain is.
+const SPARSE_PART: u64 = 8;
+
 /// Bytes of blocks that one read scans, for each unit of [`Read::step`]. That is 1 MiB by default.
 const SCAN_BYTES_PER_STEP: usize = 256;
 
@@ -155,6 +159,7 @@ impl<S: Source> Reader<'_, S> {
         let mut block = Arc::new(Block::default());
         let mut steps = 0;
         let mut sampled_bytes = 0;
+        let mut offsets_of_blocks = 0;
         // A topic that retains few messages has a long chain only after a burst, and the density of a burst
         // says nothing about the rest.
         let mut needs_sample = part == ChainPart::Whole
@@ -174,13 +179,14 @@ impl<S: Source> Reader<'_, S> {
                 let sampled_offsets = from.0 - offset.0;
                 let all_offsets = from.0 - after.max(head.start).0;
                 let expected_steps = all_offsets.saturating_mul(steps) / sampled_offsets;
-                if expected_steps > CHAIN_STEPS_MAX {
+                if expected_steps > CHAIN_STEPS_MAX && offsets_of_blocks * SPARSE_PART >= sampled_offsets {
                     return Ok(ChainEnd::Abandoned);
                 }
             }
             steps += 1;
             if offset <= block.from || offset > block.to {
                 block = self.source.block(offset)?;
+                offsets_of_blocks += block.to.0 - block.from.0;
             }
             match block.records().find(|record| record.offset == offset && record.topic == topic) {
                 // The record was lost to damage, or has just been swept, or a repair has not yet found the

@@ -745,6 +745,24 @@ fn backlog_is_read_in_linear_time() {
 }
 
 #[test]
+fn long_backlog_of_a_sparse_topic_is_read_without_the_other_blocks() {
+    const COUNT: usize = 2_500;
+    let retention = Retention { messages: 65_536, bytes: 1 << 26, age: None, burst: Duration::ZERO };
+    let mut replicas = Replicas::new(retention, 1);
+    (0..20 * COUNT).for_each(|at| replicas.publish((at % 20).min(1), Properties::default(), Vec::new()));
+    replicas.disk.flush();
+    let mut request = PageRequest::new(name_of(&topic_name(0)), position(Offset(0)), None);
+    let mut messages = 0;
+    while request.after.offset < replicas.end() {
+        let page = replicas.read_disk(&request, 1024);
+        messages += page.messages.len();
+        request.after.offset = page.to;
+    }
+    assert_eq!(messages, COUNT);
+    assert!(replicas.disk.blocks_read < 5 * COUNT, "{} blocks were read", replicas.disk.blocks_read);
+}
+
+#[test]
 fn filter_with_many_topics_is_read_in_linear_time() {
     const COUNT: usize = 20_000;
     let retention = Retention { messages: 1, bytes: 1 << 20, age: None, burst: Duration::ZERO };
