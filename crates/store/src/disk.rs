@@ -56,8 +56,8 @@ pub trait Disk: fmt::Debug + Send + Sync + 'static {
     /// succeeds.
     fn sync(&self) -> io::Result<()>;
 
-    /// Lets the disk begin to store the earlier writes, after waiting for those of the previous call. The next
-    /// sync then has little left to do. It makes nothing durable, and some file systems ignore it.
+    /// Lets the disk begin to store the earlier writes, after waiting for those of the previous call. The
+    /// next sync then has little left to do. It makes nothing durable, and some file systems ignore it.
     ///
     /// # Errors
     /// As for [`Disk::sync`], which may not report the same error again.

@@ -23,7 +23,8 @@ pub struct StoreSettings {
     /// The journal is flushed at the latest when its batches have this many bytes. Writes wait at twice as
     /// much, which is also the size of its file.
     pub journal_bytes: usize,
-    /// Interval at which deferred changes are synced, a smaller journal is flushed, and sweeps are considered.
+    /// Interval at which deferred changes are synced, a smaller journal is flushed, and sweeps are
+    /// considered.
     pub flush_interval: Duration,
     /// The summaries of a replica are merged once the later ones are larger than the first, and than this
     /// many bytes.

@@ -1,6 +1,6 @@
 //! A standalone node defers syncs, and a crash takes only messages that nobody has acknowledged (S1 to S5).
 
-use super::{JOURNAL, KEEP_ALL, MESSAGES, Node, PARTITION};
+use super::{GENERATION, JOURNAL, KEEP_ALL, MESSAGES, Node, PARTITION};
 use multibeam_proto::replication::Entry;
 use multibeam_proto::store::Change;
 use multibeam_random::Random;
@@ -143,6 +143,10 @@ fn member_of_a_cluster_defers_nothing_and_still_skips_an_earlier_reservation() {
 #[test]
 fn message_beyond_the_reservation_is_synced() {
     let mut it = Standalone::new();
+    // A new journal has room for all of this, so that no flush ends the reservation.
+    it.node.files = Default::default();
+    it.node.start().unwrap();
+    it.node.write(vec![Change::Reset(GENERATION)]).unwrap();
     it.publish(&[0]).unwrap();
     // Acknowledged messages use the reserved offsets up without renewing them.
     it.publish(&vec![1; 65_535]).unwrap();

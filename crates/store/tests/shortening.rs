@@ -14,8 +14,8 @@ use std::time::Duration;
 const VOLUME_BYTES: u64 = 48 << 20;
 const BURST: Duration = Duration::from_secs(2);
 
-fn node_with(when_full: WhenFull, messages: u32) -> Node {
-    let retain = Retention { messages, bytes: ALL_MESSAGES_BYTES, burst: BURST, ..catch_all().retain };
+fn node_with(when_full: WhenFull, messages: u32, burst: Duration) -> Node {
+    let retain = Retention { messages, bytes: ALL_MESSAGES_BYTES, burst, ..catch_all().retain };
     let class = Class { storage: Storage::Disk, when_full, retain, ..catch_all() };
     let mut node = Node::new(KEEP_ALL);
     node.classes = Some(Arc::new(ClassSet::complete(vec![class]).unwrap()));
@@ -43,7 +43,7 @@ impl Node {
 
 #[test]
 fn largest_topic_gives_way_and_grows_again_on_a_larger_volume() {
-    let mut node = node_with(WhenFull::Shorten, ALL_MESSAGES);
+    let mut node = node_with(WhenFull::Shorten, ALL_MESSAGES, BURST);
     node.add("commands", 1500, 100, "1");
     for _ in 0..200 {
         node.add("video", 10, 40_000, "1");
@@ -67,7 +67,7 @@ fn largest_topic_gives_way_and_grows_again_on_a_larger_volume() {
 #[test]
 fn class_that_refuses_keeps_its_floor_until_the_disk_is_full() {
     for (messages, floor) in [(ALL_MESSAGES, 1000), (1100, 1100)] {
-        let mut node = node_with(WhenFull::Refuse, messages);
+        let mut node = node_with(WhenFull::Refuse, messages, BURST);
         node.add("small", 3000, 100, "1");
         for topic in 0..1000 {
             node.add(&format!("large.{topic}"), 10, 40_000, "1");
@@ -82,7 +82,7 @@ fn class_that_refuses_keeps_its_floor_until_the_disk_is_full() {
 
 #[test]
 fn age_is_lowered_last_and_not_below_a_day() {
-    let mut node = node_with(WhenFull::Shorten, ALL_MESSAGES);
+    let mut node = node_with(WhenFull::Shorten, ALL_MESSAGES, BURST);
     let mut shortest = Duration::MAX;
     for hour in 0..144 {
         (0..20).for_each(|topic| node.add(&format!("device.{hour}.{topic}"), 4, 3500, "1"));
@@ -99,7 +99,7 @@ fn age_is_lowered_last_and_not_below_a_day() {
 #[test]
 fn messages_with_qos_0_go_after_their_burst_unless_an_earlier_one_stays() {
     for (when_full, readings) in [(WhenFull::Shorten, 0), (WhenFull::Refuse, 5)] {
-        let mut node = node_with(when_full, ALL_MESSAGES);
+        let mut node = node_with(when_full, ALL_MESSAGES, BURST);
         node.add("mixed", 1, 10, "1");
         node.add("mixed", 5, 10, "0");
         node.add("readings", 5, 10, "0");
@@ -107,4 +107,15 @@ fn messages_with_qos_0_go_after_their_burst_unless_an_earlier_one_stays() {
         node.settle();
         assert_eq!((node.retained_of("readings"), node.retained_of("mixed")), (readings, 6));
     }
+}
+
+#[test]
+fn burst_that_fills_the_disk_does_not_lower_the_limits_in_vain() {
+    let mut node = node_with(WhenFull::Shorten, ALL_MESSAGES, Duration::from_mins(5));
+    while node.store().status().space == Space::Enough {
+        node.add("video", 10, 40_000, "1");
+    }
+    (0..30).for_each(|_| node.add("other", 1, 1, "1"));
+    let bytes = node.limits().retention.bytes;
+    assert!((VOLUME_BYTES / 10..VOLUME_BYTES / 2).contains(&bytes.into()), "{bytes}");
 }

@@ -42,12 +42,15 @@ impl State {
     }
 
     /// Tells the shards which limits are due (F3).
-    fn plan_shortening(&mut self, fill: Fill) {
+    fn plan_shortening(&mut self, fill: Fill, now: Time) {
+        // Copies go with their originals or with their plan, and must not cost any topic its messages (P16).
+        let used_bytes = fill.used_bytes.saturating_sub(self.file_use.space_of(self.copied_bytes()));
+        let fill = Fill { used_bytes, ..fill };
         let now_ms = self.horizon.trusted_ms().unwrap_or(0);
         // Without a flush, no sweep would follow a step.
         let can_sweep = self.status.space < Space::Full && self.can_flush();
         let logs = self.replicas.iter_mut().map(|(partition, replica)| (*partition, &mut replica.log));
-        let shortened = plan_shortening(logs, can_sweep.then_some(fill), now_ms);
+        let shortened = plan_shortening(logs, can_sweep.then_some(fill), now, now_ms);
         match (self.status.shortened.is_empty(), shortened.is_empty()) {
             (true, false) => tracing::warn!(
                 "the messages have taken half of the space on the disk, so the largest topics lose their \
@@ -99,8 +102,8 @@ impl State {
             let available_bytes =
                 if space == Space::Enough { free_bytes + reusable_bytes - needed_bytes } else { 0 };
             // The copy of a message must not count against its user a second time (G10).
-            let (copies, originals): (Vec<_>, Vec<_>) = self.logs().partition(|(id, _)| self.is_copy(*id));
-            let copied_bytes: u64 = copies.iter().map(|(_, log)| log.bytes() + log.archive_bytes()).sum();
+            let originals: Vec<_> = self.logs().filter(|(id, _)| !self.is_copy(*id)).collect();
+            let copied_bytes = self.copied_bytes();
             refused = RefusedUsers::new(
                 originals.iter().map(|(_, log)| log.bytes_by_user()),
                 used_bytes - copied_bytes,
@@ -137,7 +140,12 @@ impl State {
             }
             Arc::make_mut(&mut self.status).space = space;
         }
-        self.plan_shortening(fill);
+        self.plan_shortening(fill, now);
+    }
+
+    fn copied_bytes(&self) -> u64 {
+        let copies = self.logs().filter(|(id, _)| self.is_copy(*id));
+        copies.map(|(_, log)| log.bytes() + log.archive_bytes()).sum()
     }
 
     /// Whether a partition is the child of a split, and its parent in this store still has the same messages.

@@ -17,11 +17,15 @@ use super::summary::Head;
 use crate::broker::base::trim::{Limits, Shortened};
 use crate::broker::mail::store::Shortening;
 use crate::class::{FLOOR_AGE, FLOOR_BYTES, FLOOR_MESSAGES, Floor, PartitionId, Retention};
+use crate::time::Time;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 const HOUR_MS: u64 = 3_600_000;
+
+/// A replica whose limits stay the same for this long after a step has its leader on another disk.
+const STEP_PATIENCE: Duration = Duration::from_secs(10);
 
 /// How much of the file of messages its content takes. The file seldom shrinks, but uses freed pages again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -30,6 +34,8 @@ pub struct FileUse {
     /// The most content that a file of this size has had. It has grown only when it had no free pages, so the
     /// two give the space that a byte of content takes.
     peak_bytes: u64,
+    /// What it may have had before the first measurement. This counts until the file grows.
+    assumed_bytes: u64,
 }
 
 impl FileUse {
@@ -38,9 +44,12 @@ impl FileUse {
         if self.file_bytes == 0 {
             // Nothing is known of this file. Free pages that count as used would shorten topics for nothing,
             // so it is taken to have been as dense as a file can be.
-            self.peak_bytes = file_bytes / 5 * 4;
-        } else if file_bytes < self.file_bytes {
+            self.assumed_bytes = file_bytes / 5 * 4;
+        } else if file_bytes > self.file_bytes {
+            self.assumed_bytes = 0;
+        } else {
             self.peak_bytes = scale(self.peak_bytes, file_bytes, self.file_bytes);
+            self.assumed_bytes = scale(self.assumed_bytes, file_bytes, self.file_bytes);
         }
         self.file_bytes = file_bytes;
         self.peak_bytes = self.peak_bytes.max(content_bytes);
@@ -50,7 +59,7 @@ impl FileUse {
     /// The space that some content takes in the file.
     #[must_use]
     pub fn space_of(&self, content_bytes: u64) -> u64 {
-        scale(content_bytes, self.file_bytes, self.peak_bytes)
+        scale(content_bytes, self.file_bytes, self.peak_bytes.max(self.assumed_bytes))
     }
 }
 
@@ -75,11 +84,17 @@ impl Fill {
         self.used_bytes > self.capacity_bytes / 2
     }
 
+    const fn is_urgent(self) -> bool {
+        self.used_bytes > self.capacity_bytes / 4 * 3
+    }
+
     /// The share of the largest topics that a step leaves, in quarters. `None` if no step is due.
     const fn quarters_to_keep(self) -> Option<u64> {
-        if self.used_bytes > self.capacity_bytes / 4 * 3 {
-            Some(2)
-        } else if self.used_bytes.saturating_sub(self.passing_bytes) > self.capacity_bytes / 2 {
+        let lasting_bytes = self.used_bytes.saturating_sub(self.passing_bytes);
+        if lasting_bytes > self.capacity_bytes / 2 {
+            Some(if self.is_urgent() { 2 } else { 3 })
+        } else if self.is_urgent() && lasting_bytes > self.capacity_bytes / 3 {
+            // This makes room for bursts. No step can free those, so further ones would be in vain.
             Some(3)
         } else {
             None
@@ -100,6 +115,8 @@ pub(super) struct Gauge {
     pub(super) is_measure_due: bool,
     running: Option<Measure>,
     last: Option<Measure>,
+    /// The limits from which a step was due, and since when.
+    advised: Option<(Limits, Time)>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -172,6 +189,10 @@ impl StoredLog {
         self.gauge.last.filter(is_current).map(|last| last.largest_bytes)
     }
 
+    fn ignores_steps(&self, now: Time) -> bool {
+        self.gauge.advised.is_some_and(|(_, since)| now >= since + STEP_PATIENCE)
+    }
+
     /// The age of its oldest record.
     fn age_ms(&self, now_ms: u64) -> u64 {
         self.header.sweeps.oldest_ms.map_or(0, |oldest_ms| now_ms.saturating_sub(oldest_ms))
@@ -190,17 +211,25 @@ enum Step {
 pub fn plan_shortening<'a>(
     logs: impl Iterator<Item = (PartitionId, &'a mut StoredLog)>,
     fill: Option<Fill>,
+    now: Time,
     now_ms: u64,
 ) -> BTreeMap<PartitionId, Shortening> {
     let mut logs: Vec<_> = logs.collect();
     for (_, log) in &mut logs {
         log.gauge.is_crowded = fill.is_some_and(Fill::is_crowded);
+        let (present, is_crowded) = (log.limits(), log.gauge.is_crowded);
+        log.gauge.advised.take_if(|(from, _)| *from != present || !is_crowded);
         // The alert needs a measurement after a start too.
         log.gauge.is_measure_due = log.limits().shortened != Shortened::No && log.gauge.last.is_none();
     }
     logs.retain(|(_, log)| log.limits().floor != Floor::Limits);
-    let step =
-        fill.and_then(Fill::quarters_to_keep).and_then(|quarters| next_step(&mut logs, quarters, now_ms));
+    let step = fill.and_then(|fill| {
+        // The largest topic may be in a partition that a node with more space leads. Others give way for it
+        // only when publishes would soon be refused.
+        let counts = |log: &&mut StoredLog| !(fill.is_urgent() && log.ignores_steps(now));
+        let logs = logs.iter_mut().map(|(_, log)| &mut **log).filter(counts);
+        next_step(&mut logs.collect::<Vec<_>>(), fill.quarters_to_keep()?, now_ms)
+    });
     let shortening_of = |(partition, log): (PartitionId, &mut StoredLog)| {
         let present = log.limits();
         let due = match step {
@@ -216,6 +245,9 @@ pub fn plan_shortening<'a>(
             }
             Some(_) | None => present,
         };
+        if due != present {
+            log.gauge.advised.get_or_insert((present, now));
+        }
         let keeps_few = present.floor == Floor::Newest && log.gauge.last.is_some_and(|last| last.keeps_few);
         let is_listed = present.shortened != Shortened::No || due != present;
         is_listed.then_some((partition, Shortening { present, due, keeps_few }))
@@ -224,10 +256,10 @@ pub fn plan_shortening<'a>(
 }
 
 /// The next step for replicas whose limits can be lowered. `None` while it waits for a sweep.
-fn next_step(logs: &mut [(PartitionId, &mut StoredLog)], quarters: u64, now_ms: u64) -> Option<Step> {
-    let largest = logs.iter().filter_map(|(_, log)| log.largest_topic_bytes()).max().unwrap_or(0);
+fn next_step(logs: &mut [&mut StoredLog], quarters: u64, now_ms: u64) -> Option<Step> {
+    let largest = logs.iter().filter_map(|log| log.largest_topic_bytes()).max().unwrap_or(0);
     let mut waits = false;
-    for (_, log) in logs.iter_mut() {
+    for log in logs.iter_mut() {
         // No topic is larger than its replica.
         if log.largest_topic_bytes().is_none() && log.bytes() > largest.max(FLOOR_BYTES.into()) {
             log.gauge.is_measure_due = true;
@@ -240,8 +272,8 @@ fn next_step(logs: &mut [(PartitionId, &mut StoredLog)], quarters: u64, now_ms: 
     if largest > 0 {
         return Some(Step::Bytes(largest / 4 * quarters));
     }
-    let shortening = logs.iter().filter(|(_, log)| log.limits().floor == Floor::Newest);
-    let oldest_ms = shortening.map(|(_, log)| log.age_ms(now_ms)).max()?;
+    let shortening = logs.iter().filter(|log| log.limits().floor == Floor::Newest);
+    let oldest_ms = shortening.map(|log| log.age_ms(now_ms)).max()?;
     // Whole hours keep the advice the same while the time passes.
     Some(Step::Age(Duration::from_hours(oldest_ms / 4 * quarters / HOUR_MS).max(FLOOR_AGE)))
 }
@@ -257,6 +289,8 @@ mod tests {
         assert_eq!(file.update(30_000, 10_000), 30_000);
         assert_eq!(file.update(30_000, 4000), 12_000, "the file keeps its size after a sweep");
         assert_eq!(file.update(15_000, 4000), 12_000, "the file has given free pages back");
-        assert_eq!(FileUse::default().update(30_000, 4000), 5000, "most of an unknown file may be free");
+        let mut unknown = FileUse::default();
+        assert_eq!(unknown.update(30_000, 4000), 5000, "most of an unknown file may be free");
+        assert_eq!(unknown.update(31_000, 9000), 31_000, "a file that grows has no free pages");
     }
 }
