@@ -18,6 +18,7 @@ COPY --from=build /out/root/ /
 # New volumes take their owner from these folders.
 COPY --from=build --chown=65532:65532 /out/empty/ /var/lib/multibeam/
 COPY --from=build --chown=65532:65532 /out/empty/ /etc/multibeam/secrets/
+VOLUME /var/lib/multibeam
 USER 65532:65532
 # Makes /var/lib/multibeam the default of data_dir, which a configuration file can still override.
 ENV PATH=/usr/bin XDG_DATA_HOME=/var/lib

@@ -231,6 +231,22 @@ groups:
           summary: "The certificate ({{ $labels.certificate }}) of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           description: "Replace its files. The node loads them without a restart."
           runbook: docs/operations/runbook.md#multibeamcertificateexpires
+      - alert: MultibeamClassesNotApplied
+        expr: multibeam_cluster_classes_not_applied > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The configuration of {{ $labels.instance }} has topic classes that are not in force"
+          description: "`multibeam cluster status` says what differs. Run `multibeam classes apply` with the file, or give the node the file that was applied."
+          runbook: docs/operations/runbook.md#multibeamclassesnotapplied
+      - alert: MultibeamClassShortened
+        expr: multibeam_cluster_class_shortened > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "For lack of disk space, {{ $labels.instance }} shortens the topics of {{ $labels.class }}"
+          description: "Enlarge the volume, or lower the retention of the classes that need less."
+          runbook: docs/operations/runbook.md#multibeamclassshortened
       - alert: MultibeamDiskFillingUp
         expr: (1 - multibeam_disk_free_bytes / multibeam_disk_volume_bytes) * clamp_max(multibeam_disk_topics, 1) > 0.8
         for: 5m

@@ -19,6 +19,7 @@ mod limits;
 mod listeners;
 mod log_filter;
 mod loop_limits;
+mod paths;
 mod pem;
 mod reload;
 mod self_signed;
@@ -29,7 +30,7 @@ mod users;
 pub use auth::{Auth, AuthError, KeyFileError, LimitedKey};
 pub use backend::{Backend, BackendError, BackendResponse};
 pub use cgroup::{Cgroup, installed_bytes};
-pub use classes::{class_settings, overflow_word};
+pub use classes::class_settings;
 pub use cluster::{ClusterSettings, LinkTlsFiles, LinkTlsText, SEEDS_MAX, can_vote, cluster_settings};
 pub use current::{Current, CurrentPublisher, CurrentReader, CurrentReaders};
 pub(crate) use jwks::http_agent;
@@ -43,12 +44,14 @@ pub use listeners::Listener;
 pub use log_filter::{LogControl, LogFilter, LogFilterError};
 pub use loop_limits::LoopLimits;
 pub use multibeam_transport::{Network, NetworkError};
+pub use paths::CONSENSUS_FILE;
 pub(crate) use pem::{Pem, read_pem};
 pub use reload::{Change, LoadError, Reload, ReloadError};
 pub use self_signed::{SelfSignedError, self_signed};
 pub use transports::{CertificateSource, TlsError, TlsSettings};
 pub use users::{UserFileError, UserFiles};
 
+use multibeam_proto::class::ClassFile;
 use multibeam_proto::monitoring::WatchdogSettings;
 use multibeam_proto::shard::ShardConfig;
 use multibeam_store::StoreSettings;
@@ -245,6 +248,12 @@ impl NodeConfig {
         Ok(config)
     }
 
+    /// The topic classes that this configuration asks for.
+    #[must_use]
+    pub fn class_file(&self) -> ClassFile {
+        self.cluster.cluster_config(&self.shard).classes
+    }
+
     /// The longest message that fits twice into each budget of a shard.
     const fn longest_storable(&self) -> usize {
         self.messages_bytes_max / self.shards / LONGEST_MESSAGE_PART
@@ -280,6 +289,7 @@ impl NodeConfig {
     /// The default settings, with `data_dir`.
     #[must_use]
     pub fn with_data_dir(data_dir: PathBuf) -> Self {
+        let (classes, class_file) = classes::default_classes();
         Self {
             listen: LISTEN_DEFAULT,
             admin: ADMIN_DEFAULT,
@@ -292,7 +302,7 @@ impl NodeConfig {
             values_bytes_max: VALUES_BYTES_DEFAULT,
             users_bytes_max: ShardConfig::default().users_bytes_max,
             topics_bytes_max: ShardConfig::default().topics_bytes_max,
-            shard: ShardConfig { classes: classes::default_classes().into(), ..ShardConfig::default() },
+            shard: ShardConfig { classes: classes.into(), ..ShardConfig::default() },
             limits: LoopLimits::default(),
             store: StoreSettings::default(),
             admin_proxies: Vec::new(),
@@ -303,7 +313,7 @@ impl NodeConfig {
             auth: Auth::default(),
             tls: None,
             origins: Origins::default(),
-            cluster: ClusterSettings::default(),
+            cluster: ClusterSettings::with_classes(class_file),
             sources: BTreeMap::new(),
             reload: None,
             log: None,

@@ -17,6 +17,7 @@ mod backups;
 mod balance;
 mod base;
 pub mod certificates;
+mod class_states;
 mod clock;
 mod commands;
 mod disk;
@@ -41,6 +42,7 @@ mod standing;
 mod tick;
 mod tickets;
 
+pub use class_states::ShortenedClass;
 pub(crate) use commands::CHANGE_MAX;
 pub use commands::{ChangeResult, ClusterControl, ControlError, Request};
 pub(crate) use identity::stored_feature_level;
@@ -71,6 +73,7 @@ use backups::Backups;
 use balance::Balancer;
 use base::{Base, Failure};
 use certificates::Certificates;
+use class_states::ClassStates;
 use clock::WallClock;
 use commands::RequestServer;
 use disk::DiskReporter;
@@ -88,6 +91,7 @@ use multibeam_proto::cluster::{Agent, FenceTarget, NodeIdentity};
 use multibeam_proto::{Replica, Time};
 use multibeam_store::MessageStore;
 use multibeam_wire::link::{DiskId, StoreId};
+use operator::ClassFollower;
 use proposals::Proposer;
 use queries::Queries;
 use reload::Reloader;
@@ -186,9 +190,9 @@ impl<P: Platform> Cluster<P> {
             store: threads.store_id,
         };
         let fences = identity.fences.as_deref();
+        let class_file = config.classes.clone();
         // The classes of a node without a section [cluster] are applied when it starts.
-        let classes = if settings.is_configured() { config.classes.clone() } else { Vec::new() };
-        let awaited_classes = (!settings.is_configured()).then(|| config.classes.clone());
+        let awaited_classes = (!settings.is_configured()).then(|| class_file.classes.clone());
         let mut agent = Agent::new(own, config, fences, platform.now()).map_err(|error| {
             ClusterError::Consensus(format!("{error}: start with an empty data directory"))
         })?;
@@ -231,6 +235,8 @@ impl<P: Platform> Cluster<P> {
         let queries = Rc::new(Queries::new(&base));
         let logs = Rc::new(StoredLogs::new(&queries, Weak::clone(&threads.store)));
         let estimates = Rc::new(Estimates::new(&base, &queries, Weak::clone(&threads.store)));
+        let class_states =
+            Rc::new(ClassStates::new(&base, &queries, Weak::clone(&threads.store), class_file));
         let backups = Rc::new(Backups::new(&base, &logs, Weak::clone(&threads.store)));
         let monitoring = Rc::new(Monitoring::new(&base, &queries, threads.monitor.clone()));
         let parts = Parts {
@@ -246,9 +252,10 @@ impl<P: Platform> Cluster<P> {
             backups: Rc::clone(&backups),
             logs: Rc::clone(&logs),
             estimates: Rc::clone(&estimates),
+            class_states: Rc::clone(&class_states),
             monitoring: Rc::clone(&monitoring),
         };
-        let membership = Rc::new(Membership::new(&base, parts, classes));
+        let membership = Rc::new(Membership::new(&base, parts));
         let reporter = Rc::new(Reporter {
             base: Rc::clone(&base),
             reloader: Rc::clone(&reloader),
@@ -258,6 +265,7 @@ impl<P: Platform> Cluster<P> {
             drain: Rc::clone(&drain),
             standing: Rc::clone(&standing),
             membership: Rc::clone(&membership),
+            class_states: Rc::clone(&class_states),
             storage: threads.storage,
             monitor: threads.monitor,
         });
@@ -273,6 +281,7 @@ impl<P: Platform> Cluster<P> {
             monitoring: Rc::clone(&monitoring),
             logs,
             estimates,
+            class_states,
         });
         let cluster = Self {
             base,
@@ -319,6 +328,7 @@ impl<P: Platform> Cluster<P> {
             monitoring: Rc::clone(&self.monitoring),
             membership: Rc::clone(&self.membership),
             reporter: Rc::clone(&self.reporter),
+            class_follower: ClassFollower::new(&self.operator),
         };
         self.spawn_periodic(ticker.run());
         if self.base.settings.is_configured() {

@@ -123,6 +123,7 @@ const INDEX: &str = "Multibeam node
 /classes/plan       POST the same: what would move or be lost, like 'multibeam classes apply --dry-run'
 /classes/change     ?plan=…: the state and the progress of a change that moves topics
 /classes/cancel     POST: end that change, like 'multibeam classes cancel'
+/classes/shortened  the classes whose limits a crowded disk has lowered, with their present limits
 /classes/sets       the partition sets of all classes, like 'multibeam classes --admin'
 /classes/topic      ?topic=…: the class and the partition of a topic
 /groups             GET: the consumer groups with their members and lag, like 'multibeam groups';
@@ -344,6 +345,7 @@ fn router(admin: Admin) -> Router {
         .route("/cluster/may-stop", get(change::may_stop))
         .route("/classes", get(classes::list))
         .route("/classes/sets", get(classes::sets))
+        .route("/classes/shortened", get(classes::shortened))
         .route("/classes/topic", get(classes::topic))
         .route("/classes/change", get(classes::change))
         .route("/why", get(why::why))

@@ -231,7 +231,7 @@ pub async fn run<P: Platform>(
         tracing::info!(%node, address = %listening, %admin, "node started");
         ready(&Ready { listening, admin, links: own.address.to_string() }, &cluster);
         if !config.cluster.is_configured() {
-            cluster.operator().record_configured_classes(config.shard.classes.configured()).await;
+            cluster.operator().record_configured_classes().await;
         }
         Ok(())
     };
@@ -486,8 +486,7 @@ async fn start_single_node<P: Platform>(
              of the data directory is slow"
         )));
     }
-    let classes = config.cluster.cluster_config(&config.shard).classes;
-    let applied = cluster.operator().apply_configured_classes(classes, &config.cluster.discard).await;
+    let applied = cluster.operator().apply_configured_classes(&config.cluster.discard).await;
     applied.map_err(|error| RunError::Cluster(error.to_string()))
 }
 

@@ -14,8 +14,9 @@
 
 mod files;
 
+pub use crate::config::CONSENSUS_FILE;
 pub use files::FilesError;
-pub use files::{CONSENSUS_FILE, DAMAGE_FILE, JOURNAL_FILE, MESSAGES_FILE};
+pub use files::{DAMAGE_FILE, JOURNAL_FILE, MESSAGES_FILE};
 pub(crate) use files::{check_files, stop_reason};
 
 use crate::platform::{LinkThread, Platform, RuntimeMailbox};

@@ -81,6 +81,7 @@ fn config(case: &Case) -> ShardConfig {
         storage: multibeam_proto::class::Storage::Memory,
         replicas: 1,
         min_in_sync: 1,
+        when_full: Default::default(),
     };
     ShardConfig {
         classes: Arc::new(example_class_set(vec![class])),

@@ -184,6 +184,7 @@ fn unsafe_code_is_only_in_the_listed_files() {
         "node/src/linux/heap.rs",
         "node/src/linux/epoll/io.rs",
         "node/src/linux/epoll/listen.rs",
+        "node/src/linux/os/data_dir.rs",
         "sim/src/entropy.rs",
         "sim/src/heap.rs",
     ];
@@ -462,7 +463,7 @@ fn checks_of_the_simulator_do_not_read_the_faults_of_a_plan() {
 }
 
 /// The modules of `node/src/control`. Each one imports only itself and those that are listed before it.
-const CONTROL_MODULES: [&str; 27] = [
+const CONTROL_MODULES: [&str; 28] = [
     "identity",
     "certificates",
     "requests",
@@ -483,6 +484,7 @@ const CONTROL_MODULES: [&str; 27] = [
     "queries",
     "logs",
     "estimates",
+    "class_states",
     "backups",
     "monitoring",
     "membership",

@@ -1,13 +1,13 @@
 //! Tests a complete node in this process with real clients.
 
 use multibeam_client::{
-    Client, Config, ConnectionError, Event, GapReason, Position, Start, State, Subscription, TcpConnector,
+    Client, Config, ConnectionError, Event, Position, Start, State, Subscription, TcpConnector,
 };
 use multibeam_node::config::{NodeConfig, Reload};
 use multibeam_node::linux::os::{OsPlatform, StopHandle};
 use multibeam_node::{Ready, RunError, run};
 use multibeam_proto::monitoring::WatchdogSettings;
-use multibeam_wire::{CloseCode, Generation};
+use multibeam_wire::CloseCode;
 use std::assert_matches;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -150,30 +150,22 @@ fn messages_cross_shards_in_order() {
 }
 
 #[test]
-fn resuming_after_a_restart_reports_a_new_generation() {
+fn resuming_after_a_restart_continues_without_a_gap() {
     let dir = tempfile::tempdir().unwrap();
-    let mut before = Generation(0);
-    for incarnation in 1..=3 {
+    let mut before: Option<Position> = None;
+    for _ in 0..3 {
         let node = Node::start(dir.path(), 2);
         let position = block_on(async {
             let client = node.client();
-            let cursor = Position::new(before.0, 1);
-            let start = if incarnation == 1 { Start::New } else { Start::from(cursor) };
-            let mut news = subscribed(&client, "some.news", start).await;
-            if incarnation > 1 {
-                match news.next().await {
-                    Some(Event::Gap { from, reason: GapReason::Reported(reason), .. }) => {
-                        assert_eq!((from, reason), (cursor, multibeam_wire::GapReason::Generation));
-                    }
-                    other => panic!("expected a gap, not {other:?}"),
-                }
-            }
+            let mut news = subscribed(&client, "some.news", before.map_or(Start::New, Start::from)).await;
             client.publish("some.news", "x").await.unwrap();
             message(news.next().await).0
         });
-        assert!(position.generation > before, "{position:?} after {before:?}");
-        assert_eq!(position.offset.0, 1);
-        before = position.generation;
+        assert!(
+            before.is_none_or(|it| it.generation == position.generation && it < position),
+            "{position:?}"
+        );
+        before = Some(position);
         node.stop();
     }
 }

@@ -155,7 +155,7 @@ impl Observer for Monitors {
         if world.is_stranger(incarnation.node) || world.has_failed() {
             return;
         }
-        if let Err(detail) = self.replicas.borrow_mut().observe(shard) {
+        if let Err(detail) = self.replicas.borrow_mut().observe(shard, world.plan.cluster.nodes == 1) {
             world.fail(replicas::ORACLE, detail);
         }
         self.copies.borrow_mut().check_leaders(world, shard);

@@ -89,6 +89,10 @@ pub struct Plan {
     /// fault changes classes.
     #[serde(default)]
     pub may_vary_retention: bool,
+    /// The operator of a standalone node changes the classes in its file, so that the next start applies
+    /// them.
+    #[serde(default)]
+    pub edits_classes: bool,
     /// The size of the crowd of idle devices among them.
     #[serde(default)]
     pub idle_devices: usize,

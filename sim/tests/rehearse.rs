@@ -21,7 +21,8 @@ fn run(line: &str) -> (i32, String, String) {
 
 #[test]
 fn limits_decide_the_exit_code_and_the_replay_gives_the_same_result() {
-    let command = "multibeam-sim rehearse --nodes 1 --seed 7 --class '>' --event node-killed";
+    let command =
+        "multibeam-sim rehearse --nodes 1 --seed 7 --class '>' --event node-killed --set storage=memory";
     let limits = "--lose-nothing --no-operator --pause-max-ms 10000";
     let (code, json, _) = run(&format!("{command} {limits} --json --report rehearsal.html"));
     let result: Value = serde_json::from_str(&json).unwrap();

@@ -139,7 +139,8 @@ test(
 );
 
 test("store with a limit drops the messages that a restart has lost", OPTIONS, async (t) => {
-  const node = await serve(t, "--listen", `127.0.0.1:${await freeBasePort()}`);
+  const address = `127.0.0.1:${await freeBasePort()}`;
+  const node = await serve(t, "--listen", address, "--set", "storage=memory");
   const client = open(t, node.clients);
   await publish(client, numbers(1, 3));
   const store = messagesStore(client, "room.1", { limit: 5 });

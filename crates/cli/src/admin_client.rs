@@ -44,6 +44,11 @@ pub(super) struct AdminArgs {
 }
 
 impl AdminArgs {
+    /// The options for a node that the user has not named, and that may not be running.
+    pub(super) const fn probing(admin: SocketAddr) -> Self {
+        Self { admin: Some(admin), tls_ca: None, timeout: Duration::from_secs(2) }
+    }
+
     pub(super) fn address(&self) -> SocketAddr {
         self.admin.unwrap_or_else(|| (Ipv4Addr::LOCALHOST, 7480).into())
     }

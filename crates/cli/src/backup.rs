@@ -9,7 +9,8 @@ use anyhow::{Context as _, Result, bail};
 use clap::Args;
 use indicatif::HumanBytes;
 use multibeam_node::http::types::{Binary, Endpoint, ManifestRequest, PrepareBackupRequest};
-use multibeam_store::backup::{Counts, Cursor, MAGIC, Manifest, Page, Section, read_frame};
+use multibeam_proto::class::{ClassSet, NOTICE_PATTERN, Storage};
+use multibeam_store::backup::{Counts, Cursor, Manifest, Page, Section, read_frame};
 use serde::de::DeserializeOwned;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Seek, Write};
@@ -117,7 +118,7 @@ fn download_to_file(admin: &AdminArgs, file: &mut File) -> Result<Counts> {
 fn download(admin: &AdminArgs, output: &mut impl Write) -> Result<Counts> {
     ask_for_bytes(admin, &PrepareBackupRequest {})?;
     let (manifest, frame): (Manifest, _) = request(admin, &ManifestRequest {})?;
-    output.write_all(&[MAGIC, &frame].concat())?;
+    output.write_all(&[manifest.magic(), &frame].concat())?;
     let mut counts = Counts::new(&manifest.classes, manifest.partitions.len());
     let mut bytes = 0;
     let mut last_line = Stopwatch::start();
@@ -145,7 +146,22 @@ fn download(admin: &AdminArgs, output: &mut impl Write) -> Result<Counts> {
         }
     }
     output.flush()?;
+    name_classes_in_memory(&manifest.classes);
     Ok(counts)
+}
+
+/// Says which classes of applications a backup leaves out. The internal ones in memory have only the state of
+/// the moment.
+fn name_classes_in_memory(classes: &ClassSet) {
+    let in_memory = classes.configured().iter().filter(|class| class.storage == Storage::Memory);
+    let patterns = in_memory.map(|class| class.pattern.as_str());
+    let patterns: Vec<_> = patterns.filter(|it| !it.starts_with('$') || *it == NOTICE_PATTERN).collect();
+    if !patterns.is_empty() {
+        eprintln!(
+            "multibeam: the backup has no messages or last values of these classes in memory: {}",
+            patterns.join(", ")
+        );
+    }
 }
 
 fn describe(cursor: &Cursor) -> String {

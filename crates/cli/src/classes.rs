@@ -10,15 +10,14 @@ use super::table::table;
 use super::values::topic;
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use multibeam_node::config::{NodeConfig, Overrides, overflow_word};
+use multibeam_node::config::{NodeConfig, Overrides};
 use multibeam_node::http::types::{
     ClassesRequest, PartitionSetInfo, PartitionSetState, PartitionSetsRequest, TopicLocation,
     TopicLocationRequest,
 };
-use multibeam_proto::class::{Class, ClassSet, built_in_with_disk};
+use multibeam_proto::class::{Class, Storage};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 const EXAMPLES: &str =
@@ -60,9 +59,8 @@ enum ClassesCommand {
     Cancel(change::CancelArgs),
 }
 
-fn load(file: Option<&Path>) -> Result<Arc<ClassSet>> {
-    let config = NodeConfig::load(file, Overrides::default(), |name| std::env::var_os(name));
-    Ok(config?.shard.classes)
+fn load(file: Option<&Path>) -> Result<NodeConfig> {
+    Ok(NodeConfig::load(file, Overrides::default(), |name| std::env::var_os(name))?)
 }
 
 pub(super) fn classes(args: &ClassesArgs) -> Result<()> {
@@ -76,7 +74,7 @@ pub(super) fn classes(args: &ClassesArgs) -> Result<()> {
 }
 
 fn of_file(args: &ClassesArgs) -> Result<String> {
-    let classes = load(args.config.as_deref())?;
+    let classes = load(args.config.as_deref())?.shard.classes;
     let locations: Vec<TopicLocation> =
         args.topics.iter().map(|topic| TopicLocation::of(&classes, topic)).collect();
     Ok(match (locations.is_empty(), args.json) {
@@ -163,16 +161,18 @@ fn class_table(classes: &[Class], sets: &[PartitionSetInfo], source: &str) -> St
         "sender",
         "replicas",
         "in sync",
+        "when full",
         "from",
     ];
     let mut rows = vec![head.map(str::to_owned)];
+    let built_in = NodeConfig::with_data_dir(PathBuf::new()).class_file().classes;
     for class in classes {
         rows.push([
             class.pattern.to_string(),
             partitions_text(partitions_of(class, sets), class),
             class.storage.label().to_owned(),
-            overflow_word(class.overflow).to_owned(),
-            class.retain.messages.to_string(),
+            class.overflow.label().to_owned(),
+            class.messages_max().map_or("any".to_owned(), |count| count.to_string()),
             class.retain.bytes.to_string(),
             class.retain.age.map_or("any".to_owned(), age),
             if class.retain.burst.is_zero() { "none".to_owned() } else { age(class.retain.burst) },
@@ -181,10 +181,16 @@ fn class_table(classes: &[Class], sets: &[PartitionSetInfo], source: &str) -> St
             if class.hide_sender { "hidden" } else { "shown" }.to_owned(),
             class.replicas.to_string(),
             class.min_in_sync.to_string(),
-            if built_in_with_disk().contains(class) { "built-in" } else { source }.to_owned(),
+            cell(when_full(class)),
+            if built_in.contains(class) { "built-in" } else { source }.to_owned(),
         ]);
     }
     table(&rows)
+}
+
+/// The setting `when_full`, which a class in memory does not have.
+fn when_full(class: &Class) -> Option<&'static str> {
+    (class.storage == Storage::Disk).then(|| class.when_full.label())
 }
 
 /// A class as a line of JSON. The fields are printed in this order.
@@ -194,7 +200,7 @@ struct ClassLine<'a> {
     partitions: u16,
     storage: &'static str,
     overflow: &'static str,
-    retain_messages: u32,
+    retain_messages: Option<u32>,
     retain_bytes: u32,
     retain_seconds: Option<u64>,
     burst_seconds: u64,
@@ -203,6 +209,7 @@ struct ClassLine<'a> {
     hide_sender: bool,
     replicas: u8,
     min_in_sync: u8,
+    when_full: Option<&'static str>,
 }
 
 impl<'a> From<&'a Class> for ClassLine<'a> {
@@ -211,8 +218,8 @@ impl<'a> From<&'a Class> for ClassLine<'a> {
             pattern: class.pattern.as_str(),
             partitions: class.partitions,
             storage: class.storage.label(),
-            overflow: overflow_word(class.overflow),
-            retain_messages: class.retain.messages,
+            overflow: class.overflow.label(),
+            retain_messages: class.messages_max(),
             retain_bytes: class.retain.bytes,
             retain_seconds: class.retain.age.map(|age| age.as_secs()),
             burst_seconds: class.retain.burst.as_secs(),
@@ -221,6 +228,7 @@ impl<'a> From<&'a Class> for ClassLine<'a> {
             hide_sender: class.hide_sender,
             replicas: class.replicas,
             min_in_sync: class.min_in_sync,
+            when_full: when_full(class),
         }
     }
 }

@@ -2,6 +2,7 @@
 //! them while it runs.
 
 use super::admin_client::{AdminArgs, ask};
+use super::classes::apply::{ComparedClasses, wanted_classes};
 use super::serve::ServeArgs;
 use super::table::table;
 use crate::output::print_result;
@@ -10,6 +11,8 @@ use clap::Args;
 use multibeam_node::config::{NodeConfig, keys, unknown_variables};
 use multibeam_node::control::certificates::Certificates;
 use multibeam_node::http::types::{ReloadRequest, Reloaded, SettingChange};
+use multibeam_node::run::reachable;
+use multibeam_proto::class::differences;
 use rustls::time_provider::DefaultTimeProvider;
 use serde::Serialize;
 use serde_json::Value;
@@ -75,6 +78,7 @@ pub(super) fn check_config(args: &CheckConfigArgs) -> Result<()> {
     let mut warnings = config.unsafe_settings();
     warnings.extend(tuning_warnings(&config, cores));
     warnings.extend(certificates.warnings());
+    warnings.extend(class_warning(&config));
     warnings.extend(unknown_variables(std::env::vars_os().map(|(name, _)| name)));
     let setting = |key: multibeam_node::config::Key| {
         let source = config.sources.get(&key.name).map_or("default".to_owned(), ToString::to_string);
@@ -83,6 +87,22 @@ pub(super) fn check_config(args: &CheckConfigArgs) -> Result<()> {
     let checked = CheckedConfig { settings: keys().into_iter().map(setting).collect(), warnings };
     print_result(&checked, args.json, || checked.text());
     Ok(())
+}
+
+/// Says which classes differ from those of the node at the admin address of the configuration, if it answers.
+fn class_warning(config: &NodeConfig) -> Option<String> {
+    let file = Some(config.class_file()).filter(|file| file.is_stated && config.admin.port() != 0)?;
+    let admin = reachable(config.admin);
+    let ComparedClasses { present, wanted } = wanted_classes(&AdminArgs::probing(admin), &file).ok()?;
+    let changed: Vec<_> =
+        differences(&present, &wanted).iter().map(|(it, how)| format!("{it} ({how})")).collect();
+    (!changed.is_empty()).then(|| {
+        format!(
+            "these topic classes are not in force on the node at {admin}: {}; run 'multibeam classes apply \
+             FILE' to apply them",
+            changed.join("; ")
+        )
+    })
 }
 
 fn short(value: &Value) -> String {

@@ -2,6 +2,7 @@
 
 use crate::command_line::{
     Ended, PROGRAM, Subscriber, client, fails, multibeam, node, output, output_of, publish, scratch,
+    wait_until,
 };
 use crate::node_process::NodeProcess;
 use multibeam_node::config::{Limit, LimitsFile};
@@ -237,9 +238,12 @@ fn cursor_from_before_a_restart_gets_a_gap() {
         let mut command = Command::new(PROGRAM);
         command.args(["serve", "--discard-store"]);
         node = NodeProcess::start_in(command, "", data_dir);
+        wait_until("the topic is online", || {
+            output(client("history", node.clients(), &["a.b"])).code == Some(0)
+        });
+        publish(&node, &["a.b", "new", "--count", "5"]);
         let now = node.generation();
         assert!(now > before, "{now} after {before}");
-        publish(&node, &["a.b", "new", "--count", "5"]);
         let from = format!("{before}:2");
         let args = ["--after", &from, "--count", "5"];
         let json = output(client("sub", node.clients(), &[&["a.b"][..], &args, &["--json"]].concat())).good();

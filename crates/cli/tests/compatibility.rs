@@ -121,7 +121,9 @@ fn data_directory_of_each_version_keeps_its_content() {
         assert!(resume_mqtt_session(node.clients()).receive().ends_with(b"in the journal"));
 
         publish(&node, &["order.1", "new"]);
+        publish(&node, &["alarm.fire", "was in memory by default"]);
         let node = start(&version, node.kill());
+        assert_eq!(history(&node, "alarm.fire"), ["was in memory by default"]);
         assert_eq!(history(&node, "order.1"), ["in the store", "in the journal", "new"]);
     }
 }

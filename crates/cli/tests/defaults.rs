@@ -1,6 +1,8 @@
-//! What a node does with its default classes: how it shares its memory, and what it says about losses.
+//! What a node does with its built-in classes: what it keeps, how it shares its memory, and what it says
+//! about losses.
 
 use crate::command_line::{PROGRAM, client, node, output, publish, scratch, wait_until};
+use crate::disk::{command, receive};
 use crate::node_process::NodeProcess;
 use serde_json::Value;
 use std::fs::File;
@@ -14,9 +16,59 @@ fn history(node: &NodeProcess, args: &[&str]) -> Vec<Value> {
 }
 
 #[test]
-fn catch_all_class_uses_more_than_the_memory_of_one_shard() {
+fn messages_and_values_survive_a_stop_and_a_kill_without_any_configuration() {
+    let first = node();
+    publish(&first, &["alarm.fire", "third floor", "--last-value"]);
+    let second = NodeProcess::start_in(Command::new(PROGRAM), "", first.stop().1);
+    publish(&second, &["alarm.fire", "again", "--count", "1500"]);
+    let node = NodeProcess::start_in(Command::new(PROGRAM), "", second.kill());
+    assert_eq!(receive(&node, 1501, &["alarm.*", "--start", "first"]).bodies()[0], "third floor");
+    assert_eq!(receive(&node, 1, &["alarm.fire", "--start", "values"]).bodies(), ["third floor"]);
+    assert_eq!(node.get("/classes/shortened").trim(), "[]");
+}
+
+#[test]
+fn backup_names_the_classes_in_memory() {
     let node =
-        NodeProcess::start(Command::new(PROGRAM), "shards = 8\n[limits]\nmessages_bytes_max = 67108864\n");
+        NodeProcess::start(Command::new(PROGRAM), "[[class]]\npattern = 'price.*'\nstorage = 'memory'");
+    publish(&node, &["order.7", "paid"]);
+    let saved = command(&node, &["backup", node.data_dir().join("backup").to_str().unwrap()]).good();
+    assert!(
+        saved.stdout.contains("saved 1 message") && saved.stderr.ends_with("in memory: price.*\n"),
+        "{saved:?}"
+    );
+}
+
+#[test]
+fn progress_over_readings_at_qos_0_needs_no_sync_on_a_standalone_node() {
+    const CONNECT: &[u8] = b"\x10\x0c\x00\x04MQTT\x04\x02\x00\x00\x00\x00";
+    const SUBSCRIBE: &[u8] = b"\x82\x12\x00\x01\x00\x0d$share/g/tele\x00";
+    const READING: &[u8] = b"\x30\x07\x00\x04tele7";
+    let node = node();
+    let mut device = TcpStream::connect(node.clients()).unwrap();
+    device.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+    device.write_all(&[CONNECT, SUBSCRIBE].concat()).unwrap();
+    device.read_exact(&mut [0; 4 + 5]).unwrap();
+    let mut send = |count| {
+        for _ in 0..count {
+            device.write_all(READING).unwrap();
+            device.read_exact(&mut [0; READING.len()]).unwrap();
+            // The group saves its progress between two readings.
+            std::thread::sleep(Duration::from_millis(120));
+        }
+        node.metric("multibeam_disk_sync_seconds_count", "")
+    };
+    let before = send(5);
+    let syncs = send(20) - before;
+    assert!(syncs < 10, "{syncs} syncs");
+}
+
+#[test]
+fn catch_all_class_uses_more_than_the_memory_of_one_shard() {
+    let node = NodeProcess::start(
+        Command::new(PROGRAM),
+        "storage = 'memory'\nshards = 8\n[limits]\nmessages_bytes_max = 67108864\n",
+    );
     // A shard's part is 8 MiB.
     publish(&node, &["orders.new", &"x".repeat(10_000), "--count", "2000"]);
     wait_until("all are counted", || node.metric("multibeam_stored_total", "") == 2000);
@@ -25,11 +77,11 @@ fn catch_all_class_uses_more_than_the_memory_of_one_shard() {
 
 #[test]
 fn start_at_a_time_before_a_restart_has_a_gap_and_a_start_at_the_first_message_has_none() {
-    let before = node();
+    let before = NodeProcess::start(Command::new(PROGRAM), "storage = 'memory'");
     publish(&before, &["answer.1", "lost"]);
     let began = history(&before, &["answer.1"])[0]["time"].as_str().unwrap().to_owned();
     assert_eq!(history(&before, &["answer.1", "--since", "10m"]).len(), 1, "a new node has lost nothing");
-    let node = NodeProcess::start_in(Command::new(PROGRAM), "", before.stop().1);
+    let node = NodeProcess::start_in(Command::new(PROGRAM), "storage = 'memory'", before.stop().1);
     publish(&node, &["other", "x"]);
     assert_eq!(history(&node, &["answer.1", "--since", &began])[0]["reason"], "generation");
     publish(&node, &["answer.1", "kept"]);
@@ -48,8 +100,10 @@ fn lost_messages_are_counted_and_logged_with_client_and_topic() {
     let log = scratch("lost-messages").join("log");
     let mut command = Command::new(PROGRAM);
     command.stderr(File::create(&log).unwrap());
-    let node =
-        NodeProcess::start(command, "[[class]]\npattern = '>'\nretain_messages = 10\nburst_seconds = 0\n");
+    let node = NodeProcess::start(
+        command,
+        "[[class]]\npattern = '>'\nstorage = 'memory'\nretain_messages = 10\nburst_seconds = 0\n",
+    );
     let receipt = publish(&node, &["orders.new", "read", "--json"]);
     let cursor = history(&node, &["orders.new"])[0]["position"].as_str().unwrap().to_owned();
     publish(&node, &["orders.new", "unread", "--count", "100"]);

@@ -141,7 +141,8 @@ fn deleted_group_begins_again_with_the_oldest_messages() {
 
 #[test]
 fn group_gets_a_gap_for_messages_that_were_lost_with_its_progress() {
-    let mut node = NodeProcess::start(Command::new(PROGRAM), CLASS);
+    let config = format!("storage = 'memory'\n{CLASS}");
+    let mut node = NodeProcess::start(Command::new(PROGRAM), &config);
     let has_gap = |node: &NodeProcess| {
         publish(node, &["device.7.telem", "<1>"]);
         let args = ["device.7.telem", "--group", "archive", "--count", "1", "--json"];
@@ -149,7 +150,7 @@ fn group_gets_a_gap_for_messages_that_were_lost_with_its_progress() {
     };
     assert!(!has_gap(&node));
     publish(&node, &["device.7.telem", "<2>"]);
-    node = NodeProcess::start_in(Command::new(PROGRAM), CLASS, node.kill());
+    node = NodeProcess::start_in(Command::new(PROGRAM), &config, node.kill());
     assert!(has_gap(&node));
 }
 

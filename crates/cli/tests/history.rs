@@ -43,7 +43,7 @@ fn history_of_empty_topic_says_so() {
 fn node_without_bursts() -> NodeProcess {
     NodeProcess::start(
         Command::new(PROGRAM),
-        "[[class]]\npattern = '>'\nretain_messages = 256\nburst_seconds = 0\n",
+        "[[class]]\npattern = '>'\nstorage = 'memory'\nretain_messages = 256\nburst_seconds = 0\n",
     )
 }
 

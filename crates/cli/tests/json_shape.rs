@@ -10,7 +10,7 @@ use std::process::Command;
 fn events_are_the_same_in_sub_history_and_both_http_interfaces() {
     let node = NodeProcess::start(
         Command::new(PROGRAM),
-        "[[class]]\npattern = 'a.b'\nretain_messages = 2\nburst_seconds = 0\n",
+        "[[class]]\npattern = 'a.b'\nstorage = 'memory'\nretain_messages = 2\nburst_seconds = 0\n",
     );
     publish(&node, &["a.b", "evicted"]);
     publish(&node, &["a.b", "two\nlines", "--header", "trace:7", "--last-value"]);

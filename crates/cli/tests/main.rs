@@ -6,6 +6,7 @@
 mod access;
 mod bench;
 mod class_changes;
+mod class_files;
 mod classes;
 mod cli;
 mod cluster;

@@ -135,7 +135,7 @@ fn user_of_a_password_file_gets_its_rights_on_a_further_listener() {
 
 #[test]
 fn sessions_are_listed_with_their_unread_messages_and_deleted() {
-    let nodes = processes::three("");
+    let nodes = processes::three("[[class]]\npattern = '>'\nstorage = 'memory'\n");
     let mut away = Device::persistent(nodes[0].clients(), "away");
     away.subscribe("bell");
     away.subscribe("rooms/+/light");

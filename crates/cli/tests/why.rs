@@ -10,7 +10,9 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::process::Command;
 
-const CLASSES: &str = "[[class]]\npattern = 'short.*'\nretain_messages = 1\nburst_seconds = 0\n";
+/// A class on disk may deliver a message that was displaced a moment ago.
+const CLASSES: &str =
+    "storage = 'memory'\n[[class]]\npattern = 'short.*'\nretain_messages = 1\nburst_seconds = 0\n";
 
 /// All clients of a test have this address, so only one of them may be connected when it asks.
 const CLIENT: &str = "127.0.0.1";
@@ -104,8 +106,9 @@ fn waiting_for_credit() {
 
 #[test]
 fn conflated() {
-    let node =
-        single("[[class]]\npattern = 'device.{sn}.telem'\noverflow = 'conflate'\nretain_messages = 1\n");
+    let node = single(
+        "[[class]]\npattern = 'device.{sn}.telem'\nstorage = 'memory'\noverflow = 'conflate'\nretain_messages = 1\n",
+    );
     let mut client = client(&node, "device.7.telem", 0);
     store(&node, "device.7.telem", &["1", "2"]);
     expect(&node, "device.7.telem", &["waiting_for_credit"]);

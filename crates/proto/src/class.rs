@@ -7,6 +7,7 @@
 //! | module | what it has |
 //! | --- | --- |
 //! | `pattern`, `scope` | the topics that a class matches |
+//! | `file` | the classes of a configuration, and how they differ from those of a cluster |
 //! | `floor` | what a class on disk keeps when the disk fills |
 //! | `encoding` | the stored form of a class |
 //! | `layout` | the partition sets of the classes, and the partition of each topic |
@@ -23,6 +24,7 @@ mod change;
 mod defaults;
 mod encoding;
 mod estimate;
+mod file;
 mod floor;
 mod hash;
 mod inheritance;
@@ -44,6 +46,7 @@ pub use defaults::{
 };
 pub(crate) use estimate::TopicSize;
 pub use estimate::{Amounts, Estimate, EstimateRequest, NodeEstimate};
+pub use file::{ClassFile, differences};
 pub use floor::{FLOOR_AGE, FLOOR_BYTES, FLOOR_MESSAGES, Floor, WhenFull};
 pub use hash::stable_hash;
 pub use lane::{GroupOrder, Lane, LaneId};
@@ -117,6 +120,18 @@ pub enum Overflow {
     Conflate,
     /// Close the connection with a code; the client resumes and gets the gap then.
     Disconnect,
+}
+
+impl Overflow {
+    /// Its name in the configuration file and in output.
+    #[must_use]
+    pub const fn label(self) -> &'static str {
+        match self {
+            Self::Gap => "gap",
+            Self::Conflate => "conflate",
+            Self::Disconnect => "disconnect",
+        }
+    }
 }
 
 /// Where the replicas of a class keep their messages.

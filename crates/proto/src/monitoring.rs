@@ -26,6 +26,7 @@ use crate::time::Time;
 use alerts::Alerts;
 use serde::{Deserialize, Serialize};
 use series::Series;
+use smol_str::SmolStr;
 use std::time::Duration;
 
 /// The current state of a node and its cluster. The fields correspond to the gauges of `/metrics`.
@@ -58,6 +59,9 @@ pub struct Gauges {
     pub has_busy_class: bool,
     /// The [`Recorder`] derives it from [`Reading::threads`].
     pub has_saturated_thread: bool,
+    /// The [`Recorder`] derives them from [`Reading::classes`].
+    pub has_shortened_class: bool,
+    pub has_unapplied_class: bool,
     pub has_certificate_error: bool,
     pub has_expiring_certificate: bool,
     /// `None` unless a class is on disk.
@@ -73,6 +77,16 @@ pub struct Reading {
     pub gauges: Gauges,
     pub shards: Vec<ShardLoad>,
     pub threads: Vec<ThreadTime>,
+    pub classes: TroubledClasses,
+}
+
+/// The patterns of the topic classes that alerts name.
+#[derive(Clone, Debug, Default)]
+pub struct TroubledClasses {
+    /// A crowded disk has lowered their limits below what their users expect (F5).
+    pub shortened: Vec<SmolStr>,
+    /// The configuration has other settings for them than the cluster (U4).
+    pub unapplied: Vec<SmolStr>,
 }
 
 /// What a node has recorded about itself.
@@ -108,6 +122,7 @@ pub struct Recorder {
     series: Series,
     busy_classes: busy_classes::BusyClasses,
     busy_threads: busy_threads::BusyThreads,
+    classes: TroubledClasses,
     alerts: Alerts,
 }
 
@@ -141,7 +156,10 @@ impl Recorder {
         self.busy_classes.push(&reading.shards, now);
         self.busy_threads.push(&reading.threads, now);
         self.series.push(reading, self.busy_threads.busiest(), now);
+        self.classes.clone_from(&reading.classes);
         let gauges = Gauges {
+            has_shortened_class: !self.classes.shortened.is_empty(),
+            has_unapplied_class: !self.classes.unapplied.is_empty(),
             has_busy_class: !self.busy_classes.patterns().is_empty(),
             has_saturated_thread: !self.busy_threads.saturated().is_empty(),
             ..reading.gauges
@@ -155,7 +173,12 @@ impl Recorder {
         Recording {
             time_ms,
             samples: self.series.last(span).cloned().collect(),
-            alerts: self.alerts.active(&self.busy_classes.patterns(), &self.busy_threads.saturated(), now),
+            alerts: self.alerts.active(
+                &self.busy_classes.patterns(),
+                &self.busy_threads.saturated(),
+                &self.classes,
+                now,
+            ),
         }
     }
 

@@ -16,7 +16,10 @@ use std::fmt;
 use std::io::{self, Read};
 
 /// The beginning of a backup file. Increase the number with any change of the format.
-pub const MAGIC: &[u8] = b"multibeam backup 5\n";
+pub const MAGIC: &[u8] = b"multibeam backup 6\n";
+
+/// The beginning of a backup that has nothing of feature level 2.
+const MAGIC_OF_LEVEL_1: &[u8] = b"multibeam backup 5\n";
 
 /// Frames have no key, so all checksums begin with this one.
 const KEY: Key = (0, 0);
@@ -32,6 +35,14 @@ pub struct Manifest {
     pub partitions: Vec<(PartitionId, Position)>,
     /// The ancestors of those partitions that have any.
     pub ancestors: BTreeMap<PartitionId, Ancestors>,
+}
+
+impl Manifest {
+    /// The bytes that precede it in a file.
+    #[must_use]
+    pub const fn magic(&self) -> &'static [u8] {
+        if self.metadata.needs_level_2() { MAGIC } else { MAGIC_OF_LEVEL_1 }
+    }
 }
 
 /// What a backup has saved or a restore has loaded.
@@ -149,11 +160,11 @@ pub fn frame(value: &impl Serialize) -> Vec<u8> {
 pub fn read_manifest(input: &mut impl Read) -> io::Result<Manifest> {
     let mut magic = Vec::new();
     input.by_ref().take(MAGIC.len() as u64).read_to_end(&mut magic)?;
-    if magic != MAGIC {
+    if magic != MAGIC && magic != MAGIC_OF_LEVEL_1 {
         let line = String::from_utf8_lossy(&magic);
         let format = line.strip_prefix("multibeam backup ").and_then(|number| number.trim().parse().ok());
         // A file that ends within the first line is cut off, and not of another format.
-        return Err(match format.filter(|_| !MAGIC.starts_with(&magic)) {
+        return Err(match format.filter(|_| magic.len() == MAGIC.len()) {
             Some(1..=4) => io::Error::other("it is from a version before 0.1.0, which this one cannot read"),
             Some(format) => io::Error::other(BadBackup::Newer(format)),
             None => io::Error::other("it is not a file of 'multibeam backup'"),

@@ -35,9 +35,9 @@ struct State {
     failed: bool,
     failures: u64,
     syncs: u64,
-    /// The free and the total bytes of the volume, if it has a limit.
-    volume: Option<(u64, u64)>,
-    /// The size of a volume that this file fills. It applies unless `volume` is set.
+    /// What it reports, whatever is written.
+    usage: Option<Usage>,
+    /// The size of a volume that this file fills. It applies unless `usage` is set.
     capacity: Option<u64>,
 }
 
@@ -182,7 +182,16 @@ impl MemoryDisk {
 
     /// Sets the free and the total bytes that the volume reports, or lets it have no limit.
     pub fn set_volume(&self, volume: Option<(u64, u64)>) {
-        self.state().volume = volume;
+        self.set_usage(volume.map(|(free_bytes, volume_bytes)| Usage {
+            file_bytes: 0,
+            free_bytes,
+            volume_bytes,
+        }));
+    }
+
+    /// As [`MemoryDisk::set_volume`], with the size that the file reports for itself.
+    pub fn set_usage(&self, usage: Option<Usage>) {
+        self.state().usage = usage;
     }
 
     /// Puts the file on a volume of this size, whose free space shrinks as the file grows. Writes never fail
@@ -305,13 +314,12 @@ impl Disk for OpenMemoryDisk {
 
     fn usage(&self) -> io::Result<Option<Usage>> {
         self.with(Access::Read, |state| {
-            let fixed = |(free_bytes, volume_bytes)| Usage { file_bytes: 0, free_bytes, volume_bytes };
             let filled = |volume_bytes: u64| {
                 // Like a real file, it takes no space where nothing was written.
                 let file_bytes = (state.written_pages.len() * PAGE_BYTES) as u64;
                 Usage { file_bytes, free_bytes: volume_bytes.saturating_sub(file_bytes), volume_bytes }
             };
-            Ok(state.volume.map(fixed).or_else(|| state.capacity.map(filled)))
+            Ok(state.usage.or_else(|| state.capacity.map(filled)))
         })
     }
 

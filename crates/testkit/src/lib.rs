@@ -27,7 +27,7 @@ pub use multibeam_proto::mutations::detects;
 /// Types of `multibeam-proto` that the simulator needs, which does not depend on that crate.
 pub mod core {
     pub use multibeam_proto::class::PartitionId;
-    pub use multibeam_proto::class::{Assessment, LIVE_PATTERN, Layout, Parent, Storage};
+    pub use multibeam_proto::class::{Assessment, LIVE_PATTERN, Layout, Parent, Storage, WhenFull};
     pub use multibeam_proto::class::{
         Class, ClassSet, OWN_PATTERN, Overflow, Pattern, Retention, built_in, built_in_with, catch_all,
     };

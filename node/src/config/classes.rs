@@ -4,13 +4,17 @@
 //! `>`, which the file may redefine. Two keys are not taken from the catch-all: `partitions`, whose default
 //! depends on the pattern, and `on_connect`, since only one class can have it.
 
+mod help;
+
+pub use help::class_settings;
+
+use super::ConfigError;
 use super::layers::Source;
 use super::limits::Setting;
-use super::{ConfigError, KeyHelp};
 use multibeam_proto::class::{
-    Class, ClassError, ClassSet, DISK_RETAIN_BYTES_MAX, DISK_RETAIN_MESSAGES_MAX, Overflow, PARTITIONS_MAX,
-    Pattern, REPLICAS_MAX, RETAIN_BYTES_MAX, RETAIN_MESSAGES_MAX, Retention, Storage, built_in_with,
-    built_in_with_disk, catch_all, default_burst, default_partitions,
+    ALL_MESSAGES, ALL_MESSAGES_BYTES, Class, ClassError, ClassFile, ClassSet, NOTICE_PATTERN, Overflow,
+    Pattern, Retention, Storage, USER_PATTERN, WhenFull, built_in_with, catch_all, default_burst,
+    default_partitions,
 };
 use serde::Deserialize;
 use std::ops::RangeInclusive;
@@ -30,6 +34,7 @@ pub(super) struct ClassTable {
     pattern: Spanned<String>,
     partitions: Option<Spanned<u64>>,
     storage: Option<Storage>,
+    when_full: Option<Spanned<WhenFull>>,
     overflow: Option<OverflowWord>,
     retain_messages: Option<Spanned<u64>>,
     retain_bytes: Option<Spanned<u64>>,
@@ -60,19 +65,10 @@ impl From<OverflowWord> for Overflow {
     }
 }
 
-/// Name of an overflow policy in the file and in output.
-#[must_use]
-pub const fn overflow_word(overflow: Overflow) -> &'static str {
-    match overflow {
-        Overflow::Gap => "gap",
-        Overflow::Conflate => "conflate",
-        Overflow::Disconnect => "disconnect",
-    }
-}
-
 /// The classes of a node whose file has none.
-pub(super) fn default_classes() -> ClassSet {
-    ClassSet::complete(built_in_with_disk()).expect("the built-in classes are valid")
+pub(super) fn default_classes() -> (ClassSet, ClassFile) {
+    let source = Source { layers: &Default::default(), origins: &Default::default() };
+    class_set(&[], None, source).expect("the built-in classes are valid")
 }
 
 /// Combines the classes of the file with the built-in ones. `storage` is the top-level key, which sets that
@@ -81,18 +77,85 @@ pub(super) fn class_set(
     tables: &[ClassTable],
     storage: Option<Storage>,
     source: Source<'_>,
-) -> Result<ClassSet, ConfigError> {
+) -> Result<(ClassSet, ClassFile), ConfigError> {
     let patterns = patterns(tables, source)?;
-    let mut everything = catch_all();
-    everything.storage = storage.unwrap_or(everything.storage);
+    let table_of = |pattern: &str| Some(&tables[patterns.iter().position(|it| it.as_str() == pattern)?]);
+    let mut classes =
+        inherit(tables, &patterns, storage.unwrap_or(Storage::Disk), source)?.configured().to_vec();
+    let mut shortening_by_default = Vec::new();
+    for class in &mut classes {
+        let own = table_of(class.pattern.as_str());
+        if set_disk_defaults(class, own, table_of(">"), storage, source)? == WhenFullIs::Default {
+            shortening_by_default.push(class.pattern.clone());
+        }
+    }
+    let set = ClassSet::complete(classes.clone()).map_err(|error| locate(tables, &error, source))?;
+    let is_stated = !tables.is_empty() || storage.is_some();
+    let mut file = ClassFile { shortening_by_default, is_stated, ..ClassFile::stating(classes) };
+    // This fails for limits that only a disk allows, so no cluster has had them in memory.
+    if let Ok(former) = inherit(tables, &patterns, storage.unwrap_or(Storage::Memory), source) {
+        file.at_level_1 = former.configured().to_vec();
+    }
+    Ok((set, file))
+}
+
+/// The classes with the keys that they inherit from the catch-all, which has this storage unless its table
+/// says otherwise.
+fn inherit(
+    tables: &[ClassTable],
+    patterns: &[Pattern],
+    storage: Storage,
+    source: Source<'_>,
+) -> Result<ClassSet, ConfigError> {
+    let mut everything = Class { storage, ..catch_all() };
     if let Some(at) = patterns.iter().position(Pattern::is_everything) {
         everything = tables[at].class(&patterns[at], &everything, source)?;
     }
     let classes =
-        tables.iter().zip(&patterns).map(|(table, pattern)| table.class(pattern, &everything, source));
+        tables.iter().zip(patterns).map(|(table, pattern)| table.class(pattern, &everything, source));
     let classes: Vec<Class> = classes.collect::<Result<_, _>>()?;
     ClassSet::with_defaults(classes, built_in_with(everything))
         .map_err(|error| locate(tables, &error, source))
+}
+
+/// Whether a class shortens its topics only because the file says nothing.
+#[derive(PartialEq, Eq)]
+enum WhenFullIs {
+    Default,
+    Decided,
+}
+
+/// Sets the limits and `when_full` of a class on disk (F1, F4). `own` is its table, `everything` that of the
+/// catch-all, and `storage` the top-level key.
+fn set_disk_defaults(
+    class: &mut Class,
+    own: Option<&ClassTable>,
+    everything: Option<&ClassTable>,
+    storage: Option<Storage>,
+    source: Source<'_>,
+) -> Result<WhenFullIs, ConfigError> {
+    let pattern = class.pattern.as_str();
+    let stated = own.and_then(|table| table.when_full.as_ref());
+    if class.storage == Storage::Memory {
+        let detail =
+            format!("{pattern}: when_full is only for classes on disk; remove it, or set storage = \"disk\"");
+        return stated.map_or(Ok(WhenFullIs::Decided), |word| Err(source.error(word.span().start, detail)));
+    }
+    let is_internal = pattern.starts_with('$') && pattern != NOTICE_PATTERN;
+    let tables = || own.into_iter().chain(everything);
+    let states_limits = tables().any(|table| table.retain_messages.is_some() || table.retain_bytes.is_some());
+    if !(states_limits || is_internal || class.overflow == Overflow::Conflate) {
+        class.retain.messages = ALL_MESSAGES;
+        class.retain.bytes = ALL_MESSAGES_BYTES;
+    }
+    let states_disk = storage.is_some() || tables().any(|table| table.storage.is_some());
+    let decided = stated
+        .map(|word| *word.get_ref())
+        .or((is_internal || pattern == USER_PATTERN).then_some(WhenFull::Refuse))
+        .or(everything.and_then(|table| Some(*table.when_full.as_ref()?.get_ref())))
+        .or(states_disk.then_some(WhenFull::Refuse));
+    class.when_full = decided.unwrap_or(WhenFull::Shorten);
+    Ok(if decided.is_some() { WhenFullIs::Decided } else { WhenFullIs::Default })
 }
 
 /// The pattern of each table. Fails if an earlier pattern covers a later one.
@@ -244,116 +307,6 @@ fn locate(tables: &[ClassTable], error: &ClassError, source: Source<'_>) -> Conf
     };
     let table = tables.iter().rfind(|table| table.pattern.get_ref() == pattern).or(tables.last());
     source.error(table.map_or(0, |table| table.key_at(key)), format!("{error}{advice}"))
-}
-
-/// The keys of a `[[class]]` table, in the order of the documentation.
-#[must_use]
-pub fn class_settings() -> Vec<KeyHelp> {
-    let everything = catch_all();
-    let setting =
-        |key, default: &str, values: String, help| KeyHelp { key, default: default.to_owned(), values, help };
-    let range = |max: u64| format!("1 to {max}");
-    let retained = |memory: u32, disk: u32| format!("1 to {memory}, or to {disk} on disk");
-    let low = RETAIN_SECONDS.start();
-    let high = RETAIN_SECONDS.end();
-    vec![
-        setting(
-            "pattern",
-            "required",
-            "a pattern".to_owned(),
-            "The pattern of the topics that belong to this class. A topic belongs to the first class that \
-             matches it.",
-        ),
-        setting(
-            "partitions",
-            "16 if the pattern has a key, otherwise 1",
-            range(PARTITIONS_MAX.into()),
-            "The least number of partitions, the ordered logs across which the topics of the class are \
-             spread by key. It is not inherited. Raising it splits each partition into the same number, and \
-             keeps all messages. Lowering it has no effect on a running cluster, because partitions \
-             never merge.",
-        ),
-        setting(
-            "storage",
-            everything.storage.label(),
-            "`memory`, `disk`".to_owned(),
-            "Where the messages are kept. The built-in classes `user.{id}.msg` and `$.{key}.>` are on disk. \
-             With `disk`, a publish is acknowledged only after every in-sync replica has synced it, and \
-             messages survive a restart or a power loss of all nodes. A change to `disk` keeps the stored \
-             messages, and a change to `memory` discards them.",
-        ),
-        setting(
-            "overflow",
-            overflow_word(everything.overflow),
-            "`gap`, `conflate`, `disconnect`".to_owned(),
-            "What happens to a subscriber that falls too far behind. With `gap`, it is told which messages \
-             it missed. With `conflate`, it gets only the newest message, and with `disconnect`, its \
-             connection is closed.",
-        ),
-        setting(
-            "retain_messages",
-            &everything.retain.messages.to_string(),
-            retained(RETAIN_MESSAGES_MAX, DISK_RETAIN_MESSAGES_MAX),
-            "Maximum number of messages that are retained per topic. The oldest are evicted first, once they \
-             are older than `burst_seconds`.",
-        ),
-        setting(
-            "retain_bytes",
-            &everything.retain.bytes.to_string(),
-            retained(RETAIN_BYTES_MAX, DISK_RETAIN_BYTES_MAX),
-            "Maximum size in bytes of the messages that are retained per topic. The oldest are evicted \
-             first, once they are older than `burst_seconds`.",
-        ),
-        setting(
-            "retain_seconds",
-            &everything.retain.age.unwrap_or_default().as_secs().to_string(),
-            format!("{low} to {high}, or `\"none\"`"),
-            "Maximum age of retained messages, in seconds. With `\"none\"`, the class keeps messages of any \
-             age. In memory, a message that was published with QoS 0 is only kept for `burst_seconds`.",
-        ),
-        setting(
-            "burst_seconds",
-            &everything.retain.burst.as_secs().to_string(),
-            format!("0 to {BURST_SECONDS_MAX}"),
-            "For this long, a topic keeps messages beyond `retain_messages` and `retain_bytes`, up to 64 MiB \
-             in all, so that subscribers can catch up after a burst. It is 0 in a class that conflates.",
-        ),
-        setting(
-            "on_connect",
-            "false",
-            "`true`, `false`".to_owned(),
-            "Whether this class carries the system messages that a client can ask for when it connects. \
-             Only one class may set this, and it must have a single partition.",
-        ),
-        setting(
-            "clients_publish",
-            "true",
-            "`true`, `false`".to_owned(),
-            "Whether clients may publish to the topics of this class. If `false`, only back ends and the \
-             admin server may.",
-        ),
-        setting(
-            "hide_sender",
-            "false",
-            "`true`, `false`".to_owned(),
-            "Whether the sender is removed from messages before they are stored and delivered. The sender \
-             is the subject of the publisher's token.",
-        ),
-        setting(
-            "replicas",
-            &everything.replicas.to_string(),
-            range(REPLICAS_MAX.into()),
-            "Number of nodes that store each partition, including its leader. Clients can connect to any \
-             node, whether or not it stores the partition.",
-        ),
-        setting(
-            "min_in_sync",
-            &everything.min_in_sync.to_string(),
-            "1 to `replicas`".to_owned(),
-            "Number of replicas that must have a message before its publish is acknowledged. It applies to \
-             clusters of at least three nodes.",
-        ),
-    ]
 }
 
 #[cfg(test)]

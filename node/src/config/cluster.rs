@@ -5,7 +5,7 @@ use super::layers::Source;
 use super::limits::Setting;
 use super::{ConfigError, KeyHelp};
 use multibeam_consensus::Settings;
-use multibeam_proto::class::Pattern;
+use multibeam_proto::class::{ClassFile, Pattern};
 use multibeam_proto::cluster::ClusterConfig;
 use multibeam_proto::cluster::WEIGHT_MAX;
 use multibeam_proto::shard::ShardConfig;
@@ -119,6 +119,11 @@ impl Default for ClusterSettings {
 }
 
 impl ClusterSettings {
+    /// The default settings, with the classes of a file.
+    pub(super) fn with_classes(classes: ClassFile) -> Self {
+        Self { times: ClusterConfig { classes, ..ClusterConfig::default() }, ..Self::default() }
+    }
+
     /// Whether the node is part of a cluster with other nodes.
     #[must_use]
     pub const fn is_configured(&self) -> bool {
@@ -141,7 +146,13 @@ impl ClusterSettings {
     /// clients.
     #[must_use]
     pub fn cluster_config(&self, shard: &ShardConfig) -> ClusterConfig {
-        let classes = shard.classes.configured().to_vec();
+        // A program that embeds a node may have replaced the classes after the file was read.
+        let is_from_file = self.times.classes.classes == shard.classes.configured();
+        let classes = if is_from_file {
+            self.times.classes.clone()
+        } else {
+            ClassFile::stating(shard.classes.configured().to_vec())
+        };
         // The last client that is redirected needs some time to connect elsewhere.
         let close_after = shard.goaway_spread + Duration::from_secs(2);
         ClusterConfig { classes, close_after, ..self.times.clone() }
@@ -483,7 +494,7 @@ mod tests {
 
     #[test]
     fn each_numeric_setting_is_applied_and_has_a_range() {
-        let default = ClusterSettings::default();
+        let default = parse("").unwrap().cluster;
         for setting in cluster_settings() {
             let Some((low, high)) = setting.values.split_once(" to ") else { continue };
             let parsed = |value: u64| parse(&format!("[cluster]\n{} = {value}\n", setting.key));

@@ -108,7 +108,9 @@ impl ConfigFile {
         config.shard.connection_events = self.connection_events;
         config.tls = self.tls.map(|tls| tls.settings(source)).transpose()?;
         config.origins = self.websocket.origins;
-        config.shard.classes = Arc::new(class_set(&self.class, self.storage, source)?);
+        let (classes, class_file) = class_set(&self.class, self.storage, source)?;
+        config.shard.classes = Arc::new(classes);
+        config.cluster.times.classes = class_file;
         self.auth.apply(source, config)?;
         super::listeners::apply(self.listener, self.require, source, config)?;
         self.cluster.apply(source, &mut config.cluster)?;

@@ -6,6 +6,7 @@
 
 use super::ConfigError;
 use super::keys::{Form, Key, keys, nearest};
+use super::paths::{BadPath, Bases, resolve_all};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fmt;
@@ -110,6 +111,8 @@ struct Layer {
 #[derive(Debug, Default)]
 pub(super) struct Layers {
     layers: Vec<Layer>,
+    /// The home directory of the user, if it is known.
+    home: Option<PathBuf>,
 }
 
 impl Layers {
@@ -122,7 +125,8 @@ impl Layers {
     ) -> Result<Self, ConfigError> {
         // Templates of containers leave a variable empty if they have no value for it.
         let variable = |name: &str| environment(name).filter(|value| !value.is_empty());
-        let mut layers = Self::default();
+        let home = variable("HOME").map(PathBuf::from).filter(|home| home.is_absolute());
+        let mut layers = Self { layers: Vec::new(), home };
         if let Some(path) = path.map(PathBuf::from).or_else(|| variable(CONFIG_VARIABLE).map(PathBuf::from)) {
             match std::fs::read_to_string(&path) {
                 Ok(text) => layers.push(Origin::File { path, line: 1 }, &text),
@@ -143,7 +147,7 @@ impl Layers {
         self.layers.push(Layer { origin, text: indent + text });
     }
 
-    /// One table with the values of all layers.
+    /// One table with the values of all layers, in which the paths are resolved.
     pub(super) fn merge(&self) -> Result<DeTable<'_>, ConfigError> {
         let mut merged = DeTable::new();
         for layer in &self.layers {
@@ -152,6 +156,11 @@ impl Layers {
                 DeTable::parse(&layer.text).map_err(|error| layer.malformed(&error))?.into_inner(),
             );
         }
+        let bases_at = |at| Bases { folder: self.at(at).folder(), home: self.home.as_deref() };
+        resolve_all(&mut merged, "", &bases_at).map_err(|BadPath { at, detail }| ConfigError::Invalid {
+            origin: self.at(at).origin(at),
+            detail,
+        })?;
         Ok(merged)
     }
 
@@ -190,6 +199,12 @@ fn merge<'a>(lower: &mut DeTable<'a>, upper: DeTable<'a>) {
 }
 
 impl Layer {
+    /// The folder of its file. A pipe has none.
+    fn folder(&self) -> Option<&Path> {
+        let Origin::File { path, .. } = &self.origin else { return None };
+        path.parent().filter(|_| path.is_file())
+    }
+
     /// Line number of the byte `at`, from 1.
     fn line(&self, at: usize) -> usize {
         self.text.bytes().take(at).filter(|&byte| byte == b'\n').count() + 1

@@ -11,6 +11,7 @@
 
 use crate::config::{Change, ReloadError};
 use crate::control::backups::{Backups, PageResult};
+use crate::control::class_states::ShortenedClass;
 use crate::control::estimates::ESTIMATE_MAX;
 use crate::control::monitoring::{Monitoring, Overviews, Recordings};
 use crate::control::operator::{
@@ -96,6 +97,7 @@ pub enum Request {
     ApplyClasses(Vec<Class>, Vec<Pattern>, Reply<ChangeResult<Option<PlanId>, ClassesError>>),
     AssessClasses(Vec<Class>, Vec<Pattern>, Reply<Result<Assessment, ClassesError>>),
     ClassChange(Option<PlanId>, Reply<ClassChange>),
+    ShortenedClasses(Reply<Vec<ShortenedClass>>),
     CancelClassChange(Reply<ChangeResult<ClassChange, ClassesError>>),
     Recover(RecoverOptions, Reply<ChangeResult<RecoveryReport, RecoverError>>),
     Restore(Backup, Reply<ChangeResult<RestoreReport, RestoreError>>),
@@ -212,6 +214,9 @@ async fn serve<P: Platform>(server: Rc<RequestServer<P>>, mut requests: mpsc::Re
             ),
             Request::ClassChange(plan, reply) => {
                 answer_later(&server.platform, async move { own.operator.class_change(plan).await }, reply)
+            }
+            Request::ShortenedClasses(reply) => {
+                answer_later(&server.platform, async move { own.operator.shortened_classes().await }, reply)
             }
             Request::CancelClassChange(reply) => {
                 changes.start(async move { own.operator.cancel_class_change().await }, reply)

@@ -10,6 +10,7 @@ mod leadership;
 use crate::control::backups::Backups;
 use crate::control::balance::Balancer;
 use crate::control::base::Base;
+use crate::control::class_states::ClassStates;
 use crate::control::drain::Drain;
 use crate::control::estimates::Estimates;
 use crate::control::fences::Fences;
@@ -29,7 +30,6 @@ use events::EventLog;
 use leadership::LeaderWatch;
 use multibeam_consensus::{ProposeError, Role, Rpc, Store};
 use multibeam_proto::Time;
-use multibeam_proto::class::Class;
 use multibeam_proto::cluster::{Action, Isolation, LinkReport, Output};
 use multibeam_wire::link::{DiskId, Epoch, LinkPayload};
 use std::cell::{Cell, RefCell};
@@ -69,6 +69,7 @@ pub(super) struct Parts<P: Platform> {
     pub(super) backups: Rc<Backups<P>>,
     pub(super) logs: Rc<StoredLogs<P>>,
     pub(super) estimates: Rc<Estimates<P>>,
+    pub(super) class_states: Rc<ClassStates<P>>,
     pub(super) monitoring: Rc<Monitoring<P>>,
 }
 
@@ -81,13 +82,12 @@ pub(super) struct Counters {
 }
 
 impl<P: Platform> Membership<P> {
-    /// `classes` are those of the configuration file. The node logs a warning if the cluster has other ones.
-    pub(super) fn new(base: &Rc<Base<P>>, parts: Parts<P>, classes: Vec<Class>) -> Self {
+    pub(super) fn new(base: &Rc<Base<P>>, parts: Parts<P>) -> Self {
         Self {
             base: Rc::clone(base),
             parts,
             leadership: RefCell::default(),
-            events: RefCell::new(EventLog::new(base.id().to_owned(), classes)),
+            events: RefCell::new(EventLog::new(base.id().to_owned())),
             encoded_metadata: RefCell::default(),
             proposals: Cell::default(),
             times_isolated: Cell::default(),

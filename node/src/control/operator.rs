@@ -3,6 +3,7 @@
 mod backup;
 mod bootstrap;
 mod classes;
+mod configured;
 mod progress;
 mod recovery;
 mod removal;
@@ -12,12 +13,14 @@ pub use backup::{RestoreError, RestoreReport};
 pub(super) use bootstrap::resume as resume_bootstrap;
 pub use bootstrap::{BootstrapError, Bootstrapped};
 pub use classes::{ClassChange, ClassChangeState, ClassesError};
+pub(super) use configured::ClassFollower;
 pub use progress::{DrainProgress, DrainState, MayStop, UnknownNode};
 pub use recovery::{RecoverError, RecoverOptions, RecoveryReport};
 pub use removal::{AbandonError, DrainError, RemoveError};
 pub use revocations::RevokeError;
 
 use crate::control::base::Base;
+use crate::control::class_states::ClassStates;
 use crate::control::drain::Drain;
 use crate::control::estimates::Estimates;
 use crate::control::lease::Lease;
@@ -44,5 +47,6 @@ pub struct Operator<P: Platform> {
     pub(super) membership: Rc<Membership<P>>,
     pub(super) logs: Rc<StoredLogs<P>>,
     pub(super) estimates: Rc<Estimates<P>>,
+    pub(super) class_states: Rc<ClassStates<P>>,
     pub(super) monitoring: Rc<Monitoring<P>>,
 }

@@ -11,6 +11,7 @@ pub use metrics::{ClusterMetric, ClusterMetrics, LeaseStatus};
 pub use status::{ClusterStatus, LinkStatus, MemberStatus, VoterStatus};
 
 use crate::control::base::Base;
+use crate::control::class_states::ClassStates;
 use crate::control::clock::WallClock;
 use crate::control::drain::Drain;
 use crate::control::lease::Lease;
@@ -33,6 +34,7 @@ pub(super) struct Reporter<P: Platform> {
     pub(super) drain: Rc<Drain<P>>,
     pub(super) standing: Rc<OwnStanding<P>>,
     pub(super) membership: Rc<Membership<P>>,
+    pub(super) class_states: Rc<ClassStates<P>>,
     pub(super) storage: StorageWatch,
     pub(super) monitor: Option<Monitor>,
 }

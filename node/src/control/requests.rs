@@ -54,6 +54,10 @@ pub(super) const BACKUP_PAGE: u16 = OWN_KINDS + 13;
 /// [`multibeam_proto::class::NodeEstimate`], or empty.
 pub(super) const ESTIMATE: u16 = OWN_KINDS + 14;
 
+/// From feature level 2 on, a node asks another one for its `ClassReport`, with no bytes. The answer is that,
+/// or empty.
+pub(super) const CLASS_REPORT: u16 = OWN_KINDS + 15;
+
 /// How many clients should leave, the client addresses of the nodes that they should use, and the addresses
 /// and free capacity of the other nodes.
 pub(super) type LoadAnswer = (u32, Arc<[SmolStr]>, SpareCapacity);

@@ -6,6 +6,7 @@ use crate::control::clock::WallClock;
 use crate::control::disk::DiskReporter;
 use crate::control::membership::Membership;
 use crate::control::monitoring::Monitoring;
+use crate::control::operator::ClassFollower;
 use crate::control::report::Reporter;
 use crate::control::tickets::TicketKeys;
 use crate::platform::Platform;
@@ -24,6 +25,7 @@ pub(super) struct Ticker<P: Platform> {
     pub(super) monitoring: Rc<Monitoring<P>>,
     pub(super) membership: Rc<Membership<P>>,
     pub(super) reporter: Rc<Reporter<P>>,
+    pub(super) class_follower: Rc<ClassFollower<P>>,
 }
 
 impl<P: Platform> Ticker<P> {
@@ -50,6 +52,7 @@ impl<P: Platform> Ticker<P> {
                 // The age of the last quorum acknowledgement changes without a notification.
                 self.membership.update_consensus();
                 self.tickets.rotate();
+                self.class_follower.check_if_due(now);
                 self.monitoring.record_if_due(|time_ms| self.reporter.reading(time_ms));
                 self.membership.log_slow_replicas(now);
                 if !has_cursor_ahead && base.total(Stat::CursorsAhead) > 0 {

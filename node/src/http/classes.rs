@@ -45,6 +45,11 @@ pub(super) async fn sets(State(admin): State<Admin>) -> Result<Response, Problem
     Ok(ok(&PartitionSetInfo::all(&*present(&admin)?)))
 }
 
+/// `GET /classes/shortened`: answers with the lowest limits of each class that a crowded disk has shortened.
+pub(super) async fn shortened(State(admin): State<Admin>) -> Result<Response, Problem> {
+    Ok(ok(&admin.cluster.ask(Request::ShortenedClasses).await.map_err(Problem::unavailable)?))
+}
+
 /// `GET /classes/topic`: answers with the class and the partition of a topic.
 pub(super) async fn topic(
     State(admin): State<Admin>,

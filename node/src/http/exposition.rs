@@ -109,6 +109,19 @@ fn write_storage(out: &mut Writer, storage: &StorageWatch) {
             "Bytes that the file of messages takes on its volume. Space that retention has freed inside \
              of it is used again.",
         ),
+        (
+            "disk_used_bytes",
+            GAUGE,
+            metrics.used_bytes,
+            "Bytes of that file that are in use. Above half of multibeam_disk_capacity_bytes, the largest \
+             topics are shortened.",
+        ),
+        (
+            "disk_capacity_bytes",
+            GAUGE,
+            metrics.capacity_bytes,
+            "Bytes that the file of messages could have: its size and the free space, less the reserve.",
+        ),
         ("disk_free_bytes", GAUGE, usage.free_bytes, "Free bytes on the volume of the data directory."),
         (
             "disk_volume_bytes",
@@ -506,6 +519,8 @@ multibeam_c_total 4
             "role{role=\"stopped\"} 0",
             "write_seconds 0.000015",
             "clock_error_seconds 0.019",
+            "class_shortened{class=\">\"} 1",
+            "classes_not_applied 0",
             "term 8",
             "lag 11",
         ];

@@ -16,7 +16,7 @@ mod systemd;
 mod version;
 
 pub use backend::BackendClient;
-pub use data_dir::{DataDir, DiskFile};
+pub use data_dir::{DataDir, DiskFile, Volatile};
 pub use descriptors::{CONNECTIONS_FEW, TooFewDescriptors, connections_fitting, raise_descriptor_limit};
 pub use links::OsLinkThread;
 pub use mailbox::{Bell, Mailboxes, RingMailbox};
@@ -123,6 +123,10 @@ pub fn serve(
     let node = tasks.spawn_local(async move {
         let platform = OsPlatform::open_with(&config.data_dir, config.cluster.times.feature_level, own)
             .map_err(ServeError::DataDir)?;
+        if let Some(volatile) = Volatile::of(&config.data_dir) {
+            let data_dir = config.data_dir.display();
+            tracing::warn!(%data_dir, "{}; {}", volatile.consequence(), volatile.remedy());
+        }
         platform.inner.sockets_max.set(sockets_max);
         platform.handle_signals().map_err(ServeError::Signals)?;
         if let Some(reload) = &config.reload {

@@ -1,14 +1,11 @@
 //! The files of the message store in the data directory: what a start requires of them, and what an operator
 //! is told to do.
 
-use crate::config::NodeConfig;
+use crate::config::{CONSENSUS_FILE, NodeConfig};
 use crate::platform::Platform;
 use multibeam_store::{Disk, StorageError};
 use std::io;
 use std::path::PathBuf;
-
-/// The file of the consensus, without which the messages belong to no cluster.
-pub const CONSENSUS_FILE: &str = "consensus";
 
 pub const JOURNAL_FILE: &str = "journal";
 pub const MESSAGES_FILE: &str = "messages";

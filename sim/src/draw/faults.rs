@@ -180,3 +180,19 @@ pub(super) fn add_disk_faults(plan: &mut Plan, random: &mut Random) {
         plan.faults.push((at_ms, FaultEvent::Node(fault)));
     }
 }
+
+/// In a quarter of the plans, the disks of some nodes or of all are crowded for some seconds.
+pub(super) fn add_crowded_disks(plan: &mut Plan) {
+    let random = &mut Random::new(plan.seed, "crowded disks");
+    if !random.chance(25) {
+        return;
+    }
+    let nodes = plan.cluster.nodes;
+    let times = Times::of(&plan.cluster);
+    let first = if random.chance(50) { 0 } else { random.length(0..=nodes - 1) };
+    let at_ms = times.quiet_ms + random.range(0..=times.faults_ms / 3);
+    let for_ms = random.range(times.faults_ms / 3..=times.faults_ms);
+    plan.faults.extend(
+        (first..nodes).map(|node| (at_ms, FaultEvent::Node(NodeFault::DiskCrowded { node, for_ms }))),
+    );
+}

@@ -74,7 +74,7 @@ fn distinct_subscriptions(plan: &Plan, subscriber: usize, random: &mut Random) -
 pub(super) fn add_mqtt(plan: &mut Plan, random: &mut Random) {
     for index in 1..plan.workload.publishers.len() {
         if index == 2 || (!plan.posts(index) && random.chance(40)) {
-            publish_with_mqtt(plan, index, random);
+            publish_with_mqtt(plan, index, random.pick(&[0, 1, 1, 1, 2, 2]), random);
         }
     }
     let count = plan.workload.subscribers.len();
@@ -106,8 +106,18 @@ fn add_outage(plan: &mut Plan, random: &mut Random) {
     plan.faults.extend(faults.into_iter().map(|fault| (QUIET_MS, FaultEvent::Node(fault))));
 }
 
-fn publish_with_mqtt(plan: &mut Plan, index: usize, random: &mut Random) {
-    let qos = random.pick(&[0, 1, 1, 1, 2, 2]);
+/// Lets the last publisher send with QoS 0, while the first one waits for its acknowledgements. The others
+/// may be slower, so that their syncs do not at once take each message with QoS 0 along.
+pub(super) fn add_mixed_qos(plan: &mut Plan, random: &mut Random) {
+    let last = plan.workload.publishers.len() - 1;
+    if last > 0 {
+        let slowdown = random.pick(&[1, 10]);
+        plan.workload.publishers[..last].iter_mut().for_each(|publisher| publisher.pause_ms *= slowdown);
+        publish_with_mqtt(plan, last, 0, random);
+    }
+}
+
+fn publish_with_mqtt(plan: &mut Plan, index: usize, qos: u8, random: &mut Random) {
     let knobs = MqttKnobs {
         is_version_5: random.chance(50),
         qos,

@@ -1,12 +1,12 @@
 //! Draws a production plan: the settings that users run, three replicas, and the faults that the guarantees
-//! promise to survive.
+//! promise to survive. Some have a standalone node instead.
 
 use super::cluster::{self, failover_ms};
 use super::features::{self, Feature};
 use super::{Times, class_changes, disasters, faults, hostile, interfaces, workload};
 use crate::plan::{
-    ClassChange, ClientFault, ClientKnobs, FaultEvent, Interface, Network, Plan, Procedure, PublisherPlan,
-    Settings, Target, Workload, aged,
+    ClassChange, ClientFault, ClientKnobs, FaultEvent, Interface, Network, NodeFault, Plan, Procedure,
+    PublisherPlan, Settings, Target, Workload, aged,
 };
 use crate::random::Random;
 
@@ -37,12 +37,19 @@ pub(super) fn draw(seed: u64) -> Plan {
     let random = &mut Random::new(seed, "production");
     let nodes = random.pick(&[3, 3, 3, 3, 3, 3, 3, 3, 3, 4, 4, 5, 5, 5, 9]);
     let settings = settings(random);
-    let is_on_disk = random.chance(40);
+    if Feature::Cluster.draw(seed, 85).is_none() {
+        return standalone(seed, random);
+    }
+    let is_on_disk = random.chance(60);
     // The default is the number of cores.
     let shards = if nodes == 3 { random.pick(&[1, 1, 2, 2, 2, 4, 4, 8]) } else { random.pick(&[1, 1, 2]) };
     let is_aged = shards <= aged::SHARDS_MAX && nodes <= 5 && Feature::Age.draw(seed, 25).is_some();
     let mut settings = if is_aged { aged::settings() } else { settings };
-    if is_on_disk {
+    if !is_on_disk {
+        settings.set("the plan", "storage", "memory");
+    } else if is_aged || random.chance(15) {
+        // These classes refuse. The bursts of an aged plan are shorter than its faults, and a class that
+        // shortens would free messages with QoS 0 meanwhile.
         settings.set("the plan", "storage", "disk");
     }
     settings.set("the plan", "shards", &shards.to_string());
@@ -50,6 +57,34 @@ pub(super) fn draw(seed: u64) -> Plan {
     add_machines(&mut plan, random);
     add_workload(&mut plan, random);
     add_faults(&mut plan, is_on_disk, random);
+    plan
+}
+
+/// A node with default settings and without a cluster. It gets messages of each QoS, loses its power, and
+/// often has a disk that fills, or other classes after a start.
+fn standalone(seed: u64, random: &mut Random) -> Plan {
+    let mut settings = Settings::default();
+    settings.set("the plan", "shards", random.pick(&["1", "2", "2", "4"]));
+    let mut plan = Plan::with_settings(seed, settings, 1);
+    add_network_and_kernel(&mut plan, random);
+    add_workload(&mut plan, random);
+    interfaces::add_mixed_qos(&mut plan, random);
+    let times = Times::of(&plan.cluster);
+    let node = 0;
+    let mut faults = Vec::new();
+    plan.edits_classes = random.chance(50);
+    for _ in 0..random.range(2..=3) {
+        let at_ms = times.quiet_ms + random.range(500..=times.faults_ms - 1_000);
+        if plan.edits_classes {
+            use ClassChange::{MorePartitions, MoreSessionPartitions, OwnClass};
+            let change = random.pick(&[OwnClass, MorePartitions, MoreSessionPartitions]);
+            faults.push((at_ms - 1, NodeFault::Classes { node, topic: random.length(0..=99), change }));
+        }
+        faults.push((at_ms, NodeFault::PowerLoss { node, for_ms: random.pick(&[0, 200, 800]) }));
+    }
+    plan.faults.extend(faults.into_iter().map(|(at_ms, fault)| (at_ms, FaultEvent::Node(fault))));
+    faults::add_disk_faults(&mut plan, random);
+    faults::add_crowded_disks(&mut plan);
     plan
 }
 
@@ -78,6 +113,10 @@ fn add_machines(plan: &mut Plan, random: &mut Random) {
     if plan.cluster.sync_ms == 0 {
         plan.cluster.sync_ms = random.pick(&[0, 2, 10]);
     }
+    add_network_and_kernel(plan, random);
+}
+
+fn add_network_and_kernel(plan: &mut Plan, random: &mut Random) {
     let latency_ms_max = random.pick(&[1, 2, 5, 10]);
     plan.network = Network {
         tick_ms: random.pick(&[1, 2, 2]),
@@ -92,7 +131,7 @@ fn add_machines(plan: &mut Plan, random: &mut Random) {
 
 fn add_workload(plan: &mut Plan, random: &mut Random) {
     let nodes = plan.cluster.nodes;
-    // With the default settings, only the inboxes of users are on disk, so the workload needs one.
+    // With `storage = "memory"`, only the inboxes of users are on disk, so the workload needs one.
     let has_inbox = |workload: &Workload| workload.topics.iter().any(|topic| topic.starts_with("user."));
     let workload = std::iter::repeat_with(|| workload::workload(random, false)).find(has_inbox);
     plan.workload = Workload {
@@ -192,6 +231,9 @@ fn add_faults(plan: &mut Plan, is_on_disk: bool, random: &mut Random) {
         plan.cluster.stranger = plan.routine.iter().any(|it| matches!(it, Procedure::Duplicate { .. }));
     }
     faults::add_disk_faults(plan, random);
+    if !plan.is_aged {
+        faults::add_crowded_disks(plan);
+    }
     if let Some(mut random) = Feature::ClassChanges.draw(plan.seed, 50) {
         use ClassChange::{Key, MorePartitions, MoreSessionPartitions, OwnClass, ToDisk};
         // The model of an aged plan has to know which topics the budget for memory evicts.

@@ -7,7 +7,7 @@ use crate::clients::scenarios::{devices, journal, rooms};
 use crate::plan::{
     ClassChange, ClassPlan, ClusterPlan, Duty, HostKnobs, Interface, LastingKind, Network, NodeKnobs,
     OverflowPlan, PROBE_PARTITIONS, PROBE_PATTERN, Plan, StoreKnobs, SubscriberPlan, Target,
-    USERS_BYTES_SCARCE,
+    USERS_BYTES_SCARCE, class_of,
 };
 use crate::random::Random;
 use multibeam_testkit::core::{LIVE_PATTERN, OWN_PATTERN};
@@ -39,6 +39,8 @@ pub(super) fn draw(seed: u64) -> Plan {
     if let Some(mut random) = Feature::Disk.draw(seed, 67) {
         add_store(&mut plan, &mut random);
         faults::add_disk_faults(&mut plan, &mut random);
+        add_floors(&mut plan, &mut Random::new(seed, "floors"));
+        faults::add_crowded_disks(&mut plan);
     }
     add_further_class_changes(&mut plan, &mut Random::new(seed, "further class changes"));
     make_room(&mut plan);
@@ -185,6 +187,15 @@ fn add_store(plan: &mut Plan, random: &mut Random) {
         check_interval_ms: random.pick(&[2_000, 1 << 40]),
         topics_max: random.pick(&[Some(2), Some(2), Some(40), None]),
     });
+}
+
+/// Lets half of the workload's classes on disk shorten their topics.
+fn add_floors(plan: &mut Plan, random: &mut Random) {
+    for topic in &plan.workload.topics {
+        let class = class_of(&plan.node.classes, topic);
+        let class = &mut plan.node.classes[class];
+        class.shortens = class.is_on_disk && random.chance(50);
+    }
 }
 
 /// Raises the limits that the features of a plan could not work with at all, or only at a great cost in

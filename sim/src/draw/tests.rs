@@ -20,17 +20,19 @@ fn percent(plans: &[&Plan], has: impl Fn(&Plan) -> bool) -> usize {
 fn half_of_the_plans_are_production_plans_with_three_replicas_and_random_faults() {
     let plans = of_kind(PlanKind::Production);
     assert_eq!(plans.len(), PLANS.len() / 2);
+    assert!((10..=20).contains(&percent(&plans, |plan| plan.cluster.nodes == 1)));
+    assert!((28..=38).contains(&percent(&plans, |plan| !plan.node.classes.last().unwrap().is_on_disk)));
     for plan in &plans {
         assert!(
             plan.node_config().shard.classes.iter().all(|(_, class)| class.replicas == 3),
             "seed {}",
             plan.seed
         );
-        assert!(plan.cluster.nodes >= 3, "seed {}", plan.seed);
+        assert!(plan.cluster.nodes != 2, "seed {}", plan.seed);
         assert!(plan.has_fault(|_| true), "seed {}", plan.seed);
     }
     assert!(percent(&plans, |plan| plan.node.shards >= 4) >= 15);
-    assert!(percent(&plans, |plan| plan.cluster.nodes == 9) >= 4);
+    assert!(percent(&plans, |plan| plan.cluster.nodes == 9) >= 3);
     assert!(percent(&plans, |plan| plan.is_aged) >= 15);
 }
 

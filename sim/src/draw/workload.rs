@@ -55,6 +55,7 @@ pub(super) fn classes(random: &mut Random, retain: &[u32]) -> Vec<ClassPlan> {
         age_ms: random.pick(&[None, None, None, Some(400), Some(1_000), Some(4_000)]),
         burst_ms: 0,
         is_on_disk: false,
+        shortens: false,
         on_connect: pattern == "sys.>",
     };
     vec![

@@ -93,6 +93,10 @@ pub enum Fact {
     StopRequested { process: Replica },
     /// A process has ended, or has left its cluster in order to end.
     ProcessEnded { process: Replica },
+    /// The process of a standalone node has ended without an orderly stop.
+    StandaloneCrashed,
+    /// The messages of a node have begun to take more than half of their volume.
+    DiskCrowded,
     /// The wall clock of a node was wrong.
     ClockWrong { node: usize },
     /// The kernel of a node has failed to accept or to register a socket.

@@ -90,8 +90,26 @@ impl Replicas {
     }
 
     /// Reads the replicas of a shard after a turn. Returns the first violation.
-    pub(super) fn observe(&mut self, shard: &Shard) -> Result<(), String> {
-        shard.replicas().try_for_each(|(id, replica)| self.observe_one(shard, id, replica))
+    pub(super) fn observe(&mut self, shard: &Shard, is_standalone: bool) -> Result<(), String> {
+        shard.replicas().try_for_each(|(id, replica)| {
+            if is_standalone {
+                self.accept_skipped(id, replica);
+            }
+            self.observe_one(shard, id, replica)
+        })
+    }
+
+    /// After a crash, a standalone node begins at the end of its reserved offsets (S4).
+    fn accept_skipped(&mut self, id: PartitionId, replica: &Replication) {
+        if replica.is_on_disk()
+            && replica.applied() > Offset(0)
+            && !self.states.contains_key(&(id, replica.own()))
+        {
+            let history = self.histories.entry((id, replica.generation())).or_default();
+            if replica.applied() > history.last && replica.leader_epoch().is_none() {
+                history.last = replica.applied();
+            }
+        }
     }
 
     fn observe_one(&mut self, shard: &Shard, id: PartitionId, replica: &Replication) -> Result<(), String> {

@@ -133,6 +133,20 @@ excuses! {
     permitted_by: "When memory is short, a topic class or a user that holds more than an equal share of the \
         memory can lose the excess.";
 
+    /// A message on disk is evicted although its class retains it, because a disk was crowded. It is not
+    /// within the floor of that class.
+    Shortened { period: Period },
+    oracles: "P3", in_production: false,
+    permitted_by: "When the messages take half of the space on a disk, the largest topics lose their oldest \
+        ones, down to the floor of their class.";
+
+    /// A message with QoS 0 that one subscriber has got is gone without a gap, because its standalone node
+    /// has crashed within ten seconds.
+    SyncDeferred { period: Period },
+    oracles: "P3", in_production: true,
+    permitted_by: "A standalone node that crashes can lose the last ten seconds of messages with QoS 0, without \
+        a gap.";
+
     /// A message has the same offset in two generations, because its partition has continued with a copy
     /// between them.
     ContinuedWithCopy { partition: u32, first: Generation, again: Generation },
@@ -282,6 +296,8 @@ impl Excuse {
                 facts.holds(Fact::MessageBudgetFull { partition }, period)
                     || facts.holds(Fact::TopicBudgetFull { partition }, period)
             }
+            Self::Shortened { period } => facts.holds(Fact::DiskCrowded, period),
+            Self::SyncDeferred { period } => facts.holds(Fact::StandaloneCrashed, period),
             Self::ContinuedWithCopy { partition, first, again } => facts.any(Period::since(0), |fact| {
                 copy_of(fact, partition).is_some_and(|next| first < next && next <= again)
             }),

@@ -326,7 +326,7 @@ impl SubscriptionLog {
         }
     }
 
-    /// Known matching messages of a partition after `last` up to `to`.
+    /// Known matching messages of a partition after `last` up to `to`, unless a crash may have taken them.
     fn between<'k>(
         &'k self,
         known: &'k Known<'_>,
@@ -337,7 +337,9 @@ impl SubscriptionLog {
         let range = (Excluded((partition, last)), Included((partition, to)));
         let messages = if last < to { Some(known.by_position.range(range)) } else { None };
         let messages = messages.into_iter().flatten().map(|((_, position), message)| (*position, *message));
-        messages.filter(|(_, (_, topic))| known.plan.wants(&self.target, *topic))
+        messages.filter(|(_, message)| {
+            known.plan.wants(&self.target, message.1) && !known.may_be_unsynced(*message)
+        })
     }
 
     /// Whether a gap covers the position: one in its partition, or one between two generations in whichever

@@ -1,7 +1,7 @@
 //! Topic classes of a plan, with a matcher of their own: oracles must not use the code that they check.
 
-use multibeam_testkit::core::Storage;
 use multibeam_testkit::core::{Class, ClassSet, Overflow, Pattern, Retention};
+use multibeam_testkit::core::{Storage, WhenFull};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +24,9 @@ pub struct ClassPlan {
     /// Every session receives its messages.
     pub on_connect: bool,
     pub is_on_disk: bool,
+    /// On disk, it has `when_full = "shorten"`.
+    #[serde(default)]
+    pub shortens: bool,
     /// Subscribers are not told the sender of a message.
     pub hides_sender: bool,
 }
@@ -50,6 +53,7 @@ impl ClassPlan {
             burst_ms: 0,
             on_connect: false,
             is_on_disk: false,
+            shortens: false,
             hides_sender: false,
         }
     }
@@ -71,6 +75,7 @@ impl ClassPlan {
             burst_ms: burst.as_millis() as u64,
             on_connect: class.on_connect,
             is_on_disk: class.storage == Storage::Disk,
+            shortens: class.when_full == WhenFull::Shorten,
             hides_sender: class.hide_sender,
         }
     }
@@ -100,6 +105,7 @@ impl ClassPlan {
             on_connect: *on_connect,
             clients_publish: true,
             storage: if *is_on_disk { Storage::Disk } else { Storage::Memory },
+            when_full: if *is_on_disk && self.shortens { WhenFull::Shorten } else { WhenFull::Refuse },
             hide_sender: self.hides_sender,
             replicas: 3,
             min_in_sync: 2,

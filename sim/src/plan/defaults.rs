@@ -51,6 +51,7 @@ impl Plan {
             has_devices: false,
             has_departure: false,
             may_vary_retention: false,
+            edits_classes: false,
             idle_devices: 0,
             is_aged: false,
             operator: Vec::new(),

@@ -122,6 +122,8 @@ pub enum NodeFault {
     DiskStalls { node: usize, for_ms: u64 },
     /// Lets the volume of a node have no free space.
     DiskFull { node: usize, for_ms: u64 },
+    /// Lets the messages of a node take most of their volume, so that it shortens the largest topics.
+    DiskCrowded { node: usize, for_ms: u64 },
     /// Flips a bit in some of the blocks of messages on a node's disk, which `seed` chooses.
     BitsFlip { node: usize, seed: u64 },
     /// Partitions a node from all other nodes.
@@ -206,6 +208,7 @@ labels! {
         DiskFails => "disk fails",
         DiskStalls => "disk stalls",
         DiskFull => "disk full",
+        DiskCrowded => "disk crowded",
         BitsFlip => "bits flip",
         CutOff => "cut off",
         LinkPartition => "link partition",
@@ -245,6 +248,7 @@ impl NodeFault {
             Self::NoDescriptors { .. }
             | Self::DiskStalls { .. }
             | Self::DiskFull { .. }
+            | Self::DiskCrowded { .. }
             | Self::BitsFlip { .. }
             | Self::Unreachable { .. }
             | Self::Disaster(Disaster::ClockJump { .. } | Disaster::Revoke { .. } | Disaster::Backup)

@@ -1,10 +1,11 @@
 //! Nodes of a run, each with its own disks, clock and kernel.
 
 use super::{Incarnation, Resolver, SimDisk, SimPlatform};
-use crate::plan::{HostKnobs, Plan};
+use crate::plan::{ClassChange, HostKnobs, Plan};
 use crate::random::{self, Random};
 use multibeam_node::control::Cluster;
 use multibeam_node::storage::{JOURNAL_FILE, MESSAGES_FILE};
+use multibeam_store::Usage;
 use multibeam_testkit::core::Replica;
 use multibeam_token::Revoker;
 use multibeam_wire::link::{DiskId, Voters};
@@ -41,6 +42,8 @@ pub struct Node {
     pub(crate) needs_restore_mark: Cell<bool>,
     /// How far its wall clock is ahead.
     pub(crate) wall_error_s: Cell<i64>,
+    /// The changes of the classes that the operator has made in its configuration file, each with its topic.
+    pub(crate) edits: RefCell<Vec<(ClassChange, String)>>,
     /// Lets an operator recover the cluster at this node.
     pub(crate) recovery: Notify,
     /// Takes commands of an operator for the running incarnation.
@@ -72,6 +75,7 @@ impl Node {
                 up: Cell::new(true),
 
                 copy_of: Cell::new(None),
+                edits: RefCell::default(),
                 needs_restore_mark: Cell::new(false),
                 wall_error_s: Cell::new(0),
                 recovery: Notify::new(),
@@ -153,6 +157,18 @@ impl Node {
         self.disk(MESSAGES_FILE).set_sync_time(Duration::from_millis(ms));
         // Each job of the journal is one write, whose time has to pass before it is acknowledged.
         self.disk(JOURNAL_FILE).set_delay(ms..=ms);
+    }
+
+    /// Puts the file of messages on a large volume. The store then measures how much space its content takes,
+    /// and does not take a file that suddenly grows for an empty one.
+    pub(crate) fn limit_volume(&self) {
+        self.disk(MESSAGES_FILE).file.set_capacity(Some(1 << 40));
+    }
+
+    /// Lets the file of messages report that it takes most of its volume, until the disks are repaired.
+    pub(crate) fn crowd_disk(&self) {
+        let usage = Usage { file_bytes: 800 << 30, free_bytes: 200 << 30, volume_bytes: 1000 << 30 };
+        self.disk(MESSAGES_FILE).file.set_usage(Some(usage));
     }
 
     pub(super) fn repair_disks(&self) {

@@ -136,6 +136,13 @@ impl World {
         FEATURE_LEVEL + u16::from(plan.upgrades && is_upgraded)
     }
 
+    /// Records that a process has ended without an orderly stop.
+    pub(crate) fn note_crash(&self) {
+        if self.plan.cluster.nodes == 1 {
+            self.history.note(crate::history::Fact::StandaloneCrashed);
+        }
+    }
+
     /// Whether the node runs, and is a member by its own metadata.
     pub(crate) fn is_member(&self, node: usize) -> bool {
         self.nodes[node].cluster.borrow().as_ref().is_some_and(|cluster| {

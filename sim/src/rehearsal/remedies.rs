@@ -150,8 +150,7 @@ impl Diagnosis<'_> {
             remedy(
                 "storage",
                 "A class in memory loses its messages when all replicas of a partition stop together. If \
-                 they matter, set storage = \"disk\" in the class. At the top of the file, that line applies \
-                 to all classes that do not have it themselves.",
+                 they matter, remove storage = \"memory\" from the class, or from the top of the file.",
             )
         })
     }

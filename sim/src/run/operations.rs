@@ -36,6 +36,10 @@ pub(super) fn change_classes(world: &Rc<World>, node: usize, topic: usize, chang
     let movable = plan.workload.topics.iter().enumerate().filter(|(topic, _)| !plan.class(*topic).on_connect);
     let names: Vec<&str> = movable.map(|(_, name)| name.as_str()).chain(STORY_TOPICS).collect();
     let topic = names[topic % names.len()].to_owned();
+    if plan.edits_classes {
+        world.history.note(Fact::ClassChangeRequested);
+        return world.nodes[node].edits.borrow_mut().push((change, topic));
+    }
     let shared = Rc::clone(world);
     world.nodes[node].command(async move |cluster| {
         // A node runs one command at a time, and this one may wait for long.
@@ -80,6 +84,7 @@ pub(super) async fn vary_retention(world: Rc<World>, node: usize, cluster: Clust
             if class.retain == retain
                 && class.storage == Storage::Disk
                 && class.overflow != Overflow::Conflate
+                && class.messages_max().is_some()
             {
                 retain.messages *= RETENTION_FACTOR;
                 retain.bytes *= RETENTION_FACTOR;

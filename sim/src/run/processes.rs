@@ -6,15 +6,17 @@ use crate::clients::{operator, scenarios};
 use crate::history::Period;
 use crate::monitors::Monitors;
 use crate::oracles::Excuse;
-use crate::plan::{CLIENT_PORT, Duty, LINK_PORT, at_port};
+use crate::plan::{CLIENT_PORT, Duty, LINK_PORT, NodeFault, at_port};
 use crate::platform::{SimPlatform, World};
 use multibeam_node::config::{Backend, ClusterSettings, LinkTlsFiles, LinkTlsText, NodeConfig};
 use multibeam_node::control::Cluster;
 use multibeam_node::restore;
 use multibeam_node::run::RunError;
 use multibeam_node::storage::MESSAGES_FILE;
+use multibeam_testkit::core::ClassSet;
 use std::path::PathBuf;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// One certificate for the stranger and the seven nodes that a seed can have. Its key is Ed25519, whose
@@ -40,6 +42,9 @@ pub(super) async fn run(world: Rc<World>, monitors: Rc<Monitors>, node: usize) -
     if own.incarnations.borrow().is_empty() {
         let start_ms = world.plan.cluster.start_ms.get(node).copied().unwrap_or(0);
         tokio::time::sleep(Duration::from_millis(start_ms)).await;
+    }
+    if world.plan.has_fault(|fault| matches!(fault, NodeFault::DiskCrowded { .. })) {
+        own.limit_volume();
     }
     let platform = SimPlatform::new(&world, node);
     let incarnation = Rc::clone(platform.incarnation());
@@ -74,6 +79,9 @@ pub(super) async fn run(world: Rc<World>, monitors: Rc<Monitors>, node: usize) -
     let result = multibeam_node::run(platform, config(&world, node), started).await;
     *own.cluster.borrow_mut() = None;
     incarnation.ended.set(true);
+    if result.is_err() || own.disk(MESSAGES_FILE).is_failing() {
+        world.note_crash();
+    }
     // Only a wrong clock, a disk that went back or a recovery is a reason to give up the messages in memory.
     let excuse = Excuse::IdentityOutdated { node, period: Period::until(world.time_us()) };
     if matches!(result, Err(RunError::Restart)) && excuse.applies(&world.history.facts) {
@@ -104,6 +112,12 @@ async fn run_copy(world: &Rc<World>, node: usize) -> turmoil::Result {
 fn config(world: &World, node: usize) -> NodeConfig {
     let plan = &world.plan;
     let mut config = plan.node_config();
+    for (change, topic) in world.nodes[node].edits.borrow().iter() {
+        let mut classes = config.shard.classes.configured().to_vec();
+        change.apply(topic, &mut classes);
+        config.shard.classes =
+            Arc::new(ClassSet::complete(classes).expect("the edits keep the classes valid"));
+    }
     if plan.has_rooms {
         scenarios::configure_rooms(&mut config);
     }

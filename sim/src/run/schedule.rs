@@ -512,6 +512,12 @@ impl Schedule {
                 self.later(now_ms + for_ms, Undo::RepairDisk(node));
                 self.is_up(node)
             }
+            NodeFault::DiskCrowded { node, for_ms } => {
+                self.world.nodes[node].crowd_disk();
+                self.world.history.note(Fact::DiskCrowded);
+                self.later(now_ms + for_ms, Undo::RepairDisk(node));
+                self.is_up(node)
+            }
             NodeFault::DiskFull { node, for_ms } => {
                 self.world.nodes[node].disk(MESSAGES_FILE).file.set_volume(Some((0, 1 << 30)));
                 self.later(now_ms + for_ms, Undo::RepairDisk(node));
@@ -578,6 +584,7 @@ impl Schedule {
             self.cut_power(sim, node, true);
         }
         self.world.history.note(Fact::HostileClientsDisturbed);
+        self.world.note_crash();
         self.world.nodes[node].kill(power);
         sim.crash(self.world.name(node));
         self.later(until_ms, Undo::Start { node, without_power: power });

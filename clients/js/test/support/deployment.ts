@@ -12,12 +12,13 @@ import { type Claims, Issuer } from "./tokens.js";
 
 const issuer = new Issuer("HS256");
 
-/** The topics `short.*` keep only their last two messages. */
+/** The topics `short.*` keep only their last two messages, in memory. */
 const CONFIG = `
 presence = ["room.*"]
 
 [[class]]
 pattern = "short.*"
+storage = "memory"
 retain_messages = 2
 burst_seconds = 0
 `;

@@ -57,14 +57,14 @@ export async function untilReady(node: Node): Promise<void> {
   while (!(await fetch(`http://${node.admin}/readyz`)).ok) await sleep(100);
 }
 
-/** As `serve`, for a node whose topics evict their messages also during a burst. */
+/** As `serve`, for a node whose topics are in memory, and evict their messages also during a burst. */
 export async function serveWithoutBursts(t: TestContext): Promise<SingleNode> {
   const classes = ["user.{id}.msg", ">"].map(
     (pattern) =>
       `[[class]]\npattern = "${pattern}"\nretain_messages = 256\nretain_bytes = 4194304\nburst_seconds = 0\n`,
   );
   const config = temporaryFile(t, "multibeam.toml", classes.join(""));
-  return serve(t, "--config", config);
+  return serve(t, "--config", config, "--set", "storage=memory");
 }
 
 /** Starts a cluster of three nodes, until the end of the test. */

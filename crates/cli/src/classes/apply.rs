@@ -2,7 +2,7 @@
 //! waits until they are in force.
 
 use super::change::{await_switch, lost_contact};
-use super::{ClassLine, load, partitions_of, partitions_text};
+use super::{load, partitions_of, partitions_text};
 use crate::admin_client::{AdminArgs, ask, block_on};
 use crate::output::print;
 use crate::values;
@@ -11,9 +11,9 @@ use clap::Args;
 use multibeam_node::control::ClassesError;
 use multibeam_node::http::types::{
     AppliedClasses, ApplyClassesRequest, AssessClassesRequest, ClassesRequest, PartitionSetInfo,
-    PartitionSetsRequest, sorted_json,
+    PartitionSetsRequest, StatusRequest, sorted_json,
 };
-use multibeam_proto::class::{Assessment, Class, Move, Pattern};
+use multibeam_proto::class::{Assessment, Class, ClassFile, Move, Pattern};
 use serde::Serialize;
 use std::io::{BufRead, IsTerminal, Write};
 use std::path::PathBuf;
@@ -68,7 +68,7 @@ struct Report {
 }
 
 pub(super) fn apply(args: &ApplyArgs) -> Result<()> {
-    let classes = load(Some(&args.file))?.configured().to_vec();
+    let classes = wanted_classes(&args.admin, &load(Some(&args.file))?.class_file())?.wanted;
     let request = ApplyClassesRequest { classes, discard: args.discard.clone() };
     let mut report = Report::of(&args.admin, &request)?;
     if !args.json {
@@ -148,6 +148,18 @@ impl Report {
     }
 }
 
+/// The classes of a cluster, and those that a file asks for there.
+pub(crate) struct ComparedClasses {
+    pub(crate) present: Vec<Class>,
+    pub(crate) wanted: Vec<Class>,
+}
+
+pub(crate) fn wanted_classes(admin: &AdminArgs, file: &ClassFile) -> Result<ComparedClasses> {
+    let present = classes_of_cluster(admin)?;
+    let level = ask(admin, &StatusRequest {})?.decode()?.feature_level;
+    Ok(ComparedClasses { wanted: file.wanted(&present, level), present })
+}
+
 fn classes_of_cluster(admin: &AdminArgs) -> Result<Vec<Class>> {
     ask(admin, &ClassesRequest {})?.parse().map_err(|error| {
         anyhow!(
@@ -196,16 +208,11 @@ fn changes(present: &[Class], wanted: &[Class], sets: &[PartitionSetInfo], moves
 /// The settings that differ, as `name before -> after`.
 fn settings(before: &Class, after: &Class, sets: &[PartitionSetInfo], moves: &[Move]) -> String {
     let partitions = partitions_change(before, after, sets, moves);
-    let fields =
-        |class: &Class| sorted_json(&ClassLine::from(class)).as_object().cloned().unwrap_or_default();
-    let before = fields(before);
-    let after = fields(after);
-    let changed = after.iter().filter(|(name, value)| before[*name] != **value);
-    let describe = |(name, value): (&String, &serde_json::Value)| match name.as_str() {
-        "partitions" => format!("{name} {partitions}"),
-        _ => format!("{name} {} -> {value}", before[name]),
+    let describe = |(key, old, new)| match key {
+        "partitions" => format!("{key} {partitions}"),
+        _ => format!("{key} {old} -> {new}"),
     };
-    changed.map(describe).collect::<Vec<_>>().join(", ")
+    before.changed_settings(after).into_iter().map(describe).collect::<Vec<_>>().join(", ")
 }
 
 /// The partitions that a class really has before and after the change. Its setting is only a minimum.

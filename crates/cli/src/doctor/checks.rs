@@ -5,6 +5,7 @@ use super::{Finding, Level};
 use multibeam_node::config::NodeConfig;
 use multibeam_node::config::capacity::{Ceilings, ceilings};
 use multibeam_node::linux::epoll::{BACKLOG, LINUX_MIN};
+use multibeam_node::linux::os::Volatile;
 use multibeam_proto::class::Storage;
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -234,17 +235,12 @@ fn message_store(disk: &Disk, config: &NodeConfig) -> Verdict {
     let sync = disk.sync_median / 2;
     let reserve_bytes = config.store.reserve_bytes.min(disk.volume_bytes / 10);
     Verdict::ok(format!("{free_mib} of {volume_mib} MiB are free, and a sync takes {sync:.1?}"))
-        .unless(
-            disk.is_memory,
-            Level::Warning,
-            "the directory is in memory (tmpfs), so a reboot loses all messages",
-            "put data_dir on a disk",
-        )
+        .unless(disk.is_memory, Level::Warning, Volatile::Memory.consequence(), Volatile::Memory.remedy())
         .unless(
             disk.is_overlay,
             Level::Warning,
-            "the directory is part of a container (overlay), so replacing the container loses all messages",
-            "mount a persistent volume at data_dir",
+            Volatile::Container.consequence(),
+            Volatile::Container.remedy(),
         )
         .unless(
             disk.free_bytes < reserve_bytes,

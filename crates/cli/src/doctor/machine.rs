@@ -2,6 +2,7 @@
 
 use crate::load::Stopwatch;
 use multibeam_node::config::{Cgroup, NodeConfig, installed_bytes};
+use multibeam_node::linux::os::Volatile;
 use multibeam_node::linux::os::raise_descriptor_limit;
 use std::fs::{File, read_to_string};
 use std::io::{self, ErrorKind};
@@ -169,13 +170,13 @@ fn disk(data_dir: &Path) -> io::Result<Disk> {
         times.push(watch.elapsed().saturating_sub(begun));
     }
     times.sort_unstable();
-    let kind = rustix::fs::fstatfs(&file)?.f_type;
+    let volatile = Volatile::of(folder);
     let volume = rustix::fs::fstatvfs(&file)?;
     Ok(Disk {
         sync_median: times[times.len() / 2],
         sync_max: times[times.len() - 1],
-        is_memory: kind == libc::TMPFS_MAGIC,
-        is_overlay: kind == libc::OVERLAYFS_SUPER_MAGIC,
+        is_memory: volatile == Some(Volatile::Memory),
+        is_overlay: volatile == Some(Volatile::Container),
         free_bytes: volume.f_bavail * volume.f_frsize,
         volume_bytes: volume.f_blocks * volume.f_frsize,
     })

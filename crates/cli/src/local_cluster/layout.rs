@@ -47,10 +47,10 @@ const fn offset(index: u16) -> u16 {
 /// Number of shards where it does not matter: more than one, but few threads in total.
 pub const FEW_SHARDS: usize = 2;
 
-/// The end of a configuration that moves the messages of users and the progress of groups to memory, and
-/// changes nothing else.
+/// The end of a configuration that moves all classes to memory, and changes nothing else.
 pub const IN_MEMORY: &str = "\n[[class]]\npattern = 'user.{id}.msg'\nstorage = 'memory'\n\n\
-                             [[class]]\npattern = '$.{key}.>'\nstorage = 'memory'\n";
+                             [[class]]\npattern = '$.{key}.>'\nstorage = 'memory'\n\n\
+                             [[class]]\npattern = '>'\nstorage = 'memory'\n";
 
 /// The host of clients, if nodes have hosts of their own.
 const CLIENTS_HOST: &str = "user";

@@ -27,6 +27,7 @@ partitions = 6
 retain_messages = 65536
 [[class]]
 pattern = 'memory.{id}'
+storage = 'memory'
 partitions = 6
 retain_messages = 65536";
 

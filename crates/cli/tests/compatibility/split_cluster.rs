@@ -79,5 +79,11 @@ fn cluster_of_each_version_keeps_what_it_had_before_a_split() {
         let resumed = receive(&nodes[0], 2, &["device.*.state", "--cursor-file", cursor.to_str().unwrap()]);
         assert_eq!(resumed.bodies(), ["unread", "after"]);
         assert_eq!(receive(&nodes[0], 1, &GROUP).bodies(), ["waiting"]);
+        wait_until("the new defaults apply", || {
+            command(&nodes[0], &["classes", "--json"])
+                .json()
+                .pop()
+                .is_some_and(|all| all["retain_messages"].is_null())
+        });
     }
 }

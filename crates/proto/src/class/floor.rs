@@ -70,10 +70,13 @@ impl Class {
             Floor::LastMessages => {
                 Retention { messages: FLOOR_MESSAGES, bytes: bytes.min(RETAIN_BYTES_MAX), ..self.retain }
             }
-            Floor::Newest => {
-                let age = age.map_or(FLOOR_AGE, |age| age.min(FLOOR_AGE));
-                Retention { bytes: bytes.min(FLOOR_BYTES), age: Some(age), ..self.retain }
-            }
+            Floor::Newest => Retention {
+                // No more messages fit into these bytes.
+                messages: self.retain.messages.min(FLOOR_MESSAGES),
+                bytes: bytes.min(FLOOR_BYTES),
+                age: Some(age.map_or(FLOOR_AGE, |age| age.min(FLOOR_AGE))),
+                ..self.retain
+            },
         }
     }
 

@@ -116,6 +116,30 @@ impl Preview {
         self.transfers().any(Transfer::is_emptied)
     }
 
+    /// Whether any topic may keep less after the change, so that an operator has to decide about it.
+    #[must_use]
+    pub fn may_lose_messages(&self) -> bool {
+        self.transfers().any(|transfer| transfer.is_emptied() || transfer.retains_less())
+    }
+
+    /// Whether messages are copied to a disk.
+    #[must_use]
+    pub fn copies_to_disk(&self) -> bool {
+        self.transfers().any(|transfer| transfer.is_copied() && transfer.to.settings.storage == Storage::Disk)
+    }
+
+    /// The most bytes that a node copies to its disk.
+    #[must_use]
+    pub fn largest_copy_to_disk(&self, cluster: &ClusterEstimate) -> u64 {
+        cluster.nodes.iter().map(|(_, node)| self.copies_on_disk(node)).max().unwrap_or(0)
+    }
+
+    fn copies_on_disk(&self, node: &NodeEstimate) -> u64 {
+        let to_disk = self.transfers().filter(|it| it.is_copied() && it.to.settings.storage == Storage::Disk);
+        let amounts = to_disk.map(|transfer| transfer.sum(&node.estimate.stored));
+        amounts.map(|it| it.bytes.saturating_add(it.value_bytes)).fold(0, u64::saturating_add)
+    }
+
     /// What the nodes have to count. `None` if the change concerns nothing that is stored.
     #[must_use]
     pub fn estimate_request(&self) -> Option<EstimateRequest> {
@@ -356,14 +380,12 @@ impl Preview {
     /// Why the copies or the new parts of subscriptions do not fit on a node.
     fn shortages(&self, name: &str, node: &NodeEstimate) -> Vec<String> {
         let mut copies_in_memory: u64 = 0;
-        let mut copies_on_disk: u64 = 0;
+        let copies_on_disk = self.copies_on_disk(node);
         for transfer in self.transfers().filter(|transfer| transfer.is_copied()) {
             let Amounts { topics, bytes, value_bytes, .. } = transfer.sum(&node.estimate.stored);
             // Last values are in memory with either storage.
             copies_in_memory = copies_in_memory.saturating_add(value_bytes);
-            if transfer.to.settings.storage == Storage::Disk {
-                copies_on_disk = copies_on_disk.saturating_add(bytes).saturating_add(value_bytes);
-            } else {
+            if transfer.to.settings.storage == Storage::Memory {
                 let logs = topics.saturating_mul(TOPIC_BYTES);
                 copies_in_memory = copies_in_memory.saturating_add(bytes).saturating_add(logs);
             }
@@ -403,10 +425,12 @@ fn key_name(set: &PartitionSet, at: u8) -> String {
 
 /// Why a set begins empty, and how the operator can avoid that. `transfers` are all that lead to the set.
 fn cause_of_emptying(transfers: &[Transfer<'_>]) -> (LossCause, String) {
-    let Transfer { from, to } = transfers[0];
-    if transfers.len() == 1
-        && (from.settings.storage, to.settings.storage) == (Storage::Disk, Storage::Memory)
-    {
+    let to = transfers[0].to;
+    let leaves_disk = |Transfer { from, to }: &Transfer<'_>| {
+        (transfers.len() == 1 || from.settings.pattern == to.settings.pattern)
+            && (from.settings.storage, to.settings.storage) == (Storage::Disk, Storage::Memory)
+    };
+    if transfers.iter().any(leaves_disk) {
         return (LossCause::LeavesDisk, "keep storage = \"disk\"".to_owned());
     }
     let is_narrower = |set: &&PartitionSet| {

@@ -1,7 +1,7 @@
 //! Settings of a cluster: times, and the number of voters. They should be the same on all nodes.
 
 use super::metadata::FEATURE_LEVEL;
-use crate::class::Class;
+use crate::class::ClassFile;
 use multibeam_wire::limits::VOTERS_MAX;
 use std::time::Duration;
 
@@ -43,7 +43,7 @@ pub struct ClusterConfig {
     /// replaced.
     pub consensus_timeout: Duration,
     /// The topic classes of a cluster that has none yet.
-    pub classes: Vec<Class>,
+    pub classes: ClassFile,
     /// Highest feature level that this node supports. Only tests change it, to play a later build.
     pub feature_level: u16,
 }
@@ -65,7 +65,7 @@ impl Default for ClusterConfig {
             election_min: Duration::from_millis(300),
             election_max: Duration::from_millis(600),
             consensus_timeout: Duration::from_secs(4),
-            classes: Vec::new(),
+            classes: ClassFile::default(),
             feature_level: FEATURE_LEVEL,
         }
     }

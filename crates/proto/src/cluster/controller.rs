@@ -232,13 +232,17 @@ impl Controller {
                 && self.exclusion.may_join(input.metadata, Replica { node, incarnation }, now)
         };
         ops.extend(joins(input, now).into_iter().filter(|join| joining(join).is_some_and(is_due)));
-        if input.metadata.classes().is_none() && !input.config.classes.is_empty() {
-            // The classes of a new cluster are those in the configuration of its first controller.
-            ops.insert(0, Op::SetClasses { classes: input.config.classes.clone(), discard: Vec::new() });
-        }
         let to = supported_level(input);
-        if to > input.metadata.feature_level() {
-            ops.push(Op::RaiseFeatureLevel { to });
+        let raise = (to > input.metadata.feature_level()).then_some(Op::RaiseFeatureLevel { to });
+        let file = &input.config.classes;
+        if input.metadata.classes().is_none() && !file.classes.is_empty() {
+            // The classes of a new cluster are those in the configuration of its first controller.
+            let level = to.max(input.metadata.feature_level());
+            let set = Op::SetClasses { classes: file.wanted(&[], level), discard: Vec::new() };
+            let record = (level >= 2).then(|| Op::RecordConfigured { hash: file.hash() });
+            ops.splice(..0, raise.into_iter().chain([set]).chain(record));
+        } else {
+            ops.extend(raise);
         }
         ops.truncate(OPS_MAX);
         // New leaders go into the same batch as the removals, so that a failover takes a single log entry.

@@ -15,6 +15,7 @@ mod apply;
 mod changes;
 mod classes;
 mod codec;
+mod configured;
 mod recovery;
 mod revocations;
 #[cfg(test)]
@@ -24,8 +25,9 @@ mod tickets;
 pub use crate::class::DropReason;
 pub use apply::{Batch, KeptLog, Op, Outcome, Refusal, RenewReason};
 pub use changes::RecentChanges;
-pub use classes::{ConfiguredClasses, PlanState};
+pub use classes::PlanState;
 pub use codec::{BATCH_BYTES_MAX, Undecodable};
+pub use configured::ConfiguredClasses;
 pub use recovery::{Backup, BadBackup, Recovery};
 pub use revocations::REVOKED_BYTES_MAX;
 pub use tickets::TicketKey;
@@ -213,7 +215,7 @@ pub struct ClusterMetadata {
     /// `None` until the first controller has set them.
     classes: Option<Arc<ClassSet>>,
     dropped_plan: Option<(PlanId, DropReason)>,
-    /// The hash of the classes that a standalone node has last taken from its configuration.
+    /// The hash of the last configuration whose classes were in force, or that a command has overruled.
     configured_hash: Option<u64>,
     records: BTreeMap<PartitionId, PartitionRecord>,
     departed: BTreeMap<NodeId, Departed>,

@@ -6,11 +6,11 @@
 mod rules;
 
 pub use rules::RULES;
-use rules::{CLASS_NEEDS_KEY, THREAD_SATURATED};
+use rules::{CLASS_NEEDS_KEY, CLASS_SHORTENED, CLASSES_NOT_APPLIED, THREAD_SATURATED};
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Gauges;
 use super::series::{Counters, Series, samples_in};
+use super::{Gauges, TroubledClasses};
 use crate::time::Time;
 use crate::trace::latency::Histogram;
 use multibeam_wire::link::NodeId;
@@ -120,11 +120,12 @@ impl Alerts {
     }
 
     /// The alerts whose conditions have held at the last evaluation, whether they are pending or firing. The
-    /// two lists become the subjects of the alerts about classes and about threads.
+    /// lists become the subjects of the alerts about classes and about threads.
     pub(super) fn active(
         &self,
         busy_classes: &[SmolStr],
         saturated_threads: &[SmolStr],
+        classes: &TroubledClasses,
         now: Time,
     ) -> Vec<ActiveAlert> {
         let active = |(name, since): (&&'static str, &Time)| ActiveAlert {
@@ -132,6 +133,8 @@ impl Alerts {
             active_for: now.since(*since),
             subjects: match *name {
                 CLASS_NEEDS_KEY => busy_classes.to_vec(),
+                CLASS_SHORTENED => classes.shortened.clone(),
+                CLASSES_NOT_APPLIED => classes.unapplied.clone(),
                 THREAD_SATURATED => saturated_threads.to_vec(),
                 _ => Vec::new(),
             },

@@ -23,4 +23,11 @@ impl MessageStore {
         // Even a dense file needs a quarter more than its content.
         usage.map(|_| capacity_bytes.saturating_sub(used_bytes) / 5 * 4)
     }
+
+    /// The bytes that can be stored before the store is crowded, if each takes two in the file.
+    #[must_use]
+    pub fn uncrowded_bytes(&self) -> Option<u64> {
+        let StoreMetrics { usage, used_bytes, capacity_bytes, .. } = lock(&self.state).metrics;
+        usage.map(|_| (capacity_bytes / 2).saturating_sub(used_bytes) / 2)
+    }
 }

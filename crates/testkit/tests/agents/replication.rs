@@ -490,7 +490,7 @@ impl World {
             let others = metadata.members().keys().filter(|node| alive.contains(node));
             let more = others.filter(|node| in_sync.iter().all(|replica| replica.node != **node));
             let more: Vec<NodeId> = more.copied().collect();
-            if in_sync.len() < usize::from(self.config.classes[0].replicas)
+            if in_sync.len() < usize::from(self.config.classes.classes[0].replicas)
                 && let Some(more) = self.rng.pick(&more)
             {
                 in_sync.extend(current(more));

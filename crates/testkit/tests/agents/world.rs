@@ -169,7 +169,12 @@ impl World {
         let replicas = rng.between(1, 3) as u8;
         let everything = example_classes().pop().unwrap();
         let config = ClusterConfig {
-            classes: vec![Class { partitions: 4, replicas, min_in_sync: replicas.min(2), ..everything }],
+            classes: multibeam_proto::class::ClassFile::stating(vec![Class {
+                partitions: 4,
+                replicas,
+                min_in_sync: replicas.min(2),
+                ..everything
+            }]),
             voters: wanted,
             exclude_after: Duration::from_secs(3600),
             voter_patience: Duration::from_millis(rng.between(600, 2000)),

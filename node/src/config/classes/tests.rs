@@ -6,9 +6,52 @@ fn classes(text: &str) -> Vec<Class> {
     config.shard.classes.configured().to_vec()
 }
 
+fn built_in() -> Vec<Class> {
+    default_classes().1.classes
+}
+
+/// The storage, `when_full` and `retain_messages` that a file gives a class.
+fn keeping(text: &str, pattern: &str) -> (Storage, WhenFull, Option<u32>) {
+    let class = classes(text).into_iter().find(|class| class.pattern.as_str() == pattern).unwrap();
+    (class.storage, class.when_full, class.messages_max())
+}
+
 #[test]
-fn file_without_classes_has_the_built_in_ones() {
-    assert_eq!(classes("shards = 2"), built_in_with_disk());
+fn topics_of_applications_are_on_disk_unless_the_file_says_otherwise() {
+    use Storage::{Disk, Memory};
+    use WhenFull::{Refuse, Shorten};
+    let table = |keys: &str| format!("[[class]]\npattern = 'a'\n{keys}\n");
+    for (text, pattern, expected) in [
+        (String::new(), ">", (Disk, Shorten, None)),
+        (String::new(), "$notice.>", (Disk, Shorten, None)),
+        (String::new(), "user.{id}.msg", (Disk, Refuse, None)),
+        (String::new(), "$.{key}.>", (Disk, Refuse, Some(1))),
+        (String::new(), "$presence.>", (Memory, Refuse, Some(256))),
+        ("storage = 'disk'".to_owned(), ">", (Disk, Refuse, None)),
+        ("storage = 'memory'".to_owned(), ">", (Memory, Refuse, Some(1000))),
+        (table(""), "a", (Disk, Shorten, None)),
+        (table("storage = 'memory'"), "a", (Memory, Refuse, Some(1000))),
+        (table("storage = 'disk'"), "a", (Disk, Refuse, None)),
+        (table("storage = 'disk'\nwhen_full = 'shorten'"), "a", (Disk, Shorten, None)),
+        (table("retain_bytes = 500"), "a", (Disk, Shorten, Some(1000))),
+        (table("overflow = 'conflate'"), "a", (Disk, Shorten, Some(1000))),
+        (
+            table("[[class]]\npattern = '>'\nwhen_full = 'refuse'\nretain_messages = 7"),
+            "a",
+            (Disk, Refuse, Some(7)),
+        ),
+    ] {
+        assert_eq!(keeping(&text, pattern), expected, "{pattern} in {text}");
+    }
+    let error = parse(&table("storage = 'memory'\nwhen_full = 'shorten'")).unwrap_err();
+    assert!(error.contains("line 4") && error.contains("only for classes on disk"), "{error}");
+}
+
+#[test]
+fn file_keeps_its_former_meaning_at_feature_level_1() {
+    assert_eq!(parse("").unwrap().class_file().at_level_1, multibeam_proto::class::built_in_with_disk());
+    let only_for_disks = parse("[[class]]\npattern = 'a'\nretain_messages = 1000000").unwrap().class_file();
+    assert!(!only_for_disks.at_level_1.iter().any(Class::needs_level_2));
 }
 
 #[test]
@@ -39,7 +82,8 @@ fn all_keys_of_a_class_are_applied() {
         on_connect: false,
         clients_publish: false,
         hide_sender: true,
-        storage: multibeam_proto::class::Storage::Memory,
+        storage: Storage::Disk,
+        when_full: WhenFull::Shorten,
         replicas: 5,
         min_in_sync: 4,
     };
@@ -50,7 +94,7 @@ fn all_keys_of_a_class_are_applied() {
 
 #[test]
 fn missing_keys_are_taken_from_the_built_in_class_of_the_same_pattern() {
-    for class in built_in_with_disk() {
+    for class in built_in() {
         let text = format!("[[class]]\npattern = '{}'\n", class.pattern);
         let found = classes(&text).into_iter().find(|found| found.pattern == class.pattern).unwrap();
         assert_eq!(found, class);
@@ -104,8 +148,14 @@ fn errors_in_a_class_name_line_key_and_remedy() {
         (one("partitions = 0"), &["line 4", "a.*: partitions must be from 1 to 1024"][..]),
         (one("\npartitions = 70000"), &["line 5", "a.*: partitions must be from 1 to 1024"]),
         (one("partitions = -1"), &["line 4", "partitions"]),
-        (one("retain_messages = 65537"), &["line 4", "a.*: retain_messages must be from 1 to 65536"]),
-        (one("retain_bytes = 99999999999"), &["line 4", "a.*: retain_bytes must be", "67108864"]),
+        (
+            one("storage = 'memory'\nretain_messages = 65537"),
+            &["line 5", "a.*: retain_messages must be from 1 to 65536"],
+        ),
+        (
+            one("storage = 'memory'\nretain_bytes = 99999999999"),
+            &["line 5", "a.*: retain_bytes must be", "67108864"],
+        ),
         (one("retain_seconds = 0"), &["line 4", "a.*: retain_seconds", "1 to 31536000", "\"none\""]),
         (one("overflow = 'drop'"), &["line 4", "`drop`", "`gap`", "`conflate`", "`disconnect`"]),
         (one("on_connect = true\npartitions = 2"), &["line 4", "a.*", "partitions = 1"]),
@@ -132,7 +182,7 @@ fn too_many_classes_are_rejected() {
     let tables = |count: usize| {
         (0..count).map(|number| format!("[[class]]\npattern = 'n{number}'\n")).collect::<String>()
     };
-    let most = multibeam_proto::class::CLASSES_MAX - built_in_with_disk().len();
+    let most = multibeam_proto::class::CLASSES_MAX - built_in().len();
     assert_eq!(classes(&tables(most)).len(), multibeam_proto::class::CLASSES_MAX);
     let error = parse(&tables(most + 1)).unwrap_err();
     assert!(error.contains("line 116: there are more than 64 topic classes"), "{error}");

@@ -5,7 +5,7 @@
 
 use crate::peer::hex;
 use multibeam_proto::Replica;
-use multibeam_proto::class::{Class, ClassSet, Plan};
+use multibeam_proto::class::{ClassSet, Plan};
 use multibeam_proto::cluster::RaftState;
 use multibeam_proto::cluster::metadata::{ClusterMetadata, Departure, PlanState, Refusal};
 use multibeam_wire::link::{DiskId, VoterSet};
@@ -16,8 +16,6 @@ use std::sync::Arc;
 pub(super) struct EventLog {
     /// Id of this node, 16 hexadecimal digits.
     node: String,
-    /// Topic classes of the configuration file of this node, unless it is alone.
-    classes: Vec<Class>,
     metadata: Arc<ClusterMetadata>,
     partitions_offline: usize,
     /// The term in which this node is controller.
@@ -31,10 +29,9 @@ pub(super) struct EventLog {
 }
 
 impl EventLog {
-    pub(super) fn new(node: String, classes: Vec<Class>) -> Self {
+    pub(super) fn new(node: String) -> Self {
         Self {
             node,
-            classes,
             metadata: Arc::default(),
             partitions_offline: 0,
             controller_term: None,
@@ -113,18 +110,10 @@ impl EventLog {
                 }
             }
         }
-        match (before.classes(), metadata.classes()) {
-            (Some(before), Some(now)) if before != now => {
-                log_class_change(node, before, now, metadata);
-            }
-            (None, Some(now)) if !self.classes.is_empty() && now.intended() != self.classes => {
-                tracing::warn!(
-                    %node,
-                    "the topic classes in the configuration file are ignored, because they differ from the \
-                     cluster's; run 'multibeam classes apply FILE' to apply them to all nodes"
-                );
-            }
-            _ => {}
+        if let Some((before, now)) = before.classes().zip(metadata.classes())
+            && before != now
+        {
+            log_class_change(node, before, now, metadata);
         }
         let before = std::mem::replace(&mut self.partitions_offline, offline);
         if offline > before {

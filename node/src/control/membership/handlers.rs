@@ -135,6 +135,13 @@ impl<P: Platform> ControlPlane for Rc<Membership<P>> {
                 }
                 None => Reply::Close,
             },
+            requests::CLASS_REPORT => Reply::Bytes(
+                self.parts
+                    .class_states
+                    .own_report()
+                    .map(|answer| requests::encode(&answer))
+                    .unwrap_or_default(),
+            ),
             requests::OVERVIEW => Reply::Bytes(
                 self.parts
                     .monitoring

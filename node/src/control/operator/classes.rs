@@ -1,12 +1,13 @@
 //! Changes the topic classes of the cluster: assesses a change, begins it, follows its plan, and cancels it.
 
 use super::Operator;
+use crate::control::class_states::ShortenedClass;
 use crate::control::proposals::APPLIED_MAX;
 use crate::peer::hex;
 use crate::platform::Platform;
 use multibeam_proto::NodeId;
 use multibeam_proto::class::{Assessment, ChangeOrigin, Class, ClassError, Pattern, Plan, PlanId, Preview};
-use multibeam_proto::cluster::metadata::{ClusterMetadata, ConfiguredClasses, DropReason, Op, PlanState};
+use multibeam_proto::cluster::metadata::{ClusterMetadata, DropReason, Op, PlanState};
 use multibeam_proto::stats::Stat;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -97,60 +98,18 @@ impl<P: Platform> Operator<P> {
         classes: Vec<Class>,
         discard: &[Pattern],
     ) -> Result<Option<PlanId>, ClassesError> {
-        self.begin_change(classes, ChangeOrigin::Command, discard).await
+        let preview = self.preview(classes)?;
+        self.begin_change(&preview, ChangeOrigin::Command, discard, self.overrule_configured()).await
     }
 
-    /// As [`Operator::apply_classes`], for the configuration of a standalone node at its start. A pending
-    /// plan continues if it leads to these classes, and is dropped otherwise. Nothing changes if a command
-    /// has applied other classes since the configuration last changed.
-    ///
-    /// # Errors
-    /// See [`ClassesError`].
-    pub async fn apply_configured_classes(
-        &self,
-        classes: Vec<Class>,
-        discard: &[Pattern],
-    ) -> Result<Option<PlanId>, ClassesError> {
-        let metadata = self.base.metadata();
-        let node = self.base.id();
-        let verdict = metadata.judge_configured(&classes);
-        if verdict == ConfiguredClasses::Outdated {
-            tracing::warn!(
-                %node,
-                "keeping the topic classes of the last 'multibeam classes apply', because those in the \
-                 configuration are older; start the node with the file that was applied, or run 'multibeam \
-                 classes apply' with this configuration to go back to it"
-            );
-            return Ok(None);
-        }
-        if metadata.classes().is_some_and(|present| present.intended() != classes) {
-            self.cancel_class_change().await?;
-        }
-        let plan = self.begin_change(classes, ChangeOrigin::Start, discard).await?;
-        if verdict == ConfiguredClasses::Override {
-            tracing::warn!(
-                %node,
-                "the topic classes in the configuration have changed, and replace those of the last \
-                 'multibeam classes apply'; if that was not intended, apply that file again, and start the \
-                 node with it from now on"
-            );
-        }
-        Ok(plan)
+    /// The classes whose limits are lower than they state, for lack of disk space on any member.
+    pub async fn shortened_classes(&self) -> Vec<ShortenedClass> {
+        self.class_states.shortened_classes().await
     }
 
-    /// Records the classes of the configuration once they are in force, so that the next start can tell
-    /// whether they have changed. A failure does not stop the node, which may only have a full disk.
-    pub async fn record_configured_classes(&self, classes: &[Class]) {
-        let missing = |metadata: &ClusterMetadata| {
-            Ok::<_, ClassesError>(Vec::from_iter(metadata.record_configured(classes)))
-        };
-        if !matches!(self.proposer.propose_until(self.base.now() + APPLIED_MAX, missing).await, Ok(true)) {
-            tracing::warn!(
-                node = %self.base.id(),
-                "could not record the topic classes of the configuration, so the next start applies them \
-                 again; after 'multibeam classes apply', start the node with the file that was applied"
-            );
-        }
+    /// The operation that keeps the configuration from undoing a command, until it changes.
+    fn overrule_configured(&self) -> Option<Op> {
+        self.base.metadata().record_configured(&self.class_states.file)
     }
 
     /// Drops the pending plan, if there is one. The result says whether its switch has come first.
@@ -158,11 +117,20 @@ impl<P: Platform> Operator<P> {
     /// # Errors
     /// [`ClassesError::NotAgreed`].
     pub async fn cancel_class_change(&self) -> Result<ClassChange, ClassesError> {
+        self.drop_plan(self.overrule_configured()).await
+    }
+
+    /// `record` is proposed together with the end of the plan.
+    pub(super) async fn drop_plan(&self, record: Option<Op>) -> Result<ClassChange, ClassesError> {
         let Some(plan) = pending_plan(&self.base.metadata()) else { return Ok(ClassChange::default()) };
         let missing = |metadata: &ClusterMetadata| {
             let is_pending = pending_plan(metadata) == Some(plan);
             let drop = Op::DropPlan { plan, reason: DropReason::Cancelled };
-            Ok::<_, ClassesError>(if is_pending { vec![drop] } else { Vec::new() })
+            Ok::<_, ClassesError>(if is_pending {
+                record.iter().cloned().chain([drop]).collect()
+            } else {
+                Vec::new()
+            })
         };
         if !self.proposer.propose_until(self.base.now() + APPLIED_MAX, missing).await? {
             return Err(ClassesError::NotAgreed);
@@ -210,22 +178,32 @@ impl<P: Platform> Operator<P> {
         }
     }
 
-    fn preview(&self, classes: Vec<Class>) -> Result<Preview, ClassesError> {
-        let present = self.base.metadata().classes().cloned().ok_or(ClassesError::NoCluster)?;
+    pub(super) fn preview(&self, classes: Vec<Class>) -> Result<Preview, ClassesError> {
+        let metadata = self.base.metadata();
+        let present = metadata.classes().cloned().ok_or(ClassesError::NoCluster)?;
+        if let Some(class) =
+            classes.iter().find(|class| metadata.feature_level() < 2 && class.needs_level_2())
+        {
+            return Err(ClassesError::Refused(vec![format!(
+                "class {} has settings that not all nodes know yet; upgrade the other nodes first",
+                class.pattern
+            )]));
+        }
         Ok(Preview::new(present, classes)?)
     }
 
-    async fn begin_change(
+    /// `record` is proposed together with the change.
+    pub(super) async fn begin_change(
         &self,
-        classes: Vec<Class>,
+        preview: &Preview,
         origin: ChangeOrigin,
         discard: &[Pattern],
+        record: Option<Op>,
     ) -> Result<Option<PlanId>, ClassesError> {
-        let preview = self.preview(classes)?;
         if preview.before().intended() == preview.classes() {
             return Ok(preview.plan());
         }
-        let assessment = preview.assess(&self.estimates.of_members(&preview).await, origin, discard);
+        let assessment = preview.assess(&self.estimates.of_members(preview).await, origin, discard);
         if !assessment.refusals.is_empty() {
             return Err(ClassesError::Refused(assessment.refusals));
         }
@@ -237,10 +215,11 @@ impl<P: Platform> Operator<P> {
                 Some(set) if set.intended() == preview.classes() => Ok(Vec::new()),
                 Some(_) if preview.plan().is_some_and(has_ended) => Ok(Vec::new()),
                 Some(set) if set != preview.before() => Err(ClassesError::ChangedMeanwhile),
-                Some(_) | None => Ok(vec![Op::SetClasses {
-                    classes: preview.classes().to_vec(),
-                    discard: discard.to_vec(),
-                }]),
+                Some(_) | None => {
+                    let set =
+                        Op::SetClasses { classes: preview.classes().to_vec(), discard: discard.to_vec() };
+                    Ok(record.iter().cloned().chain([set]).collect())
+                }
             }
         };
         if !self.proposer.propose_until(self.base.now() + APPLIED_MAX, missing).await? {

@@ -11,7 +11,7 @@ use crate::platform::Platform;
 use multibeam_consensus::Role;
 use multibeam_proto::cluster::metadata::Departure;
 use multibeam_proto::cluster::{Contact, Health, Isolation, LeaseRequests};
-use multibeam_proto::monitoring::Gauges;
+use multibeam_proto::monitoring::{Gauges, TroubledClasses};
 use multibeam_proto::stats::StatKind;
 use multibeam_proto::store::Space;
 use multibeam_wire::link::LinkPurpose;
@@ -118,6 +118,7 @@ pub struct ClusterMetrics {
     term: u64,
     lag: u64,
     clock_error_ms: u64,
+    classes: TroubledClasses,
 }
 
 impl ClusterMetrics {
@@ -384,6 +385,17 @@ impl ClusterMetric {
             "Difference in seconds between this node's clock and the median of the voters' clocks.",
             |now| one(now.clock_error_ms.saturating_mul(1000)),
         ),
+        gauge(
+            "class_shortened",
+            "1 for each topic class that keeps fewer than 1,000 messages of a topic on this node, or less than \
+             it states, for lack of disk space.",
+            |now| now.classes.shortened.iter().map(|class| (Some(("class", class.to_string())), 1)).collect(),
+        ),
+        gauge(
+            "classes_not_applied",
+            "Topic classes that have other settings in this node's configuration than in the cluster.",
+            |now| one(now.classes.unapplied.len() as u64),
+        ),
         gauge("term", "Current Raft term. It grows with each election.", |now| one(now.term)),
         gauge("lag", "Raft log entries that this node has not yet applied to its cluster metadata.", |now| {
             one(now.lag)
@@ -471,6 +483,7 @@ impl<P: Platform> Reporter<P> {
             term: status.term,
             lag: super::status::lag(&status),
             clock_error_ms: self.clock.error_ms().unsigned_abs(),
+            classes: self.class_states.troubled(),
         }
     }
 }
@@ -495,6 +508,7 @@ impl ClusterMetrics {
         };
         Self {
             certificates: None,
+            classes: TroubledClasses { shortened: vec![">".into()], unapplied: Vec::new() },
             epoch: 17,
             is_controller: true,
             members: 3,

@@ -59,7 +59,14 @@ impl<P: Platform> Reporter<P> {
             disk: has_class_on_disk.then_some(disk),
             ..self.metrics().gauges()
         };
-        Reading { time_ms, counters, gauges, shards: self.shard_loads(), threads: P::thread_times() }
+        Reading {
+            time_ms,
+            counters,
+            gauges,
+            shards: self.shard_loads(),
+            threads: P::thread_times(),
+            classes: self.class_states.troubled(),
+        }
     }
 
     /// How full each memory budget is, in percent, on the shard where it is fullest.

@@ -262,6 +262,7 @@ impl<P: Platform> Reporter<P> {
         warnings.extend(self.disk_warnings());
         warnings.extend(self.recovery_warning());
         warnings.extend(health::class_change(&self.base.metadata()));
+        warnings.extend(self.class_states.warnings());
         warnings.extend(self.clock.warnings());
         warnings
     }

@@ -3,7 +3,7 @@
 
 import { get, load } from "./api.js";
 import { code, empty, note, table, tag } from "./dom.js";
-import { ago, bytes, number } from "./format.js";
+import { ago, bytes, duration, number } from "./format.js";
 import { latestMessages } from "./messages.js";
 import { silentNote } from "./nodes.js";
 import { bindForm, link } from "./views.js";
@@ -31,9 +31,24 @@ export const noticesNote = (names) =>
   );
 
 export function startTopics() {
-  bindForm("topics", (query) => load("topic-list", async () => describe(await get("/topics", query), query)));
+  bindForm("topics", (query) => load("topic-list", () => list(query)));
   bindForm("topic", ({ topic }) => topic && load("topic-messages", () => latestMessages(topic)));
 }
+
+async function list(query) {
+  const [answer, shortened] = await Promise.all([get("/topics", query), get("/classes/shortened")]);
+  return [...shortened.map(shortenedNote), ...describe(answer, query)];
+}
+
+/** Says which limits a class has for lack of disk space. */
+const shortenedNote = (limits) =>
+  note(
+    "For lack of disk space, each topic of the class ",
+    code(limits.class),
+    ` keeps at most ${bytes(limits.retain_bytes)}`,
+    limits.retain_seconds === null ? "" : ` for ${duration(limits.retain_seconds * 1000)}`,
+    ", beside what the class always keeps. Enlarge the volumes to keep more.",
+  );
 
 function describe(answer, { prefix, order }) {
   const none = empty(

@@ -16,6 +16,43 @@ use std::sync::{Mutex, OnceLock};
 
 const LOCK_FILE: &str = "lock";
 
+/// A file system whose files do not last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Volatile {
+    Memory,
+    Container,
+}
+
+impl Volatile {
+    /// The kind of the file system with this path, unless it keeps its files or can't be examined.
+    #[must_use]
+    pub fn of(path: &Path) -> Option<Self> {
+        const RAMFS_MAGIC: u32 = 0x8584_58f6;
+        let kind = rustix::fs::statfs(path).ok()?.f_type;
+        let is_memory = kind == libc::TMPFS_MAGIC || kind as u32 == RAMFS_MAGIC;
+        is_memory.then_some(Self::Memory).or((kind == libc::OVERLAYFS_SUPER_MAGIC).then_some(Self::Container))
+    }
+
+    /// What it means for a data directory.
+    #[must_use]
+    pub const fn consequence(self) -> &'static str {
+        match self {
+            Self::Memory => "the directory is in memory (tmpfs), so a reboot loses all messages",
+            Self::Container => {
+                "the directory is part of a container (overlay), so replacing the container loses all messages"
+            }
+        }
+    }
+
+    #[must_use]
+    pub const fn remedy(self) -> &'static str {
+        match self {
+            Self::Memory => "put data_dir on a disk",
+            Self::Container => "mount a persistent volume at data_dir",
+        }
+    }
+}
+
 /// A locked directory.
 #[derive(Debug)]
 pub struct DataDir {

@@ -6,7 +6,7 @@ use crate::storage::{CONSENSUS_FILE, DAMAGE_FILE, JOURNAL_FILE, MESSAGES_FILE};
 use multibeam_proto::Time;
 use multibeam_proto::cluster::metadata::{Backup, FEATURE_LEVEL};
 use multibeam_proto::store::Clock;
-use multibeam_store::backup::{Cursor, MAGIC, Manifest, frame};
+use multibeam_store::backup::{Cursor, Manifest, frame};
 use multibeam_store::{
     Disk, Entropy, ExportError, MemoryDisk, MessageStore, Salvage, StorageError, StoreSettings,
 };
@@ -126,7 +126,7 @@ impl<F: Fn(u64)> Job<'_, F> {
                 .collect(),
             ancestors: Default::default(),
         };
-        output.write_all(&[MAGIC, &frame(&manifest)].concat())?;
+        output.write_all(&[manifest.magic(), &frame(&manifest)].concat())?;
         for (partition, end) in &manifest.partitions {
             let mut next = Some(Cursor::first(*partition, *end, context.classes.version()));
             while let Some(cursor) = next {

@@ -27,6 +27,9 @@ const CALM_US: u64 = 600_000;
 /// Interval at which an idle publisher checks the phase of the run.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// A publisher with such pauses takes its topics in turn after the faults.
+const SLOW_PAUSE_MS: u64 = 500;
+
 /// Pause during a flood.
 const FLOOD_PAUSE_MS: u64 = 1;
 
@@ -167,7 +170,11 @@ impl Publisher {
     }
 
     fn draw(&mut self, plan: &PublisherPlan) -> Option<Draft> {
-        let topic = self.random.pick(&plan.topics);
+        let mut topic = self.random.pick(&plan.topics);
+        // Recovery needs a new message in each topic, and by chance a slow publisher may leave one out.
+        if self.shared.phase() == Phase::Healing && plan.pause_ms >= SLOW_PAUSE_MS {
+            topic = plan.topics[self.number as usize % plan.topics.len()];
+        }
         if self.must_wait(topic) {
             return None;
         }

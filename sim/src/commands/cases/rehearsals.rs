@@ -78,7 +78,8 @@ fn clients_of_a_node_that_is_cut_off_move_before_a_publish_fails() {
 }
 
 fn class_in_memory_loses_its_history_with_the_power() {
-    let bad = row("", &Setup::DEFAULT, Event::PowerLoss);
+    assert_harmless(&row("", &Setup::DEFAULT, Event::PowerLoss));
+    let bad = row("storage = 'memory'", &Setup::DEFAULT, Event::PowerLoss);
     assert_eq!(bad.effect.topics_with_loss, ["order.t0"]);
     assert_eq!(settings_of(&bad), ["storage"]);
     // What the retention evicts is not a loss.

@@ -33,6 +33,8 @@ pub(in crate::oracles) struct Known<'a> {
     moves_to_disk: bool,
     pub(in crate::oracles) by_position: BTreeMap<(u32, Position), MessageId>,
     pub(in crate::oracles) position_of: BTreeMap<MessageId, (u32, Position)>,
+    /// When a subscriber first received a message.
+    pub(super) first_seen_us: BTreeMap<MessageId, u64>,
     /// Messages of HTTP requests that are stored in more than one generation, and those that an MQTT client
     /// has repeated; see P4.
     pub(in crate::oracles) repeated: BTreeSet<MessageId>,
@@ -52,6 +54,7 @@ impl<'a> Known<'a> {
             moves_to_disk: plan.has_class_change(ClassChange::ToDisk),
             by_position: BTreeMap::new(),
             position_of: BTreeMap::new(),
+            first_seen_us: BTreeMap::new(),
             repeated: BTreeSet::new(),
             acked: Vec::new(),
             publishes: BTreeMap::new(),
@@ -64,6 +67,7 @@ impl<'a> Known<'a> {
                     topic: Some(topic), partition, position, publish: Some(publish), ..
                 } => {
                     known.add((*publish, *topic), (*partition, *position));
+                    known.first_seen_us.entry((*publish, *topic)).or_insert(entry.time_us);
                 }
                 What::Invoke { publish, topics, ttl_ms, bytes } => {
                     calls.insert(*publish, (topics.clone(), at));

@@ -14,6 +14,13 @@ use crate::plan::OverflowPlan;
 /// The bytes of young messages that a topic keeps.
 const BURST_BYTES: usize = 64 << 20;
 
+/// What a topic keeps on a crowded disk if its class shortens, and if it refuses and states no limits.
+const FLOOR_BYTES: u32 = 16 << 10;
+const FLOOR_MESSAGES: u32 = 1_000;
+
+/// The longest time for which a standalone node defers a sync.
+const DEFERRED_US_MAX: u64 = 10_000_000;
+
 /// Upper bound of the bytes that a stored message takes beside body and topic.
 const OVERHEAD: usize = 64;
 
@@ -21,18 +28,47 @@ impl Known<'_> {
     /// Whether the topic of a message still has it at that time.
     pub(in crate::oracles) fn is_retained(&self, message: MessageId, now_us: u64) -> bool {
         let Some(own) = self.publishes.get(&message.0) else { return false };
-        if !self.is_within_limits(message, own, now_us) {
+        let class = self.plan.class(message.1);
+        if !self.is_within_limits(message, own, class.messages, class.bytes, now_us)
+            || self.may_be_unsynced(message)
+        {
             return false;
         }
-        if self.plan.class(message.1).is_on_disk {
-            return true;
+        if class.is_on_disk {
+            let is_floor = || match class.messages {
+                _ if class.shortens => {
+                    self.is_within_limits(message, own, class.messages, class.bytes.min(FLOOR_BYTES), now_us)
+                }
+                u32::MAX => self.is_within_limits(message, own, FLOOR_MESSAGES, BURST_BYTES as u32, now_us),
+                _ => true,
+            };
+            return is_floor() || !Excuse::Shortened { period: Period::until(now_us) }.applies(self.facts);
         }
         let period = Period::new(own.invoked_us, now_us + COARSE_US);
         !Excuse::BudgetFull { partition: self.partition_of(message), period }.applies(self.facts)
     }
 
-    /// Whether the settings of its class keep a message at that time.
-    fn is_within_limits(&self, message: MessageId, own: &PublishInfo, now_us: u64) -> bool {
+    /// Whether a crash may have taken a message before its deferred sync (S1).
+    pub(in crate::oracles) fn may_be_unsynced(&self, message: MessageId) -> bool {
+        let (Some(own), Some(seen_us)) = (self.publishes.get(&message.0), self.first_seen_us.get(&message))
+        else {
+            return false;
+        };
+        let period = Period::new(own.invoked_us, seen_us + DEFERRED_US_MAX);
+        self.is_at_most_once(message)
+            && self.may_be_on_disk(message.1)
+            && Excuse::SyncDeferred { period }.applies(self.facts)
+    }
+
+    /// Whether its class keeps a message at that time, with these limits for the number and the bytes.
+    fn is_within_limits(
+        &self,
+        message: MessageId,
+        own: &PublishInfo,
+        messages_max: u32,
+        bytes_max: u32,
+        now_us: u64,
+    ) -> bool {
         let class = self.plan.class(message.1);
         let may_have_age = |age_ms| self.may_have_age(own, self.may_be_on_disk(message.1), age_ms, now_us);
         if class.age_ms.is_some_and(may_have_age) || self.is_spent(message, now_us) {
@@ -48,7 +84,7 @@ impl Known<'_> {
         self.later(message, now_us).all(|(later, asked)| {
             bytes += size(self, message.1, asked);
             count += usize::from(!(is_spared && self.is_at_most_once(later)));
-            let fits_limits = count <= class.messages as usize && bytes <= class.bytes as usize;
+            let fits_limits = count <= messages_max as usize && bytes <= bytes_max as usize;
             fits_limits || (is_young && bytes <= BURST_BYTES)
         })
     }
@@ -59,13 +95,14 @@ impl Known<'_> {
     }
 
     /// Whether a topic may have freed a message that no subscriber can expect any more. On disk, that is one
-    /// that has expired. In memory, it is one that is not young any more, and has QoS 0 or has expired.
+    /// that has expired. In memory and in a class that shortens, it is also one that is not young any more,
+    /// and has QoS 0 or has expired.
     pub(super) fn is_spent(&self, message: MessageId, now_us: u64) -> bool {
         let class = self.plan.class(message.1);
         let Some(own) = self.publishes.get(&message.0) else { return false };
         let may_have_age = |age_ms| self.may_have_age(own, self.may_be_on_disk(message.1), age_ms, now_us);
         let may_have_expired = own.ttl_ms.is_some_and(may_have_age);
-        if class.is_on_disk || (may_have_expired && self.may_be_on_disk(message.1)) {
+        if (class.is_on_disk && !class.shortens) || (may_have_expired && self.may_be_on_disk(message.1)) {
             return may_have_expired;
         }
         let burst_ms = class.effective_burst_ms();

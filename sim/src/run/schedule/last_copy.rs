@@ -39,6 +39,7 @@ pub(super) fn is_destroyed_by(world: &World, fault: NodeFault) -> bool {
         | NodeFault::StaleName { .. }
         | NodeFault::DiskStalls { .. }
         | NodeFault::DiskFull { .. }
+        | NodeFault::DiskCrowded { .. }
         | NodeFault::Unreachable { .. }
         | NodeFault::Classes { .. }
         | NodeFault::Disaster(_) => (false, false),

@@ -87,6 +87,7 @@ impl Recorder {
             NodeFault::DiskFails { .. }
             | NodeFault::DiskStalls { .. }
             | NodeFault::DiskFull { .. }
+            | NodeFault::DiskCrowded { .. }
             | NodeFault::BitsFlip { .. }
             | NodeFault::Classes { .. }
             | NodeFault::CutOff { .. }
@@ -212,6 +213,7 @@ fn network_fault(world: &World, fault: NodeFault) -> Option<(Network, String, u6
         | NodeFault::DiskFails { .. }
         | NodeFault::DiskStalls { .. }
         | NodeFault::DiskFull { .. }
+        | NodeFault::DiskCrowded { .. }
         | NodeFault::BitsFlip { .. }
         | NodeFault::NoDescriptors { .. }
         | NodeFault::Disaster(_)

@@ -12,9 +12,9 @@ pub use shares::{CellKey, RefusedUsers, UserAmounts};
 
 use super::replica_message::SnapshotChunk;
 use crate::broker::base::entry::{Clock, Entry};
-use crate::broker::base::trim::{Limits, Trim};
+use crate::broker::base::trim::{Limits, Shortened, Trim};
 use crate::broker::log::{Page, PageRequest};
-use crate::class::{ClassSet, PartitionId};
+use crate::class::{ALL_MESSAGES, ClassSet, PartitionId};
 use multibeam_wire::link::Incarnation;
 use multibeam_wire::{Generation, Offset, Position};
 use serde::{Deserialize, Serialize};
@@ -212,6 +212,18 @@ pub struct Shortening {
     pub due: Limits,
     /// Whether the present bytes leave some topic fewer than [`crate::class::FLOOR_MESSAGES`].
     pub keeps_few: bool,
+}
+
+impl Shortening {
+    /// Whether topics keep less than their class states, or fewer messages than they would in memory (F5).
+    #[must_use]
+    pub fn is_severe(&self) -> bool {
+        match self.present.shortened {
+            Shortened::No => false,
+            Shortened::Bytes => self.keeps_few || self.present.retention.messages != ALL_MESSAGES,
+            Shortened::Age => true,
+        }
+    }
 }
 
 /// What the store tells all shards whenever it changes.

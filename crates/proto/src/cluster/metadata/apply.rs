@@ -536,6 +536,10 @@ impl ClusterMetadata {
         }
         let is_higher = to > self.feature_level();
         if is_higher {
+            // At level 1, only a standalone node has kept this up to date (U3).
+            if self.feature_level() < 2 && self.members.len() + self.departed.len() > 1 {
+                self.configured_hash = None;
+            }
             self.feature_level = to;
         }
         Ok(is_higher)

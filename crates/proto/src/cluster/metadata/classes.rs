@@ -1,8 +1,8 @@
 //! Changes of the topic classes in the metadata: begins a plan, collects the seals of its parents, and
 //! switches to its classes (G3, G4).
 
-use super::{ClusterMetadata, Op, PartitionRecord, Refusal, codec};
-use crate::class::{Class, ClassSet, DropReason, PartitionId, Pattern, PlanId, stable_hash};
+use super::{ClusterMetadata, PartitionRecord, Refusal};
+use crate::class::{Class, ClassSet, DropReason, PartitionId, Pattern, PlanId};
 use crate::replication::SplitStage;
 use multibeam_wire::Position;
 use std::collections::BTreeMap;
@@ -23,46 +23,7 @@ pub enum PlanState {
     Dropped(Option<DropReason>),
 }
 
-/// What a standalone node does with the classes of its configuration when it starts. The later of the two
-/// changes counts, that of the configuration or that of a command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ConfiguredClasses {
-    /// It applies them.
-    Apply,
-    /// It applies them because they have changed, although that undoes what a command has applied.
-    Override,
-    /// It keeps what a command has applied, because the configuration has not changed since.
-    Outdated,
-}
-
-fn hash_of(classes: &[Class]) -> u64 {
-    stable_hash(&codec::encode(&classes))
-}
-
 impl ClusterMetadata {
-    /// Compares the classes in the configuration of a standalone node with the stored ones.
-    #[must_use]
-    pub fn judge_configured(&self, configured: &[Class]) -> ConfiguredClasses {
-        let Some((stored, last)) = self.classes.as_ref().zip(self.configured_hash) else {
-            return ConfiguredClasses::Apply;
-        };
-        if stored.intended() == configured || hash_of(stored.intended()) == last {
-            ConfiguredClasses::Apply
-        } else if hash_of(configured) == last {
-            ConfiguredClasses::Outdated
-        } else {
-            ConfiguredClasses::Override
-        }
-    }
-
-    /// The operation that records these as the classes of the configuration, unless that is done. It has to
-    /// wait for their switch, so that a start that fails is repeated.
-    #[must_use]
-    pub fn record_configured(&self, configured: &[Class]) -> Option<Op> {
-        let hash = hash_of(configured);
-        (self.configured_hash != Some(hash)).then_some(Op::RecordConfigured { hash })
-    }
-
     /// The last plan that was dropped, so that the command which waits for it can say why.
     #[must_use]
     pub const fn dropped_plan(&self) -> Option<(PlanId, DropReason)> {
@@ -109,6 +70,9 @@ impl ClusterMetadata {
 
     /// Applies [`Op::SetClasses`](super::Op::SetClasses), and returns whether anything has changed.
     pub(super) fn set_classes(&mut self, classes: &[Class], discard: &[Pattern]) -> Result<bool, Refusal> {
+        if self.feature_level() < 2 && classes.iter().any(Class::needs_level_2) {
+            return Err(Refusal::BadClasses);
+        }
         let set = match &self.classes {
             Some(present) => present.replaced_by(classes.to_vec(), discard),
             None => ClassSet::complete(classes.to_vec()),

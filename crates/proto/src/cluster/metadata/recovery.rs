@@ -18,8 +18,10 @@ use std::sync::Arc;
 /// seen from the lost majority.
 const PARTITION_EPOCHS_SKIPPED: u64 = 1 << 20;
 
-/// Format of a [`Backup`].
-const BACKUP_FORMAT: u32 = 4;
+/// Format of a [`Backup`]. A cluster keeps the earlier one until feature level 2, so that a rollback can read
+/// its backups.
+const BACKUP_FORMAT: u32 = 5;
+const BACKUP_FORMAT_OF_LEVEL_1: u32 = 4;
 
 /// The last recovery of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -67,7 +69,7 @@ impl Backup {
     #[must_use]
     pub fn of_classes(origin: u64, epoch: u64, classes: &ClassSet) -> Self {
         let backup = Self {
-            format: BACKUP_FORMAT,
+            format: if classes.needs_level_2() { BACKUP_FORMAT } else { BACKUP_FORMAT_OF_LEVEL_1 },
             cluster: format!("{origin:032x}"),
             epoch,
             classes: classes.configured().to_vec(),
@@ -89,14 +91,20 @@ impl Backup {
         format!("{:016x}", stable_hash(&bytes.expect("all sequences have a known length")))
     }
 
+    /// Whether it may have something that feature level 1 does not know.
+    #[must_use]
+    pub const fn needs_level_2(&self) -> bool {
+        self.format > BACKUP_FORMAT_OF_LEVEL_1
+    }
+
     /// Checks the field `format` alone, because a backup of another format may have other fields.
     ///
     /// # Errors
     /// [`BadBackup::Newer`] or [`BadBackup::Format`].
     pub const fn check_format(format: u32) -> Result<(), BadBackup> {
         match format {
-            BACKUP_FORMAT => Ok(()),
-            ..BACKUP_FORMAT => Err(BadBackup::Format(format)),
+            BACKUP_FORMAT_OF_LEVEL_1..=BACKUP_FORMAT => Ok(()),
+            ..BACKUP_FORMAT_OF_LEVEL_1 => Err(BadBackup::Format(format)),
             _ => Err(BadBackup::Newer(format)),
         }
     }
@@ -209,7 +217,7 @@ impl ClusterMetadata {
     pub fn backup(&self, cluster: ClusterId) -> Option<Backup> {
         let classes = self.classes.as_ref()?;
         let backup = Backup {
-            format: BACKUP_FORMAT,
+            format: if self.feature_level() >= 2 { BACKUP_FORMAT } else { BACKUP_FORMAT_OF_LEVEL_1 },
             cluster: format!("{:032x}", cluster.0),
             epoch: self.epoch,
             classes: classes.configured().to_vec(),
@@ -230,6 +238,7 @@ impl ClusterMetadata {
         let classes = ClassSet::restored(backup.classes.clone(), backup.sets.clone())?;
         Ok(Self {
             epoch: backup.epoch + 1,
+            feature_level: if backup.needs_level_2() || classes.needs_level_2() { 2 } else { 0 },
             has_lost_progress: true,
             classes: Some(Arc::new(classes.with_ids_skipped())),
             revoked: Arc::new(backup.revocations.clone()),

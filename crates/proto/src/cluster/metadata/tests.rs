@@ -343,26 +343,6 @@ fn partitions_count_as_renewed_once_the_progress_of_groups_was_lost() {
 }
 
 #[test]
-fn configuration_overrides_a_command_only_if_it_has_changed_since() {
-    let [old, applied, edited] = [10, 20, 30].map(|messages| {
-        let mut classes = built_in();
-        classes.last_mut().unwrap().retain.messages = messages;
-        classes
-    });
-    let set = |classes: &[Class]| Op::SetClasses { classes: classes.to_vec(), discard: Vec::new() };
-    let mut metadata = ClusterMetadata::default();
-    assert_eq!(apply(&mut metadata, set(&old)), None);
-    let record = metadata.record_configured(&old).unwrap();
-    assert_eq!(apply(&mut metadata, record), None);
-    assert!(metadata.record_configured(&old).is_none());
-    assert_eq!(metadata.judge_configured(&edited), ConfiguredClasses::Apply);
-    assert_eq!(apply(&mut metadata, set(&applied)), None);
-    assert_eq!(metadata.judge_configured(&old), ConfiguredClasses::Outdated);
-    assert_eq!(metadata.judge_configured(&applied), ConfiguredClasses::Apply);
-    assert_eq!(metadata.judge_configured(&edited), ConfiguredClasses::Override);
-}
-
-#[test]
 fn partitions_of_discarded_classes_lose_their_records() {
     let everything = built_in().pop().unwrap();
     let class = |pattern, partitions| Class {

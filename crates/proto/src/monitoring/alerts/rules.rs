@@ -16,8 +16,10 @@ const fn minutes(count: u64) -> Duration {
     seconds(60 * count)
 }
 
-/// The alert that names topic classes.
+/// The alerts that name topic classes.
 pub(in crate::monitoring) const CLASS_NEEDS_KEY: &str = "MultibeamClassNeedsKey";
+pub(in crate::monitoring) const CLASS_SHORTENED: &str = "MultibeamClassShortened";
+pub(in crate::monitoring) const CLASSES_NOT_APPLIED: &str = "MultibeamClassesNotApplied";
 
 /// The alert that names threads.
 pub(in crate::monitoring) const THREAD_SATURATED: &str = "MultibeamThreadSaturated";
@@ -422,6 +424,33 @@ pub const RULES: &[Rule] = &[
             expression: "multibeam_tls_certificate_left_seconds < multibeam_tls_certificate_warning_seconds",
             summary: "The certificate ({{ $labels.certificate }}) of {{ $labels.instance }} expires in {{ \
                       $value | humanizeDuration }}",
+        },
+    },
+    Rule {
+        name: CLASSES_NOT_APPLIED,
+        severity: Warning,
+        scope: Node,
+        condition: |now, _| now.has_unapplied_class,
+        pending_for: minutes(10),
+        summary: "The configuration of a node has topic classes that are not in force.",
+        remedy: "`multibeam cluster status` says what differs. \
+                 Run `multibeam classes apply` with the file, or give the node the file that was applied.",
+        prometheus: PrometheusRule {
+            expression: "multibeam_cluster_classes_not_applied > 0",
+            summary: "The configuration of {{ $labels.instance }} has topic classes that are not in force",
+        },
+    },
+    Rule {
+        name: CLASS_SHORTENED,
+        severity: Warning,
+        scope: Node,
+        condition: |now, _| now.has_shortened_class,
+        pending_for: minutes(1),
+        summary: "For lack of disk space, topics keep fewer than 1,000 messages, or less than their class states.",
+        remedy: "Enlarge the volume, or lower the retention of the classes that need less.",
+        prometheus: PrometheusRule {
+            expression: "multibeam_cluster_class_shortened > 0",
+            summary: "For lack of disk space, {{ $labels.instance }} shortens the topics of {{ $labels.class }}",
         },
     },
     Rule {
