@@ -154,11 +154,11 @@ fn svg_option_draws_the_run_and_does_not_change_it() {
     let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join("timeline.svg");
     let _ = std::fs::remove_file(&path);
     let file = path.to_str().expect("a name");
-    assert!(program(&["run", "--seed", "1", "--svg", file]).status.success());
+    assert!(program(&["run", "--seed", "3", "--svg", file]).status.success());
     let drawn = std::fs::read_to_string(&path).expect("the picture");
     elements(&drawn);
-    let mut recorded = run_seed(1, Options { keep_timeline: true, ..Options::default() });
+    let mut recorded = run_seed(3, Options { keep_timeline: true, ..Options::default() });
     assert!(drawn == recorded.timeline.take().expect("a time-line").svg(), "the seed has two pictures");
-    assert_eq!(recorded, run_seed(1, Options::default()));
+    assert_eq!(recorded, run_seed(3, Options::default()));
     assert!(!program(&["run", "--seed", "3", "--svg", "/no/such/folder/a.svg"]).status.success());
 }

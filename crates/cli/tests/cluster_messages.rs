@@ -53,8 +53,9 @@ fn acknowledged_messages_survive_a_killed_node_and_reach_it_again() {
 #[test]
 #[ignore = "slow; run it with `just test-slow`"]
 fn all_nodes_are_restarted_and_lose_nothing() {
+    const IN_MEMORY: &str = "[[class]]\npattern = '>'\nstorage = 'memory'\n";
     let voters = free_addresses(3);
-    let mut nodes: Vec<NodeProcess> = voters.iter().map(|own| start(*own, &voters, "")).collect();
+    let mut nodes: Vec<NodeProcess> = voters.iter().map(|own| start(*own, &voters, IN_MEMORY)).collect();
     begin(&nodes);
     let body = "x".repeat(60_000);
     let server = nodes[0].clients().to_string();
@@ -66,7 +67,7 @@ fn all_nodes_are_restarted_and_lose_nothing() {
     let expected = history(&nodes[0]);
     assert_eq!(expected.lines().count(), 800);
     for at in 0..nodes.len() {
-        restart(&mut nodes, at, &voters, "");
+        restart(&mut nodes, at, &voters, IN_MEMORY);
     }
     assert!(history(&nodes[0]) == expected, "messages were lost");
 }

@@ -39,7 +39,15 @@ fn wait_for_log(node: &NodeProcess, text: &str) {
 
 /// A cluster with a class of its own, messages, and a revocation.
 fn populated(addresses: &[SocketAddr], voters: &[SocketAddr]) -> Vec<NodeProcess> {
-    let nodes: Vec<NodeProcess> = addresses.iter().map(|own| start(*own, voters, CLASS)).collect();
+    populated_with(addresses, voters, CLASS)
+}
+
+fn populated_in_memory(voters: &[SocketAddr]) -> Vec<NodeProcess> {
+    populated_with(voters, voters, &format!("{CLASS}storage = 'memory'\n"))
+}
+
+fn populated_with(addresses: &[SocketAddr], voters: &[SocketAddr], class: &str) -> Vec<NodeProcess> {
+    let nodes: Vec<NodeProcess> = addresses.iter().map(|own| start(*own, voters, class)).collect();
     begin(&nodes);
     wait_until("all replicas are in sync", || status(&nodes[0])["partitions"]["moving"] == 0);
     (0..8).for_each(|topic| drop(publish(&nodes[0], &[&format!("many.{topic}"), "before"])));
@@ -190,7 +198,7 @@ fn subscriber_that_was_ahead_of_the_survivor_gets_a_gap_and_all_later_messages()
 #[ignore = "slow; run it with `just test-slow`"]
 fn recovery_can_discard_messages_and_takes_in_nodes_that_were_wiped_before() {
     let voters = free_addresses(3);
-    let mut nodes = populated(&voters, &voters);
+    let mut nodes = populated_in_memory(&voters);
     let before = generation(&nodes[0]);
     nodes.truncate(1);
     let _wiped: Vec<NodeProcess> = voters[1..].iter().map(|own| start(*own, &voters, "")).collect();
@@ -280,7 +288,7 @@ fn voter_whose_disk_went_back_joins_with_a_new_one() {
 fn generations_do_not_repeat_after_all_disks_went_back() {
     let voters = free_addresses(3);
     let stop = |nodes: Vec<NodeProcess>| nodes.into_iter().map(NodeProcess::kill).collect::<Vec<_>>();
-    let mut data_dirs = stop(populated(&voters, &voters));
+    let mut data_dirs = stop(populated_in_memory(&voters));
     let backup: Vec<Vec<u8>> = data_dirs.iter().map(|data_dir| fs::read(store(data_dir)).unwrap()).collect();
     let mut generations = Vec::new();
     for _ in 0..4 {

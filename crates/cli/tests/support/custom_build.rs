@@ -28,7 +28,9 @@ pub(crate) fn small_journal() -> Command {
 fn command(build: &str) -> Command {
     let mut command = Command::new(std::env::current_exe().unwrap());
     // The test harness takes further arguments for the names of tests that do not exist.
-    command.args(["custom_build::serve", "--exact", "--ignored", "--nocapture", "--"]).env(BUILD, build);
+    // With more threads, it prints a notice after a minute, and ends because nobody reads its output.
+    let harness = ["custom_build::serve", "--exact", "--ignored", "--nocapture", "--test-threads=1", "--"];
+    command.args(harness).env(BUILD, build);
     command
 }
 
