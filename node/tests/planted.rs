@@ -6,7 +6,7 @@
 
 use multibeam_client::{Client, Config, TcpConnector};
 use multibeam_node::Ready;
-use multibeam_node::config::NodeConfig;
+use multibeam_node::config::{NodeConfig, Overrides};
 use serde_json::Value;
 use socket2::{Domain, Socket, Type};
 use std::io::{Read, Write};
@@ -99,10 +99,16 @@ fn plant(node: &Ready, fault: fn()) {
 async fn planted_delays_and_a_leaked_descriptor_are_found() {
     tracing_subscriber::registry().with(Planter).init();
     let _ = std::fs::remove_dir_all(folder());
+    std::fs::create_dir_all(folder()).unwrap();
+    // A profile covers the last minute, which the syncs of so many publishes could exceed.
+    let file = folder().join("multibeam.toml");
+    std::fs::write(&file, "shards = 1\ndata_dir = '.'\n[[class]]\npattern = 'a.*'\nstorage = 'memory'\n")
+        .unwrap();
     let (started, ready) = mpsc::channel();
     std::thread::spawn(move || {
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
-        let config = NodeConfig { listen: any, admin: any, shards: 1, ..NodeConfig::with_data_dir(folder()) };
+        let config = NodeConfig::load(Some(&file), Overrides::default(), |_| None).unwrap();
+        let config = NodeConfig { listen: any, admin: any, ..config };
         multibeam_server::serve(config, Box::new(move |node| drop(started.send(node.clone()))))
     });
     let node = ready.recv().unwrap();
