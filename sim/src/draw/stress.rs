@@ -5,9 +5,9 @@ use super::features::{self, Feature};
 use super::{Times, disasters, faults, hostile, interfaces, scenarios, workload};
 use crate::clients::scenarios::{devices, journal, rooms};
 use crate::plan::{
-    ClassChange, ClassPlan, ClusterPlan, Duty, HostKnobs, Interface, LastingKind, Network, NodeKnobs,
-    OverflowPlan, PROBE_PARTITIONS, PROBE_PATTERN, Plan, StoreKnobs, SubscriberPlan, Target,
-    USERS_BYTES_SCARCE, class_of,
+    ClassChange, ClassPlan, ClusterPlan, Duty, FaultEvent, HostKnobs, Interface, LastingKind, Network,
+    NodeFault, NodeKnobs, OverflowPlan, PROBE_PARTITIONS, PROBE_PATTERN, Plan, StartPlan, StoreKnobs,
+    SubscriberPlan, Target, USERS_BYTES_SCARCE, class_of,
 };
 use crate::random::Random;
 use multibeam_testkit::core::{LIVE_PATTERN, OWN_PATTERN};
@@ -41,6 +41,7 @@ pub(super) fn draw(seed: u64) -> Plan {
         faults::add_disk_faults(&mut plan, &mut random);
         add_floors(&mut plan, &mut Random::new(seed, "floors"));
         faults::add_crowded_disks(&mut plan);
+        add_late_reader(&mut plan);
     }
     add_further_class_changes(&mut plan, &mut Random::new(seed, "further class changes"));
     make_room(&mut plan);
@@ -195,6 +196,25 @@ fn add_floors(plan: &mut Plan, random: &mut Random) {
         let class = class_of(&plan.node.classes, topic);
         let class = &mut plan.node.classes[class];
         class.shortens = class.is_on_disk && random.chance(50);
+    }
+}
+
+/// Lets the topics that crowded disks may shorten keep far more than their floor, and the last subscriber with
+/// the SDK read what is left of them.
+fn add_late_reader(plan: &mut Plan) {
+    let crowded_until = plan.faults.iter().find_map(|(at_ms, fault)| match fault {
+        FaultEvent::Node(NodeFault::DiskCrowded { for_ms, .. }) => Some(at_ms + for_ms),
+        _ => None,
+    });
+    let Some(until_ms) = crowded_until else { return };
+    for class in plan.node.classes.iter_mut().filter(|class| class.shortens) {
+        (class.messages, class.bytes, class.age_ms) = (4_096, 1 << 20, None);
+    }
+    plan.workload.publishers[0].body_bytes = plan.workload.publishers[0].body_bytes.max(200);
+    let mut others = plan.workload.subscribers.iter_mut().skip(2);
+    if let Some(reader) = others.rfind(|subscriber| subscriber.client.interface == Interface::Sdk) {
+        reader.start_ms = until_ms.min(plan.heal_at_ms - 500);
+        reader.subscriptions.iter_mut().for_each(|subscription| subscription.start = StartPlan::First);
     }
 }
 

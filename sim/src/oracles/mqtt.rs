@@ -185,7 +185,7 @@ fn check_subscribers(
     facts: &Facts,
     publishes: &Publishes,
 ) -> Result<(), Failure> {
-    let positions = p3_gaps::positions(plan, history, facts);
+    let known = p3_gaps::Known::of(plan, history, facts);
     let mut session_partitions = BTreeMap::new();
     let mut sessions = BTreeMap::<usize, BTreeMap<usize, Received>>::new();
     for entry in history {
@@ -219,7 +219,7 @@ fn check_subscribers(
         let first_us = received.received_us.get(&publish).copied();
         received.received_us.entry(publish).or_insert(entry.time_us);
         let is_new = first_us.is_none();
-        let place = positions.get(&(publish, topic)).copied();
+        let place = known.position_of.get(&(publish, topic)).copied();
         // A partition that continues with a copy has the message at two positions (D19), and an MQTT
         // subscriber cannot tell which of them it has got.
         let may_be_copy = || {
@@ -240,16 +240,19 @@ fn check_subscribers(
         if received.connection == connection && position <= received.last && !may_be_copy() {
             return fail("P2", &format!("at {position}, after {} on the same connection", received.last));
         }
-        // Nodes differ in the age of a message. One may have skipped it as expired, before another sends the
-        // unacknowledged messages around it again. The order on each connection is checked above.
+        // Nodes differ in the age of a message, and in what they keep beyond the retention. One may have
+        // skipped it with a gap, before another sends the unacknowledged messages around it again. The order
+        // on each connection is checked above.
         let Published { invoked_us, ttl_ms, .. } = publishes.get(publish);
         let expires_us =
             |ttl_ms| invoked_us + p3_gaps::earliest_us(plan, plan.class(topic).is_on_disk, ttl_ms);
-        let may_have_expired = plan.cluster.nodes > 1
-            && ttl_ms.is_some_and(|ttl_ms| expires_us(ttl_ms) <= received.acknowledged_us);
-        let is_late =
-            qos > Qos::AtMostOnce && is_new && position < received.acknowledged && !may_have_expired;
-        if is_late && !may_be_copy() && !went_back(received.acknowledged_us) {
+        let may_be_skipped = || {
+            let has_expired = ttl_ms.is_some_and(|ttl_ms| expires_us(ttl_ms) <= received.acknowledged_us);
+            plan.cluster.nodes > 1
+                && (has_expired || !known.is_retained((publish, topic), received.acknowledged_us))
+        };
+        let is_late = qos > Qos::AtMostOnce && is_new && position < received.acknowledged;
+        if is_late && !may_be_skipped() && !may_be_copy() && !went_back(received.acknowledged_us) {
             return fail("P2", &format!("at {position} for the first time, after {}", received.acknowledged));
         }
         received.connection = connection;

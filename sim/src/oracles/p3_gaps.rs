@@ -40,15 +40,6 @@ pub fn check(plan: &Plan, history: &[Entry], facts: &Facts) -> Vec<Failure> {
     failures
 }
 
-/// The partition and the position of each message that a client has learnt.
-pub(super) fn positions(
-    plan: &Plan,
-    history: &[Entry],
-    facts: &Facts,
-) -> BTreeMap<MessageId, (u32, Position)> {
-    Known::of(plan, history, facts).position_of
-}
-
 /// Everything one subscription received.
 struct SubscriptionLog {
     /// Its number in the history.
