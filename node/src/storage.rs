@@ -23,8 +23,8 @@ use crate::platform::{LinkThread, Platform, RuntimeMailbox};
 use multibeam_proto::Time;
 use multibeam_proto::commands::{ShardCommand, StoreCommand};
 use multibeam_proto::store::{
-    DiskState, ProgressWatch, ReadResult, Restored, StoreReply, StoreRequest, StoreStatus, Write, WriteFault,
-    WriteHealth,
+    CommitWait, DiskState, ProgressWatch, ReadResult, Restored, StoreReply, StoreRequest, StoreStatus, Write,
+    WriteFault, WriteHealth,
 };
 use multibeam_proto::trace::latency::Histogram;
 use multibeam_store::{
@@ -158,10 +158,12 @@ struct StoreTask<M> {
     blocked_since: BTreeMap<usize, Time>,
     progress: ProgressWatch,
     health: WriteHealth,
-    /// When the batch that is being written began.
+    /// When the batch that is being written began, and its size.
     writing_since: Option<Time>,
+    writing_bytes: usize,
     /// When the running step of maintenance began.
     maintaining_since: Option<Time>,
+    commit_wait: CommitWait,
     /// The status that each shard has got last.
     sent_statuses: Vec<Arc<StoreStatus>>,
 }
@@ -197,7 +199,9 @@ pub async fn serve<T: LinkThread, M: RuntimeMailbox>(
         progress: ProgressWatch::default(),
         health: WriteHealth::default(),
         writing_since: None,
+        writing_bytes: 0,
         maintaining_since: None,
+        commit_wait: CommitWait::default(),
         sent_statuses,
     };
     let mut timer = pin!(sleep_until(&thread, Time(0)));
@@ -259,31 +263,52 @@ impl<M: RuntimeMailbox> StoreTask<M> {
             }
         }
         self.mailbox.drained();
-        // With a backlog, the writes wait until maintenance has flushed earlier ones, which bounds their
-        // memory.
-        let has_backlog = || self.storage.store.has_backlog(self.writes.iter().map(|(_, write)| write));
         // Only one batch is written at a time. The writes that arrive meanwhile share the next sync.
-        if self.writing_since.is_none() && !self.writes.is_empty() && !has_backlog() {
-            let (shards, writes) = self.writes.drain(..).unzip();
-            self.waiting_since = None;
-            self.writing_since = Some(now);
-            self.storage.journal.run(self.job(move |store| {
-                let written = store.write(writes)?;
-                // This comes before the reply, because a salvage needs the classes of each acknowledged
-                // message.
-                store.store_new_classes()?;
-                Ok(Done::Written(shards, written))
-            }));
+        if self.writing_since.is_none() && !self.writes.is_empty() {
+            self.start_batch(now);
         }
-        if self.next_maintenance().is_some_and(|at| at <= now) {
-            self.maintaining_since = Some(now);
-            self.storage.messages.run(self.job(move |store| store.maintain(now).map(|()| Done::Maintained)));
+        if self.commit_wait.until().is_some() || self.next_maintenance().is_some_and(|at| at <= now) {
+            self.start_maintenance(now);
         }
         let after_status = self.send_status(now);
         self.mailbox.flush();
         // The doorbell is armed before the last check, so a request that arrives after that check rings it.
         self.mailbox.arm();
         if self.mailbox.is_empty() { after_status } else { Next::Again }
+    }
+
+    fn start_batch(&mut self, now: Time) {
+        let store = &self.storage.store;
+        // With a backlog, messages wait until maintenance has flushed earlier ones, which bounds their memory.
+        let (shards, writes) = if store.has_backlog(self.writes.iter().map(|(_, write)| write)) {
+            (Vec::new(), store.take_commits(self.writes.iter_mut().map(|(_, write)| write)))
+        } else {
+            self.waiting_since = None;
+            self.writes.drain(..).unzip()
+        };
+        if writes.is_empty() {
+            return;
+        }
+        self.writing_since = Some(now);
+        self.writing_bytes = writes.iter().map(Write::bytes).sum();
+        self.storage.journal.run(self.job(move |store| {
+            let written = store.write(writes)?;
+            // This comes before the reply, because a salvage needs the classes of each acknowledged message.
+            store.store_new_classes()?;
+            Ok(Done::Written(shards, written))
+        }));
+    }
+
+    fn start_maintenance(&mut self, now: Time) {
+        // Writes that wait while none is running have no commit left.
+        let may_write = self.writing_since.is_some() || self.writes.is_empty();
+        if self
+            .commit_wait
+            .allows_step(may_write && self.storage.store.has_large_tails(self.writing_bytes), now)
+        {
+            self.maintaining_since = Some(now);
+            self.storage.messages.run(self.job(move |store| store.maintain(now).map(|()| Done::Maintained)));
+        }
     }
 
     /// Decides from the free space and the progress of the writes whether the store has a fault. Also
@@ -310,7 +335,8 @@ impl<M: RuntimeMailbox> StoreTask<M> {
 
     /// When the next step of maintenance is due. Only one runs at a time, so this is `None` during a step.
     fn next_maintenance(&self) -> Option<Time> {
-        self.storage.store.next_maintenance().filter(|_| self.maintaining_since.is_none())
+        let due = || self.storage.store.next_maintenance().filter(|_| self.maintaining_since.is_none());
+        self.commit_wait.until().or_else(due)
     }
 
     /// Wraps work on the store as a job for a thread that may wait for the disk. Its result comes back to
@@ -366,6 +392,7 @@ impl<M: RuntimeMailbox> StoreTask<M> {
             Done::Written(shards, written) => {
                 shards.into_iter().for_each(|shard| reply(shard, StoreReply::Written));
                 let began = self.writing_since.take().expect("a batch was being written");
+                self.writing_bytes = 0;
                 if written == Written::Synced {
                     let mut times = self.storage.sync_times.lock().unwrap_or_else(PoisonError::into_inner);
                     times.record(now.0 - began.0);

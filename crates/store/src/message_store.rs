@@ -52,6 +52,9 @@ use tracing::debug;
 /// Writes check the free space at this interval.
 const SPACE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Tails below this part of the journal are not worth a wait.
+const SMALL_TAILS_PART: usize = 64;
+
 /// The message store of a node.
 ///
 /// Three kinds of calls wait for the disk, and they can do so at the same time: [`MessageStore::write`],
@@ -173,8 +176,32 @@ impl MessageStore {
         }
         // The volume has no space for a flush. A batch that does not fit into the ring would need one, and
         // its failure would end the process.
-        let bytes: usize = writes.flat_map(|write| &write.changes).map(|(_, change)| change.bytes()).sum();
+        let bytes: usize = writes.map(Write::bytes).sum();
         state.ring_used_bytes() + 2 * (bytes + state.deferral.bytes()) as u64 >= state.ring_bytes / 4 * 3
+    }
+
+    /// Takes the commit offsets out of writes that wait for a flush. Once they are written, the flush stores
+    /// their entries as blocks.
+    #[must_use]
+    pub fn take_commits<'a>(&self, writes: impl Iterator<Item = &'a mut Write>) -> Vec<Write> {
+        let state = lock(&self.state);
+        // A commit needs the heads of its topics, and space in the journal.
+        let has_room = Pressure::of(state.head_bytes, self.settings.topics_bytes_max) < Pressure::Full;
+        if !has_room || !state.can_flush() {
+            return Vec::new();
+        }
+        let stored_end = |partition| state.replicas.get(&partition).map(|replica| replica.log.extent().end);
+        writes.filter_map(|write| write.take_commits(stored_end)).collect()
+    }
+
+    /// Whether uncommitted entries would add a quarter or more to a flush, while the journal lets it wait. Those
+    /// of a running write, which has `writing_bytes`, count too.
+    #[must_use]
+    pub fn has_large_tails(&self, writing_bytes: usize) -> bool {
+        let state = lock(&self.state);
+        let bytes = writing_bytes + state.logs().map(|(_, log)| log.tail_bytes()).sum::<usize>();
+        bytes >= (state.unflushed_bytes / 8).max(state.journal_bytes_max / SMALL_TAILS_PART)
+            && state.ring_used_bytes() < state.ring_bytes / 2
     }
 
     /// How far the disk has come with the work that writes wait for.

@@ -63,9 +63,9 @@ impl Default for StoreSettings {
         Self {
             reserve_bytes: 1 << 30,
             topics_bytes_max: 1 << 30,
-            // A page that is missing here costs a read from the kernel's cache. A larger one mostly keeps
-            // copies of written blocks.
-            cache_bytes: 4 << 20,
+            // The pages of a flush have to fit into half of it. redb writes the others twice, because it
+            // loads them again for their checksums.
+            cache_bytes: 16 << 20,
             journal_bytes: 16 << 20,
             flush_interval: Duration::from_secs(10),
             summary_bytes_min: 256 << 10,

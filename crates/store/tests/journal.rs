@@ -142,3 +142,38 @@ fn power_loss_at_any_call_of_the_first_start_leaves_a_store_that_starts() {
         node.start().unwrap();
     }
 }
+
+#[test]
+fn only_commits_of_stored_entries_pass_a_waiting_write() {
+    let node = Node::new(KEEP_ALL);
+    let append = Change::Append(vec![node.entry("a"); 2]);
+    node.write(vec![append.clone()]).unwrap();
+    assert!(node.store().has_large_tails(0));
+    let take = |changes: &[Change]| {
+        let changes = changes.iter().map(|change| (PARTITION, change.clone())).collect();
+        let mut write = Write { context: node.context(), changes, repairs: Vec::new() };
+        (node.store().take_commits([&mut write].into_iter()), write.changes.len())
+    };
+    let open = Change::Open { epoch: 2, after: Offset(0), entries: vec![node.entry("b"); 2] };
+    assert_eq!(take(&[open, Change::Commit(Offset(2))]), (Vec::new(), 2));
+    assert_eq!(take(&[append.clone(), Change::Commit(Offset(3))]), (Vec::new(), 2));
+    let (commits, left) = take(&[append, Change::Commit(Offset(2))]);
+    assert_eq!(left, 1);
+    node.store().write(commits).unwrap();
+    assert_eq!([0, 1000].map(|writing| node.store().has_large_tails(writing)), [false, true]);
+}
+
+#[test]
+fn checkpoint_keeps_a_tail_that_no_later_summary_has() {
+    let mut node = Node::new(KEEP_ALL);
+    node.run(3, 1).unwrap();
+    node.wait(node.settings.flush_interval).unwrap();
+    // Each summary is larger than the checkpoint, so the next step merges it.
+    for count in [20, 60] {
+        node.write(vec![Change::Append(vec![node.entry("a"); count])]).unwrap();
+        node.wait(node.settings.flush_interval).unwrap();
+    }
+    node.wait(node.settings.flush_interval).unwrap();
+    node.start().unwrap();
+    assert_eq!(node.store().extents()[&PARTITION].end, Offset(83));
+}

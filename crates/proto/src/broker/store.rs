@@ -31,7 +31,7 @@
 //! | `sweep` | removes the records that are no longer retained |
 //! | `moved` | hides and drops the topics that a split has moved to children |
 //! | `expiry` | estimates how many records have outlived their time to live |
-//! | `pace` | makes the flushes of a slow disk smaller |
+//! | `pace` | chooses the size and the moment of flushes |
 //! | `headroom` | decides whether the disk is nearly full |
 //! | `shortening` | decides how a crowded disk lowers the limits of topics |
 //! | `archive` | moves idle heads to the file, and finds them there |
@@ -77,7 +77,7 @@ pub use block::Block;
 pub use deferral::Deferral;
 pub use estimate::HeadScan;
 pub use headroom::Headroom;
-pub use pace::FlushPace;
+pub use pace::{CommitWait, FlushPace};
 pub use reader::{Source, read};
 pub use repair::repair;
 pub use salvage::SalvagedLog;

@@ -28,7 +28,7 @@ pub(super) enum Priority {
 }
 
 /// What a flush has taken from the state.
-struct Changes {
+pub(super) struct Changes {
     /// Each replica with changes, and its number.
     replicas: Vec<(PartitionId, u64, Flush)>,
     /// The numbers of the replicas that were deleted or reset.
@@ -40,7 +40,7 @@ impl MessageStore {
     /// Stores all that the batches so far have changed, without sweeps or checkpoints. Returns the new
     /// summaries by the numbers of their replicas.
     pub(super) fn flush_now(&self, catalog: &mut Catalog) -> Result<Vec<(u64, Summary)>, StorageError> {
-        self.flush(catalog, &Vec::new(), Priority::Normal, |_, _| Ok(()))
+        self.flush(catalog, &Vec::new(), Priority::Normal, |_, _, _| Ok(()))
     }
 
     /// As [`MessageStore::flush_now`]. The transaction begins with `chores`, and also stores the blocks of
@@ -50,14 +50,14 @@ impl MessageStore {
         catalog: &mut Catalog,
         rewrites: &Rewrites,
         priority: Priority,
-        chores: impl Fn(&WriteTransaction, &mut Catalog) -> Result<(), StorageError> + Sync,
+        chores: impl Fn(&WriteTransaction, &mut Catalog, &Changes) -> Result<(), StorageError> + Sync,
     ) -> Result<Vec<(u64, Summary)>, StorageError> {
         let changes = lock(&self.state).begin_flush(catalog);
         let mut result = None;
         let mut store = || {
             result = Some(catch_damage(|| {
                 let transaction = begin_write(&self.messages)?;
-                chores(&transaction, catalog)?;
+                chores(&transaction, catalog, &changes)?;
                 changes.store(&transaction, catalog, rewrites)?;
                 Ok(transaction.commit()?)
             }));
@@ -131,6 +131,11 @@ impl State {
 }
 
 impl Changes {
+    /// Whether the replica with this number gets a new summary.
+    pub(super) fn has_summary(&self, number: u64) -> bool {
+        self.replicas.iter().any(|(_, changed, _)| *changed == number)
+    }
+
     fn store(
         &self,
         transaction: &WriteTransaction,

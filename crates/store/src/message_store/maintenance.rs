@@ -5,7 +5,7 @@
 //! messages that are no longer retained, and a *repair* replaces a block whose checksum is wrong. Ages are
 //! measured at the *horizon*, which is the present time as far as the store believes its wall clock.
 
-use super::flush::Rewrites;
+use super::flush::{Changes, Rewrites};
 use super::heads::Pressure;
 use super::source::{ReplicaSource, Unreadable};
 use super::{MessageStore, SPACE_INTERVAL, lock};
@@ -212,9 +212,9 @@ impl MessageStore {
             state.next_flush = now + self.settings.flush_interval * intervals;
             let priority = state.flush_priority(&rewrites);
             drop(state);
-            self.flush(catalog, &rewrites, priority, |transaction, catalog| {
+            self.flush(catalog, &rewrites, priority, |transaction, catalog, changes| {
                 catalog.collect_garbage(transaction, self.settings.sweeps.step_bytes)?;
-                self.write_checkpoints(transaction, catalog, context, horizon_ms)
+                self.write_checkpoints(transaction, catalog, changes, context, horizon_ms)
             })?;
             state = lock(&self.state);
         }
@@ -352,6 +352,7 @@ impl MessageStore {
         &self,
         transaction: &WriteTransaction,
         catalog: &mut Catalog,
+        changes: &Changes,
         context: &Context,
         horizon_ms: u64,
     ) -> Result<(), StorageError> {
@@ -372,6 +373,9 @@ impl MessageStore {
                     self.settings.idempotency_window,
                 );
                 merged.remove_moved_values(listed.partition, &context.classes);
+                if changes.has_summary(*number) {
+                    merged.remove_tail();
+                }
                 debug!(partition = %listed.partition, "writing a checkpoint");
                 listed.set_checkpoint(transaction, *number, &merged)?;
             }

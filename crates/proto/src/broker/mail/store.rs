@@ -56,6 +56,14 @@ pub struct Write {
     pub repairs: Vec<(Damage, SnapshotChunk)>,
 }
 
+impl Write {
+    /// The sum of [`Change::bytes`].
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.changes.iter().map(|(_, change)| change.bytes()).sum()
+    }
+}
+
 /// A change of a replica, as the journal stores it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Change {

@@ -2,12 +2,24 @@
 //!
 //! When publishers are faster than the disk, each write waits for the end of a flush. A slow disk therefore
 //! needs small ones, or publishes would pass their deadlines.
+//!
+//! A flush stores the uncommitted *tail* of a log twice, and a later one stores it again in blocks. So a flush
+//! that would be mostly tails waits for their commits ([`CommitWait`]), and those pass the writes that wait
+//! for a flush ([`Write::take_commits`]).
 
+use crate::Time;
+use crate::broker::mail::store::{Change, Write};
+use crate::class::PartitionId;
+use multibeam_wire::Offset;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// The intended time for one flush. It is below the 1.5 s after which a store counts as stalled, and leaves
 /// time for data beside the two syncs of the slowest supported disk.
 const FLUSH_TIME: Duration = Duration::from_millis(900);
+
+/// A tail that is not committed by then waits for another node.
+const COMMIT_WAIT_MAX: Duration = Duration::from_millis(500);
 
 const FIRST_BYTES: usize = 2 << 20;
 const BYTES_MIN: usize = 512 << 10;
@@ -48,9 +60,62 @@ impl FlushPace {
     }
 }
 
+/// Postpones a step of maintenance for a short time.
+#[derive(Debug, Default)]
+pub struct CommitWait {
+    until: Option<Time>,
+}
+
+impl CommitWait {
+    /// Whether a step that is due begins now. `expects_commits` says that the tails are large, and that a write
+    /// may commit them.
+    pub fn allows_step(&mut self, expects_commits: bool, now: Time) -> bool {
+        let until = self.until.unwrap_or(now + COMMIT_WAIT_MAX);
+        self.until = (expects_commits && now < until).then_some(until);
+        self.until.is_none()
+    }
+
+    /// When the postponed step begins at the latest.
+    #[must_use]
+    pub const fn until(&self) -> Option<Time> {
+        self.until
+    }
+}
+
+impl Write {
+    /// Moves the commit offsets that do not depend on the other changes to a write of their own, which may be
+    /// stored first. `stored_end` gives the end of a replica's log in the store.
+    pub fn take_commits(&mut self, stored_end: impl Fn(PartitionId) -> Option<Offset>) -> Option<Self> {
+        // After any other change than an append, the offset may name other entries than the stored ones.
+        let mut changed = BTreeSet::new();
+        let is_independent = |(partition, change): &mut (PartitionId, Change)| match change {
+            Change::Append(_) => false,
+            Change::Commit(to) if !changed.contains(partition) && Some(*to) <= stored_end(*partition) => true,
+            _ => {
+                changed.insert(*partition);
+                false
+            }
+        };
+        let changes: Vec<_> = self.changes.extract_if(.., is_independent).collect();
+        (!changes.is_empty()).then(|| Self { context: self.context.clone(), changes, repairs: Vec::new() })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn step_waits_for_commits_but_not_for_ever() {
+        let mut wait = CommitWait::default();
+        let mut allows = |expects_commits, ms: u64| wait.allows_step(expects_commits, Time(1000 * ms));
+        let steps =
+            [(false, 0), (true, 10), (false, 20), (true, 600), (true, 1099), (true, 1100), (true, 1101)];
+        assert_eq!(
+            steps.map(|(expects, ms)| allows(expects, ms)),
+            [true, false, true, false, false, true, false]
+        );
+    }
 
     #[test]
     fn flushes_settle_at_what_the_disk_writes_in_their_time() {

@@ -177,6 +177,12 @@ impl StoredLog {
         self.header.commit
     }
 
+    /// The size of the entries that are not committed.
+    #[must_use]
+    pub fn tail_bytes(&self) -> usize {
+        self.header.tail.iter().map(|entry| entry.bytes()).sum()
+    }
+
     #[must_use]
     pub fn extent(&self) -> LogExtent {
         let ReplicaState { generation, commit, tail_epoch, is_copying, is_rebuilt, ref tail, .. } =

@@ -234,6 +234,11 @@ impl Summary {
         self.has_evicted_producers |= numbers::trim(&mut self.numbers, numbers_max, young_after_ms);
     }
 
+    /// Removes the tail from a checkpoint that is stored together with a later summary, which replaces it.
+    pub fn remove_tail(&mut self) {
+        self.header.tail.clear();
+    }
+
     /// The version of the classes with which the home shard has last said that topics have moved away, or 0.
     #[must_use]
     pub const fn moved_version(&self) -> u32 {
