@@ -279,7 +279,8 @@ impl<M: RuntimeMailbox> StoreTask<M> {
 
     fn start_batch(&mut self, now: Time) {
         let store = &self.storage.store;
-        // With a backlog, messages wait until maintenance has flushed earlier ones, which bounds their memory.
+        // With a backlog, messages wait until maintenance has flushed earlier ones, which bounds their
+        // memory.
         let (shards, writes) = if store.has_backlog(self.writes.iter().map(|(_, write)| write)) {
             (Vec::new(), store.take_commits(self.writes.iter_mut().map(|(_, write)| write)))
         } else {

@@ -194,8 +194,8 @@ impl MessageStore {
         writes.filter_map(|write| write.take_commits(stored_end)).collect()
     }
 
-    /// Whether uncommitted entries would add a quarter or more to a flush, while the journal lets it wait. Those
-    /// of a running write, which has `writing_bytes`, count too.
+    /// Whether uncommitted entries would add a quarter or more to a flush, while the journal lets it wait.
+    /// Those of a running write, which has `writing_bytes`, count too.
     #[must_use]
     pub fn has_large_tails(&self, writing_bytes: usize) -> bool {
         let state = lock(&self.state);

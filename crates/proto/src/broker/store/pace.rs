@@ -3,13 +3,13 @@
 //! When publishers are faster than the disk, each write waits for the end of a flush. A slow disk therefore
 //! needs small ones, or publishes would pass their deadlines.
 //!
-//! A flush stores the uncommitted *tail* of a log twice, and a later one stores it again in blocks. So a flush
-//! that would be mostly tails waits for their commits ([`CommitWait`]), and those pass the writes that wait
-//! for a flush ([`Write::take_commits`]).
+//! A flush stores the uncommitted *tail* of a log twice, and a later one stores it again in blocks. So a
+//! flush that would be mostly tails waits for their commits ([`CommitWait`]), and those pass the writes that
+//! wait for a flush ([`Write::take_commits`]).
 
-use crate::Time;
 use crate::broker::mail::store::{Change, Write};
 use crate::class::PartitionId;
+use crate::time::Time;
 use multibeam_wire::Offset;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -67,8 +67,8 @@ pub struct CommitWait {
 }
 
 impl CommitWait {
-    /// Whether a step that is due begins now. `expects_commits` says that the tails are large, and that a write
-    /// may commit them.
+    /// Whether a step that is due begins now. `expects_commits` says that the tails are large, and that a
+    /// write may commit them.
     pub fn allows_step(&mut self, expects_commits: bool, now: Time) -> bool {
         let until = self.until.unwrap_or(now + COMMIT_WAIT_MAX);
         self.until = (expects_commits && now < until).then_some(until);
@@ -88,13 +88,12 @@ impl Write {
     pub fn take_commits(&mut self, stored_end: impl Fn(PartitionId) -> Option<Offset>) -> Option<Self> {
         // After any other change than an append, the offset may name other entries than the stored ones.
         let mut changed = BTreeSet::new();
-        let is_independent = |(partition, change): &mut (PartitionId, Change)| match change {
-            Change::Append(_) => false,
-            Change::Commit(to) if !changed.contains(partition) && Some(*to) <= stored_end(*partition) => true,
-            _ => {
+        let is_independent = |(partition, change): &mut (PartitionId, Change)| {
+            let is_stored = matches!(change, Change::Commit(to) if Some(*to) <= stored_end(*partition));
+            if !is_stored && !matches!(change, Change::Append(_)) {
                 changed.insert(*partition);
-                false
             }
+            is_stored && !changed.contains(partition)
         };
         let changes: Vec<_> = self.changes.extract_if(.., is_independent).collect();
         (!changes.is_empty()).then(|| Self { context: self.context.clone(), changes, repairs: Vec::new() })
