@@ -199,16 +199,18 @@ fn add_floors(plan: &mut Plan, random: &mut Random) {
     }
 }
 
-/// Lets the topics that crowded disks may shorten keep far more than their floor, and the last subscriber with
-/// the SDK read what is left of them.
+/// Lets the topics that crowded disks may shorten keep far more than their floor, and the last subscriber
+/// with the SDK read what is left of them.
 fn add_late_reader(plan: &mut Plan) {
     let crowded_until = plan.faults.iter().find_map(|(at_ms, fault)| match fault {
         FaultEvent::Node(NodeFault::DiskCrowded { for_ms, .. }) => Some(at_ms + for_ms),
-        _ => None,
+        FaultEvent::Node(_) | FaultEvent::Client(_) => None,
     });
     let Some(until_ms) = crowded_until else { return };
     for class in plan.node.classes.iter_mut().filter(|class| class.shortens) {
-        (class.messages, class.bytes, class.age_ms) = (4_096, 1 << 20, None);
+        class.messages = 4_096;
+        class.bytes = 1 << 20;
+        class.age_ms = None;
     }
     plan.workload.publishers[0].body_bytes = plan.workload.publishers[0].body_bytes.max(200);
     let mut others = plan.workload.subscribers.iter_mut().skip(2);

@@ -88,6 +88,14 @@ pub(super) async fn run(world: Rc<World>, monitors: Rc<Monitors>, node: usize) -
         world.log(world.time_us() / 1000, &format!("{} restarts itself", own.name));
         incarnation.exit_expected.set(true);
     }
+    // A standalone node does not start with other classes than those of its file, so it needs room for the
+    // change.
+    if world.plan.edits_classes
+        && world.plan.has_fault(|fault| matches!(fault, NodeFault::DiskFull { .. }))
+        && matches!(&result, Err(RunError::Cluster(why)) if why.contains("no disk space"))
+    {
+        incarnation.exit_expected.set(true);
+    }
     if !incarnation.exit_expected.get() {
         let why = result.err().map_or_else(|| "without a request".to_owned(), |error| error.to_string());
         world.fail("node", format!("{} exited: {why}", own.name));
