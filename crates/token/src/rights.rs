@@ -76,6 +76,11 @@ pub enum RightsError {
          chat.*, manage monitor\""
     )]
     Unknown(String),
+    #[error(
+        "{0:?} looks like the beginning of another right; put a comma before that, or write this filter \
+         last if it is a topic"
+    )]
+    MissingComma(String),
 }
 
 impl Rights {
@@ -139,12 +144,16 @@ impl Rights {
     /// A right is unknown, or a filter is invalid.
     pub fn parse_with_subject(text: &str) -> Result<Self, RightsError> {
         let mut rights = Self::default();
-        for right in text.split(", ") {
+        for right in text.split(',').map(str::trim) {
             let unknown = || RightsError::Unknown(right.to_owned());
             if right.split_whitespace().any(has_mqtt_wildcard) {
                 return Err(RightsError::MqttWildcard(right.to_owned()));
             }
-            match right.split_whitespace().collect::<Vec<_>>()[..] {
+            let words: Vec<_> = right.split_whitespace().collect();
+            if let Some(word) = find_next_right(&words) {
+                return Err(RightsError::MissingComma(word.to_owned()));
+            }
+            match words[..] {
                 ["all"] => rights = Self { manage: rights.manage, ..Self::all_topics() },
                 ["publish", ref filters @ ..] if rights.publish.text.is_empty() && !filters.is_empty() => {
                     rights.publish = Filters::new(filters.iter().copied(), None)?;
@@ -164,6 +173,17 @@ impl Rights {
         }
         Ok(rights)
     }
+}
+
+/// Finds the word at which a second right seems to begin among the words of one. Its filters would otherwise
+/// get the first right, such as that to read what was only meant to be written.
+fn find_next_right<'a>(words: &[&'a str]) -> Option<&'a str> {
+    let begins_right = |word: &&str| {
+        let word = word.trim_end_matches([':', '=']).to_ascii_lowercase();
+        ["publish", "subscribe", "manage"].iter().any(|name| word.ends_with(name))
+    };
+    let [_, between @ .., _] = words else { return None };
+    between.iter().copied().find(begins_right)
 }
 
 impl FromStr for Manage {
@@ -351,6 +371,17 @@ mod tests {
                 let allowed = [of_token.allow(&topic), configured.allow_subject(&topic, subject)];
                 assert_eq!(allowed, [is_allowed; 2], "{subject} and {topic}");
             }
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn any_separator_gives_the_intended_rights_or_a_refusal(separator in "[ ,;.|&\t\r\n]{0,3}| and ") {
+            let parse = |separator: &str| format!("subscribe news.today{separator}publish feedback.*").parse::<Rights>();
+            if let Ok(rights) = parse(&separator) {
+                proptest::prop_assert!(rights.publish.allow("feedback.a") && !rights.subscribe.allow("feedback.a"));
+            }
+            proptest::prop_assert_eq!(parse(",\n"), parse(", "));
         }
     }
 
