@@ -15,7 +15,10 @@ final class Inbox: CentrifugeClientDelegate, CentrifugeSubscriptionDelegate {
 
     init(url: String, topic: String, app: InboxApp) throws {
         self.app = app
-        let config = CentrifugeClientConfig(tokenGetter: { _, completion in app.fetchToken(completion: completion) })
+        let config = CentrifugeClientConfig(
+            useNativeWebSocket: true,
+            tokenGetter: { _, completion in app.fetchToken(completion: completion) }
+        )
         client = CentrifugeClient(endpoint: url, config: config)
         client.delegate = self
         try client.newSubscription(channel: topic, delegate: self).subscribe()

@@ -3,6 +3,7 @@
 
 mod certificate;
 mod client_certificates;
+mod record_limit;
 mod records;
 mod tickets;
 

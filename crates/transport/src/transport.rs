@@ -13,6 +13,7 @@ use crate::websocket::{
 use crate::{EventRequest, Kind, Settings, forwarded_for, sniff};
 use multibeam_wire::{CloseClass, CloseCode, FrameType, HEADER_BYTES, MAGIC};
 use rustls::AlertDescription::{BadCertificate, CertificateExpired, CertificateUnknown, UnknownCA};
+use rustls::PeerIncompatible::{SupportedVersionsExtensionRequired, Tls12NotOfferedOrEnabled};
 use rustls::{Error, HandshakeKind};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -176,6 +177,7 @@ impl Transport {
         let mut records = 0;
         let mut tls_end = None;
         if let Some(tls) = &mut self.tls {
+            tls.limit_records_as_asked(input, settings);
             let held = usize::from(self.held);
             let was_handshaking = tls.is_handshaking();
             let decrypted = tls.decrypt(&mut input[held..], out.scratch, out.bytes);
@@ -197,6 +199,11 @@ impl Transport {
             )) => End::new(
                 CloseCode::BadTls,
                 format!("the client rejected the certificate of this node ({alert:?})"),
+            ),
+            Err(Error::PeerIncompatible(SupportedVersionsExtensionRequired | Tls12NotOfferedOrEnabled)) => End::new(
+                CloseCode::BadTls,
+                "the client offers no version of TLS that this node accepts; for one that ends at TLS 1.2, such as \
+                 React Native on iOS, set tls.allow_tls12 = true",
             ),
             Err(error) => End::new(CloseCode::BadTls, error),
         });

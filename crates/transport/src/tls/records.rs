@@ -1,6 +1,8 @@
 //! Records of one TLS connection: runs the handshake, decrypts in place, and encrypts.
 
+use super::record_limit::asked_record_bytes;
 use super::{ClientAuthorities, ClientCertificate};
+use crate::Settings;
 use rustls::server::{ServerConnectionData, UnbufferedServerConnection};
 use rustls::unbuffered::{
     ConnectionState, EncodeError, EncodeTlsData, EncryptError, InsufficientSizeError, UnbufferedStatus,
@@ -45,6 +47,20 @@ impl Records {
         authorities: Option<Arc<ClientAuthorities>>,
     ) -> Result<Self, Error> {
         Ok(Self { connection: UnbufferedServerConnection::new(config)?, authorities, may_send: false })
+    }
+
+    /// Starts over with smaller records if `input` begins with a first ClientHello that asks for them.
+    pub(crate) fn limit_records_as_asked(&mut self, input: &[u8], settings: &Settings) {
+        if self.connection.handshake_kind().is_none()
+            && let Some(bytes) = asked_record_bytes(input)
+            && let Some(config) = &settings.tls
+        {
+            let mut config = ServerConfig::clone(config);
+            config.max_fragment_size = Some(RECORD_HEADER_BYTES + bytes);
+            if let Ok(limited) = Self::new(config.into(), settings.client_authorities.clone()) {
+                *self = limited;
+            }
+        }
     }
 
     /// While this is true, all plain text is early data.
