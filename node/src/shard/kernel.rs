@@ -8,6 +8,7 @@ use multibeam_proto::commands::{Command, ShardCommand};
 use std::io::IoSlice;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
+use std::time::Duration;
 
 /// Why a socket call failed. Each call site matches every variant and decides when to try again: at once, on
 /// the next edge, after a pause, or never.
@@ -153,6 +154,10 @@ pub trait Io {
     /// Turns on TCP keep-alive, so that the connection breaks some time after its peer has vanished.
     fn enable_keep_alive(&mut self, sock: &Self::Sock);
 
+    /// Lets the peer take this long to acknowledge data, if that is longer than the kernel would wait
+    /// otherwise.
+    fn extend_ack_timeout(&mut self, _sock: &Self::Sock, _timeout: Duration) {}
+
     /// Closes the sending half; data sent before still arrives.
     fn shutdown(&mut self, sock: &Self::Sock);
 
@@ -279,6 +284,10 @@ impl<I: Io, M> Io for Joined<I, M> {
 
     fn enable_keep_alive(&mut self, sock: &Self::Sock) {
         self.io.enable_keep_alive(sock);
+    }
+
+    fn extend_ack_timeout(&mut self, sock: &Self::Sock, timeout: Duration) {
+        self.io.extend_ack_timeout(sock, timeout);
     }
 
     fn shutdown(&mut self, sock: &Self::Sock) {

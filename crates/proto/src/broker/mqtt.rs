@@ -92,8 +92,8 @@ pub(crate) struct MqttState {
     holds: Holds,
     /// `None` until the node has had an MQTT client.
     counters: Option<Arc<NodeCounters>>,
-    /// The clients that have connected with a keep-alive of 0 in this turn.
-    keep_alive_requests: Vec<ConnectionId>,
+    /// The clients that have connected in this turn, with the time for which each may be silent.
+    keep_alive_requests: Vec<(ConnectionId, Duration)>,
     buffers: Buffers,
     merge: Merge,
 }
@@ -122,7 +122,7 @@ impl Index<ClientSlot> for MqttState {
 }
 
 impl MqttState {
-    pub(crate) fn poll_keep_alive_request(&mut self) -> Option<ConnectionId> {
+    pub(crate) fn poll_keep_alive_request(&mut self) -> Option<(ConnectionId, Duration)> {
         self.keep_alive_requests.pop()
     }
 

@@ -83,8 +83,12 @@ fn decode_body<'a>(
         2 | 9 | 11 | 13 => is_to_node,
         _ => false,
     };
-    let has_flags_of_type =
-        packet_type == 3 || flags == if matches!(packet_type, 6 | 8 | 10) { 2 } else { 0 };
+    let has_flags_of_type = match packet_type {
+        3 => true,
+        // MQTT 3.1 sets DUP when it repeats PUBREL, SUBSCRIBE or UNSUBSCRIBE.
+        6 | 8 | 10 => flags == 2 || (flags == 10 && version == Version::V3),
+        _ => flags == 0,
+    };
     if !has_flags_of_type && !matches!(packet_type, 0 | 2 | 13 | 15) {
         return Err(Violation::malformed("the flags of a packet are not those of its type"));
     } else if is_of_other_direction || matches!(packet_type, 0 | 15) || !has_flags_of_type {

@@ -216,6 +216,13 @@ impl Io for EpollIo {
         let _ = rustix::net::sockopt::set_socket_keepalive(sock, true);
     }
 
+    fn extend_ack_timeout(&mut self, sock: &OwnedFd, timeout: Duration) {
+        if timeout > super::listen::USER_TIMEOUT {
+            // This can't fail for a TCP socket.
+            let _ = socket2::SockRef::from(sock).set_tcp_user_timeout(Some(timeout));
+        }
+    }
+
     fn shutdown(&mut self, sock: &OwnedFd) {
         // Fails only if the connection is broken, which is also reported as an event.
         let _ = rustix::net::shutdown(sock, Shutdown::Write);

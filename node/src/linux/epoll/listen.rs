@@ -14,7 +14,7 @@ use std::time::Duration;
 pub const BACKLOG: i32 = 4096;
 
 /// Time for the peer's TCP to acknowledge sent data. The default of Linux is about 15 minutes.
-const USER_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const USER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A socket accepts no further segment while it has this many bytes that it could not send yet. The default
 /// of Linux lets a client that does not read have megabytes. Bytes in flight do not count, so this does not

@@ -106,13 +106,18 @@ impl<K: Kernel> Loop<K> {
         self.shard.close(self.connections.id(slot), code);
     }
 
-    /// Turns on TCP keep-alive for the new clients that send no heartbeats.
+    /// Lets TCP wait for the new clients as long as they may be silent, and turns on its keep-alive for those
+    /// that send no heartbeats.
     pub(super) fn enable_keep_alives(&mut self) {
-        while let Some(id) = self.shard.poll_keep_alive_request() {
+        while let Some((id, silence_max)) = self.shard.poll_keep_alive_request() {
             if let Some(sock) = self.connections.sock(id.slot)
                 && self.connections.id(id.slot) == id
             {
-                self.kernel.enable_keep_alive(sock);
+                if silence_max.is_zero() {
+                    self.kernel.enable_keep_alive(sock);
+                } else {
+                    self.kernel.extend_ack_timeout(sock, silence_max);
+                }
             }
         }
     }

@@ -159,9 +159,7 @@ impl Mqtt<'_> {
         };
         let request = Request { key, name, is_clean: connect.is_clean, expiry_s, will };
         let terms = Terms::of(connect, &self.broker.turn().config);
-        if terms.keep_alive_s == 0 {
-            self.state.keep_alive_requests.push(id);
-        }
+        self.state.keep_alive_requests.push((id, terms.silence_max()));
         let connection = self.connection(id);
         connection.terms = terms;
         connection.name = connect.client_id[..connect.client_id.floor_char_boundary(NAME_BYTES_MAX)].into();

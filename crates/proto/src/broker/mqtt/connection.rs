@@ -208,6 +208,11 @@ impl Setup {
 }
 
 impl Terms {
+    /// One and a half times the keep alive.
+    pub(super) fn silence_max(&self) -> Duration {
+        Duration::from_millis(1500 * u64::from(self.keep_alive_s))
+    }
+
     /// The terms until the CONNECT is decoded.
     const fn new(version: Version) -> Self {
         Self { version, is_bridge: false, keep_alive_s: 0, in_flight_max: 0, packet_bytes_max: u32::MAX }
@@ -295,7 +300,7 @@ impl Connection {
 
     /// When the client has been silent for one and a half times its keep alive.
     fn silent_at(&self) -> Time {
-        self.received_at + Duration::from_millis(1500 * u64::from(self.terms.keep_alive_s))
+        self.received_at + self.terms.silence_max()
     }
 
     /// Gives a client whose socket may have unread input [another moment](UNREAD_GRACE).

@@ -278,9 +278,10 @@ impl Shard {
         std::iter::from_fn(|| self.clients.poll_denial()).find(|denial| denial.connection.has_socket())
     }
 
-    /// The next new connection whose client will send no heartbeats, so that only TCP keep-alive can notice
-    /// if it vanishes. The connection may have ended already.
-    pub fn poll_keep_alive_request(&mut self) -> Option<ConnectionId> {
+    /// The next new connection whose client has chosen for how long it may be silent. Zero means that it
+    /// sends no heartbeats, so that only TCP keep-alive can notice if it vanishes. The connection may have
+    /// ended already.
+    pub fn poll_keep_alive_request(&mut self) -> Option<(ConnectionId, std::time::Duration)> {
         self.protocols.mqtt.poll_keep_alive_request()
     }
 
