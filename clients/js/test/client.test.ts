@@ -289,7 +289,7 @@ test(
       [
         "token function failed: AssertionError [ERR_ASSERTION]: backend is down",
         "token function failed: no result within 5 ms",
-        "token function failed: token must be a string of at most 4096 bytes",
+        "token function failed: token must be a string of at most 16384 bytes",
       ],
     );
   },

@@ -86,8 +86,8 @@ async fn close_drops_a_hanging_call() {
 
 #[tokio::test(start_paused = true)]
 async fn too_long_fixed_token_closes_the_client() {
-    let (client, mut accepted) = client(with_token(TokenSource::fixed("x".repeat(4097))));
-    assert_eq!(client.wait_connected().await, Err(ConnectionError::TokenTooLong { len: 4097 }));
+    let (client, mut accepted) = client(with_token(TokenSource::fixed("x".repeat(16_385))));
+    assert_eq!(client.wait_connected().await, Err(ConnectionError::TokenTooLong { len: 16_385 }));
     assert_eq!(client.state(), State::Closed);
     assert!(accepted.recv().await.is_none());
 }

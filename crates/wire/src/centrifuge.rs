@@ -34,7 +34,7 @@ use crate::limits::{MESSAGE_BYTES_MAX, TOKEN_BYTES_MAX, TOKEN_TOPIC_BYTES_MAX, T
 use crate::{Generation, Offset, Position, Step};
 
 /// The longest command other than a publish, in bytes. It bounds what decoding a command can allocate.
-pub const COMMAND_BYTES_MAX: usize = 16 << 10;
+pub const COMMAND_BYTES_MAX: usize = 24 << 10;
 
 /// The longest record in either direction, in bytes: the largest message, or a page of history that ends with
 /// it.

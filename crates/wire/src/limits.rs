@@ -62,8 +62,8 @@ pub const AGENT_BYTES_MAX: usize = 64;
 /// Detail text of ERROR, REJECT and BYE, in bytes: one or two lines on a screen.
 pub const DETAIL_BYTES_MAX: usize = 200;
 
-/// Token in bytes. Leaves 2 KiB for claims beside a signature by the largest RSA key.
-pub const TOKEN_BYTES_MAX: usize = 4096;
+/// Token in bytes. One of Entra ID with its most groups, 200, has about 12 KB.
+pub const TOKEN_BYTES_MAX: usize = 16 << 10;
 
 /// Topics that a token subscribes its client to. Each client with such a token has a copy of them.
 pub const TOKEN_TOPICS_MAX: usize = 16;

@@ -146,7 +146,7 @@ fn step(bytes: &[u8], is_compact: bool) -> Result<Step<Frame<'_>>, Rejection> {
 
 #[test]
 fn errors_in_fixed_headers_are_reported_early() {
-    let too_long = Malformed::TooLong { frame: "HELLO", len: 65_535, len_max: 4608 };
+    let too_long = Malformed::TooLong { frame: "HELLO", len: 65_535, len_max: 16_896 };
     let empty = InvalidPayload { frame: "HELLO", field: "features", at: 0, fault: Fault::Incomplete };
     let empty = Malformed::from(empty).into();
     for (bytes, rejection) in [
@@ -200,7 +200,7 @@ fn errors_in_compact_headers_are_reported_early() {
             header("seq", "is an invalid varint"),
         ),
         ("a length of 17 bits", b"\x00\x80\x80\x04", too_long(65_536, PAYLOAD_BYTES_MAX)),
-        ("a length before WELCOME", b"\x00\x81\x24", too_long(4609, 4608)),
+        ("a length before WELCOME", b"\x00\x81\x84\x01", too_long(16_897, 16_896)),
     ] {
         assert_eq!(step(bytes, true), Err(rejection), "{what}");
         if bytes.len() > 1 {
@@ -663,15 +663,15 @@ fn lists_of_maximum_length_are_accepted() {
 /// The limit only applies towards the node.
 #[test]
 fn payload_before_welcome_is_limited_to_the_longest_hello() {
-    let hello = b"MB\x01\x04\0\0\0\0\0\0\0\0\0\0\x12\x00";
-    let longer = b"MB\x01\x04\0\0\0\0\0\0\0\0\0\0\x12\x01";
+    let hello = b"MB\x01\x04\0\0\0\0\0\0\0\0\0\0\x42\x00";
+    let longer = b"MB\x01\x04\0\0\0\0\0\0\0\0\0\0\x42\x01";
     let early = Decoder::new(Direction::ToNode);
-    assert_eq!(early.step(hello), Ok(Step::Partial(4624)));
+    assert_eq!(early.step(hello), Ok(Step::Partial(16_912)));
     assert_eq!(
         early.step(longer),
-        Err(Malformed::TooLong { frame: "HELLO", len: 4609, len_max: 4608 }.into())
+        Err(Malformed::TooLong { frame: "HELLO", len: 16_897, len_max: 16_896 }.into())
     );
-    assert_eq!(decoder(Direction::ToNode, false).step(longer), Ok(Step::Partial(4625)));
+    assert_eq!(decoder(Direction::ToNode, false).step(longer), Ok(Step::Partial(16_913)));
     let longest = b"MB\x01\x00\0\0\0\0\0\0\0\0\0\0\xff\xff";
     assert_eq!(decoder(Direction::ToNode, false).step(longest), Ok(Step::Partial(16 + 65_535)));
     assert_eq!(Decoder::new(Direction::ToClient).step(longest), Ok(Step::Partial(16 + 65_535)));

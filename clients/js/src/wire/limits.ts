@@ -22,7 +22,7 @@ export const DETAIL_BYTES_MAX = 200;
 export const ADDRESS_BYTES_MAX = 128;
 export const ADDRESSES_MAX = 8;
 export const RECEIPTS_MAX = 256;
-export const TOKEN_BYTES_MAX = 4096;
+export const TOKEN_BYTES_MAX = 16384;
 export const TOKEN_TOPICS_MAX = 16;
 export const TOKEN_TOPIC_BYTES_MAX = 128;
 

@@ -256,15 +256,15 @@ function readClientFrame(type: FrameType, reader: Reader): ClientFrame {
         string(),
       ];
       const system = (["none", "new"] as const)[reader.number(2)] ?? reader.position();
-      const token = features & Feature.token ? reader.string(4096) : undefined;
+      const token = features & Feature.token ? reader.string(16384) : undefined;
       return { type, features, unitLog2, producer, agent, system, token };
     }
     case FrameType.BODY:
       return { type, piece: reader.body(0) };
     case FrameType.TOKEN:
-      return { type, token: reader.string(4096) };
+      return { type, token: reader.string(16384) };
     case FrameType.SUBSCRIPTION_TOKEN:
-      return { type, subscription: reader.number(), token: reader.string(4096) };
+      return { type, subscription: reader.number(), token: reader.string(16384) };
     case FrameType.DATA: {
       const flags = reader.number(63);
       return {

@@ -6,7 +6,7 @@ use multibeam_wire::{CloseClass, CloseCode};
 use ring::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY};
 
 /// Longest request. Browsers send all cookies of the host; common web servers allow 8 to 32 KiB.
-pub const REQUEST_BYTES_MAX: usize = 16 * 1024;
+pub const REQUEST_BYTES_MAX: usize = 24 * 1024;
 
 /// Maximum number of headers. Browsers send about 15, and each proxy adds a few.
 pub(crate) const HEADERS_MAX: usize = 96;

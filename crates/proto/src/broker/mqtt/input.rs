@@ -31,7 +31,7 @@ use tracing::debug;
 pub(super) const PACKET_BYTES_MAX: usize = BODY_BYTES_MAX;
 
 /// The longest CONNECT. It bounds what a node buffers for a client that is not admitted yet.
-const CONNECT_BYTES_MAX: usize = 16 * 1024;
+const CONNECT_BYTES_MAX: usize = 32 * 1024;
 
 /// Topic aliases that a client may use for its publishes.
 pub(super) const ALIASES_MAX: u16 = 10;
