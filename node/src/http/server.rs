@@ -5,8 +5,8 @@
 //!  accept ─► waiting for a request ◄──────────► answering it
 //!                     │                               │
 //!                     ▼                               ▼
-//!        closed after `Limits::wait`,     closed after `Limits::answer`
-//!        or to make room
+//!        closed after `Limits::wait`      closed after `Limits::answer`
+//!        or `idle`, or to make room
 //! ```
 //!
 //! A new connection never waits for others: beyond `Limits::connections`, the user with the most connections
@@ -31,6 +31,7 @@ use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use multibeam_proto::identity::User;
 use multibeam_transport::forwarded_for;
+use multibeam_wire::{Step, proxy_header};
 use rustls::ServerConfig;
 use std::cell::Cell;
 use std::convert::Infallible;
@@ -42,7 +43,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{spawn_local, yield_now};
 use tokio::time::{Instant, sleep_until, timeout_at};
@@ -55,8 +56,10 @@ pub(super) struct Limits {
     pub(super) connections: usize,
     /// Memory for the API requests and responses of callers with a token, and again for those of the others.
     pub(super) bytes: usize,
-    /// Time to read the last response and to send the next request up to the end of its headers.
+    /// Time to send the first request up to the end of its headers.
     pub(super) wait: Duration,
+    /// The same from a response to the next request.
+    pub(super) idle: Duration,
     /// Time from the headers of a request to its response.
     pub(super) answer: Duration,
 }
@@ -65,8 +68,9 @@ pub(super) const LIMITS: Limits = Limits {
     // The smallest limit. Monitoring uses one or two connections.
     connections: 32,
     bytes: *API_BYTES.start(),
-    // More than the usual 15 s between two requests for metrics, so that monitoring can keep its connection.
     wait: Duration::from_secs(20),
+    // A load balancer has to close first, or a request that is on its way gets 502. Google's waits for 600 s.
+    idle: Duration::from_secs(620),
     // More than the longest command takes, see `change`.
     answer: Duration::from_secs(25),
 };
@@ -106,8 +110,10 @@ pub(super) struct Peer {
 /// What a connection is doing, and since when.
 #[derive(Clone, Copy, Debug)]
 enum Activity {
-    /// It waits for a request, or the client still reads the last response.
+    /// It waits for its first request.
     Waiting(Instant),
+    /// It waits for another one, or the client still reads the last response.
+    Idle(Instant),
     Answering(Instant),
 }
 
@@ -115,6 +121,7 @@ impl Activity {
     fn deadline(self, limits: Limits) -> Instant {
         match self {
             Self::Waiting(since) => since + limits.wait,
+            Self::Idle(since) => since + limits.idle,
             Self::Answering(since) => since + limits.answer,
         }
     }
@@ -251,9 +258,27 @@ impl<L: HttpListener> ApiThreads<L> {
         handler: Rc<Handler<impl Endpoints>>,
     ) {
         let mut first = [0; PEEKED_BYTES];
+        let is_proxy = {
+            let config = &handler.settings.load().config;
+            config
+                .admin_proxies
+                .iter()
+                .chain(&config.limits.trusted_proxies)
+                .any(|it| it.contains(accepted.address))
+        };
+        let peek = async {
+            let bytes = L::peek(&mut io, &mut first).await?;
+            // No request and no TLS record begins like a PROXY header.
+            if !is_proxy || first[0] != b'\r' {
+                return Ok(bytes);
+            }
+            let client = read_proxy_header(&mut io).await?;
+            accepted.address = client.map_or(accepted.address, |client| client.to_canonical());
+            L::peek(&mut io, &mut first).await
+        };
         let peeked = tokio::select! {
             biased;
-            peeked = timeout_at(accepted.at + handler.limits.wait, L::peek(&mut io, &mut first)) => peeked,
+            peeked = timeout_at(accepted.at + handler.limits.wait, peek) => peeked,
             _ = accepted.stopped.changed() => return,
         };
         let Ok(Ok(bytes)) = peeked else { return };
@@ -319,7 +344,7 @@ impl<E: Endpoints> Handler<E> {
             let peer = Peer { address, is_local, has_tls, is_api_only, slot: slot.clone(), current };
             async {
                 let response = self.endpoints.respond(peer, request).await;
-                activity.set(Activity::Waiting(Instant::now()));
+                activity.set(Activity::Idle(Instant::now()));
                 slot.set_served(false);
                 Ok::<_, Infallible>(response)
             }
@@ -329,6 +354,8 @@ impl<E: Endpoints> Handler<E> {
             http1::Builder::new()
                 .max_buf_size(HEAD_BYTES_MAX)
                 .writev(true)
+                // Some clients close their sending side after the request.
+                .half_close(true)
                 .serve_connection(TokioIo::new(io), answer)
         );
         let mut timer = pin!(sleep_until(activity.get().deadline(limits)));
@@ -365,6 +392,21 @@ impl<E: Endpoints> Handler<E> {
     }
 }
 
+/// Reads a PROXY header and nothing after it. Returns the client that it names.
+async fn read_proxy_header(io: &mut (impl AsyncRead + Unpin)) -> io::Result<Option<IpAddr>> {
+    let mut header = Vec::new();
+    loop {
+        match proxy_header(&header).map_err(|_| io::ErrorKind::InvalidData)? {
+            Step::Frame(client, _) => return Ok(client),
+            Step::Partial(needed) => {
+                let start = header.len();
+                header.resize(needed, 0);
+                io.read_exact(&mut header[start..]).await?;
+            }
+        }
+    }
+}
+
 /// The address that one of the `admin_proxies` has named, or else that of the connection.
 fn client_address(request: &Request<Incoming>, peer: IpAddr, current: &Current) -> IpAddr {
     let trusted = &current.config.admin_proxies;
@@ -388,7 +430,7 @@ mod tests {
     use axum::routing::get;
     use std::io::Write;
     use std::net::SocketAddr;
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::io::AsyncWriteExt;
     use tokio::net::{TcpListener, TcpStream};
     use tokio::sync::Notify;
     use tokio::task::JoinHandle;
@@ -425,7 +467,8 @@ mod tests {
                 .route("/slow", get(slow.clone()))
                 .route("/v1/slow", get(slow));
             let (stop, stopped) = oneshot::channel();
-            let config = crate::config::NodeConfig::with_data_dir("x".into());
+            let mut config = crate::config::NodeConfig::with_data_dir("x".into());
+            config.admin_proxies = vec!["127.0.0.1".parse().unwrap()];
             let settings = Current::cell(config, Default::default()).1;
             let handler = |name: &'static str| {
                 let router = router.clone().route("/thread", get(name)).route("/v1/thread", get(name));
@@ -541,9 +584,37 @@ mod tests {
             let server = Server::start(Limits { wait: Duration::from_millis(100), ..RELAXED }).await;
             assert_eq!(rest(server.connect("").await).await, "");
             assert_eq!(rest(server.connect("GET / HTTP/1.1\r\nHost: ").await).await, "");
-            // It may stay for a while after a response.
+        });
+    }
+
+    #[test]
+    fn connection_has_another_limit_after_a_response() {
+        run(async {
+            let server = Server::start(Limits { idle: Duration::from_millis(100), ..RELAXED }).await;
             let answer = rest(server.connect("GET / HTTP/1.1\r\n\r\n").await).await;
             assert!(answer.ends_with("fine"), "{answer}");
+        });
+    }
+
+    #[test]
+    fn health_check_may_begin_with_a_proxy_header() {
+        run(async {
+            let server = Server::start(RELAXED).await;
+            let answer = rest(server.connect(&format!("\r\n\r\n\0\r\nQUIT\n \0\0\x02ab{ONCE}")).await).await;
+            assert!(answer.ends_with("fine"), "{answer}");
+        });
+    }
+
+    #[test]
+    fn client_that_has_closed_its_side_gets_its_answer() {
+        run(async {
+            let server = Server::start(RELAXED).await;
+            let mut slow = server.connect(SLOW_API).await;
+            slow.shutdown().await.unwrap();
+            server.asked.notified().await;
+            assert!(rest(server.connect(ONCE).await).await.ends_with("fine"));
+            server.finish.notify_one();
+            assert!(rest(slow).await.ends_with("done"));
         });
     }
 
