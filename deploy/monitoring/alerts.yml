@@ -215,6 +215,14 @@ groups:
           summary: "Node {{ $labels.instance }} is leaking file descriptors"
           description: "This is a bug. Report the output of `multibeam connections --state leaked`, and restart the node."
           runbook: docs/operations/runbook.md#multibeamdescriptorsleak
+      - alert: MultibeamSettingsNotReloaded
+        expr: multibeam_reload_failed == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} cannot load its new settings"
+          description: "Run `multibeam cluster status` on that node for the reason, correct the file, and reload."
+          runbook: docs/operations/runbook.md#multibeamsettingsnotreloaded
       - alert: MultibeamCertificateNotReloaded
         expr: multibeam_tls_certificate_reload_failed == 1
         for: 5m

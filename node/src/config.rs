@@ -45,7 +45,7 @@ pub use log_filter::{LogControl, LogFilter, LogFilterError};
 pub use loop_limits::LoopLimits;
 pub use multibeam_transport::{Network, NetworkError};
 pub use paths::CONSENSUS_FILE;
-pub(crate) use pem::{Pem, read_pem};
+pub(crate) use pem::{Pem, PemKind, read_pem};
 pub use reload::{Change, LoadError, Reload, ReloadError};
 pub use self_signed::{SelfSignedError, self_signed};
 pub use transports::{CertificateSource, TlsError, TlsSettings};

@@ -50,8 +50,8 @@ pub use identity::{IdentityError, StoredIdentity};
 pub use monitoring::{Overview, Overviews, Recordings};
 pub use operator::{
     AbandonError, BootstrapError, Bootstrapped, ClassChange, ClassChangeState, ClassesError, DrainError,
-    DrainProgress, DrainState, MayStop, Operator, RecoverError, RecoverOptions, RecoveryReport, RemoveError,
-    RestoreError, RestoreReport, RevokeError, UnknownNode,
+    DrainProgress, DrainState, KnownRevocations, MayStop, Operator, RecoverError, RecoverOptions,
+    RecoveryReport, RemoveError, RestoreError, RestoreReport, RevokeError, UnknownNode,
 };
 pub use queries::ClusterAnswer;
 pub use report::{

@@ -1,9 +1,10 @@
 //! Admin server: health, metrics, cluster status, commands of operators, a page for browsers, and the HTTP
 //! API.
 //!
-//! Health checks and the files of the page are open; everything else needs a right (see `caller`). Without
-//! keys for tokens, every caller has all rights. In that case [`crate::config`] accepts only loopback
-//! addresses for the server, and requests of other web pages are rejected (see `origin`).
+//! Health checks and the files of the page are open; everything else needs a right (see `caller`). At a
+//! node that checks no client, every caller has all rights. Without keys for tokens, [`crate::config`]
+//! accepts only loopback addresses for the server, and requests of other web pages are rejected (see
+//! `origin`).
 
 mod alerts;
 mod api;
@@ -49,6 +50,7 @@ use crate::config::CurrentReaders;
 use crate::control::runtime::{Control, Health, PROBE_TIMEOUT};
 use crate::control::{ClusterControl, ControlError, LeaseStatus, Request};
 use crate::linux::monitor::Monitor;
+use crate::operator_secret::OperatorSecret;
 use crate::platform::{Background, HttpListener, MonotonicClock, Platform};
 use crate::shard::lease::LeaseCell;
 use crate::shard::refusal_log::RefusalLog;
@@ -148,6 +150,7 @@ pub type Admin = Arc<AdminState>;
 /// `verified_tokens`.
 #[derive(Clone, Debug)]
 pub struct AdminState {
+    pub operator: OperatorSecret,
     pub control: Control,
     pub cluster: ClusterControl,
     pub exposition: Arc<Exposition>,
@@ -329,10 +332,15 @@ impl Endpoints for AllEndpoints {
         if let Some(refusal) = refusal(&peer, &request) {
             return refusal;
         }
-        if request.uri().path().starts_with("/v1/") {
-            return api::respond(&self.admin, &self.router, peer, request).await;
+        let mut response = if request.uri().path().starts_with("/v1/") {
+            api::respond(&self.admin, &self.router, peer, request).await
+        } else {
+            self.router.respond(peer, request).await
+        };
+        if matches!(response.status(), StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
+            response.headers_mut().extend(self.admin.operator_file_header());
         }
-        self.router.respond(peer, request).await
+        response
     }
 }
 
@@ -469,7 +477,7 @@ async fn receive_in_time<T>(receive: impl Future<Output = T>) -> Result<T, Probl
 /// `bytes_max`.
 async fn read_json<T: DeserializeOwned>(body: Body, bytes_max: usize) -> Option<T> {
     let body = to_bytes(body, bytes_max).await.ok()?;
-    serde_json::from_slice(&body).ok()
+    serde_json::from_str(&crate::text::decode(&body).ok()?).ok()
 }
 
 fn no_answer() -> Problem {

@@ -19,11 +19,13 @@ pub mod config;
 pub mod control;
 pub mod http;
 pub mod linux;
+pub mod operator_secret;
 pub mod peer;
 pub mod platform;
 pub mod restore;
 pub mod run;
 pub mod shard;
 pub mod storage;
+pub mod text;
 
 pub use run::{Ready, RunError, run};

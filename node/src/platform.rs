@@ -6,6 +6,7 @@
 
 use crate::config::{Backend, BackendError, BackendResponse};
 use crate::linux::monitor::{Monitor, MonitorSetup, Usage};
+use crate::operator_secret::OperatorSecret;
 use crate::shard::event_loop::Loop;
 use crate::shard::kernel::{Kernel, Mailbox};
 use multibeam_proto::Time;
@@ -170,6 +171,9 @@ pub trait Platform: Clone + 'static {
 
     /// Fills `out` with random bytes.
     fn entropy(&self, out: &mut [u8]);
+
+    /// Makes the secret for the operators of this process, and stores it where they find it.
+    fn keep_operator_secret(&self, admin: SocketAddr) -> OperatorSecret;
 
     /// A random number other than 0.
     fn random(&self) -> u64 {

@@ -14,6 +14,7 @@ use crate::control::runtime::{self, Control};
 use crate::control::{self, Addresses, Cluster, ClusterError, IdentityError, Opened, OtherThreads};
 use crate::http::{self, AdminState, Calls, Console, Exposition, WatchdogTask};
 use crate::linux::monitor::MonitorSetup;
+use crate::operator_secret::OperatorSecret;
 use crate::peer::link_thread::{self, DataLinks, LinkSetup};
 use crate::platform::{Platform, ShardError, ShardsSetup, Started};
 use crate::shard::event_loop::{Loop, Reserves};
@@ -60,6 +61,7 @@ pub struct Ready {
     pub admin: SocketAddr,
     /// Address for links of other nodes, or [`NO_LINKS`].
     pub links: String,
+    pub operator: OperatorSecret,
 }
 
 /// Why a node did not start, or ended without a stop request.
@@ -173,7 +175,9 @@ pub async fn run<P: Platform>(
     let plan =
         if config.cluster.is_configured() { None } else { start_single_node(&config, &cluster).await? };
     let (calls, call_task) = Calls::new(config.shards);
+    let operator = platform.keep_operator_secret(admin);
     let admin_state = Arc::new(AdminState {
+        operator: operator.clone(),
         control: control.clone(),
         cluster: cluster.serve_requests(),
         exposition: Arc::new(Exposition {
@@ -229,7 +233,7 @@ pub async fn run<P: Platform>(
         }
         cluster.end_wait_for_classes();
         tracing::info!(%node, address = %listening, %admin, "node started");
-        ready(&Ready { listening, admin, links: own.address.to_string() }, &cluster);
+        ready(&Ready { listening, admin, links: own.address.to_string(), operator }, &cluster);
         if !config.cluster.is_configured() {
             cluster.operator().record_configured_classes().await;
         }

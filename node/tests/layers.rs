@@ -357,7 +357,9 @@ fn proto_and_wire_use_no_clocks_threads_sockets_or_files() {
 }
 
 /// The modules of `node/src`. Each one imports only itself and those that are listed before it.
-const NODE_MODULES: [&str; 13] = [
+const NODE_MODULES: [&str; 15] = [
+    "text",
+    "operator_secret",
     "config",
     "shard",
     "linux::clock",

@@ -489,10 +489,10 @@ fn errors_name_the_file() {
         let text = LinkTls::load(&files, clock.clone()).unwrap_err().to_string();
         assert!(text.contains(path_text), "{text}");
         assert!(text.contains(" in PEM form"), "{text}");
-        std::fs::write(path, vec![b'\n'; 65_537]).unwrap();
+        std::fs::write(path, b"\x30\x82\x01\x00").unwrap();
         let text = LinkTls::load(&files, clock.clone()).unwrap_err().to_string();
         assert!(text.contains(path_text), "{text}");
-        assert!(text.contains("65536"), "{text}");
+        assert!(text.contains("line 1: this is binary data"), "{text}");
         std::fs::remove_file(path).unwrap();
         let text = LinkTls::load(&files, clock.clone()).unwrap_err().to_string();
         let expected = format!("{path_text}: No such file");

@@ -97,7 +97,7 @@ async fn unusable_files_are_reported_and_the_last_ones_stay() {
     let other = Cluster::new();
     for (path, content, reason) in [
         (key, &*peer.key, "must be a pair"),
-        (certificate, &peer.certificate[..200], "not valid PEM"),
+        (certificate, &peer.certificate[..200], "cut short"),
         (ca, "", "holds no certificate"),
         (ca, &other.ca, "was not issued by the CA"),
     ] {

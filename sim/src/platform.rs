@@ -38,6 +38,7 @@ use crate::random::Random;
 
 use multibeam_node::config::{Backend, BackendError, BackendResponse};
 use multibeam_node::linux::monitor::Usage;
+use multibeam_node::operator_secret::OperatorSecret;
 use multibeam_node::platform::{
     Background, LinkThread, MonotonicClock, Platform, ShardError, ShardsSetup, Started, Supervisor,
 };
@@ -260,6 +261,10 @@ impl Platform for SimPlatform {
 
     fn wall_ms(&self) -> u64 {
         crate::plan::tokens::wall_ms().saturating_add_signed(self.node().wall_error_s.get() * 1000)
+    }
+
+    fn keep_operator_secret(&self, admin: SocketAddr) -> OperatorSecret {
+        OperatorSecret { admin, token: crate::plan::tokens::OPERATOR_SECRET.to_owned() }
     }
 
     fn entropy(&self, out: &mut [u8]) {

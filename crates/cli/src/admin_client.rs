@@ -11,11 +11,12 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use axum::body::{Body, to_bytes};
 use clap::Args;
 use hyper::client::conn::http1;
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST};
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HOST, HeaderValue};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::TokioIo;
 use multibeam_client::{Connector, TcpConnector, TlsConnector};
 use multibeam_node::http::types::{self, Binary, Endpoint, ErrorResponse, sorted_json};
+use multibeam_node::operator_secret::{FILE_HEADER, OperatorSecret};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::io::ErrorKind;
@@ -87,6 +88,8 @@ pub enum Question {
 pub struct Answer {
     status: StatusCode,
     body: Vec<u8>,
+    /// The value of [`FILE_HEADER`].
+    operator_file: Option<HeaderValue>,
 }
 
 impl Answer {
@@ -128,7 +131,7 @@ impl Answer {
         if self.is_good() {
             return Ok(self.body);
         }
-        let advice = if self.status == StatusCode::UNAUTHORIZED {
+        let advice = if self.status == StatusCode::UNAUTHORIZED && self.operator_file.is_none() {
             "; set MULTIBEAM_TOKEN to a valid token"
         } else {
             ""
@@ -218,12 +221,23 @@ pub(super) async fn request(
     question: &Question,
 ) -> Result<Answer> {
     let seconds = timeout.as_secs_f64();
-    let exchange = async {
-        let mut asking = match tls {
+    let ask = async |token| {
+        let asking = match tls {
             Some(tls) => Asking::open_by(tls, node).await?,
             None => Asking::open(node).await?,
         };
-        asking.ask(question).await
+        Asking { token, ..asking }.ask(question).await
+    };
+    let exchange = async {
+        let token = super::token::from_environment();
+        let has_token = token.is_some();
+        let answer = ask(token).await?;
+        // A command with a token acts only with the rights of that token.
+        let file = answer.operator_file.as_ref().filter(|_| !has_token);
+        match file.and_then(|file| OperatorSecret::find(file.as_bytes(), node)) {
+            Some(secret) => ask(Some(secret.token)).await,
+            None => Ok(answer),
+        }
     };
     tokio::time::timeout(timeout, exchange).await.unwrap_or_else(|_| {
         Err(anyhow!(
@@ -240,6 +254,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 /// A connection to an admin server, for several requests.
 pub struct Asking {
     node: SocketAddr,
+    token: Option<String>,
     sender: http1::SendRequest<Body>,
     connection: http1::Connection<TokioIo<Box<dyn Stream>>, Body>,
 }
@@ -270,7 +285,7 @@ impl Asking {
         })?;
         let handshake = http1::handshake(TokioIo::new(Box::new(stream) as Box<dyn Stream>)).await;
         let (sender, connection) = handshake.map_err(|error| strange(node, &error))?;
-        Ok(Self { node, sender, connection })
+        Ok(Self { node, token: super::token::from_environment(), sender, connection })
     }
 
     pub const fn node(&self) -> SocketAddr {
@@ -282,15 +297,16 @@ impl Asking {
     /// # Errors
     /// The connection is unusable afterwards.
     pub async fn ask(&mut self, question: &Question) -> Result<Answer> {
-        let Self { node, sender, connection } = self;
+        let Self { node, token, sender, connection } = self;
         let answer = async {
             sender.ready().await.map_err(|error| strange(*node, &error))?;
-            let answer = sender.send_request(question.request(*node)).await;
+            let answer = sender.send_request(question.request(*node, token.as_deref())).await;
             let answer = answer.map_err(|error| strange(*node, &error))?;
             let status = answer.status();
+            let operator_file = answer.headers().get(FILE_HEADER).cloned();
             let body = to_bytes(Body::new(answer.into_body()), ANSWER_BYTES_MAX).await;
             let body = body.map_err(|error| strange(*node, &error))?;
-            Ok(Answer { status, body: body.into() })
+            Ok(Answer { status, body: body.into(), operator_file })
         };
         // hyper needs the connection to be polled; it ends only when the sender is dropped.
         tokio::select! {
@@ -329,7 +345,7 @@ impl Question {
         }
     }
 
-    fn request(&self, node: SocketAddr) -> Request<Body> {
+    fn request(&self, node: SocketAddr, token: Option<&str>) -> Request<Body> {
         let (method, path, body) = match self {
             Self::Look(path) => (Method::GET, path.to_string(), Body::empty()),
             Self::Query(path, parameters) => (Method::GET, with_query(path, parameters), Body::empty()),
@@ -340,14 +356,12 @@ impl Question {
         *request.method_mut() = method;
         *request.uri_mut() = path.parse().unwrap_or_default();
         let headers = request.headers_mut();
-        headers.insert(CONTENT_TYPE, hyper::header::HeaderValue::from_static("application/json"));
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         // This cannot fail: an address has only digits and punctuation, which are valid in a header.
         if let Ok(host) = node.to_string().parse() {
             headers.insert(HOST, host);
         }
-        if let Some(Ok(token)) =
-            super::token::from_environment().map(|token| format!("Bearer {token}").parse())
-        {
+        if let Some(Ok(token)) = token.map(|token| format!("Bearer {token}").parse()) {
             headers.insert(AUTHORIZATION, token);
         }
         request

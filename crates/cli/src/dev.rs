@@ -76,7 +76,7 @@ pub(super) fn dev(args: &DevArgs) -> Result<()> {
 fn own_settings(args: &DevArgs) -> Result<String> {
     let unreadable = |path: &Path, error| anyhow!("can't read {}: {error}", path.display());
     let mut text = match &args.config {
-        Some(path) => std::fs::read_to_string(path).map_err(|error| unreadable(path, error))?,
+        Some(path) => multibeam_node::text::read(path).map_err(|error| unreadable(path, error))?,
         None => String::new(),
     };
     if let Some(path) = &args.token_key {

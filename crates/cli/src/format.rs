@@ -126,7 +126,9 @@ fn json_line(event: http::Event<'_>) -> String {
 
 /// Escapes the characters that could control a terminal or break the line.
 fn printable(body: &[u8]) -> String {
-    let visible = |c: char| if c.is_control() && c != '\t' { char::REPLACEMENT_CHARACTER } else { c };
+    let visible = |c: char| {
+        if super::output::controls_terminal(c) && c != '\t' { char::REPLACEMENT_CHARACTER } else { c }
+    };
     String::from_utf8_lossy(body).chars().map(visible).collect()
 }
 

@@ -15,12 +15,14 @@ pub(super) fn print_result(result: &impl Serialize, is_json: bool, in_words: imp
     print(&if is_json { format!("{}\n", sorted_json(result)) } else { in_words() });
 }
 
-/// Makes a name safe for the terminal. Users choose their subjects, so control characters are escaped, and
-/// also those that change the direction of the text.
+/// Whether it is a control character, or changes the direction of the text.
+pub(super) fn controls_terminal(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Makes a name safe for the terminal. Users choose their subjects.
 pub(super) fn escaped(text: &str) -> String {
-    let is_unsafe =
-        |c: char| c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    let escape = |c: char| if is_unsafe(c) { c.escape_default().to_string() } else { c.to_string() };
+    let escape = |c: char| if controls_terminal(c) { c.escape_default().to_string() } else { c.to_string() };
     text.chars().map(escape).collect()
 }
 

@@ -25,6 +25,6 @@ pub(super) struct PurgeArgs {
 
 pub(super) fn purge(args: &PurgeArgs) -> Result<()> {
     let PurgeArgs { topic, admin, json } = args;
-    let reply = ask(admin, &PurgeRequest { topic: topic.clone() })?;
+    let reply = ask(admin, &PurgeRequest { topic: topic.clone(), sub: None })?;
     reply.print(*json, |receipt| format!("purged the messages of {topic} before {}\n", receipt.position))
 }

@@ -181,7 +181,7 @@ fn announcement(ready: &Ready, config: &NodeConfig) -> String {
         ),
         Some(_) | None => ("", String::new()),
     };
-    let Ready { listening, admin, links } = ready;
+    let Ready { listening, admin, links, operator } = ready;
     let links =
         if links == multibeam_node::run::NO_LINKS { String::new() } else { format!("  links    {links}\n") };
     let api = config.api.map(|api| format!("  api      http://{}\n", reachable(api))).unwrap_or_default();
@@ -191,6 +191,11 @@ fn announcement(ready: &Ready, config: &NodeConfig) -> String {
     let server = if server == LISTEN_DEFAULT { String::new() } else { format!(" --server {server}") };
     let command = command_name();
     let admin = reachable(*admin);
+    let login = if config.auth.relies_on_operator_secret() {
+        format!("#token={}", operator.token)
+    } else {
+        String::new()
+    };
     let needs_token = config.auth.policy.anonymous.is_none();
     let token = if needs_token {
         format!(
@@ -206,7 +211,7 @@ fn announcement(ready: &Ready, config: &NodeConfig) -> String {
            admin    http://{admin} (/healthz, /readyz, /metrics, /v1/openapi.json)\n\
          {further}{api}{links}  \
            data     {}\n\
-         to try it, open http://{admin}/ in a browser, or run each of these in its own terminal:\n  \
+         to try it, open http://{admin}/{login} in a browser, or run each of these in its own terminal:\n  \
            {command} sub alarm.fire{server}{ca}\n  \
            {command} pub alarm.fire hello{server}{ca}\n{token}",
         env!("CARGO_PKG_VERSION"),

@@ -100,6 +100,8 @@ pub(super) fn token(args: TokenArgs) -> Result<()> {
         nbf: None,
         iss: args.issuer,
         aud: args.audience.map(Audience::One),
+        client_id: None,
+        azp: None,
         publish: args.publish,
         subscribe: args.subscribe,
         topics: args.topic,
@@ -128,5 +130,5 @@ fn read_or_create(path: &Path) -> io::Result<Vec<u8>> {
             path.display()
         );
     }
-    std::fs::read(path)
+    multibeam_node::text::read(path).map(String::into_bytes)
 }

@@ -93,7 +93,7 @@ pub(super) fn rate(text: &str) -> Result<f64> {
 
 /// A connector that trusts the certificates in a file.
 pub(super) fn tls_roots(path: &str) -> std::io::Result<TlsConnector<TcpConnector>> {
-    TlsConnector::new(TcpConnector, &std::fs::read(path)?)
+    TlsConnector::new(TcpConnector, multibeam_node::text::read(path.as_ref())?.as_bytes())
 }
 
 #[cfg(test)]

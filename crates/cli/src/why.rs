@@ -173,7 +173,7 @@ fn slowest(mut messages: Vec<SlowMessage>, per_stage: usize) -> String {
 }
 
 pub(super) fn presence(args: &PresenceArgs) -> Result<()> {
-    let request = PresenceRequest { topic: args.topic.clone(), limit: Some(args.limit) };
+    let request = PresenceRequest { topic: args.topic.clone(), sub: None, limit: Some(args.limit) };
     ask(&args.admin, &request)?.print(args.json, |presence| {
         let mut rows = vec![["client", "sub", "node"].map(str::to_owned)];
         for subscriber in presence.subscribers {

@@ -1,7 +1,7 @@
 //! Access to real nodes: the proofs that listeners require, revocation lists, limited keys, and refusals in
 //! the audit log.
 
-use crate::command_line::{PROGRAM, multibeam, output, scratch};
+use crate::command_line::{PROGRAM, fails, multibeam, output, scratch};
 use crate::mqtt::{Device, PASSWORDS};
 use crate::node_process::NodeProcess;
 use crate::ports::free_addresses;
@@ -139,6 +139,53 @@ fn certificate_with_two_common_names_names_no_user() {
         "-subj /CN=oven/CN=press -CA ca.pem -CAkey ca.key -addext extendedKeyUsage=clientAuth",
     );
     assert!(site.connect(0, Some("both"), None).is_none());
+}
+
+#[test]
+fn node_with_logins_serves_only_an_operator_who_can_read_its_directory() {
+    let site = Site::start("operator-secret", &[]);
+    let admin = site.node.admin().to_string();
+    let commands = [&["purge", "a", "--admin", &admin][..], &["cluster", "status", "--admin", &admin]];
+    for command in commands {
+        output(multibeam(command)).good();
+    }
+    fs::remove_file(site.node.data_dir().join("operator.json")).unwrap();
+    for command in commands {
+        fails(command, 1, &["also its operators"]);
+    }
+}
+
+#[test]
+fn list_that_cannot_be_read_is_reported_until_it_is_corrected() {
+    let site = Site::start("damaged-list", &[]);
+    let admin = site.node.admin().to_string();
+    let path = site.dir.join("ca.pem");
+    let authority = fs::read_to_string(&path).unwrap();
+    let is_reported = || {
+        output(multibeam(&["cluster", "status", "--admin", &admin]))
+            .stdout
+            .contains("settings were not reloaded")
+    };
+    fs::write(&path, [authority.as_bytes(), b"\x30\x82\x01\x00"].concat()).unwrap();
+    let line = format!("line {}", authority.lines().count() + 1);
+    fails(&["reload", "--admin", &admin], 1, &["ca.pem", &line, "DER"]);
+    assert!(is_reported());
+    fs::write(&path, format!("\u{feff}{}", authority.replace('\n', "\r\n"))).unwrap();
+    site.reload();
+    assert!(!is_reported());
+}
+
+#[test]
+fn setting_authenticated_limits_the_users_of_a_password_file() {
+    let passwords = scratch("narrow-passwords").join("passwords");
+    fs::write(&passwords, PASSWORDS).unwrap();
+    let config =
+        format!("auth = {{ password_file = '{}', authenticated = 'subscribe news' }}", passwords.display());
+    let node = NodeProcess::start(Command::new(PROGRAM), &config);
+    let login =
+        Connect { is_clean: true, username: Some("ann"), password: Some(b"secret"), ..Connect::default() };
+    let (mut ann, ..) = Device::connect(node.clients(), login);
+    assert_eq!([ann.subscribe("news"), ann.subscribe("user/+/msg")], [1, 0x80]);
 }
 
 #[test]

@@ -70,16 +70,17 @@ fn keys_follow_the_provider_and_survive_its_outage_and_a_restart() {
         ["jwks-old", "jwks-new", "jwks-unknown"].map(new_key);
     let provider = Provider::start(old_keys);
     let node = NodeProcess::start(Command::new(PROGRAM), &provider.settings());
-    assert_eq!([read_inbox(&node, &old), read_inbox(&node, &new)], [200, 401]);
+    assert_eq!([read_inbox(&node, &old), read_inbox(&node, &new)], [200, 503]);
     assert_eq!(ask(&node, "/v1/history?topic=user.bob.msg", &old, &[]).0, 403);
 
     provider.serve(new_keys);
     wait_until("the new key is accepted", || read_inbox(&node, &new) == 200);
-    assert_eq!(read_inbox(&node, &old), 401);
+    // The refusal is final only once the token is too old to be ahead of the node.
+    assert!(matches!(read_inbox(&node, &old), 401 | 503));
 
     provider.serve(Value::Null);
     wait_until("the node asks in vain", || {
-        read_inbox(&node, &unknown) == 401 && provider.state.lock().unwrap().1 > 0
+        read_inbox(&node, &unknown) != 200 && provider.state.lock().unwrap().1 > 0
     });
     assert_eq!(read_inbox(&node, &new), 200);
     let node = NodeProcess::start_in(Command::new(PROGRAM), &provider.settings(), node.kill());

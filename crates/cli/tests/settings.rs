@@ -89,7 +89,7 @@ fn changed(key: &str, secret: &str, jwks_url: &str) -> String {
         "auth.anonymous" => "'publish load, subscribe load, manage admin'".to_owned(),
         "auth.issuer" | "auth.audience" => "'x'".to_owned(),
         "auth.lifetime_max_ms" | "auth.clock_skew_max_ms" => "60000".to_owned(),
-        "auth.url_cache_ms" => "1000".to_owned(),
+        "auth.url_cache_ms" | "auth.jwks_backdating_ms" => "1000".to_owned(),
         "websocket.origins" => "['https://example.org']".to_owned(),
         _ => (limit.expect(key).value(&NodeConfig::with_data_dir("x".into())) / 10 * 9).to_string(),
     };

@@ -62,6 +62,7 @@ pub struct Gauges {
     /// The [`Recorder`] derives them from [`Reading::classes`].
     pub has_shortened_class: bool,
     pub has_unapplied_class: bool,
+    pub has_reload_error: bool,
     pub has_certificate_error: bool,
     pub has_expiring_certificate: bool,
     /// `None` unless a class is on disk.

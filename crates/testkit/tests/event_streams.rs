@@ -412,6 +412,18 @@ fn page_whose_name_resolves_to_a_local_node_gets_no_stream() {
 }
 
 #[test]
+fn page_whose_name_resolves_to_an_open_container_gets_no_stream() {
+    let mut node = node().with_transports(Settings { is_open: true, ..Settings::default() });
+    let request = |host| format!("GET /v1/subscribe?topic=a HTTP/1.1\r\nHost: {host}\r\n\r\n");
+    for host in ["evil.example:7400", "Evil.Example.", "10.0.0.1.evil.example"] {
+        assert_eq!(Stream::ask(&mut node, &request(host)).refusal(&mut node), (403, 206), "{host}");
+    }
+    for host in ["localhost:7400", "[fd00::1]:7400", "10.0.0.1", "multibeam:7400", "multibeam.default.svc"] {
+        assert_eq!(Stream::ask(&mut node, &request(host)).summary(&mut node), ["subscribed"], "{host}");
+    }
+}
+
+#[test]
 fn stream_has_the_rights_of_its_token_until_that_is_revoked_or_expires() {
     let mut node = tokens::node();
     let [first, second] = ["42", "43"].map(|subject| tokens::sign(&tokens::claims(subject)));

@@ -1,8 +1,10 @@
 //! Claims: the payload of a token, as its issuer writes it.
 
 use crate::rights::Manage;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
+use std::collections::BTreeMap;
 use std::num::{NonZeroU32, NonZeroU64};
 
 /// Subject in bytes: it has to fit into topic names, and is part of log lines.
@@ -27,6 +29,11 @@ pub struct Claims {
     pub iss: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub aud: Option<Audience>,
+    /// Providers that write no `aud` name the application in one of these two.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub client_id: Option<Value>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub azp: Option<Value>,
     /// Filters, in which `${sub}` stands for the subject.
     #[serde(default, deserialize_with = "or_empty", skip_serializing_if = "Vec::is_empty")]
     pub publish: Vec<String>,
@@ -49,12 +56,30 @@ pub struct Claims {
 }
 
 impl Claims {
-    /// Reads only the registered claims of RFC 7519.
-    pub(crate) fn parse_registered(json: &[u8]) -> serde_json::Result<Self> {
+    /// Reads only the claims that say who the user is, when, and for which application.
+    pub(crate) fn parse_identity(json: &[u8]) -> serde_json::Result<Self> {
         let mut claims: serde_json::Map<String, Value> = serde_json::from_slice(json)?;
-        claims.retain(|name, _| ["sub", "exp", "iat", "nbf", "iss", "aud"].contains(&name.as_str()));
+        let read = ["sub", "exp", "iat", "nbf", "iss", "aud", "client_id", "azp"];
+        claims.retain(|name, _| read.contains(&name.as_str()));
         serde_json::from_value(claims.into())
     }
+
+    /// The application that a token without `aud` was issued to.
+    pub(crate) fn application(&self) -> Option<&str> {
+        [&self.client_id, &self.azp].into_iter().flatten().find_map(Value::as_str)
+    }
+}
+
+/// The name of a claim that is not read, but differs from a right or a limit only as a typing error or
+/// another server's spelling would.
+pub(crate) fn misspelled_right(json: &[u8]) -> Option<String> {
+    const READ: [&str; 7] = ["publish", "subscribe", "topics", "manage", "limits", "subscription", "channel"];
+    const STEMS: [&str; 8] = ["publi", "subscri", "topic", "manage", "limit", "channel", "subs", "caps"];
+    let claims: BTreeMap<String, IgnoredAny> = serde_json::from_slice(json).ok()?;
+    claims.into_keys().filter(|name| !READ.contains(&name.as_str())).find(|name| {
+        let name = name.trim().to_ascii_lowercase();
+        name == "pub" || (!name.contains('_') && STEMS.iter().any(|stem| name.starts_with(stem)))
+    })
 }
 
 /// Limits of one user on each shard of a node. The rate replaces the node's setting. An unknown name makes
@@ -135,6 +160,17 @@ mod tests {
     fn claim_channel_makes_the_token_of_a_subscription() {
         let claims: Claims = serde_json::from_str(r#"{"sub": "a", "exp": 1, "channel": "room.7"}"#).unwrap();
         assert_eq!(claims.subscription.as_deref(), Some("room.7"));
+    }
+
+    #[test]
+    fn claims_that_resemble_a_right_are_found() {
+        let find = |name: &str| misspelled_right(format!(r#"{{"sub": "a", "{name}": []}}"#).as_bytes());
+        for name in ["Publish", "subscribes", "topic", "limit", "channels", "pub", "publish "] {
+            assert_eq!(find(name).as_deref(), Some(name));
+        }
+        for name in ["publish", "channel", "email", "public_metadata", "subscription_plan"] {
+            assert_eq!(find(name), None);
+        }
     }
 
     #[test]

@@ -9,6 +9,7 @@ use rustls_pki_types::pem::PemObject;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 /// RFC 7518 requires a secret as long as the hash.
 const SECRET_BYTES_MIN: usize = 32;
@@ -23,6 +24,7 @@ const ENCODINGS_MAX: u32 = 2;
 const ED25519: &[u64] = &[1, 3, 101, 112];
 const EC: &[u64] = &[1, 2, 840, 10045, 2, 1];
 const P256: &[u64] = &[1, 2, 840, 10045, 3, 1, 7];
+const P384: &[u64] = &[1, 3, 132, 0, 34];
 const RSA: &[u64] = &[1, 2, 840, 113_549, 1, 1, 1];
 
 /// The signature algorithms, by their names in the header of a token. Each key has exactly one.
@@ -32,10 +34,40 @@ pub(crate) enum Algorithm {
     Ed25519,
     #[serde(rename = "ES256")]
     Es256,
+    #[serde(rename = "ES384")]
+    Es384,
     #[serde(rename = "RS256")]
     Rs256,
+    #[serde(rename = "RS384")]
+    Rs384,
+    #[serde(rename = "RS512")]
+    Rs512,
+    #[serde(rename = "PS256")]
+    Ps256,
+    #[serde(rename = "PS384")]
+    Ps384,
+    #[serde(rename = "PS512")]
+    Ps512,
     #[serde(rename = "HS256")]
     Hs256,
+}
+
+/// The names of all algorithms, for messages.
+pub(crate) const ALGORITHMS: &str = "EdDSA, ES256, ES384, RS256, RS384, RS512, PS256, PS384, PS512 or HS256";
+
+impl Algorithm {
+    /// The padding and the hash, if it is an algorithm of RSA.
+    fn rsa(self) -> Option<&'static signature::RsaParameters> {
+        match self {
+            Self::Rs256 => Some(&signature::RSA_PKCS1_2048_8192_SHA256),
+            Self::Rs384 => Some(&signature::RSA_PKCS1_2048_8192_SHA384),
+            Self::Rs512 => Some(&signature::RSA_PKCS1_2048_8192_SHA512),
+            Self::Ps256 => Some(&signature::RSA_PSS_2048_8192_SHA256),
+            Self::Ps384 => Some(&signature::RSA_PSS_2048_8192_SHA384),
+            Self::Ps512 => Some(&signature::RSA_PSS_2048_8192_SHA512),
+            Self::Ed25519 | Self::Es256 | Self::Es384 | Self::Hs256 => None,
+        }
+    }
 }
 
 /// Identifies a key by its content, whatever its name is.
@@ -51,6 +83,8 @@ pub struct Key {
     pub(crate) id: KeyId,
     /// Its tokens only say who the user is; see [`Key::for_identity_only`].
     pub(crate) is_identity_only: bool,
+    /// For a key of an identity provider: the seconds by which that dates the claim `iat` back.
+    pub(crate) provider_backdating_s: Option<u64>,
     /// `None` if its tokens may claim anything.
     pub(crate) scope: Option<KeyScope>,
     /// The secret, the point, or the modulus of RSA.
@@ -70,12 +104,14 @@ pub enum KeyError {
         "not a private key in PKCS #8 form (-----BEGIN PRIVATE KEY-----); 'openssl pkey' converts other forms"
     )]
     NotPrivate,
-    #[error("the key type is not supported; use Ed25519, P-256, or RSA with 2048 to 4096 bits")]
+    #[error("the key type is not supported; use Ed25519, P-256, P-384, or RSA with 2048 to 4096 bits")]
     Unsupported,
     #[error("not a JSON Web Key Set: {0}")]
     Set(String),
-    #[error("the key set has no key for EdDSA, ES256, RS256 or HS256")]
+    #[error("the key set has no key for {ALGORITHMS}")]
     EmptySet,
+    #[error("key number {0} of the set is incomplete, or is not for {ALGORITHMS}; correct or remove it")]
+    UnusableInSet(usize),
     #[error(
         "an HS256 secret must be one line of at least {SECRET_BYTES_MIN} letters, digits or punctuation; \
          create one with 'openssl rand -hex 32'"
@@ -95,55 +131,92 @@ struct KeySet {
     keys: Vec<WebKey>,
 }
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct WebKey {
-    kty: String,
-    crv: String,
-    kid: String,
-    alg: Option<serde_json::Value>,
-    r#use: Option<String>,
-    x: String,
-    y: String,
-    n: String,
-    e: String,
-    k: String,
-    d: String,
+/// A member that is missing, or is no string, counts as empty.
+#[derive(Deserialize)]
+struct WebKey(serde_json::Value);
+
+impl WebKey {
+    fn text(&self, member: &str) -> &str {
+        self.0[member].as_str().unwrap_or_default()
+    }
+
+    fn bytes(&self, member: &str) -> Option<Vec<u8>> {
+        URL_SAFE_NO_PAD.decode(self.text(member).trim_end_matches('=')).ok()
+    }
+
+    fn is_for_signatures(&self) -> bool {
+        matches!(self.text("use"), "" | "sig")
+    }
 }
 
 impl Key {
     /// The keys in the content of a file. `name` is the `kid` of a file that is not a key set.
     ///
     /// # Errors
-    /// See [`KeyError`]. Keys of a set that have other algorithms or purposes are skipped.
+    /// See [`KeyError`]. Only the keys of a set that are marked for encryption are skipped.
     pub fn parse(name: &str, content: &[u8]) -> Result<Vec<Self>, KeyError> {
         if is_pem(content) {
-            let der = SubjectPublicKeyInfoDer::from_pem_slice(content).map_err(|_| KeyError::NotPublic)?;
-            return Self::of_der(name, &der).map(|key| vec![key]).ok_or(KeyError::Unsupported);
+            let key = |der: Result<SubjectPublicKeyInfoDer<'_>, _>| {
+                Self::of_der(name, &der.map_err(|_| KeyError::NotPublic)?).ok_or(KeyError::Unsupported)
+            };
+            let keys: Vec<_> =
+                SubjectPublicKeyInfoDer::pem_slice_iter(content).map(key).collect::<Result<_, _>>()?;
+            return if keys.len() == pem_sections(content) { Ok(keys) } else { Err(KeyError::NotPublic) };
         }
         if content.trim_ascii().starts_with(b"{") {
-            let set: KeySet =
-                serde_json::from_slice(content).map_err(|error| KeyError::Set(error.to_string()))?;
-            if set.keys.iter().any(|key| !key.d.is_empty()) {
-                return Err(KeyError::PrivateInSet);
-            }
-            if set.keys.iter().any(|key| is_of_key_pair(key.k.as_bytes(), ENCODINGS_MAX)) {
-                return Err(KeyError::NotSecret);
-            }
-            let keys: Vec<Self> = set.keys.iter().filter_map(Self::of_web_key).collect();
-            return if keys.is_empty() { Err(KeyError::EmptySet) } else { Ok(keys) };
+            return Self::of_set(content, |number, key| match key.text("use") {
+                "enc" => Ok(()),
+                _ => Err(KeyError::UnusableInSet(number)),
+            });
         }
         Ok(Self::new(name, Algorithm::Hs256, secret(content)?.to_vec(), Vec::new()).into_iter().collect())
     }
 
+    /// The keys that an identity provider publishes. Those that can't be used are skipped, as RFC 7517 asks.
+    ///
+    /// # Errors
+    /// See [`KeyError`].
+    pub fn parse_published(set: &[u8]) -> Result<Vec<Self>, KeyError> {
+        Self::of_set(set, |_, _| Ok(()))
+    }
+
+    /// `skip` gets each key that can't be used, with its number from 1 on.
+    fn of_set(
+        content: &[u8],
+        skip: impl Fn(usize, &WebKey) -> Result<(), KeyError>,
+    ) -> Result<Vec<Self>, KeyError> {
+        let set: KeySet =
+            serde_json::from_slice(content).map_err(|error| KeyError::Set(error.to_string()))?;
+        if set.keys.iter().any(|key| !key.text("d").is_empty()) {
+            return Err(KeyError::PrivateInSet);
+        }
+        if set.keys.iter().any(|key| is_of_key_pair(key.text("k").as_bytes(), ENCODINGS_MAX)) {
+            return Err(KeyError::NotSecret);
+        }
+        let mut keys = Vec::new();
+        for (number, key) in (1..).zip(&set.keys) {
+            match Self::of_web_key(key) {
+                Some(key) => keys.push(key),
+                None => skip(number, key)?,
+            }
+        }
+        if keys.is_empty() { Err(KeyError::EmptySet) } else { Ok(keys) }
+    }
+
     fn new(name: &str, algorithm: Algorithm, mut bytes: Vec<u8>, exponent: Vec<u8>) -> Option<Self> {
-        if algorithm == Algorithm::Rs256 && bytes.first() == Some(&0) {
+        if algorithm.rsa().is_some() && bytes.first() == Some(&0) {
             bytes.remove(0);
         }
         let fits = match algorithm {
             Algorithm::Ed25519 => bytes.len() == 32,
             Algorithm::Es256 => bytes.len() == 65,
-            Algorithm::Rs256 => RSA_MODULUS_BYTES.contains(&bytes.len()),
+            Algorithm::Es384 => bytes.len() == 97,
+            Algorithm::Rs256
+            | Algorithm::Rs384
+            | Algorithm::Rs512
+            | Algorithm::Ps256
+            | Algorithm::Ps384
+            | Algorithm::Ps512 => RSA_MODULUS_BYTES.contains(&bytes.len()) && !exponent.is_empty(),
             Algorithm::Hs256 => bytes.len() >= SECRET_BYTES_MIN,
         };
         let id = KeyId(crate::fingerprint(&bytes));
@@ -152,6 +225,7 @@ impl Key {
             algorithm,
             id,
             is_identity_only: false,
+            provider_backdating_s: None,
             scope: None,
             bytes,
             exponent,
@@ -174,6 +248,8 @@ impl Key {
             Self::new(name, Algorithm::Ed25519, key, Vec::new())
         } else if kind == [EC, P256] {
             Self::new(name, Algorithm::Es256, key, Vec::new())
+        } else if kind == [EC, P384] {
+            Self::new(name, Algorithm::Es384, key, Vec::new())
         } else if let (true, [modulus, exponent]) = (kind == [RSA], &fields(&key)?[..]) {
             Self::new(name, Algorithm::Rs256, value(modulus)?, value(exponent)?)
         } else {
@@ -182,18 +258,24 @@ impl Key {
     }
 
     fn of_web_key(key: &WebKey) -> Option<Self> {
-        let decode = |text: &str| URL_SAFE_NO_PAD.decode(text).ok();
-        let (algorithm, bytes) = match (key.kty.as_str(), key.crv.as_str()) {
-            ("OKP", "Ed25519") => (Algorithm::Ed25519, decode(&key.x)?),
-            // The uncompressed form of a point.
-            ("EC", "P-256") => (Algorithm::Es256, [vec![4], decode(&key.x)?, decode(&key.y)?].concat()),
-            ("RSA", _) => (Algorithm::Rs256, decode(&key.n)?),
-            ("oct", _) => (Algorithm::Hs256, decode(&key.k)?),
+        let named = match key.text("alg") {
+            "" => None,
+            _ => Some(Algorithm::deserialize(&key.0["alg"]).ok()?),
+        };
+        // The uncompressed form of a point.
+        let point = || Some([vec![4], key.bytes("x")?, key.bytes("y")?].concat());
+        let (algorithm, bytes) = match (key.text("kty"), key.text("crv")) {
+            ("OKP", "Ed25519") => (Algorithm::Ed25519, key.bytes("x")?),
+            ("EC", "P-256") => (Algorithm::Es256, point()?),
+            ("EC", "P-384") => (Algorithm::Es384, point()?),
+            ("RSA", _) => {
+                (named.filter(|it| it.rsa().is_some()).unwrap_or(Algorithm::Rs256), key.bytes("n")?)
+            }
+            ("oct", _) => (Algorithm::Hs256, key.bytes("k")?),
             _ => return None,
         };
-        let is_for_signatures = key.r#use.as_ref().is_none_or(|purpose| purpose == "sig")
-            && key.alg.as_ref().is_none_or(|named| Algorithm::deserialize(named).ok() == Some(algorithm));
-        Self::new(&key.kid, algorithm, bytes, decode(&key.e)?).filter(|_| is_for_signatures)
+        let fits = key.is_for_signatures() && named.is_none_or(|named| named == algorithm);
+        Self::new(key.text("kid"), algorithm, bytes, key.bytes("e")?).filter(|_| fits)
     }
 
     /// Whether it can also sign tokens.
@@ -208,6 +290,12 @@ impl Key {
     pub fn for_identity_only(self) -> Self {
         // It counts as another key, so that tokens which it has verified with their rights do not stay valid.
         Self { is_identity_only: true, id: KeyId(!self.id.0), ..self }
+    }
+
+    /// Marks it as a key of an identity provider, which writes a time `backdating` ago into the claim `iat`.
+    #[must_use]
+    pub fn of_provider(self, backdating: Duration) -> Self {
+        Self { provider_backdating_s: Some(backdating.as_secs()), ..self }
     }
 
     /// Limits what the tokens of this key may claim.
@@ -228,8 +316,17 @@ impl Key {
         let verified = match self.algorithm {
             Algorithm::Ed25519 => public(&signature::ED25519),
             Algorithm::Es256 => public(&signature::ECDSA_P256_SHA256_FIXED),
-            Algorithm::Rs256 => signature::RsaPublicKeyComponents { n: &self.bytes, e: &self.exponent }
-                .verify(&signature::RSA_PKCS1_2048_8192_SHA256, message, signature),
+            Algorithm::Es384 => public(&signature::ECDSA_P384_SHA384_FIXED),
+            Algorithm::Rs256
+            | Algorithm::Rs384
+            | Algorithm::Rs512
+            | Algorithm::Ps256
+            | Algorithm::Ps384
+            | Algorithm::Ps512 => {
+                let parameters = self.algorithm.rsa().expect("these are the algorithms of RSA");
+                signature::RsaPublicKeyComponents { n: &self.bytes, e: &self.exponent }
+                    .verify(parameters, message, signature)
+            }
             Algorithm::Hs256 => {
                 hmac::verify(&hmac::Key::new(hmac::HMAC_SHA256, &self.bytes), message, signature)
             }
@@ -249,7 +346,11 @@ impl fmt::Debug for Key {
 }
 
 pub(crate) fn is_pem(content: &[u8]) -> bool {
-    content.windows(10).any(|start| start == b"-----BEGIN")
+    pem_sections(content) > 0
+}
+
+fn pem_sections(content: &[u8]) -> usize {
+    content.windows(10).filter(|start| *start == b"-----BEGIN").count()
 }
 
 /// The secret in a file. A public key in another form, such as DER or that of OpenSSH, must not pass as a

@@ -10,7 +10,7 @@
 //!
 //! Tools that generate the file give each password a new salt every time. A reload must not disconnect those
 //! users, so like mosquitto the node remembers each password that it has accepted, and verifies it against
-//! the new hash.
+//! the new hash. The remembered password also spares a device that reconnects the hashing.
 
 use crate::claims::SUBJECT_BYTES_MAX;
 use base64::Engine;
@@ -24,9 +24,8 @@ use std::sync::OnceLock;
 /// More iterations would take seconds for each login.
 const ITERATIONS_MAX: u32 = 1_000_000;
 
-/// The iterations that a reload spends on remembered passwords, which take a few seconds. With the hashes of
-/// `mosquitto_passwd`, that is enough for 50,000 users. Any others have to log in again.
-const RELOAD_ITERATIONS_MAX: u32 = 5_000_000;
+/// The iterations that one step spends on remembered passwords, which take a few seconds.
+const STEP_ITERATIONS: u64 = 2_000_000;
 
 /// A login outlasts this many new hashes of its password.
 const EARLIER_VERSIONS_MAX: usize = 64;
@@ -51,8 +50,11 @@ pub struct PasswordVersion(u64);
 #[derive(Clone)]
 struct Hashed {
     version: PasswordVersion,
-    /// Earlier hashes of the same password, newest first.
+    /// Earlier hashes of `former_password`, newest first. Their logins last unless that is found to be
+    /// changed.
     earlier: Vec<PasswordVersion>,
+    former_password: Option<Box<[u8]>>,
+    is_changed: OnceLock<bool>,
     /// Set once the user has logged in.
     password: OnceLock<Box<[u8]>>,
     /// `None` for a single SHA-512.
@@ -63,14 +65,17 @@ struct Hashed {
 
 /// The lines that are neither empty nor comments, with their numbers.
 pub(crate) fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
-    (1..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
+    // A file that was put together from others may have a byte order mark in any line.
+    let lines = text.lines().map(|line| line.trim_start_matches('\u{feff}').trim());
+    (1..).zip(lines).filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
 }
 
 impl Passwords {
     /// # Errors
     /// The first line that is not valid.
     pub fn parse(text: &str) -> Result<Self, LineError> {
-        let entry = |(line, text): (usize, &str)| {
+        let mut by_user = BTreeMap::new();
+        for (line, text) in lines(text) {
             let error = |detail: &str| LineError { line, detail: detail.to_owned() };
             let (name, hashed) = text.split_once(':').ok_or_else(|| error("expected NAME:HASH"))?;
             if !(1..=SUBJECT_BYTES_MAX).contains(&name.len()) {
@@ -82,9 +87,11 @@ impl Passwords {
                      sha512-pbkdf2'",
                 )
             })?;
-            Ok((name.to_owned(), hashed))
-        };
-        lines(text).map(entry).collect::<Result<_, _>>().map(|by_user| Self { by_user })
+            if by_user.insert(name.to_owned(), hashed).is_some() {
+                return Err(error(&format!("the user {name:?} is listed twice; remove one of the lines")));
+            }
+        }
+        Ok(Self { by_user })
     }
 
     #[must_use]
@@ -103,29 +110,55 @@ impl Passwords {
         Some(own.version)
     }
 
+    /// As [`Passwords::verify`], but without hashing, and only for a password that it has accepted before.
+    #[must_use]
+    pub fn recognize(&self, name: &str, password: &[u8]) -> Option<PasswordVersion> {
+        let own = self.by_user.get(name)?;
+        // The time of a comparison of digests tells nothing about the password.
+        (crate::digest(&[own.password.get()?]) == crate::digest(&[password])).then_some(own.version)
+    }
+
     /// Whether a user still has the password for which [`Passwords::verify`] has returned this version.
     pub(crate) fn is_current(&self, name: &str, version: PasswordVersion) -> bool {
-        self.by_user.get(name).is_some_and(|own| own.version == version || own.earlier.contains(&version))
+        self.by_user.get(name).is_some_and(|own| own.version == version || own.earlier().contains(&version))
     }
 
     /// See [`crate::Users::succeeding`].
     pub(crate) fn keep_logins_of(&mut self, before: &Self) {
-        let mut iterations_left = RELOAD_ITERATIONS_MAX;
         for (name, new) in &mut self.by_user {
             let Some(old) = before.by_user.get(name) else { continue };
             if old.version == new.version {
                 new.clone_from(old);
-            } else if let Some(password) = old.password.get()
-                && let Some(left) = iterations_left.checked_sub(new.iterations.map_or(1, NonZeroU32::get))
-            {
-                iterations_left = left;
-                if new.verify(password) {
-                    let earlier = std::iter::once(old.version).chain(old.earlier.iter().copied());
-                    new.earlier = earlier.take(EARLIER_VERSIONS_MAX).collect();
-                    new.password.clone_from(&old.password);
-                }
+                continue;
+            }
+            // A login since the last reload has settled the question without hashing.
+            if old.password.get().is_some() {
+                old.check_former_password();
+            }
+            let former = old.former_password.as_ref().filter(|_| !old.earlier().is_empty());
+            new.former_password = old.password.get().or(former).cloned();
+            if new.former_password.is_some() {
+                let earlier = std::iter::once(old.version).chain(old.earlier().iter().copied());
+                new.earlier = earlier.take(EARLIER_VERSIONS_MAX).collect();
             }
         }
+        self.check_former_passwords();
+    }
+
+    /// Verifies remembered passwords against new hashes for a few seconds. Returns whether one was changed.
+    pub(crate) fn check_former_passwords(&self) -> bool {
+        let mut iterations = 0;
+        let has_time = |user: &&Hashed| {
+            let had_time = iterations < STEP_ITERATIONS;
+            iterations += u64::from(user.iterations.map_or(1, NonZeroU32::get));
+            had_time
+        };
+        let unchecked = self.by_user.values().filter(|user| user.is_unchecked());
+        unchecked.take_while(has_time).filter(|user| user.check_former_password()).count() > 0
+    }
+
+    pub(crate) fn has_unchecked(&self) -> bool {
+        self.by_user.values().any(Hashed::is_unchecked)
     }
 }
 
@@ -151,10 +184,32 @@ impl Hashed {
         Some(Self {
             version,
             earlier: Vec::new(),
+            former_password: None,
+            is_changed: OnceLock::new(),
             password: OnceLock::new(),
             iterations,
             salt: STANDARD.decode(salt).ok()?,
             hash,
+        })
+    }
+
+    /// The earlier hashes whose logins still count.
+    fn earlier(&self) -> &[PasswordVersion] {
+        if self.is_changed.get() == Some(&true) { &[] } else { &self.earlier }
+    }
+
+    fn is_unchecked(&self) -> bool {
+        self.former_password.is_some() && self.is_changed.get().is_none()
+    }
+
+    /// Returns whether this hash is of another password than the earlier ones.
+    fn check_former_password(&self) -> bool {
+        let Some(former) = &self.former_password else { return false };
+        *self.is_changed.get_or_init(|| {
+            if self.password.get().is_none() && self.verify(former) {
+                self.password.get_or_init(|| former.clone());
+            }
+            self.password.get() != Some(former)
         })
     }
 
@@ -189,6 +244,46 @@ ICiiclkGDoD2s1SJzfskVICCqvZy9w==";
             assert!(passwords.verify(name, b"Secret").is_none(), "{name}");
         }
         assert!(passwords.verify("eve", b"secret").is_none());
+    }
+
+    #[test]
+    fn user_that_is_listed_twice_is_an_error() {
+        let error = Passwords::parse(&format!("{FILE}\r\n\u{feff}{FILE}")).unwrap_err();
+        assert_eq!((error.line, error.detail.contains("\"ann\" is listed twice")), (3, true));
+    }
+
+    #[test]
+    fn accepted_password_is_recognized_without_its_hash() {
+        let passwords = Passwords::parse(FILE).unwrap();
+        assert_eq!(passwords.recognize("ann", b"secret"), None);
+        let version = passwords.verify("ann", b"secret");
+        assert_eq!([b"secret", b"Secret"].map(|it| passwords.recognize("ann", it)), [version, None]);
+    }
+
+    #[test]
+    fn login_outlasts_a_reload_until_its_password_is_found_to_be_changed() {
+        let before = Passwords::parse(FILE).unwrap();
+        let [ann, bob] = ["ann", "bob"].map(|name| before.verify(name, b"secret").unwrap());
+        let [slow, fast] = ["ann", "bob"].map(|name| before.by_user[name].clone());
+        // Ann gets another hash of her password, and Bob one of another password.
+        let new = |hashed: Hashed, version| Hashed {
+            version: PasswordVersion(version),
+            password: OnceLock::new(),
+            ..hashed
+        };
+        let by_user =
+            [("ann".into(), new(fast, 1)), ("bob".into(), Hashed { salt: vec![0], ..new(slow, 2) })];
+        let mut after = Passwords { by_user: by_user.into() };
+        after.keep_logins_of(&before);
+        assert_eq!([after.is_current("ann", ann), after.is_current("bob", bob)], [true, false]);
+
+        after.by_user.values_mut().for_each(|user| user.is_changed = OnceLock::new());
+        assert!(after.has_unchecked() && after.is_current("bob", bob));
+        assert!(after.check_former_passwords());
+        assert_eq!(
+            [after.is_current("ann", ann), after.is_current("bob", bob), after.has_unchecked()],
+            [true, false, false]
+        );
     }
 
     #[test]

@@ -9,7 +9,7 @@ pub use deferred::DeferredRight;
 use crate::access_list::Verdict;
 use crate::certificates::CertificateTrust;
 use crate::claims::{Claims, INFO_BYTES_MAX, Limits, SUBJECT_BYTES_MAX};
-use crate::key::{Algorithm, Key};
+use crate::key::{ALGORITHMS, Algorithm, Key};
 use crate::proofs::Proof;
 use crate::revocations::Revocations;
 use crate::rights::{Action, Filters, Manage, Rights};
@@ -24,8 +24,11 @@ use smol_str::SmolStr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Keys of a node. A token without `kid` is tried with all that have its algorithm, which takes up to 2 ms.
+/// A node's own keys. A token without `kid` is tried with as many that have its algorithm.
 pub const KEYS_MAX: usize = 16;
+
+/// For so long after its issue, a token may be ahead of the node's copy of the provider's keys.
+const NEW_KEY_WAIT: Duration = Duration::from_secs(90);
 
 /// See the module's documentation. The default has no keys, and lets anybody do anything.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -44,10 +47,10 @@ pub struct Policy {
     /// Which of the certificates that TLS has verified are still valid.
     pub certificates: CertificateTrust,
     pub users: Arc<Users>,
-    /// If set, `iss` must be this.
-    pub issuer: Option<String>,
-    /// If set, `aud` must contain this; otherwise a token must have no `aud`.
-    pub audience: Option<String>,
+    /// If there are any, `iss` must be one of these.
+    pub issuers: Vec<String>,
+    /// A token must be meant for one of these. If there are none, it must have no `aud`.
+    pub audiences: Vec<String>,
     /// Longest time from `iat` to `exp`. A revocation is remembered for so long.
     pub lifetime_max: Duration,
     /// How far the clock of an issuer may be ahead. By default a revocation reaches so far into the future.
@@ -64,8 +67,8 @@ impl Default for Policy {
             accepts_certificates: false,
             certificates: CertificateTrust::default(),
             users: Arc::default(),
-            issuer: None,
-            audience: None,
+            issuers: Vec::new(),
+            audiences: Vec::new(),
             lifetime_max: Duration::from_hours(24),
             clock_skew_max: Duration::from_secs(10),
         }
@@ -107,6 +110,11 @@ pub enum TokenError {
     Invalid(String),
     #[error("the token is invalid: this node has no key {0:?} for its algorithm")]
     UnknownKey(String),
+    /// The token itself may be good.
+    #[error(
+        "this node has no key {0:?} yet, and is asking the identity provider for it; retry in a few seconds"
+    )]
+    KeyAwaited(String),
     #[error("the token of {subject:?} expired {ago_s} s ago")]
     Expired { subject: SmolStr, ago_s: u64 },
     #[error("the token of {subject:?} was revoked; get a new token, issued (iat) after {issued_up_to_s}")]
@@ -141,6 +149,12 @@ pub enum TokenError {
 }
 
 impl TokenError {
+    /// Whether the identity provider may have a key that this node lacks.
+    #[must_use]
+    pub const fn is_for_unknown_key(&self) -> bool {
+        matches!(self, Self::UnknownKey(_) | Self::KeyAwaited(_))
+    }
+
     #[must_use]
     pub const fn close_code(&self) -> CloseCode {
         match self {
@@ -158,7 +172,7 @@ impl TokenError {
             | Self::CertificateRevoked(_) => CloseCode::TokenRevoked,
             Self::PartiesChanged => CloseCode::RightsReduced,
             Self::NeededForOrigin => CloseCode::OriginRefused,
-            Self::NotReady | Self::Unchecked(_) => CloseCode::NotReady,
+            Self::NotReady | Self::Unchecked(_) | Self::KeyAwaited(_) => CloseCode::NotReady,
         }
     }
 
@@ -175,6 +189,7 @@ impl TokenError {
             | Self::PasswordDenied(_)
             | Self::ProofMissing(_)
             | Self::Unchecked(_)
+            | Self::KeyAwaited(_)
             | Self::NotReady => ErrorCode::TokenInvalid,
             Self::Expired { .. } => ErrorCode::TokenExpired,
             Self::Revoked { .. }
@@ -224,9 +239,15 @@ impl<'a> Token<'a> {
         let (header, claims) = signed.split_once('.').ok_or_else(malformed)?;
         let header = serde_json::from_slice::<Header>(&decode(header)?).ok().filter(|it| it.crit.is_none());
         let header = header.ok_or_else(|| {
-            invalid("its header must have alg EdDSA, ES256, RS256 or HS256, and must not have crit")
+            invalid(format_args!("its header must have alg {ALGORITHMS}, and must not have crit"))
         })?;
         Ok(Self { header, signed, claims: decode(claims)?, signature: decode(signature)? })
+    }
+
+    /// The name of a claim that looks like a right or a limit, but that no node reads.
+    #[must_use]
+    pub fn misspelled_right(&self) -> Option<String> {
+        crate::claims::misspelled_right(&self.claims)
     }
 }
 
@@ -235,7 +256,7 @@ impl Policy {
     pub fn keys_for<'a>(&'a self, token: &'a Token<'_>) -> impl Iterator<Item = &'a Key> {
         let Header { alg, kid, .. } = &token.header;
         let is_named = |key: &Key| kid.as_ref().is_none_or(|kid| *kid == key.name);
-        self.keys.iter().filter(move |key| key.algorithm == *alg && is_named(key))
+        self.keys.iter().filter(move |key| key.algorithm == *alg && is_named(key)).take(KEYS_MAX)
     }
 
     /// Checks signature and claims at `wall_ms`, in milliseconds since 1970. The caller has to make sure that
@@ -352,16 +373,19 @@ impl Policy {
         let key = self.keys_for(token).find(|key| key.verifies(token.signed.as_bytes(), &token.signature));
         let key = key.ok_or_else(|| match (self.keys_for(token).next(), &token.header.kid) {
             (Some(_), _) => invalid("its signature is wrong; was it signed with another key?"),
+            (None, Some(kid)) if self.may_have_new_key(token, wall_ms) => TokenError::KeyAwaited(kid.clone()),
             (None, Some(kid)) => TokenError::UnknownKey(kid.clone()),
             (None, None) => invalid("this node has no key for its algorithm"),
         })?;
         let parse = if key.is_identity_only {
-            Claims::parse_registered
+            Claims::parse_identity
         } else {
             |json: &[u8]| serde_json::from_slice(json)
         };
-        let claims = parse(&token.claims).map_err(|error| invalid(format_args!("claims: {error}")))?;
-        self.check_recipient(&claims)?;
+        let mut claims = parse(&token.claims).map_err(|error| invalid(format_args!("claims: {error}")))?;
+        // Revocations are compared with the true time of issue.
+        claims.iat = claims.iat.map(|iat| iat.saturating_add(key.provider_backdating_s.unwrap_or(0)));
+        self.check_recipient(&claims, key)?;
         let authorization =
             authorization(&claims, Basis::Key(key.id), self.parties(), self.lifetime_s(&claims, wall_ms)?)?;
         authorization.check_expiry(wall_ms)?;
@@ -369,27 +393,53 @@ impl Policy {
         Ok((authorization, claims))
     }
 
-    fn check_recipient(&self, claims: &Claims) -> Result<(), TokenError> {
-        if let Some(issuer) = self.issuer.as_ref().filter(|issuer| claims.iss.as_ref() != Some(issuer)) {
-            return Err(invalid(format_args!("iss must be {issuer:?}")));
-        }
-        match (&self.audience, &claims.aud) {
-            (None, None) => Ok(()),
-            (Some(own), Some(named)) if named.contains(own) => Ok(()),
-            (Some(own), _) => Err(invalid(format_args!("aud must contain {own:?}"))),
-            (None, Some(_)) => Err(invalid(
-                "it has an aud claim, but auth.audience is not set on this node; set it, or remove the claim",
-            )),
-        }
+    /// Whether a token is so young that the identity provider may have signed it with a key that this node
+    /// has not fetched yet. The claims are not verified, and only choose between two refusals.
+    fn may_have_new_key(&self, token: &Token<'_>, wall_ms: u64) -> bool {
+        let issued_s = || Claims::parse_identity(&token.claims).ok()?.iat;
+        let backdating_s = self.keys.iter().find_map(|key| key.provider_backdating_s);
+        backdating_s.is_some_and(|backdating_s| {
+            let age_max_s = backdating_s + NEW_KEY_WAIT.as_secs();
+            issued_s().is_some_and(|issued_s| (wall_ms / 1000).abs_diff(issued_s) <= age_max_s)
+        })
     }
 
-    /// A fingerprint of the required issuer and audience.
+    fn check_recipient(&self, claims: &Claims, key: &Key) -> Result<(), TokenError> {
+        let one_of =
+            |all: &[String]| all.iter().map(|one| format!("{one:?}")).collect::<Vec<_>>().join(" or ");
+        if !self.issuers.is_empty() && !claims.iss.as_ref().is_some_and(|iss| self.issuers.contains(iss)) {
+            return Err(invalid(format_args!("iss must be {}", one_of(&self.issuers))));
+        }
+        let is_for = |own: &String| match &claims.aud {
+            Some(named) => named.contains(own),
+            None => claims.application() == Some(own),
+        };
+        if !self.audiences.is_empty() {
+            let is_ours = self.audiences.iter().any(is_for);
+            let refusal = || invalid(format_args!("aud must contain {}", one_of(&self.audiences)));
+            return if is_ours { Ok(()) } else { Err(refusal()) };
+        }
+        if claims.aud.is_some() {
+            return Err(invalid(
+                "it has an aud claim, but auth.audience is not set on this node; set it, or remove the claim",
+            ));
+        }
+        if key.provider_backdating_s.is_some() && claims.application().is_some() {
+            return Err(invalid(
+                "it names an application in client_id or azp, but auth.audience is not set on this node; set it \
+                 to the value of your application",
+            ));
+        }
+        Ok(())
+    }
+
+    /// A fingerprint of the required issuers and audiences.
     fn parties(&self) -> u32 {
-        if self.issuer.is_none() && self.audience.is_none() {
+        if self.issuers.is_empty() && self.audiences.is_empty() {
             return 0;
         }
-        let parties = [&self.issuer, &self.audience].map(|party| party.as_deref().unwrap_or("").as_bytes());
-        crate::digest(&parties) as u32
+        let parties = [&self.issuers, &self.audiences].map(|parties| parties.join("\n"));
+        crate::digest(&parties.each_ref().map(String::as_bytes)) as u32
     }
 
     /// The latest `iat` that a token can have at `wall_ms`.

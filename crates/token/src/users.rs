@@ -1,14 +1,17 @@
 //! [`Users`]: the password file and the access list of a node.
 
 use crate::access_list::AccessList;
+use crate::known_clients::KnownClients;
 use crate::passwords::{LineError, Passwords};
 use std::hash::{Hash, Hasher};
+use std::sync::Arc;
 
 /// One version of the two files. The default has neither.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Users {
     passwords: Option<Passwords>,
     access_list: Option<AccessList>,
+    known_clients: Arc<KnownClients>,
     /// A digest of the files. Each shard compares the versions after a reload, and the files may be long.
     version: u128,
 }
@@ -33,13 +36,34 @@ impl Users {
     }
 
     /// Keeps the logins from before a reload valid, for each user whose password is still the same. This may
-    /// hash passwords for a few seconds.
+    /// hash passwords for a few seconds, and leaves the rest to [`Users::checked_further`].
     #[must_use]
     pub fn succeeding(mut self, before: &Self) -> Self {
         if let Some((new, old)) = self.passwords.as_mut().zip(before.passwords()) {
             new.keep_logins_of(old);
         }
+        self.known_clients = Arc::clone(&before.known_clients);
         self
+    }
+
+    /// Whether logins from before a reload have yet to be compared with the new hashes.
+    #[must_use]
+    pub fn has_unchecked_logins(&self) -> bool {
+        self.passwords().is_some_and(Passwords::has_unchecked)
+    }
+
+    /// Compares more of those logins for a few seconds. The result is another version if that has ended one.
+    #[must_use]
+    pub fn checked_further(self: &Arc<Self>) -> Arc<Self> {
+        if !self.passwords().is_some_and(Passwords::check_former_passwords) {
+            return Arc::clone(self);
+        }
+        Arc::new(Self { version: crate::digest(&[&self.version.to_be_bytes()]), ..Self::clone(self) })
+    }
+
+    #[must_use]
+    pub fn known_clients(&self) -> &KnownClients {
+        &self.known_clients
     }
 
     #[must_use]

@@ -81,7 +81,10 @@ fn key_set_verifies_the_example_of_the_rfc() {
         {"kty": "oct", "alg": "HS512", "k": URL_SAFE_NO_PAD.encode(SECRET)},
         {"kty": "OKP", "crv": "Ed25519", "x": "11qYAYKxCrfVS_7TyWQHOg7hcvPapiMlrwIaaPcHURo"},
     ]});
-    let policy = policy("", set.to_string().as_bytes());
+    // Only the keys of a provider are skipped. An operator has to learn that one of a file is of no use.
+    assert_eq!(Key::parse("", set.to_string().as_bytes()), Err(KeyError::UnusableInSet(1)));
+    let policy =
+        Policy { keys: Key::parse_published(set.to_string().as_bytes()).unwrap(), ..Policy::default() };
     assert_eq!(policy.keys.len(), 1);
     let token = "eyJhbGciOiJFZERTQSJ9.RXhhbXBsZSBvZiBFZDI1NTE5IHNpZ25pbmc.hgyY0il_MGCjP0JzlnLWG1\
         PPOt7-09PGcvMg3AIbQR6dWbhijcNR4ki4iylGjg5BhVsPt9g7sVvpAr_MuM0KAg";
@@ -131,6 +134,136 @@ fn public_key_in_any_encoding_is_not_taken_for_a_secret() {
 }
 
 #[test]
+fn each_key_of_a_pem_file_counts() {
+    let [(first, one), (second, other)] = ["ed25519"; 2].map(key_pair);
+    let policy = policy("a", &[&one[..], &other].concat());
+    for private in [&first, &second] {
+        assert!(verify(&policy, &SigningKey::parse(private).unwrap().sign(None, &claims())).is_ok());
+    }
+    assert_eq!(Key::parse("a", &[one, second].concat()), Err(KeyError::NotPublic));
+}
+
+/// An identity provider, whose tokens `openssl` signs.
+struct Provider {
+    alg: &'static str,
+    private: std::path::PathBuf,
+    web_key: Value,
+}
+
+impl Provider {
+    fn new(name: &str, alg: &'static str) -> Self {
+        let curve = format!("P-{}", &alg[2..]);
+        let is_curve = alg.starts_with('E');
+        let (pem, public) =
+            key_pair(&if is_curve { format!("EC -pkeyopt ec_paramgen_curve:{curve}") } else { "RSA".into() });
+        let der = openssl("pkey -pubin -outform DER", &public);
+        let part =
+            |from_end: usize, length: usize| URL_SAFE_NO_PAD.encode(&der[der.len() - from_end..][..length]);
+        let size = alg[2..].parse::<usize>().unwrap() / 8;
+        let web_key = if is_curve {
+            json!({"kid": "k", "kty": "EC", "crv": curve, "x": part(2 * size, size), "y": part(size, size), "n": null})
+        } else {
+            json!({"kid": "k", "kty": "RSA", "alg": alg, "n": part(256 + 5, 256), "e": "AQAB"})
+        };
+        let private = std::path::Path::new(env!("CARGO_TARGET_TMPDIR")).join(format!("provider-{name}.pem"));
+        std::fs::write(&private, pem).unwrap();
+        Self { alg, private, web_key }
+    }
+
+    fn policy(&self, audiences: &[&str], backdating_s: u64) -> Policy {
+        let keys =
+            Key::parse_published(json!({"keys": [null, self.web_key]}).to_string().as_bytes()).unwrap();
+        let keys = keys
+            .into_iter()
+            .map(|key| key.of_provider(Duration::from_secs(backdating_s)).for_identity_only());
+        Policy {
+            keys: keys.collect(),
+            issuers: vec!["https://old.example".to_owned(), "https://login.example".to_owned()],
+            audiences: audiences.iter().map(ToString::to_string).collect(),
+            ..Policy::default()
+        }
+    }
+
+    fn sign(&self, kid: &str, further: &Value) -> String {
+        let mut claims =
+            json!({"sub": "42", "iss": "https://login.example", "iat": NOW_S, "exp": NOW_S + 3600});
+        claims.as_object_mut().unwrap().extend(further.as_object().unwrap().clone());
+        let parts = [json!({"alg": self.alg, "kid": kid}), claims];
+        let signed = parts.map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+        let pss = if self.alg.starts_with('P') {
+            " -sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:-1"
+        } else {
+            ""
+        };
+        let command = format!("dgst -sha{}{pss} -sign {}", &self.alg[2..], self.private.display());
+        let mut signature = openssl(&command, signed.as_bytes());
+        if self.alg.starts_with('E') {
+            // From two integers in DER to two of a fixed size.
+            let size = self.alg[2..].parse::<usize>().unwrap() / 8;
+            let (r, s) = signature[4..].split_at(signature[3].into());
+            signature = [r, &s[2..]]
+                .map(|number| [&vec![0; size][..], number].concat()[number.len()..].to_vec())
+                .concat();
+        }
+        format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature))
+    }
+}
+
+#[test]
+fn token_of_each_provider_gets_in_only_for_its_application() {
+    let groups = vec!["0b5e4b0c-7a6f-4f0e-9d3b-2f1c8a9e6d57"; 200];
+    for (name, alg, claims) in [
+        (
+            "auth0",
+            "PS256",
+            json!({"aud": ["ours", "https://login.example/userinfo"], "azp": "x", "permissions": []}),
+        ),
+        (
+            "keycloak",
+            "RS512",
+            json!({"aud": ["ours", "account"], "azp": "web", "realm_access": {"roles": []}}),
+        ),
+        ("cognito", "RS256", json!({"client_id": "ours", "token_use": "access", "cognito:groups": []})),
+        ("firebase", "RS256", json!({"aud": "ours", "auth_time": NOW_S, "firebase": {}})),
+        ("supabase", "ES256", json!({"aud": "ours", "role": "authenticated", "is_anonymous": false})),
+        ("entra", "RS256", json!({"aud": "ours", "groups": groups})),
+        ("clerk", "RS256", json!({"azp": "ours", "sid": "s", "nbf": NOW_S - 10})),
+        ("logto", "ES384", json!({"aud": "ours", "client_id": "x", "scope": ""})),
+    ] {
+        let provider = Provider::new(name, alg);
+        let token = provider.sign("k", &claims);
+        assert_eq!(verify(&provider.policy(&["mobile", "ours"], 0), &token).unwrap().subject, "42", "{name}");
+        for others in [&["x", "web"][..], &[]] {
+            assert!(verify(&provider.policy(others, 0), &token).is_err(), "{name} for {others:?}");
+        }
+    }
+}
+
+#[test]
+fn backdated_token_is_compared_with_a_revocation_by_its_true_time() {
+    let provider = Provider::new("backdating", "ES256");
+    let policy = provider.policy(&[], 300);
+    let mut revoked = Revocations::default();
+    revoked.add(&Revocation::new("42", NOW_S - 1, NOW_S, policy.lifetime_max));
+    let accepts = |issued_s: u64| {
+        let token = provider.sign("k", &json!({"iat": issued_s - 300}));
+        policy.verify(&Token::parse(&token).unwrap(), &revoked, NOW_S * 1000).is_ok()
+    };
+    assert_eq!([NOW_S - 1, NOW_S].map(accepts), [false, true]);
+}
+
+#[test]
+fn unknown_key_of_a_young_token_is_no_final_refusal() {
+    let provider = Provider::new("rotation", "ES256");
+    let refusal = |policy: &Policy, age_s: u64| {
+        verify(policy, &provider.sign("new", &json!({"iat": NOW_S - age_s}))).unwrap_err()
+    };
+    assert_eq!(refusal(&provider.policy(&[], 0), 2), TokenError::KeyAwaited("new".into()));
+    assert_eq!(refusal(&provider.policy(&[], 0), 600), TokenError::UnknownKey("new".into()));
+    assert_eq!(refusal(&policy("a", SECRET), 2), TokenError::UnknownKey("new".into()));
+}
+
+#[test]
 fn kid_chooses_the_key_and_its_removal_revokes() {
     let (old, new) = (policy("old", SECRET), policy("new", &[b'x'; 32]));
     let both = Policy { keys: [old.keys.clone(), new.keys.clone()].concat(), ..old };
@@ -176,7 +309,7 @@ fn wrong_headers_and_claims_are_refused_with_the_reason() {
 #[test]
 fn issuer_and_audience_must_match_once_they_are_set() {
     let policy =
-        Policy { issuer: Some("i".to_owned()), audience: Some("a".to_owned()), ..policy("a", SECRET) };
+        Policy { issuers: vec!["i".to_owned()], audiences: vec!["a".to_owned()], ..policy("a", SECRET) };
     let accepts = |iss: &str, aud: &[&str]| {
         let aud = (!aud.is_empty()).then(|| Audience::Several(aud.iter().map(ToString::to_string).collect()));
         let claims = Claims { iss: Some(iss.to_owned()), aud, ..claims() };
@@ -272,8 +405,8 @@ fn stricter_policy_ends_tokens_that_were_verified_before() {
     let before = policy("a", SECRET);
     let authorization = verify(&before, &SigningKey::parse(SECRET).unwrap().sign(None, &claims())).unwrap();
     let keeps = |policy: Policy| policy.check_revocation(&authorization, &Revocations::default()).is_ok();
-    assert!(!keeps(Policy { issuer: Some("i".to_owned()), ..before.clone() }));
-    assert!(!keeps(Policy { audience: Some("a".to_owned()), ..before.clone() }));
+    assert!(!keeps(Policy { issuers: vec!["i".to_owned()], ..before.clone() }));
+    assert!(!keeps(Policy { audiences: vec!["a".to_owned()], ..before.clone() }));
     assert!(!keeps(Policy { lifetime_max: Duration::from_secs(59), ..before.clone() }));
     assert!(keeps(Policy { lifetime_max: Duration::from_secs(60), ..before }));
 }

@@ -59,14 +59,27 @@ impl EventRequest {
         let is_allowed = |host: &[u8]| {
             [&b"http://"[..], b"https://"].iter().any(|scheme| origins.allow(&[scheme, host].concat()))
         };
+        let is_trusted = |host: &[u8]| is_allowed(host) || (!settings.is_local && !is_public_name(host));
+        let checks_host = settings.is_local || settings.is_open;
         let takes_cookie = values("origin").all(|origin| origins.allow_cookies(origin));
         done.is_from_foreign_page = !takes_cookie;
         done.cookie = cookie(pairs).filter(|_| takes_cookie && refusal.is_none());
         Some(Self {
             takes_cookie,
             // With TLS, the browser has checked the name.
-            needs_token: settings.is_local && !has_tls && !has_origin && !values("host").all(is_allowed),
+            needs_token: checks_host && !has_tls && !has_origin && !values("host").all(is_trusted),
             refusal,
         })
     }
+}
+
+/// Whether a stranger could own the name in a `Host` header. That is not so for an address, for a single
+/// label such as the name of a container, and for the domains of private networks.
+fn is_public_name(host: &[u8]) -> bool {
+    let host = String::from_utf8_lossy(host).to_ascii_lowercase();
+    let name = host.split(':').next().unwrap_or_default().trim_end_matches('.');
+    name.rsplit_once('.').is_some_and(|(_, last)| {
+        last.parse::<u8>().is_err()
+            && !["arpa", "internal", "lan", "local", "localhost", "svc"].contains(&last)
+    })
 }

@@ -50,6 +50,9 @@ pub struct Settings {
     pub trusted_proxies: Vec<Network>,
     /// The port has a loopback address, so clients may have rights without a token.
     pub is_local: bool,
+    /// Clients may read all topics without a token. Such a port is often published only on a loopback
+    /// address, as that of a container.
+    pub is_open: bool,
 }
 
 /// What a stream begins with.

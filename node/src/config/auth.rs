@@ -1,8 +1,8 @@
 //! Section `[auth]` of the configuration file, and the rule that only loopback addresses are open by default.
 
 use super::layers::Source;
-use super::{Backend, ConfigError, Jwks, JwksError, NodeConfig, UserFileError, UserFiles, read_pem};
-use multibeam_token::{KEYS_MAX, Key, KeyError, KeyScope, Manage, Policy, Rights, Users};
+use super::{Backend, ConfigError, Jwks, JwksError, NodeConfig, UserFileError, UserFiles};
+use multibeam_token::{Action, Audience, KEYS_MAX, Key, KeyError, KeyScope, Manage, Policy, Rights, Users};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::io;
 use std::net::SocketAddr;
@@ -16,6 +16,9 @@ pub(super) const LIFETIME_MS: RangeInclusive<u64> = 60_000..=315_360_000_000;
 
 /// Up to five minutes. After a revocation, its subject gets no usable token for so long.
 pub(super) const CLOCK_SKEW_MS: RangeInclusive<u64> = 0..=300_000;
+
+/// Up to an hour.
+pub(super) const BACKDATING_MS: RangeInclusive<u64> = 0..=3_600_000;
 
 /// Up to an hour. A password that the back end no longer accepts works for so long.
 pub(super) const URL_CACHE_MS: RangeInclusive<u64> = 0..=3_600_000;
@@ -32,6 +35,8 @@ pub struct Auth {
     pub jwks: Option<Jwks>,
     /// The tokens of that provider may have claims with rights, like those of the other keys.
     pub jwks_grants_rights: bool,
+    /// How far that provider dates the claim `iat` back.
+    pub jwks_backdating: Duration,
     /// The back end that checks passwords and cookies.
     pub backend: Option<Backend>,
     pub user_files: UserFiles,
@@ -103,6 +108,17 @@ impl Auth {
         self.backend.is_some() || self.user_files.passwords.is_some()
     }
 
+    pub(crate) fn lets_anybody_read_all(&self) -> bool {
+        self.policy.has_right(None, Action::Subscribe, ">")
+    }
+
+    /// Whether clients have to log in, but no token can show who is an operator. Only the node's
+    /// [`OperatorSecret`](crate::operator_secret::OperatorSecret) does then.
+    #[must_use]
+    pub const fn relies_on_operator_secret(&self) -> bool {
+        !self.has_keys() && (self.takes_passwords() || self.policy.accepts_certificates)
+    }
+
     /// Only callers on this machine may revoke tokens or change the cluster without a token.
     pub(super) fn check_admin_address(&self, admin: SocketAddr) -> Result<(), ConfigError> {
         let is_open = self.policy.may_manage(None, Manage::Revoke);
@@ -156,7 +172,7 @@ impl Auth {
         }
         // These have a limit of their own, so that the provider can't make the settings invalid.
         let of_provider = self.jwks.as_ref().map(Jwks::keys).transpose()?.into_iter().flatten();
-        for key in of_provider {
+        for key in of_provider.map(|key| key.of_provider(self.jwks_backdating)) {
             // A second copy of a limited key would have no limits.
             if !policy.keys.iter().any(|other| other.contradicts(&key)) {
                 policy.keys.push(if self.jwks_grants_rights { key } else { key.for_identity_only() });
@@ -168,7 +184,7 @@ impl Auth {
 
 /// The name of the file without its extension is the `kid` of a single key.
 pub(super) fn read_keys(path: &Path) -> Result<Vec<Key>, KeyFileError> {
-    let content = read_pem(path)?;
+    let content = crate::text::read(path)?.into_bytes();
     let name = path.file_stem().unwrap_or_default().to_string_lossy();
     let keys = Key::parse(&name, &content)?;
     // The bare bytes of an Ed25519 key look like a secret, so the name is the only sign.
@@ -197,15 +213,30 @@ pub(super) struct AuthFile {
     jwks_url: Option<String>,
     jwks_ca: Option<PathBuf>,
     jwks_grants_rights: bool,
+    jwks_backdating_ms: Option<u64>,
     url: Option<String>,
     url_ca: Option<PathBuf>,
     url_cache_ms: Option<u64>,
     password_file: Option<PathBuf>,
     acl_file: Option<PathBuf>,
-    issuer: Option<String>,
-    audience: Option<String>,
+    #[serde(deserialize_with = "one_or_several")]
+    issuer: Vec<String>,
+    #[serde(deserialize_with = "one_or_several")]
+    audience: Vec<String>,
     lifetime_max_ms: Option<u64>,
     clock_skew_max_ms: Option<u64>,
+}
+
+/// Reads a string, or a list of them.
+fn one_or_several<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
+    match Audience::deserialize(deserializer) {
+        Ok(Audience::One(one)) => Ok(vec![one]),
+        // An empty list would turn the check off.
+        Ok(Audience::Several(all)) if !all.is_empty() => Ok(all),
+        Ok(Audience::Several(_)) | Err(_) => {
+            Err(serde::de::Error::custom("expected a string, or a list with at least one"))
+        }
+    }
 }
 
 fn rights<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Rights>, D::Error> {
@@ -255,13 +286,15 @@ impl AuthFile {
         config.auth.user_files = UserFiles { passwords: self.password_file, access_list: self.acl_file };
         config.auth.jwks = self.jwks_url.map(|url| Jwks::new(url, self.jwks_ca, &config.data_dir));
         config.auth.jwks_grants_rights = self.jwks_grants_rights;
+        source.check_range("auth.jwks_backdating_ms", self.jwks_backdating_ms, BACKDATING_MS)?;
+        config.auth.jwks_backdating = Duration::from_millis(self.jwks_backdating_ms.unwrap_or(0));
         let policy = &mut config.auth.policy;
         policy.authenticated = self.authenticated;
         policy.asks_backend = config.auth.backend.is_some();
         policy.accepts_certificates = accepts_certificates;
         policy.anonymous = self.anonymous;
-        policy.issuer = self.issuer;
-        policy.audience = self.audience;
+        policy.issuers = self.issuer;
+        policy.audiences = self.audience;
         policy.lifetime_max = self.lifetime_max_ms.map_or(policy.lifetime_max, Duration::from_millis);
         policy.clock_skew_max = self.clock_skew_max_ms.map_or(policy.clock_skew_max, Duration::from_millis);
         Ok(())
@@ -269,8 +302,8 @@ impl AuthFile {
 }
 
 /// Completes the rights of anonymous clients once all settings are known. Without keys there are no tokens,
-/// so the admin server is open to every caller and must be on a loopback address. It also refuses settings
-/// that would leave the admin or API address open to other machines.
+/// so the admin server must be on a loopback address, and is open to every caller unless clients have to log
+/// in. It also refuses settings that would leave the admin or API address open to other machines.
 pub(super) fn complete(config: &mut NodeConfig) -> Result<(), ConfigError> {
     if config.auth.has_keys() {
         config.auth.check_api_address(config.api)?;
@@ -279,15 +312,15 @@ pub(super) fn complete(config: &mut NodeConfig) -> Result<(), ConfigError> {
     if !config.admin.ip().is_loopback() {
         return Err(ConfigError::AdminNotLoopback(config.admin));
     }
-    let has_logins = config.auth.takes_passwords() || config.auth.policy.accepts_certificates;
+    let has_logins = config.auth.relies_on_operator_secret();
     let public = config.public_client_address();
     let anonymous = &mut config.auth.policy.anonymous;
     // Configured rights apply. Otherwise anonymous clients get none if there are logins, and all topics if
     // only this machine can connect. With a public address, the operator has to choose.
     let rights = anonymous.take().or(has_logins.then(Rights::default));
     let rights = rights.or_else(|| public.is_none().then(Rights::all_topics));
-    *anonymous =
-        Some(rights.ok_or(ConfigError::NoRights(public.unwrap_or(config.listen)))?.with(Manage::Admin));
+    let rights = rights.ok_or(ConfigError::NoRights(public.unwrap_or(config.listen)))?;
+    *anonymous = Some(if has_logins { rights } else { rights.with(Manage::Admin) });
     config.auth.check_api_address(config.api)
 }
 
@@ -301,10 +334,7 @@ mod tests {
         let mut config = parse(text)?;
         complete(&mut config).map_err(|error| error.to_string())?;
         let policy = config.auth.policy;
-        Ok((
-            policy.has_right(None, multibeam_token::Action::Publish, "a"),
-            policy.may_manage(None, Manage::Admin),
-        ))
+        Ok((policy.has_right(None, Action::Publish, "a"), policy.may_manage(None, Manage::Admin)))
     }
 
     #[test]
@@ -323,6 +353,7 @@ mod tests {
         assert_eq!(open(&format!("{all}anonymous = 'subscribe a'")), Ok((false, true)));
         assert_eq!(open(&format!("{all}keys = ['a.pem']")), Ok((false, false)));
         assert_eq!(open(&format!("{admin}keys = ['a.pem']\nanonymous = 'all'")), Ok((true, false)));
+        assert_eq!(open("auth.password_file = 'a'"), Ok((false, false)));
         assert!(open(&format!("{admin}anonymous = 'all'")).unwrap_err().contains("loopback"));
         let with_keys = |rights| open(&format!("{admin}keys = ['a.pem']\nanonymous = '{rights}'"));
         assert!(with_keys("manage monitor").is_ok());

@@ -5,21 +5,24 @@
 //! outage of the provider changes nothing, even across a restart of the node.
 
 use super::keys::without_secrets;
-use super::read_pem;
-use multibeam_token::{KEYS_MAX, Key, KeyError, digest};
+use super::{Network, PemKind, read_pem};
+use multibeam_token::{Key, KeyError, digest};
 use multibeam_transport::tls::crypto_provider;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
+use std::net::IpAddr;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use ureq::http::Uri;
 use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
 
 /// Time limit for one request, from resolving the name to the end of the response.
 const FETCH_MAX: Duration = Duration::from_secs(5);
 
-/// Size of the largest key set. Sixteen RSA keys with their certificates take about 50 KB.
-const SET_BYTES_MAX: u64 = 256 << 10;
+/// The largest key set. An RSA key with its certificates takes about 3 KB.
+const KEYS_MAX: usize = 256;
+const SET_BYTES_MAX: u64 = 1 << 20;
 
 /// See the module's documentation.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -81,7 +84,7 @@ impl Jwks {
 
     /// The cached keys. They are fetched if there are none.
     pub(super) fn keys(&self) -> Result<Vec<Key>, JwksError> {
-        let cached = read_pem(&self.cache).ok().and_then(|set| parse(&set).ok());
+        let cached = fs::read(&self.cache).ok().and_then(|set| parse(&set).ok());
         cached.map_or_else(|| self.refresh(), Ok)
     }
 
@@ -125,10 +128,8 @@ impl Jwks {
 
 /// Parses a key set, which may contain only public keys.
 fn parse(set: &[u8]) -> Result<Vec<Key>, FetchError> {
-    if !set.trim_ascii().starts_with(b"{") {
-        return Err(FetchError::NotAKeySet);
-    }
-    let keys = Key::parse("", set)?;
+    let set = crate::text::decode(set).ok().filter(|set| set.trim_start().starts_with('{'));
+    let keys = Key::parse_published(set.ok_or(FetchError::NotAKeySet)?.as_bytes())?;
     if keys.iter().any(Key::is_secret) {
         return Err(FetchError::SharedSecret);
     }
@@ -152,12 +153,37 @@ pub(crate) fn http_agent(
         // A redirect must not lead to a connection without TLS.
         .https_only(url.starts_with("https://"))
         .tls_config(tls.build());
+    let exempt = ["NO_PROXY", "no_proxy"].map(|name| std::env::var(name).unwrap_or_default()).join(",");
+    let config = if may_use_proxy(url, &exempt) { config } else { config.proxy(None) };
     Ok(config.build().new_agent())
 }
 
+/// Whether the proxy of the environment may carry the requests to a URL. Without TLS it could read passwords
+/// and forge answers. `exempt` is the value of `NO_PROXY`, of which ureq applies only the names.
+fn may_use_proxy(url: &str, exempt: &str) -> bool {
+    let address = host_of(url).and_then(|host| host.parse::<IpAddr>().ok());
+    let mut networks = exempt.split(',').filter_map(|entry| entry.trim().parse::<Network>().ok());
+    url.starts_with("https://")
+        && !is_local(url)
+        && !address.is_some_and(|address| networks.any(|it| it.contains(address)))
+}
+
+fn host_of(url: &str) -> Option<String> {
+    Some(url.parse::<Uri>().ok()?.host()?.trim_matches(['[', ']']).to_ascii_lowercase())
+}
+
+/// Whether a URL names this machine.
+pub(super) fn is_local(url: &str) -> bool {
+    host_of(url)
+        .is_some_and(|host| host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()))
+}
+
 fn read_roots(setting: &'static str, path: &Path) -> Result<RootCerts, CaError> {
-    let pem =
-        read_pem(path).map_err(|error| CaError::Unreadable { path: path.to_owned(), setting, error })?;
+    let pem = read_pem(path, PemKind::Authorities).map_err(|error| CaError::Unreadable {
+        path: path.to_owned(),
+        setting,
+        error,
+    })?;
     let certificates: Vec<_> = parse_pem(&pem)
         .filter_map(
             |item| if let Ok(PemItem::Certificate(certificate)) = item { Some(certificate) } else { None },
@@ -167,4 +193,27 @@ fn read_roots(setting: &'static str, path: &Path) -> Result<RootCerts, CaError> 
         return Err(CaError::NoCertificate { path: path.to_owned(), setting });
     }
     Ok(RootCerts::new_with_certs(&certificates))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn proxy_carries_only_encrypted_requests_to_other_machines() {
+        for url in ["http://app.example/", "https://LocalHost/", "https://[::1]:8/", "https://10.1.2.3/"] {
+            assert!(!may_use_proxy(url, "a.example, 10.0.0.0/8"), "{url}");
+        }
+        for url in ["https://app.example/", "https://192.0.2.1/"] {
+            assert!(may_use_proxy(url, "a.example, 10.0.0.0/8"), "{url}");
+        }
+    }
+
+    #[test]
+    fn only_a_password_is_hidden_in_a_url() {
+        let firebase =
+            "https://www.googleapis.com/service_accounts/v1/jwk/securetoken@system.gserviceaccount.com";
+        assert_eq!(without_secrets(firebase), firebase);
+        assert_eq!(without_secrets("https://ann:a/b@c@example.org/x"), "https://***@example.org/x");
+    }
 }

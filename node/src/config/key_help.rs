@@ -138,6 +138,12 @@ pub fn auth_settings() -> Vec<KeyHelp> {
              only identify the user.",
         ),
         key(
+            "jwks_backdating_ms",
+            0,
+            range(&auth::BACKDATING_MS),
+            "How far the provider of `jwks_url` dates the claim `iat` back. Entra ID needs 300000.",
+        ),
+        key(
             "url",
             "none",
             "a URL",
@@ -184,12 +190,18 @@ pub fn auth_settings() -> Vec<KeyHelp> {
             "What every client may do, with or without a token. Users whose rights come from `acl_file` do \
              not get these rights.",
         ),
-        key("issuer", "none", "a string", "If set, the claim `iss` of a token must have this value."),
+        key(
+            "issuer",
+            "none",
+            "a string, or a list",
+            "If set, the claim `iss` of a token must have one of these values.",
+        ),
         key(
             "audience",
             "none",
-            "a string",
-            "If set, the claim `aud` must contain this value. If not set, tokens with `aud` are refused.",
+            "a string, or a list",
+            "If set, the claim `aud` must contain one of these values. In a token without `aud`, `client_id` or \
+             `azp` counts instead. If not set, tokens with `aud` are refused.",
         ),
         key(
             "lifetime_max_ms",

@@ -112,6 +112,7 @@ pub fn keys() -> Vec<Key> {
             config.auth.jwks.as_ref().and_then(|jwks| jwks.ca.as_deref()).map(path)
         }),
         key("auth.jwks_grants_rights", Toml, None, |config| config.auth.jwks_grants_rights),
+        key("auth.jwks_backdating_ms", Toml, None, |config| config.auth.jwks_backdating.as_millis()),
         key("auth.url", Text, None, |config| {
             config.auth.backend.as_ref().map(|backend| without_secrets(&backend.url))
         }),
@@ -127,8 +128,8 @@ pub fn keys() -> Vec<Key> {
             Some(rights(&config.auth.policy.authenticated)).filter(|text| !text.is_empty())
         }),
         key("auth.anonymous", Text, None, |config| config.auth.policy.anonymous.as_ref().map(rights)),
-        key("auth.issuer", Text, None, |config| config.auth.policy.issuer.clone()),
-        key("auth.audience", Text, None, |config| config.auth.policy.audience.clone()),
+        key("auth.issuer", List, None, |config| config.auth.policy.issuers.clone()),
+        key("auth.audience", List, None, |config| config.auth.policy.audiences.clone()),
         key("auth.lifetime_max_ms", Toml, None, |config| config.auth.policy.lifetime_max.as_millis()),
         key("auth.clock_skew_max_ms", Toml, None, |config| config.auth.policy.clock_skew_max.as_millis()),
         key("tls.certificate", Text, FILES, |config| tls_files(config).map(|[certificate, _]| certificate)),
@@ -194,7 +195,10 @@ pub(super) fn nearest(wrong: &str, spell: impl Fn(&Key) -> String) -> String {
 pub(super) fn without_secrets(url: &str) -> String {
     let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
     let (rest, query) = rest.split_once('?').map_or((rest, ""), |(before, _)| (before, "?***"));
-    let (user, rest) = rest.rsplit_once('@').map_or(("", rest), |(_, after)| ("***@", after));
+    // A path may have `@` too. A password with an unescaped slash still leaves a colon before the first one.
+    let has_user = rest.split('/').next().is_some_and(|authority| authority.contains(['@', ':']));
+    let (user, rest) =
+        rest.rsplit_once('@').filter(|_| has_user).map_or(("", rest), |(_, after)| ("***@", after));
     format!("{scheme}://{user}{rest}{query}")
 }
 

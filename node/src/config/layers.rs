@@ -128,7 +128,7 @@ impl Layers {
         let home = variable("HOME").map(PathBuf::from).filter(|home| home.is_absolute());
         let mut layers = Self { layers: Vec::new(), home };
         if let Some(path) = path.map(PathBuf::from).or_else(|| variable(CONFIG_VARIABLE).map(PathBuf::from)) {
-            match std::fs::read_to_string(&path) {
+            match crate::text::read(&path) {
                 Ok(text) => layers.push(Origin::File { path, line: 1 }, &text),
                 Err(error) => return Err(ConfigError::Unreadable { path, error }),
             }
@@ -328,7 +328,7 @@ mod tests {
         };
         for (name, text, expected) in [
             ("cluster.name", "7", json!("7")),
-            ("auth.issuer", "a\"\nshards = 0", json!("a\"\nshards = 0")),
+            ("auth.issuer", "a\"\nshards = 0", json!(["a\"\nshards = 0"])),
             ("auth.anonymous", "subscribe a b, publish c", json!("publish c, subscribe a b, manage admin")),
             ("cluster.join", "[::1]:2, 127.0.0.1:3", json!(["[::1]:2", "127.0.0.1:3"])),
             ("auth.keys", "['a,b', 'c']", json!(["a,b", "c"])),

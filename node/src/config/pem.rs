@@ -1,11 +1,34 @@
 //! Reads files with certificates and keys.
+//!
+//! Parsers of PEM skip whatever they do not recognize, which may be the list that revokes a stolen device. So
+//! this module first checks that a file has nothing but whole sections of the expected kinds, and comments.
 
-use std::fs::File;
-use std::io::{self, Read};
+use crate::text::{self, invalid};
+use std::io;
 use std::path::Path;
 
-/// Bytes of one file: about 50 certificates. A wrong path, such as a log or a device, can't fill the memory.
-const PEM_BYTES_MAX: u64 = 64 * 1024;
+/// A line of only Base64 with this length is no comment.
+const DATA_LINE_BYTES_MIN: usize = 48;
+
+/// What a file is for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum PemKind {
+    /// A certificate with its chain, a key, or both.
+    Identity,
+    Authorities,
+    AuthoritiesAndRevocations,
+}
+
+impl PemKind {
+    fn has(self, label: &str) -> bool {
+        label == "CERTIFICATE"
+            || match self {
+                Self::Identity => label.ends_with("PRIVATE KEY") || label.ends_with("PARAMETERS"),
+                Self::Authorities => false,
+                Self::AuthoritiesAndRevocations => label == "X509 CRL",
+            }
+    }
+}
 
 /// Contents of the files of `[tls]` or `[cluster.tls]`.
 #[derive(Clone, PartialEq, Eq)]
@@ -23,13 +46,108 @@ impl std::fmt::Debug for Pem {
     }
 }
 
-pub(crate) fn read_pem(path: &Path) -> io::Result<Vec<u8>> {
-    let mut content = Vec::new();
-    match File::open(path)?.take(PEM_BYTES_MAX + 1).read_to_end(&mut content)? as u64 {
-        0..=PEM_BYTES_MAX => Ok(content),
-        _ => Err(io::Error::new(
-            io::ErrorKind::FileTooLarge,
-            format!("the file is larger than {PEM_BYTES_MAX} bytes"),
-        )),
+/// The sections of a file, without the text between them.
+pub(crate) fn read_pem(path: &Path, kind: PemKind) -> io::Result<Vec<u8>> {
+    let advise = |error: io::Error| {
+        let is_binary = error.kind() == io::ErrorKind::InvalidData;
+        if is_binary { io::Error::new(error.kind(), format!("{error}. {CONVERSION}")) } else { error }
+    };
+    sections(&text::read(path).map_err(advise)?, kind).map(String::into_bytes)
+}
+
+const CONVERSION: &str = "Convert DER to PEM with 'openssl x509 -inform DER' or 'openssl crl -inform DER'";
+
+fn sections(text: &str, kind: PemKind) -> io::Result<String> {
+    let is_base64 =
+        |line: &str| line.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"+/=".contains(&byte));
+    let mut sections = String::new();
+    let mut open = None;
+    for (number, line) in (1..).zip(text.lines()) {
+        // A file that was put together from others may have a byte order mark in any line.
+        let line = line.trim_start_matches('\u{feff}').trim();
+        let label =
+            |start| line.strip_prefix(start)?.strip_suffix("-----").filter(|it: &&str| !it.contains('-'));
+        match (open, label("-----BEGIN ")) {
+            (None, Some(label)) if kind.has(label) => open = Some((number, label)),
+            (None, Some(label)) => {
+                return Err(invalid(
+                    number,
+                    &format!("a section {label:?} has no effect in this file; check the path, or remove it"),
+                ));
+            }
+            (Some((_, begun)), _) if label("-----END ") == Some(begun) => open = None,
+            // An encrypted key has headers, and its parser names that cause.
+            (Some(_), _) if is_base64(line) || line.contains(": ") => {}
+            (None, None)
+                if !line.contains("BEGIN ")
+                    && !line.contains("-END ")
+                    && !(is_base64(line) && line.len() >= DATA_LINE_BYTES_MIN) =>
+            {
+                continue;
+            }
+            _ => {
+                return Err(invalid(
+                    number,
+                    "this is not valid PEM; a line may be missing, or joined with the next one",
+                ));
+            }
+        }
+        sections.extend([line, "\n"]);
+    }
+    let last = text.rsplit(['\n', '\u{feff}']).next().unwrap_or_default().trim();
+    match open {
+        Some((number, label)) => {
+            Err(invalid(number, &format!("the section {label:?} has no end, so the file is cut short")))
+        }
+        None if !last.is_empty() && "-----BEGIN".starts_with(last) => {
+            Err(invalid(text.lines().count(), "the file is cut short"))
+        }
+        None => Ok(sections),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+    use proptest::sample::Index;
+
+    fn section(label: &str) -> String {
+        format!("-----BEGIN {label}-----\n{}\nQUJD\n-----END {label}-----\n", "A".repeat(64))
+    }
+
+    fn read(bytes: &[u8], kind: PemKind) -> io::Result<String> {
+        let file = tempfile::NamedTempFile::new()?;
+        std::fs::write(&file, bytes)?;
+        Ok(String::from_utf8(read_pem(file.path(), kind)?).unwrap())
+    }
+
+    #[test]
+    fn comments_are_dropped_and_sections_without_effect_are_refused() {
+        let [authority, list] = ["CERTIFICATE", "X509 CRL"].map(section);
+        let file = format!("# Devices\n{authority}Certificate Revocation List (CRL):\n    Version 2\n{list}");
+        assert_eq!(read(file.as_bytes(), PemKind::AuthoritiesAndRevocations).unwrap(), authority + &list);
+        let error = read(file.as_bytes(), PemKind::Authorities).unwrap_err().to_string();
+        assert!(error.starts_with("line 8: a section \"X509 CRL\""), "{error}");
+    }
+
+    proptest! {
+        #[test]
+        fn appended_list_is_read_whole_or_refused(encoding in 0..5_usize, damage in 0..5, at: Index, length in 1..80_usize) {
+            let [authority, list] = ["CERTIFICATE", "X509 CRL"].map(section);
+            let mut lines: Vec<_> = list.split_inclusive('\n').collect();
+            let damaged = match damage {
+                0 => list.clone(),
+                1 => list[..1 + at.index(list.len() - 1)].to_owned(),
+                2 => list.replacen('\n', "", 1),
+                3 => format!("{}{list}", " ".repeat(length)),
+                _ => { lines.remove(3 * at.index(2)); lines.concat() }
+            };
+            let file = [authority.as_bytes(), &text::tests::saved(&damaged)[encoding]].concat();
+            match read(&file, PemKind::AuthoritiesAndRevocations) {
+                Ok(sections) => prop_assert_eq!(sections, authority + &list),
+                Err(error) => prop_assert!(error.to_string().starts_with("line ") && (damage != 0 || encoding > 2)),
+            }
+        }
     }
 }

@@ -1,7 +1,7 @@
 //! Sections `[tls]` and `[websocket]` of the configuration file.
 
 use super::layers::Source;
-use super::{ConfigError, Pem, read_pem};
+use super::{ConfigError, Pem, PemKind, read_pem};
 use multibeam_transport::tls::{Certificate, CertificateError};
 use multibeam_transport::websocket::Origins;
 use serde::{Deserialize, Deserializer};
@@ -58,18 +58,22 @@ impl TlsSettings {
     }
 
     pub(crate) fn read(&self) -> Result<Pem, TlsError> {
-        let read = |key, path: &Path| {
-            read_pem(path).map_err(|error| TlsError::Unreadable { path: path.to_owned(), key, error })
+        let read = |key, path: &Path, kind| {
+            read_pem(path, kind).map_err(|error| TlsError::Unreadable { path: path.to_owned(), key, error })
         };
         let (certificate, key) = match &self.source {
             CertificateSource::Files { certificate, key } => {
-                (read("certificate", certificate)?, read("key", key)?)
+                (read("certificate", certificate, PemKind::Identity)?, read("key", key, PemKind::Identity)?)
             }
             CertificateSource::Text { certificate, key } => {
                 (certificate.as_bytes().to_vec(), key.as_bytes().to_vec())
             }
         };
-        let ca = self.client_ca.as_deref().map(|path| read("client_ca", path)).transpose()?;
+        let ca = self
+            .client_ca
+            .as_deref()
+            .map(|path| read("client_ca", path, PemKind::AuthoritiesAndRevocations))
+            .transpose()?;
         Ok(Pem { certificate, key, ca: ca.unwrap_or_default() })
     }
 

@@ -4,10 +4,9 @@ use super::auth::read_keys;
 use super::listeners::ListenerRules;
 use super::{CertificateSource, NodeConfig};
 use multibeam_token::{Key, Manage, Proof};
-use std::net::IpAddr;
+use multibeam_wire::mqtt::names::NATIVE_SPELLING;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use ureq::http::Uri;
 
 const OTHERS_READ: u32 = 0o004;
 const OTHERS_WRITE: u32 = 0o002;
@@ -25,6 +24,11 @@ impl NodeConfig {
         self.check_urls(&mut warnings);
         self.check_rights(&mut warnings);
         self.check_files(&mut warnings);
+        let patterns = self.shard.classes.configured().iter().map(|class| class.pattern.as_str());
+        for pattern in patterns.filter(|pattern| pattern.contains('/')) {
+            warnings
+                .push(format!("the class {pattern:?} matches no topic of an MQTT client; {NATIVE_SPELLING}"));
+        }
         warnings
     }
 
@@ -99,7 +103,7 @@ impl NodeConfig {
                     .to_owned(),
             );
         }
-        if auth.jwks.is_some() && (auth.policy.issuer.is_none() || auth.policy.audience.is_none()) {
+        if auth.jwks.is_some() && (auth.policy.issuers.is_empty() || auth.policy.audiences.is_empty()) {
             warnings.push(
                 "tokens that the identity provider has issued for other applications may be accepted; set \
                  auth.issuer and auth.audience"
@@ -175,11 +179,7 @@ fn check_permissions(path: &Path, is_secret: bool) -> Option<String> {
 
 /// Whether requests to a URL leave this machine without TLS.
 fn is_exposed(url: &str) -> bool {
-    let is_local = |host: &str| {
-        host == "localhost"
-            || host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
-    };
-    url.starts_with("http://") && !url.parse::<Uri>().is_ok_and(|uri| uri.host().is_some_and(is_local))
+    url.starts_with("http://") && !super::jwks::is_local(url)
 }
 
 #[cfg(test)]
@@ -198,6 +198,7 @@ mod tests {
             (&format!("{further}\ntls = false"), "tokens", &further),
             (admin, "(admin)", &format!("{admin}\n{tls}")),
             ("auth.url = 'http://localhost@example.org/'", "auth.url", "auth.url = 'http://[::1]:80/'"),
+            ("[[class]]\npattern = 'a/b'", "matches no topic", "[[class]]\npattern = 'a.>'"),
             (key, "subject_prefix", &format!("{key}\nsubject_prefix = 'a-'")),
         ] {
             let warnings = parse(unsafe_text).unwrap().unsafe_settings();

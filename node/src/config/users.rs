@@ -39,7 +39,7 @@ fn read(
     key: &'static str,
     parse: impl FnOnce(&str) -> Result<Users, LineError>,
 ) -> Result<Users, UserFileError> {
-    let text = std::fs::read_to_string(path).map_err(|error| UserFileError::Unreadable {
+    let text = crate::text::read(path).map_err(|error| UserFileError::Unreadable {
         path: path.to_owned(),
         key,
         error,

@@ -228,6 +228,7 @@ impl Certificates {
             origins,
             trusted_proxies,
             is_local,
+            is_open: config.auth.lets_anybody_read_all(),
         }
     }
 

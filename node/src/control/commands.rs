@@ -16,8 +16,8 @@ use crate::control::estimates::ESTIMATE_MAX;
 use crate::control::monitoring::{Monitoring, Overviews, Recordings};
 use crate::control::operator::{
     AbandonError, BootstrapError, Bootstrapped, ClassChange, ClassesError, DrainError, DrainProgress,
-    MayStop, Operator, RecoverError, RecoverOptions, RecoveryReport, RemoveError, RestoreError,
-    RestoreReport, RevokeError, UnknownNode,
+    KnownRevocations, MayStop, Operator, RecoverError, RecoverOptions, RecoveryReport, RemoveError,
+    RestoreError, RestoreReport, RevokeError, UnknownNode,
 };
 use crate::control::proposals::APPLIED_MAX;
 use crate::control::queries::{ClusterAnswer, Queries};
@@ -29,12 +29,11 @@ use multibeam_proto::class::{Assessment, Class, Pattern, PlanId};
 use multibeam_proto::cluster::metadata::Backup;
 use multibeam_proto::query::Query;
 use multibeam_store::backup::{Cursor, Manifest};
-use multibeam_token::{Revocations, Revoker};
+use multibeam_token::Revoker;
 use smol_str::SmolStr;
 use std::cell::Cell;
 use std::pin::pin;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
@@ -85,7 +84,7 @@ pub enum Request {
     AwaitEnforcement(Reply<bool>),
     /// A token has named a key that this node does not have.
     UnknownKey(Reply<()>),
-    LastKnownRevocations(Reply<Option<Arc<Revocations>>>),
+    LastKnownRevocations(Reply<Option<KnownRevocations>>),
     Reload(Reply<Result<Vec<Change>, ReloadError>>),
     DrainProgress(String, Reply<Result<DrainProgress, UnknownNode>>),
     MayStop(String, Reply<Result<MayStop, UnknownNode>>),

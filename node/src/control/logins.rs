@@ -18,8 +18,9 @@ use tokio::sync::{Semaphore, mpsc};
 /// Calls in progress. Each has a thread.
 const CALLS_MAX: usize = 64;
 
-/// Passwords that are hashed at the same time. Each has a thread, and takes a core from the shards.
-const HASHES_MAX: usize = 2;
+/// Passwords that are hashed at the same time, unless half of the shards are more. Each has a thread, and
+/// takes a core from the shards.
+const HASHES_MIN: usize = 2;
 
 /// Memory of the cache. The oldest answers are dropped first.
 const CACHE_BYTES_MAX: usize = 16 << 20;
@@ -84,7 +85,7 @@ impl<P: Platform> Logins<P> {
     pub(super) async fn serve(self: Rc<Self>, mut logins: mpsc::UnboundedReceiver<ShardLogin>) {
         let mut checker = None;
         let calls = Rc::new(Semaphore::new(CALLS_MAX));
-        let hashes = Rc::new(Semaphore::new(HASHES_MAX));
+        let hashes = Rc::new(Semaphore::new(HASHES_MIN.max(self.reloader.current().config.shards / 2)));
         while let Some((shard, login)) = logins.recv().await {
             let (connection, login) = *login;
             let policy = Arc::clone(self.reloader.current().policy());
@@ -115,6 +116,10 @@ impl<P: Platform> Logins<P> {
     /// Checks a login against the password file, on another thread. It is also denied if there is no such
     /// file, or if the name or the password is missing.
     async fn check_password(&self, users: Arc<Users>, hashes: &Semaphore, login: Login) -> LoginResult {
+        let recognize = || users.passwords()?.recognize(login.username.as_ref()?, login.password.as_ref()?);
+        if let Some(version) = recognize() {
+            return LoginResult::InPasswordFile(version);
+        }
         let _hash = hashes.acquire().await;
         let verify = move || users.passwords()?.verify(&login.username?, &login.password?);
         match self.base.platform.run_blocking("passwords", verify).await {

@@ -17,7 +17,7 @@ pub(super) use configured::ClassFollower;
 pub use progress::{DrainProgress, DrainState, MayStop, UnknownNode};
 pub use recovery::{RecoverError, RecoverOptions, RecoveryReport};
 pub use removal::{AbandonError, DrainError, RemoveError};
-pub use revocations::RevokeError;
+pub use revocations::{KnownRevocations, RevokeError};
 
 use crate::control::base::Base;
 use crate::control::class_states::ClassStates;

@@ -38,6 +38,9 @@ pub(super) struct Reloader<P: Platform> {
     reloading: Arc<Mutex<()>>,
     /// Requests of the HTTP API whose tokens have named a key that this node does not have.
     unknown_keys_over_http: Cell<u64>,
+    /// Why the last requested reload has failed, and why the files of keys can't be read at present.
+    reload_error: RefCell<Option<String>>,
+    key_error: RefCell<Option<String>>,
 }
 
 impl<P: Platform> Reloader<P> {
@@ -54,6 +57,8 @@ impl<P: Platform> Reloader<P> {
             messages,
             reloading: Arc::default(),
             unknown_keys_over_http: Cell::default(),
+            reload_error: RefCell::default(),
+            key_error: RefCell::default(),
         }
     }
 
@@ -88,6 +93,7 @@ impl<P: Platform> Reloader<P> {
             })
         });
         let (read, _reloading) = read.await?;
+        self.reload_error.replace(read.as_ref().err().map(ToString::to_string));
         let (config, changes, policy, certificates) = read?;
         if let Some(messages) = self.messages.upgrade() {
             messages.set_limits(&config.store);
@@ -98,13 +104,14 @@ impl<P: Platform> Reloader<P> {
 
     /// Reads the wall clock and the files of keys and certificates periodically. Runs as long as the node.
     pub(super) async fn watch_files(self: Rc<Self>) {
-        let mut key_error = None;
         let mut expiries = Vec::new();
         loop {
             expiries = self.certificates.borrow().log_expiries(&expiries);
             self.base.platform.sleep(RELOAD_INTERVAL).await;
             let config = &self.current().config;
-            if !config.auth.has_keys() && config.tls.is_none() && config.cluster.tls.is_none() {
+            let has_files = config.auth.has_keys() || config.tls.is_some() || config.cluster.tls.is_some();
+            if !has_files && !config.shard.access.policy.users.has_unchecked_logins() {
+                self.key_error.take();
                 // There is no file to read, but the shards still have to follow the wall clock. A reload in
                 // progress does that itself.
                 if let Ok(_reloading) = self.reloading.try_lock() {
@@ -116,23 +123,23 @@ impl<P: Platform> Reloader<P> {
             // The users are read only on request. A file that is half written would disconnect the rest of
             // them.
             let read = self.read_files(|config, certificates| {
-                let users = Arc::clone(&config.shard.access.policy.users);
-                (config.auth.load_keys(users), certificates.reloaded(config))
+                let users = config.shard.access.policy.users.checked_further();
+                (config.auth.load_keys(Arc::clone(&users)), users, certificates.reloaded(config))
             });
             // If no thread could be started, the next round tries again.
-            let Ok(((policy, certificates), _reloading)) = read.await else { continue };
+            let Ok(((policy, users, certificates), _reloading)) = read.await else { continue };
             let error = policy.as_ref().err().map(ToString::to_string);
-            if error.is_some() && error != key_error {
+            if error.is_some() && error != *self.key_error.borrow() {
                 tracing::warn!(
                     error,
                     "keys for tokens not reloaded, the previous ones stay in use; check the files in \
                      auth.keys"
                 );
             }
-            key_error = error;
+            self.key_error.replace(error);
             self.install(
                 None,
-                policy.unwrap_or_else(|_| Policy::clone(self.current().policy())),
+                policy.unwrap_or_else(|_| Policy { users, ..Policy::clone(self.current().policy()) }),
                 certificates,
             )
             .await;
@@ -172,6 +179,7 @@ impl<P: Platform> Reloader<P> {
                 if let Some(config) = &config {
                     next.config = config.clone();
                     next.transports.origins = config.origins.clone();
+                    next.transports.is_open = config.auth.lets_anybody_read_all();
                 }
                 next.config.shard.access = access.clone();
                 if let Some((tls, certificate)) = next.transports.tls.as_mut().zip(new_certificate) {
@@ -195,6 +203,12 @@ impl<P: Platform> Reloader<P> {
         }
         self.base.links.tls.replace(certificates.links().cloned());
         certificates.log_changes(&self.certificates.replace(certificates.clone()));
+    }
+
+    /// A sentence for the status, while settings or keys other than those in the files are in force.
+    pub(super) fn warning(&self) -> Option<String> {
+        let error = self.reload_error.borrow().clone().or_else(|| self.key_error.borrow().clone())?;
+        Some(format!("The settings were not reloaded, and the previous ones stay in use: {error}."))
     }
 
     /// The certificates that are in force.

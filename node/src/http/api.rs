@@ -15,6 +15,7 @@ mod presence;
 mod publish;
 mod purge;
 mod revoke;
+mod subjects;
 
 pub use calls::Calls;
 pub(super) use calls::NotConfirmed;

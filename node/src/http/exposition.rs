@@ -83,6 +83,12 @@ impl Exposition {
             write_groups(&mut out, groups, classes);
         }
         if let Some(metrics) = &cluster {
+            out.family(
+                "reload_failed",
+                GAUGE,
+                "1 while the last reload has failed or a file of keys can't be read, otherwise 0.",
+            )
+            .one(u8::from(metrics.has_reload_error));
             if let Some(certificates) = &metrics.certificates {
                 write_certificates(&mut out, certificates);
             }

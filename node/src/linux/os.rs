@@ -27,6 +27,7 @@ use crate::config::{Backend, BackendError, BackendResponse, NodeConfig};
 use crate::linux::clock::Clock;
 use crate::linux::epoll::{EpollKernel, Timer, set_connection_options};
 use crate::linux::monitor::{Monitor, MonitorSetup, Profile, Tracker, Usage, thread_times};
+use crate::operator_secret::{OPERATOR_FILE, OperatorSecret};
 use crate::platform::{Background, HttpListener, MonotonicClock, Platform, ShardsSetup, Started, Supervisor};
 use crate::run::RunError;
 use crate::shard::event_loop::Loop;
@@ -281,6 +282,16 @@ impl Platform for OsPlatform {
     fn wall_ms(&self) -> u64 {
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+    }
+
+    fn keep_operator_secret(&self, admin: SocketAddr) -> OperatorSecret {
+        let secret = OperatorSecret { admin, token: format!("{:016x}{:016x}", self.random(), self.random()) };
+        let path = self.inner.data_dir.path().join(OPERATOR_FILE);
+        // A node has to start on a full disk too.
+        if let Err(error) = secret.store(&path) {
+            tracing::warn!(path = %path.display(), %error, "can't write the secret for the commands of operators");
+        }
+        secret
     }
 
     fn entropy(&self, out: &mut [u8]) {

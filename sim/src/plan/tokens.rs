@@ -5,6 +5,9 @@ use serde::{Deserialize, Serialize};
 
 const SECRET: &[u8] = b"the-secret-of-all-simulated-nodes";
 
+/// What an operator finds in the data directory of each node.
+pub(crate) const OPERATOR_SECRET: &str = "operator-secret";
+
 /// Topics with more segments than all others. Only tokens allow publishing to them.
 pub(crate) const PRIVATE: &str = "private.a.b.c.d.e";
 

@@ -177,7 +177,7 @@ impl Run {
             ("metrics", Question::Look("/metrics")),
             ("list connections", Question::Look("/connections")),
             ("find a connection", Question::of(&connection)),
-            ("presence", Question::of(&PresenceRequest { topic: topic(), limit: None })),
+            ("presence", Question::of(&PresenceRequest { topic: topic(), sub: None, limit: None })),
             (
                 "why",
                 Question::of(&WhyRequest {

@@ -170,7 +170,7 @@ fn authority(out: &Path) -> Result<(Authority, Option<String>)> {
         }
         (true, true) => {
             let read = |path: &Path| {
-                std::fs::read_to_string(path).with_context(|| format!("can't read {}", path.display()))
+                multibeam_node::text::read(path).with_context(|| format!("can't read {}", path.display()))
             };
             let pem = read(&certificate)?;
             let secret = read(&key)?;

@@ -110,7 +110,11 @@ pub(super) fn too_long() -> String {
     format!("the line is too long: a message has at most {MESSAGE_BYTES_MAX} bytes")
 }
 
-fn send_lines(mut reader: impl BufRead, sender: &mpsc::Sender<io::Result<Line>>) {
+fn send_lines(reader: impl BufRead, sender: &mpsc::Sender<io::Result<Line>>) {
+    let mut reader = match multibeam_node::text::stream(reader) {
+        Ok(reader) => reader,
+        Err(error) => return drop(sender.blocking_send(Err(error))),
+    };
     loop {
         let line = match next_line(&mut reader) {
             Ok(None) => return,
@@ -124,7 +128,7 @@ fn send_lines(mut reader: impl BufRead, sender: &mpsc::Sender<io::Result<Line>>)
     }
 }
 
-/// Reads a line without its newline; `None` at the end of the input.
+/// Reads a line without its LF or CRLF; `None` at the end of the input.
 fn next_line(reader: &mut impl BufRead) -> io::Result<Option<Line>> {
     let mut line = Vec::new();
     let most = MESSAGE_BYTES_MAX as u64 + 1;
@@ -133,6 +137,7 @@ fn next_line(reader: &mut impl BufRead) -> io::Result<Option<Line>> {
     }
     if line.last() == Some(&b'\n') {
         line.pop();
+        line.pop_if(|last| *last == b'\r');
     } else if line.len() > MESSAGE_BYTES_MAX {
         reader.skip_until(b'\n')?;
         return Ok(Some(Line::TooLong));
@@ -159,8 +164,7 @@ mod tests {
             found.push(line);
         }
         let body = |bytes: &[u8]| Line::Body(bytes.to_vec());
-        let expected =
-            [body(b"one"), body(b""), body(b"\xff\r"), body(&longest), Line::TooLong, body(b"last")];
+        let expected = [body(b"one"), body(b""), body(b"\xff"), body(&longest), Line::TooLong, body(b"last")];
         assert_eq!(found, expected);
     }
 }

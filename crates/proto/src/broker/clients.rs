@@ -131,6 +131,8 @@ pub(crate) struct ClientsState {
     subscription_tokens: SubscriptionTokens,
     presented: BTreeMap<ClientSlot, Presented>,
     logins: Logins,
+    /// A misspelled claim is logged only once.
+    has_reported_claim: bool,
     /// Whether the node is stopping.
     is_stopping: bool,
 }

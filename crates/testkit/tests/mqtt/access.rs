@@ -128,16 +128,21 @@ fn wrong_passwords_slow_down_the_guesser_and_lock_nobody_out() {
     assert_eq!(attempt(1, "ann", "secret"), "CONNACK 0x0 after 0 s");
 }
 
+/// Tries so many passwords for one user at once, each on a connection of its own.
+fn guess(site: &mut Site, count: u32) {
+    for password in (0..count).map(u32::to_be_bytes) {
+        let connect = Connect { password: Some(&password), is_clean: true, ..user("ann") };
+        let version = connect.version;
+        let mut bytes = Vec::new();
+        Packet::Connect(connect).encode(version, &mut bytes);
+        site.node.connect_from([10, 0, 0, 1].into()).send_raw(&mut site.node, &bytes);
+    }
+}
+
 #[test]
 fn many_connections_guess_no_faster_than_one() {
     let mut site = Site::new();
-    let connect = Connect { password: Some(b"guess"), is_clean: true, ..user("ann") };
-    let version = connect.version;
-    let mut bytes = Vec::new();
-    Packet::Connect(connect).encode(version, &mut bytes);
-    for _ in 0..40 {
-        site.node.connect_from([10, 0, 0, 1].into()).send_raw(&mut site.node, &bytes);
-    }
+    guess(&mut site, 40);
     let end = site.node.now + Duration::from_secs(3);
     while site.node.now < end {
         site.answer_logins();
@@ -154,13 +159,7 @@ fn crowd_of_guessers_is_delayed_over_several_turns() {
     let node = Node::new(shard_config(), LoopLimits::default(), caps);
     let mut site = Site { node, users: Arc::default() };
     site.reload(Some(HASH), "topic door/#");
-    let connect = Connect { password: Some(b"guess"), is_clean: true, ..user("ann") };
-    let version = connect.version;
-    let mut bytes = Vec::new();
-    Packet::Connect(connect).encode(version, &mut bytes);
-    for _ in 0..3000 {
-        site.node.connect_from([10, 0, 0, 1].into()).send_raw(&mut site.node, &bytes);
-    }
+    guess(&mut site, 3000);
     assert!(site.node.stat(Stat::TurnWorkMax) < share);
 
     // After the third wrong password, all other logins have to wait, which takes about three shares of work.

@@ -249,7 +249,11 @@ impl Policy {
                 Verdict::Allowed
             }
             Some(verdict) => verdict,
-            None if user.password.is_some() && Rights::of_unlisted_user().filters(action).allow(text) => {
+            // The setting `authenticated` replaces these rights, because it may be narrower.
+            None if user.password.is_some()
+                && !self.authenticated.has_topics()
+                && Rights::of_unlisted_user().filters(action).allow(text) =>
+            {
                 Verdict::Allowed
             }
             None => Verdict::Unlisted,

@@ -40,6 +40,14 @@ pub enum RevokeError {
     TooFarAhead(u64),
 }
 
+/// The revocations of a node that can't get the current ones.
+#[derive(Debug)]
+pub struct KnownRevocations {
+    pub revocations: Arc<Revocations>,
+    /// Whether it is a member of a cluster, whose later revocations it may lack.
+    pub has_cluster: bool,
+}
+
 impl<P: Platform> Operator<P> {
     /// Revokes the tokens that were issued to `subject` up to a time, in seconds since 1970, and returns that
     /// time. By default these are all that a node would accept now. With `topic`, a valid topic or filter,
@@ -113,19 +121,23 @@ impl<P: Platform> Operator<P> {
 
     /// The revocations that this node knows, if it has no way to get the current ones. `None` while it may
     /// still get them, as during its start.
-    pub(crate) async fn last_known_revocations(&self) -> Option<Arc<Revocations>> {
+    pub(crate) async fn last_known_revocations(&self) -> Option<KnownRevocations> {
         let is_in_cluster = self.base.own().cluster != ClusterId::default();
         if is_in_cluster && !self.base.is_isolated() {
             return None;
         }
         // A process that has had a lease had the current metadata at that time.
         if !is_in_cluster || self.lease.has_ever_held() {
-            return Some(Arc::clone(self.base.metadata().revoked()));
+            return Some(KnownRevocations {
+                revocations: Arc::clone(self.base.metadata().revoked()),
+                has_cluster: is_in_cluster,
+            });
         }
         // After a restart without a quorum, a voter does not know that the last entries of its log were
         // committed.
         let logged = self.base.consensus.metadata_of_whole_log().await.ok()?;
-        Some(Arc::clone(ClusterMetadata::later_of(&logged, &self.base.metadata()).revoked()))
+        let revocations = Arc::clone(ClusterMetadata::later_of(&logged, &self.base.metadata()).revoked());
+        Some(KnownRevocations { revocations, has_cluster: true })
     }
 
     /// Proposes the revocations that the metadata lacks, until it has all of them. Fails if it has no

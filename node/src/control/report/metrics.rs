@@ -92,6 +92,7 @@ struct PeerMetrics {
 #[derive(Clone, Debug)]
 pub struct ClusterMetrics {
     pub(crate) certificates: Option<Certificates>,
+    pub(crate) has_reload_error: bool,
     pub(crate) is_controller: bool,
     epoch: u64,
     members: usize,
@@ -141,6 +142,7 @@ impl ClusterMetrics {
             partitions_under_replicated: self.partitions.under_replicated,
             clock_error: Duration::from_millis(self.clock_error_ms),
             is_isolated: self.lease_status.isolated,
+            has_reload_error: self.has_reload_error,
             has_certificate_error: certificates()
                 .flat_map(Certificates::errors)
                 .any(|(_, error)| error.is_some()),
@@ -452,6 +454,7 @@ impl<P: Platform> Reporter<P> {
             peers.filter(|peer| peer.peer.is_linked() || metadata.members().contains_key(&peer.peer.node));
         ClusterMetrics {
             certificates: Some(self.reloader.certificates().clone()),
+            has_reload_error: self.reloader.warning().is_some(),
             is_controller: agent.raft_state().is_controller,
             epoch: metadata.epoch(),
             members: metadata.members().len(),
@@ -508,6 +511,7 @@ impl ClusterMetrics {
         };
         Self {
             certificates: None,
+            has_reload_error: false,
             classes: TroubledClasses { shortened: vec![">".into()], unapplied: Vec::new() },
             epoch: 17,
             is_controller: true,

@@ -250,6 +250,7 @@ impl<P: Platform> Reporter<P> {
                 under_replicated,
             ));
         }
+        warnings.extend(self.reloader.warning());
         warnings.extend(self.reloader.certificates().warnings());
         warnings.extend(self.base.links.table.borrow().names.warning());
         warnings.extend(

@@ -28,6 +28,7 @@ const CURSOR_PART_BYTES: usize = 64;
 #[serde(deny_unknown_fields)]
 pub(super) struct Options {
     topic: String,
+    sub: Option<String>,
     after: Option<String>,
     since: Option<String>,
     before: Option<String>,
@@ -42,7 +43,7 @@ pub(super) async fn history(
     options: Result<Query<Options>, QueryRejection>,
 ) -> Result<Response, Problem> {
     let options = query(options)?;
-    let topic = checked_topic(&options.topic)?;
+    let topic = checked_topic(&options.topic, options.sub.as_deref())?;
     let limit = options.limit()?;
     let cursor_bytes = options.after.iter().chain(&options.before).map(String::len).sum();
     let mut charge = caller.charge(cursor_bytes)?;
@@ -57,6 +58,7 @@ pub(super) async fn history(
 #[serde(deny_unknown_fields)]
 pub(super) struct CursorOptions {
     topic: String,
+    sub: Option<String>,
 }
 
 /// `GET /v1/cursor`: answers with the cursor after the newest message of a topic or filter.
@@ -66,8 +68,8 @@ pub(super) async fn current_cursor(
     options: Result<Query<CursorOptions>, QueryRejection>,
 ) -> Result<Response, Problem> {
     let options = query(options)?;
-    let topic = checked_topic(&options.topic)?;
-    let partitions_max = if TopicFilter::has_wildcard(topic) { PARTITIONS_MAX } else { 1 };
+    let topic = checked_topic(&options.topic, options.sub.as_deref())?;
+    let partitions_max = if TopicFilter::has_wildcard(&topic) { PARTITIONS_MAX } else { 1 };
     let charge = caller.charge(CURSOR_PART_BYTES * partitions_max)?;
     read(&admin, &caller, HistoryRequest { topic: topic.into(), range: HistoryRange::End, limit: 1 }, charge)
         .await
@@ -99,11 +101,12 @@ fn cursor(text: &str) -> Result<SavedCursor, Problem> {
     text.parse().map_err(Problem::malformed)
 }
 
-fn checked_topic(topic: &str) -> Result<&str, Problem> {
-    if TopicFilter::has_wildcard(topic) {
-        TopicFilter::check(topic).map_err(|error| Problem::refused(ErrorCode::FilterInvalid, error))?;
+fn checked_topic(topic: &str, subject: Option<&str>) -> Result<String, Problem> {
+    let topic = super::subjects::resolve(topic.to_owned(), subject)?;
+    if TopicFilter::has_wildcard(&topic) {
+        TopicFilter::check(&topic).map_err(|error| Problem::refused(ErrorCode::FilterInvalid, error))?;
     } else {
-        TopicName::check(topic).map_err(|error| Problem::refused(ErrorCode::TopicInvalid, error))?;
+        TopicName::check(&topic).map_err(|error| Problem::refused(ErrorCode::TopicInvalid, error))?;
     }
     Ok(topic)
 }

@@ -4,11 +4,12 @@
 //! the work for a request, and the size of its answer, have limits that its content does not multiply.
 
 use super::super::problem::Problem;
+use super::subjects::{self, SUBJECT};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use multibeam_proto::calls::CallMessage;
 use multibeam_wire::limits::{DEDUP_WINDOW, KEYS_MAX, TOPIC_BYTES_MAX};
-use multibeam_wire::{ErrorCode, Headers, TemplateError, TopicName, fill_template};
+use multibeam_wire::{ErrorCode, Headers, TemplateError, TopicName, fill_template, topic_segment};
 use serde::de::{Error, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use smallvec::SmallVec;
@@ -42,6 +43,7 @@ struct Message {
     text: Option<String>,
     base64: Option<String>,
     keys: Option<Keys>,
+    subs: Option<Keys>,
     ttl_ms: Option<NonZeroU64>,
     #[serde(default, deserialize_with = "pairs")]
     headers: Vec<(String, String)>,
@@ -54,6 +56,7 @@ struct Keys(#[serde(deserialize_with = "keys")] Vec<String>);
 /// What a publish has besides its topic and body.
 #[derive(Default)]
 pub(super) struct Options {
+    subject: Option<String>,
     ttl_ms: Option<NonZeroU64>,
     headers: Vec<(String, String)>,
     is_last_value: bool,
@@ -61,12 +64,15 @@ pub(super) struct Options {
 
 /// The messages in the body of `POST /v1/publish`.
 pub(super) fn batch(body: &[u8]) -> Result<Vec<Checked>, Problem> {
-    let Batch { messages } = serde_json::from_slice(body).map_err(|error| {
+    let text = crate::text::decode(body).map_err(Problem::malformed)?;
+    let Batch { messages } = serde_json::from_str(&text).map_err(|error| {
         Problem::malformed(format!(
             r#"expected a body such as {{"messages": [{{"topic": "alarm.fire", "text": "roof"}}]}}: {error}"#
         ))
     })?;
-    let topics = |message: &Message| message.keys.as_ref().map_or(0, |keys| keys.0.len()).max(1);
+    let topics = |message: &Message| {
+        message.keys.as_ref().or(message.subs.as_ref()).map_or(0, |keys| keys.0.len()).max(1)
+    };
     if !(1..=ITEMS_MAX).contains(&messages.iter().map(topics).sum()) {
         return Err(Problem::malformed(format!(
             "a request must contain 1 to {ITEMS_MAX} messages, where a message with keys counts once per key"
@@ -84,12 +90,25 @@ pub(super) fn batch(body: &[u8]) -> Result<Vec<Checked>, Problem> {
                 ));
             }
         };
+        let (topic, keys) = match (message.keys, message.subs) {
+            (keys, None) => (message.topic, keys.map(|keys| keys.0)),
+            (None, Some(Keys(subjects))) if message.topic.split('.').any(|segment| segment == SUBJECT) => {
+                let keys = subjects.iter().map(|subject| topic_segment(cut(subject)));
+                (message.topic.replacen(SUBJECT, "*", 1), Some(keys.collect()))
+            }
+            (_, Some(_)) => {
+                return Err(Problem::malformed(format!(
+                    "a message with subs needs the segment {SUBJECT} in its topic, and can't have keys"
+                )));
+            }
+        };
         let options = Options {
+            subject: None,
             ttl_ms: message.ttl_ms,
             headers: message.headers,
             is_last_value: message.last_value.unwrap_or_default(),
         };
-        Ok(options.check(message.topic, message.keys.map(|keys| keys.0), body))
+        Ok(options.check(topic, keys, body))
     };
     messages.into_iter().map(check).collect()
 }
@@ -107,13 +126,14 @@ impl Options {
                 "last_value" => {
                     options.is_last_value = value.parse().map_err(|_| expected("true or false"))?
                 }
+                "sub" => options.subject = Some(value.into_owned()),
                 "header" => {
                     let (name, value) = value.split_once(':').ok_or_else(|| expected("NAME:VALUE"))?;
                     options.headers.push((name.to_owned(), value.to_owned()));
                 }
                 _ => {
                     return Err(Problem::malformed(format!(
-                        "unknown parameter {name:?}; the valid ones are ttl_ms, header and last_value"
+                        "unknown parameter {name:?}; the valid ones are ttl_ms, header, last_value and sub"
                     )));
                 }
             }
@@ -123,7 +143,15 @@ impl Options {
 
     /// Checks one message. With `keys`, `topic` is a template in which each key replaces the `*`.
     pub(super) fn check(self, topic: String, keys: Option<Vec<String>>, body: Vec<u8>) -> Checked {
+        let name = SmolStr::from(cut(&topic));
+        let topic = match subjects::resolve(topic, self.subject.as_deref()) {
+            Ok(topic) => topic,
+            Err(problem) => {
+                return Checked { topics: SmallVec::from([name]), message: Err(problem.with_outcome(true)) };
+            }
+        };
         let topics = match keys.as_deref() {
+            None if self.subject.is_none() => SmallVec::from([name]),
             None | Some([]) => SmallVec::from([SmolStr::from(cut(&topic))]),
             Some(keys) => {
                 keys.iter().map(|key| cut(&cut(&topic).replacen('*', cut(key), 1)).into()).collect()
@@ -176,6 +204,10 @@ enum KeysError {
     TemplateTooLong,
     #[error(transparent)]
     Template(TemplateError),
+    #[error(
+        "a key has a dot; to address users, write {SUBJECT} for the * of the topic, and list them in subs"
+    )]
+    Dot,
 }
 
 fn check_keys(template: &str, keys: &[String]) -> Result<(), KeysError> {
@@ -184,6 +216,9 @@ fn check_keys(template: &str, keys: &[String]) -> Result<(), KeysError> {
     }
     if template.len() > TOPIC_BYTES_MAX {
         return Err(KeysError::TemplateTooLong);
+    }
+    if keys.iter().any(|key| key.contains('.') && key.contains('@')) {
+        return Err(KeysError::Dot);
     }
     let mut topic = String::new();
     keys.iter().try_for_each(|key| fill_template(template, key, &mut topic)).map_err(KeysError::Template)

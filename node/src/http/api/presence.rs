@@ -30,7 +30,8 @@ pub(super) async fn presence(
     caller: Caller,
     options: Result<UrlQuery<PresenceRequest>, QueryRejection>,
 ) -> Result<Response, Problem> {
-    let PresenceRequest { topic, limit } = query(options)?;
+    let PresenceRequest { topic, sub, limit } = query(options)?;
+    let topic = super::subjects::resolve(topic, sub.as_deref())?;
     TopicName::check(&topic).map_err(|error| Problem::refused(ErrorCode::TopicInvalid, error))?;
     let listed = Some(limit.unwrap_or(LISTED_DEFAULT)).filter(|limit| *limit <= LISTED_MAX);
     let listed = listed.ok_or_else(|| {
@@ -40,7 +41,7 @@ pub(super) async fn presence(
     let token = caller.authorization();
     let revoked = Arc::clone(&admin.control.routes().revoked);
     match caller.policy.check(token, Action::Subscribe, &stream, &revoked) {
-        _ if caller.policy.may_manage(token, Manage::Monitor) => {}
+        _ if caller.may_manage(Manage::Monitor) => {}
         Ok(()) => {}
         Err(ErrorCode::Forbidden) => return Err(caller.forbidden(&admin, "subscribe", &stream)),
         Err(code) => return Err(Problem::refused(code, code.sentence())),

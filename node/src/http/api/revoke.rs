@@ -40,6 +40,8 @@ pub(super) async fn unsubscribe(
     let Some((sub, Some(topic), issued_up_to)) = read(body).await else {
         return Err(malformed(r#"{"sub": "42", "topic": "chat.7.>"}"#));
     };
+    let subject = topic.contains(super::subjects::SUBJECT).then_some(sub.as_str());
+    let topic = SmolStr::from(super::subjects::resolve(topic.into(), subject)?);
     TopicFilter::check(&topic).map_err(|error| Problem::refused(ErrorCode::FilterInvalid, error))?;
     let issued_up_to = revoke(&admin, &caller, &sub, Some(topic.clone()), issued_up_to).await?;
     let confirmed = admin.cluster.ask(Request::AwaitEnforcement).await.unwrap_or(false);

@@ -33,7 +33,7 @@ if (["0.0.0.0", "[::]"].includes(url.hostname)) url.hostname = location.hostname
 const NEEDS_TOKEN = "This node needs a token.";
 
 let client;
-if (settings.needs_token) askForToken("status", NEEDS_TOKEN);
+if (settings.needs_token && !token) askForToken("status", NEEDS_TOKEN);
 replaceClient();
 watchStatus();
 startMessages(url, settings.example_filter);

@@ -1,11 +1,13 @@
 // The form for a token. It is shown while the node refuses the connection or the status requests.
 //
-// The token stays in the memory of this page: it is not stored, and never part of a URL.
+// The token stays in the memory of this page, and is not stored. The link that a node prints at its start has one in
+// its fragment, which is removed from the address at once.
 
 import { byId, element, show } from "./dom.js";
 
 /** The token that was entered last. */
-export let token;
+export let token = location.hash.match(/^#token=(.+)/)?.[1];
+if (token) history.replaceState(null, "", location.pathname);
 
 /** Why a token is needed, by the part of the page that needs it. */
 const reasons = new Map();

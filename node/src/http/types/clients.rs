@@ -119,6 +119,8 @@ pub struct SubscribedConnection {
 #[serde(deny_unknown_fields)]
 pub struct PresenceRequest {
     pub topic: String,
+    /// The subject that `${sub}` in the topic stands for.
+    pub sub: Option<String>,
     /// The maximum number of subscribers to list.
     pub limit: Option<usize>,
 }

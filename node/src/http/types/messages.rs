@@ -18,6 +18,9 @@ pub struct NoticeRequest {
 #[serde(deny_unknown_fields)]
 pub struct PurgeRequest {
     pub topic: String,
+    /// The subject that `${sub}` in the topic stands for, as a string or a whole number.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sub: Option<Value>,
 }
 
 /// `POST /v1/disconnect` without a topic, and `POST /v1/unsubscribe` with one.

@@ -90,6 +90,10 @@ impl DataDir {
         }
     }
 
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// Opens a random-access file; a new one is empty, and temporary until [`Disk::keep`].
     ///
     /// # Errors

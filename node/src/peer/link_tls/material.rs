@@ -3,7 +3,7 @@
 
 use super::verifier::Verifier;
 use super::{HandshakeFailure, LinkTlsError, LinkTlsFile};
-use crate::config::read_pem;
+use crate::config::{PemKind, read_pem};
 use multibeam_transport::tls::Validity;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -12,7 +12,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 pub(super) fn read(file: LinkTlsFile, path: &Path) -> Result<Vec<u8>, LinkTlsError> {
-    read_pem(path).map_err(|error| LinkTlsError::Unreadable { file, path: path.to_owned(), error })
+    let kind = if matches!(file, LinkTlsFile::Ca) { PemKind::Authorities } else { PemKind::Identity };
+    read_pem(path, kind).map_err(|error| LinkTlsError::Unreadable { file, path: path.to_owned(), error })
 }
 
 pub(super) struct Material {

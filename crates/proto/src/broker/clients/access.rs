@@ -265,7 +265,20 @@ impl Clients<'_> {
             None => access.policy.verify(&token, revoked, wall_ms),
         };
         self.turn.stats.add(Stat::Tokens, verified.is_ok().into());
-        self.turn.stats.add(Stat::UnknownKeys, matches!(verified, Err(TokenError::UnknownKey(_))).into());
+        self.turn
+            .stats
+            .add(Stat::UnknownKeys, verified.as_ref().is_err_and(TokenError::is_for_unknown_key).into());
+        if verified.is_ok()
+            && !self.state.has_reported_claim
+            && let Some(claim) = token.misspelled_right()
+        {
+            self.state.has_reported_claim = true;
+            tracing::warn!(
+                claim = &claim[..claim.floor_char_boundary(64)],
+                "a token has a claim that looks like a right, but has no effect; the claims are publish, \
+                 subscribe, topics, manage, limits and subscription"
+            );
+        }
         verified
     }
 
@@ -420,14 +433,18 @@ impl Clients<'_> {
     ) -> Result<(), ErrorCode> {
         let policy = &self.turn.config.access.policy;
         let own = self.state[id.slot].authorization();
-        let is_monitor = || policy.may_manage(own, Manage::Monitor);
-        // On a node without keys, everybody has that right for the sake of the local admin server. It must
-        // not widen an access list.
+        // On a node without keys, no client can prove that it is an operator. The topic of the console has a
+        // secret name, and `$SYS` follows the right to read all topics, which must not widen an access list.
+        let all_monitor = || {
+            policy.may_manage(None, Manage::Monitor)
+                || (policy.keys.is_empty() && policy.identifies_clients())
+        };
+        let is_monitor = || policy.may_manage(own, Manage::Monitor) || all_monitor();
         let reads_all = || {
             policy.has_right(own, Action::Subscribe, ">")
                 && !own.is_some_and(|own| policy.is_on_access_list(own))
         };
-        let may_read_sys = || !policy.may_manage(None, Manage::Monitor) || reads_all();
+        let may_read_sys = || !all_monitor() || reads_all();
         // The right to monitor the node covers the topics of the console, and usually those below `$SYS`.
         let is_for_monitors =
             text.starts_with(CONSOLE_PREFIX) || (text.starts_with("$SYS.") && may_read_sys());

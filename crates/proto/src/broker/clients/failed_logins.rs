@@ -4,10 +4,16 @@
 //! applies between the attempts for one name, so many connections of a shard guess no faster than one.
 //! Failures count only for the address that they come from, so a stranger at another one cannot lock a user
 //! out.
+//!
+//! Two rules protect the user from neighbours behind the same address. A wrong password that is repeated, as
+//! by a device that was not updated, is no new guess and holds up no other attempt. And a client that has
+//! logged in before has a counter of its own, by its client id. Its password is checked like any other, so a
+//! guesser who knows that id still has to wait.
 
 use crate::broker::base::identity::UserId;
+use crate::broker::mail::login::Login;
 use crate::time::Time;
-use multibeam_token::digest;
+use multibeam_token::{KnownClients, digest};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -25,10 +31,38 @@ const DELAY_MAX: Duration = Duration::from_secs(2);
 /// Failures are forgotten this long after the last one.
 const KEPT_FOR: Duration = Duration::from_mins(10);
 
-/// Counters of a shard, which take about 200 KiB. The one that was raised longest ago is evicted.
+/// Counters of a shard, which take about 300 KiB. The one that was raised longest ago is evicted.
 const COUNTERS_MAX: usize = 2048;
 
-/// The address and the user name of a login.
+/// Wrong passwords of one name that are recognized when they are repeated.
+const WRONG_KEPT: usize = 4;
+
+/// A login with a password.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Attempt {
+    pub(super) source: LoginSource,
+    /// Cryptographic hashes: of the address, the name and the client id, and of the name and the password.
+    pub(super) client: u64,
+    password: u64,
+}
+
+impl Attempt {
+    /// `None` for a cookie, because a browser sends an old one without any guessing.
+    pub(super) fn of(login: &Login, address: UserId, known: &KnownClients) -> Option<Self> {
+        let name = login.name()?;
+        let client_id = login.client_id.as_deref().unwrap_or_default();
+        let client = digest(&[&address.bits().to_le_bytes(), name.as_bytes(), client_id.as_bytes()]) as u64;
+        let password = digest(&[name.as_bytes(), login.password.as_deref().unwrap_or_default()]) as u64;
+        let source = if known.contains(client) {
+            LoginSource { address, name: client }
+        } else {
+            LoginSource::new(address, &name)
+        };
+        Some(Self { source, client, password })
+    }
+}
+
+/// The address and the user name of a login, or its client if that is known.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LoginSource {
     address: UserId,
@@ -37,7 +71,7 @@ pub(super) struct LoginSource {
 }
 
 impl LoginSource {
-    pub(super) fn new(address: UserId, name: &str) -> Self {
+    fn new(address: UserId, name: &str) -> Self {
         Self { address, name: digest(&[name.as_bytes()]) as u64 }
     }
 
@@ -52,10 +86,13 @@ pub(super) struct FailedLogins {
     by_age: BTreeSet<(Time, LoginSource)>,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Counter {
     failures: u32,
     raised_at: Time,
+    /// The last wrong passwords, and when the newest was first tried.
+    wrong: [u64; WRONG_KEPT],
+    guessed_at: Time,
 }
 
 fn delay_after(doublings: u32) -> Duration {
@@ -72,29 +109,36 @@ impl FailedLogins {
         doublings.map_or(Duration::ZERO, delay_after)
     }
 
-    /// When the password of this name may be checked again, if the wait after its last failure is not over.
-    /// `is_being_checked` says that another attempt has no answer yet, which counts as failing now.
+    /// When a new password for this name may be checked, if the wait after the last guess is not over. A
+    /// guess among the `unanswered` attempts counts as failing now.
     ///
     /// The counter of the address does not apply here. Otherwise one guesser would keep all devices behind
     /// that address from connecting.
-    pub(super) fn blocked_until(
+    pub(super) fn blocked_until<'a>(
         &self,
-        source: LoginSource,
-        is_being_checked: bool,
+        attempt: &Attempt,
+        mut unanswered: impl Iterator<Item = &'a Attempt>,
         now: Time,
     ) -> Option<Time> {
-        let counter = self.counters.get(&source)?;
-        let since = if is_being_checked { now } else { counter.raised_at };
+        let counter = self.counters.get(&attempt.source)?;
+        let is_guess =
+            |other: &Attempt| other.source == attempt.source && !counter.wrong.contains(&other.password);
+        let since = if unanswered.any(is_guess) { now } else { counter.guessed_at };
         let until = since + delay_after(counter.failures.checked_sub(FREE_FAILURES)?);
-        (until > now).then_some(until)
+        (until > now && is_guess(attempt)).then_some(until)
     }
 
-    pub(super) fn handle_failure(&mut self, source: LoginSource, now: Time) {
+    pub(super) fn handle_failure(&mut self, Attempt { source, password, .. }: Attempt, now: Time) {
         // Each name counts once, so that one device with an old password does not slow down its neighbours.
         if !self.counters.contains_key(&source) {
             self.raise(source.whole_address(), now);
         }
-        self.raise(source, now);
+        let counter = self.raise(source, now);
+        if !counter.wrong.contains(&password) {
+            counter.wrong.rotate_right(1);
+            counter.wrong[0] = password;
+            counter.guessed_at = now;
+        }
         self.evict(now);
     }
 
@@ -106,11 +150,12 @@ impl FailedLogins {
         }
     }
 
-    fn raise(&mut self, source: LoginSource, now: Time) {
-        let before = self.remove(source).map_or(0, |counter| counter.failures);
-        // The limit lets a few successes end the wait after any number of failures.
-        self.counters.insert(source, Counter { failures: (before + 1).min(2 * FREE_NAMES), raised_at: now });
+    fn raise(&mut self, source: LoginSource, now: Time) -> &mut Counter {
+        let before = self.remove(source).unwrap_or_default();
         self.by_age.insert((now, source));
+        // The limit lets a few successes end the wait after any number of failures.
+        let failures = (before.failures + 1).min(2 * FREE_NAMES);
+        self.counters.entry(source).or_insert(Counter { failures, raised_at: now, ..before })
     }
 
     fn remove(&mut self, source: LoginSource) -> Option<Counter> {
@@ -133,11 +178,35 @@ mod tests {
     use super::*;
 
     #[test]
+    fn only_new_guesses_hold_up_a_login_and_none_that_of_a_known_client() {
+        let known = KnownClients::default();
+        let attempt = |client_id: &str, password: u8| {
+            let (client_id, username) = (Some(client_id.to_owned()), Some("ann".to_owned()));
+            let login = Login { client_id, username, password: Some(vec![password]), ..Login::default() };
+            Attempt::of(&login, UserId::new(1), &known).unwrap()
+        };
+        known.insert(attempt("phone", 0).client);
+        let mut failed = FailedLogins::default();
+        let second = |second: u64| Time(second * 1_000_000);
+        (0..10).for_each(|at| failed.handle_failure(attempt("old", 1), second(at)));
+        let waits = |failed: &FailedLogins, attempt, running| {
+            failed.blocked_until(&attempt, [running].iter(), second(10)).is_some()
+        };
+        assert!(!waits(&failed, attempt("new", 0), attempt("old", 1)));
+        assert!(waits(&failed, attempt("new", 0), attempt("guesser", 2)));
+        failed.handle_failure(attempt("guesser", 2), second(9));
+        assert!(waits(&failed, attempt("guesser", 3), attempt("old", 1)));
+        assert!(!waits(&failed, attempt("phone", 0), attempt("guesser", 3)));
+        (10..20).for_each(|password| failed.handle_failure(attempt("phone", password), second(9)));
+        assert!(waits(&failed, attempt("phone", 9), attempt("old", 1)));
+    }
+
+    #[test]
     fn address_that_tries_many_names_waits_and_takes_bounded_memory() {
         let source = |address, name: u64| LoginSource::new(UserId::new(address), &name.to_string());
         let mut failed = FailedLogins::default();
         for name in 0..5000 {
-            failed.handle_failure(source(1, name), Time(name));
+            failed.handle_failure(Attempt { source: source(1, name), client: 1, password: 1 }, Time(name));
         }
         let now = Time(5000);
         assert_eq!(failed.counters.len(), COUNTERS_MAX);

@@ -6,7 +6,7 @@
 //! failure. So an address that guesses passwords keeps the back end busy with one call at a time.
 
 use super::client::Gate;
-use super::failed_logins::{FailedLogins, LoginSource};
+use super::failed_logins::{Attempt, FailedLogins};
 use super::presented::{LoginStep, Presented};
 use super::{Clients, ClientsState, Stall};
 use crate::broker::base::fair_queue::FairQueue;
@@ -17,7 +17,7 @@ use crate::broker::mail::command::RuntimeCommand;
 use crate::broker::mail::login::{Login, LoginResult};
 use crate::ids::ConnectionId;
 use crate::time::Time;
-use multibeam_token::{Proof, Proofs};
+use multibeam_token::{Policy, Proof, Proofs};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tracing::debug;
 
@@ -32,9 +32,8 @@ pub(super) struct Logins {
     delayed: BTreeSet<(Time, ConnectionId)>,
     /// A client that leaves stays in the queue.
     unsent: FairQueue<ConnectionId>,
-    /// The logins that were sent. A cookie has no source, because a browser sends an old one without any
-    /// guessing.
-    unanswered: BTreeMap<ConnectionId, Option<LoginSource>>,
+    /// The logins that were sent.
+    unanswered: BTreeMap<ConnectionId, Option<Attempt>>,
     /// The windows of the addresses that have logins in progress.
     windows: BTreeMap<UserId, Window>,
     /// The address of each login that is unsent or unanswered.
@@ -77,9 +76,8 @@ impl Logins {
     }
 
     /// Until when a login that is about to be sent has to wait for the other attempts with its name.
-    fn blocked_until(&self, source: LoginSource, now: Time) -> Option<Time> {
-        let is_being_checked = self.unanswered.values().any(|other| *other == Some(source));
-        self.failed.blocked_until(source, is_being_checked, now)
+    fn blocked_until(&self, attempt: &Attempt, now: Time) -> Option<Time> {
+        self.failed.blocked_until(attempt, self.unanswered.values().flatten(), now)
     }
 
     /// When the next delayed login may go on.
@@ -96,11 +94,20 @@ impl ClientsState {
 
     /// Handles the answer of the runtime thread to a login. It counts a wrong or right password, makes space
     /// for the next logins of the address, and resumes the client.
-    pub(crate) fn handle_login_result(&mut self, id: ConnectionId, result: LoginResult, now: Time) {
+    pub(crate) fn handle_login_result(
+        &mut self,
+        id: ConnectionId,
+        result: LoginResult,
+        policy: &Policy,
+        now: Time,
+    ) {
         let is_accepted = matches!(result, LoginResult::Accepted { .. } | LoginResult::InPasswordFile(_));
         match self.logins.unanswered.remove(&id).expect("the login was sent") {
-            Some(source) if is_accepted => self.logins.failed.handle_success(source),
-            Some(source) if result == LoginResult::Denied => self.logins.failed.handle_failure(source, now),
+            Some(attempt) if is_accepted => {
+                policy.users.known_clients().insert(attempt.client);
+                self.logins.failed.handle_success(attempt.source);
+            }
+            Some(attempt) if result == LoginResult::Denied => self.logins.failed.handle_failure(attempt, now),
             // A failure of the back end says nothing about the password, and a cookie is no guess.
             Some(_) | None => {}
         }
@@ -174,8 +181,8 @@ impl Clients<'_> {
             self.state.set_login_step(id.slot, LoginStep::Answered { name, result: LoginResult::Denied });
             return false;
         }
-        let source = name.map(|name| LoginSource::new(self.state[id.slot].user_id(), &name));
-        let delay = source.map(|source| self.state.logins.failed.delay(source, now)).unwrap_or_default();
+        let attempt = self.attempt(id, login);
+        let delay = attempt.map(|it| self.state.logins.failed.delay(it.source, now)).unwrap_or_default();
         if delay.is_zero() {
             self.state.queue_login(id);
         } else {
@@ -190,6 +197,14 @@ impl Clients<'_> {
             *gate = Gate::Admitted;
         }
         true
+    }
+
+    fn attempt(&self, id: ConnectionId, login: &Login) -> Option<Attempt> {
+        Attempt::of(
+            login,
+            self.state[id.slot].user_id(),
+            self.turn.config.access.policy.users.known_clients(),
+        )
     }
 
     /// Passes queued logins to the runtime thread.
@@ -215,10 +230,10 @@ impl Clients<'_> {
             && let Some((id, mut login)) = self.next_login(work_max)
         {
             let name = login.name();
-            let source = name.as_ref().map(|name| LoginSource::new(self.state[id.slot].user_id(), name));
+            let attempt = self.attempt(id, &login);
             login.address = Some(self.state[id.slot].address);
             self.state.set_login_step(id.slot, LoginStep::Sent { name });
-            self.state.logins.unanswered.insert(id, source);
+            self.state.logins.unanswered.insert(id, attempt);
             self.turn.stats.add(Stat::Logins, 1);
             self.outbox.send_to_runtime(RuntimeCommand::Login(Box::new((id, login))));
         }
@@ -233,9 +248,8 @@ impl Clients<'_> {
                 && let Some(LoginStep::Offered(login)) = self.state.take_login_step(id.slot)
             {
                 // Another connection may have failed with this name while the login waited.
-                let source = login.name().map(|name| LoginSource::new(self.state[id.slot].user_id(), &name));
-                let Some(until) =
-                    source.and_then(|source| self.state.logins.blocked_until(source, self.turn.now))
+                let attempt = self.attempt(id, &login);
+                let Some(until) = attempt.and_then(|it| self.state.logins.blocked_until(&it, self.turn.now))
                 else {
                     return Some((id, *login));
                 };

@@ -133,7 +133,7 @@ impl Shard {
             ShardCommand::Call(number, call) => self.api().handle_call(from, number, call, now),
             ShardCommand::LoginResult(result) => {
                 let (client, result) = *result;
-                self.clients.handle_login_result(client, result, now);
+                self.clients.handle_login_result(client, result, &self.turn.config.access.policy, now);
             }
             ShardCommand::Stop => {
                 self.clients.stop();

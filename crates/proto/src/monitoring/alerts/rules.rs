@@ -398,6 +398,19 @@ pub const RULES: &[Rule] = &[
         },
     },
     Rule {
+        name: "MultibeamSettingsNotReloaded",
+        severity: Warning,
+        scope: Node,
+        condition: |now, _| now.has_reload_error,
+        pending_for: minutes(1),
+        summary: "The new settings, keys or users of a node cannot be used.",
+        remedy: "Run `multibeam cluster status` on that node for the reason, correct the file, and reload.",
+        prometheus: PrometheusRule {
+            expression: "multibeam_reload_failed == 1",
+            summary: "Node {{ $labels.instance }} cannot load its new settings",
+        },
+    },
+    Rule {
         name: "MultibeamCertificateNotReloaded",
         severity: Warning,
         scope: Node,
