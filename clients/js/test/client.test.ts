@@ -89,7 +89,7 @@ test("invalid servers and options throw", () => {
     { windowBytes: 0 },
     { connectTimeoutMs: NaN },
     { backoffMsMax: 99 },
-    { token: "ö".repeat(2049) },
+    { token: "ö".repeat(8193) },
   ]) {
     assert.throws(() => connect("node:1", options), RangeError);
   }
