@@ -14,16 +14,24 @@ pub struct KnownClients {
 }
 
 impl KnownClients {
+    /// Allocates the table, which no shard may do within a turn. Until then, nothing is remembered.
+    pub fn prepare(&self) {
+        self.slots.get_or_init(|| std::iter::repeat_with(AtomicU64::default).take(SLOTS).collect());
+    }
+
     pub fn insert(&self, fingerprint: u64) {
-        let slots =
-            self.slots.get_or_init(|| std::iter::repeat_with(AtomicU64::default).take(SLOTS).collect());
-        slots[fingerprint as usize % SLOTS].store(fingerprint, Ordering::Relaxed);
+        if let Some(slot) = self.slot(fingerprint) {
+            slot.store(fingerprint, Ordering::Relaxed);
+        }
     }
 
     #[must_use]
     pub fn contains(&self, fingerprint: u64) -> bool {
-        let slot = self.slots.get().map(|slots| &slots[fingerprint as usize % SLOTS]);
-        slot.is_some_and(|slot| slot.load(Ordering::Relaxed) == fingerprint)
+        self.slot(fingerprint).is_some_and(|slot| slot.load(Ordering::Relaxed) == fingerprint)
+    }
+
+    fn slot(&self, fingerprint: u64) -> Option<&AtomicU64> {
+        Some(&self.slots.get()?[fingerprint as usize % SLOTS])
     }
 }
 

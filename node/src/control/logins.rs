@@ -89,6 +89,7 @@ impl<P: Platform> Logins<P> {
         while let Some((shard, login)) = logins.recv().await {
             let (connection, login) = *login;
             let policy = Arc::clone(self.reloader.current().policy());
+            policy.users.known_clients().prepare();
             let is_listed =
                 |passwords: &Passwords| login.username.as_ref().is_some_and(|name| passwords.has_user(name));
             if !policy.asks_backend || policy.users.passwords().is_some_and(is_listed) {

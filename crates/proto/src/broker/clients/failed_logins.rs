@@ -185,6 +185,7 @@ mod tests {
             let login = Login { client_id, username, password: Some(vec![password]), ..Login::default() };
             Attempt::of(&login, UserId::new(1), &known).unwrap()
         };
+        known.prepare();
         known.insert(attempt("phone", 0).client);
         let mut failed = FailedLogins::default();
         let second = |second: u64| Time(second * 1_000_000);
