@@ -92,7 +92,7 @@ pub(super) async fn run(world: Rc<World>, monitors: Rc<Monitors>, node: usize) -
     // change.
     if world.plan.edits_classes
         && world.plan.has_fault(|fault| matches!(fault, NodeFault::DiskFull { .. }))
-        && matches!(&result, Err(RunError::Cluster(why)) if why.contains("no disk space"))
+        && matches!(&result, Err(RunError::Cluster(why)) if why.contains("disk space"))
     {
         incarnation.exit_expected.set(true);
     }
