@@ -138,6 +138,26 @@ fn user_of_a_password_file_gets_its_rights_on_a_further_listener() {
 }
 
 #[test]
+fn small_changes_of_a_large_session_cost_little_and_survive_a_kill() {
+    let node = NodeProcess::start(Command::new(PROGRAM), "");
+    let mut device = Device::persistent(node.clients(), "device");
+    let topic = |number: usize| format!("{number}/{}", "x".repeat(200));
+    (0..100).for_each(|number| assert_eq!(device.subscribe(&topic(number)), 1));
+    let written = || node.metric("multibeam_disk_written_bytes_total", "");
+    let before = written();
+    (0..20).for_each(|number| assert_eq!(device.subscribe(&format!("short/{number}")), 1));
+    assert!(written() - before < 20 * 10_000, "each save has more than half of the record");
+    assert_eq!(listed(&node, &["device"])[0]["subscriptions"].as_array().unwrap().len(), 120);
+
+    let node = NodeProcess::start_in(Command::new(PROGRAM), "", node.kill());
+    output(client("pub", node.clients(), &["short.19", "kept"])).good();
+    let mut device = Device::persistent(node.clients(), "device");
+    assert!(device.receive().ends_with(b"kept"));
+    drop(device);
+    wait_until("only the record is left", || node.metric("multibeam_values", "") == 1);
+}
+
+#[test]
 fn sessions_are_listed_with_their_unread_messages_and_deleted() {
     let nodes = processes::three("[[class]]\npattern = '>'\nstorage = 'memory'\n");
     let mut away = Device::persistent(nodes[0].clients(), "away");

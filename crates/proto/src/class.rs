@@ -254,8 +254,12 @@ pub(crate) fn is_internal(topic: &str) -> bool {
 /// The end of the internal topics whose values are the records of MQTT sessions.
 pub(crate) const SESSION_SUFFIX: &str = ".session";
 
+/// The same for the patches of these records.
+pub(crate) const PATCH_SUFFIX: &str = ".patch";
+
+/// Whether a topic has the record of an MQTT session, or its patch.
 pub(crate) fn is_session_record(topic: &str) -> bool {
-    is_internal(topic) && topic.ends_with(SESSION_SUFFIX)
+    is_internal(topic) && (topic.ends_with(SESSION_SUFFIX) || topic.ends_with(PATCH_SUFFIX))
 }
 
 /// The beginning of the topics of all groups. No other internal topic has it, so a list of the groups does

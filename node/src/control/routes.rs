@@ -85,6 +85,7 @@ impl<P: Platform> RouteSender<P> {
         let mut routes = Routes::new(own, metadata.epoch(), classes, partitions);
         routes.origin = metadata.origin();
         routes.awaits_classes = metadata.classes().is_some_and(|present| self.awaits_other_classes(present));
+        routes.allows_patches = metadata.feature_level() >= 2;
         routes.revoked = Arc::clone(metadata.revoked());
         let replica =
             |(node, member): (&NodeId, &Member)| Replica { node: *node, incarnation: member.incarnation };

@@ -12,6 +12,7 @@ pub(crate) mod entry;
 pub(crate) mod fair_queue;
 pub(crate) mod identity;
 pub(crate) mod numbers;
+pub(crate) mod patch;
 pub(crate) mod prefetch;
 pub(crate) mod reservations;
 pub(crate) mod routes;

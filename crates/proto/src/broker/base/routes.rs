@@ -149,6 +149,8 @@ pub struct Routes {
     /// A standalone node admits no clients until it has switched to the classes of its configuration. They
     /// could otherwise get acknowledgements from memory for topics that the operator has put on disk.
     pub awaits_classes: bool,
+    /// Whether all nodes know patches of records, which they do from feature level 2 on.
+    pub allows_patches: bool,
     partitions: BTreeMap<PartitionId, PartitionInfo>,
     /// Client addresses of other nodes.
     others: Vec<SmolStr>,
@@ -183,6 +185,7 @@ impl Routes {
         let routes = Self::new(own, generation.0, None, BTreeMap::new());
         Self {
             alone: Some(generation),
+            allows_patches: true,
             members: vec![own],
             joined: [(own.node, generation.0)].into(),
             ..routes

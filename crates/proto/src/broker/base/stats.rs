@@ -154,6 +154,8 @@ stats! {
     MqttTakeovers "mqtt_takeovers" Count,
     /// Writes of the records of MQTT sessions.
     MqttSessionWrites "mqtt_session_writes" Count,
+    /// The writes among these that had only the changes of a large record.
+    MqttSessionPatches "mqtt_session_patches" Count,
     /// Wills of MQTT clients that were published.
     MqttWills "mqtt_wills" Count,
     /// Wills that were not published, because the token was revoked or no space for the message became free

@@ -16,6 +16,7 @@ use super::pages::PAGE_BYTES_PER_STEP;
 use crate::broker::base::budget::{Budget, Shares, Usage};
 use crate::broker::base::entry::Entry;
 use crate::broker::base::identity::UserId;
+use crate::broker::base::patch;
 use crate::class::{ClassSet, GROUP_KEY_PREFIX, PartitionId, is_internal, is_session_record};
 use crate::time::Time;
 use multibeam_wire::{Offset, PRESENCE_PREFIX, TopicFilter};
@@ -249,6 +250,21 @@ impl Values {
 
     pub(crate) fn get(&self, partition: PartitionId, topic: &str) -> Option<&Value> {
         Some(&self.partitions.get(&partition)?.by_topic.get(topic.as_bytes())?.value)
+    }
+
+    /// The body of a record with its patch, if it has one that applies.
+    pub(crate) fn patched(&self, record: &Value) -> Option<Vec<u8>> {
+        let topic =
+            (record.body().len() >= patch::BASE_BYTES_MIN).then(|| patch::patch_topic(record.topic()))??;
+        patch::apply(record.body(), self.get(self.classes.partition_of(&topic), &topic)?.body())
+    }
+
+    /// Whether a write of a record is no larger than the stored one with its patch. The patch has paid for that
+    /// growth, and is deleted next.
+    #[cold]
+    pub(crate) fn admits_in_place_of_patch(&self, partition: PartitionId, entry: &Entry) -> bool {
+        let record = self.get(partition, &entry.topic).filter(|_| is_internal(&entry.topic));
+        record.and_then(|record| self.patched(record)).is_some_and(|body| entry.body.len() <= body.len())
     }
 
     /// Applies a committed message that sets or deletes the value of its topic. An empty body deletes it. No

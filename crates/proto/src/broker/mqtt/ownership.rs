@@ -3,6 +3,7 @@
 use super::client_ids::TRANSIENT_BYTES;
 use super::connection::Producer;
 use super::store::{Ending, SESSION_BYTES};
+use crate::broker::base::patch;
 use crate::broker::services::records::{ClaimId, Urgency};
 use crate::time::Time;
 use foldhash::fast::FixedState;
@@ -142,9 +143,9 @@ impl Ownership {
 
     /// The memory of the ownership, here and in the shard's tables of sessions.
     pub(super) fn bytes(&self) -> usize {
-        self.owned
-            .as_ref()
-            .map_or(TRANSIENT_BYTES, |owned| size_of::<Owned>() + SESSION_BYTES + owned.heap_bytes)
+        self.owned.as_ref().map_or(TRANSIENT_BYTES, |owned| {
+            size_of::<Owned>() + SESSION_BYTES + owned.heap_bytes + patch::base_bytes(owned.heap_bytes)
+        })
     }
 
     pub(super) fn handle_claimed(&mut self, first_claim: u64, resumes: u64) {

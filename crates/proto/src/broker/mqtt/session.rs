@@ -18,6 +18,7 @@ pub(super) use splits::Heir;
 
 use super::news::Resumed;
 use crate::broker::base::numbers::RequestNumber;
+use crate::broker::base::patch;
 use crate::broker::subscription::outgoing::CursorView;
 use crate::class::PartitionId;
 use multibeam_wire::mqtt::{Options, Qos, names};
@@ -299,6 +300,7 @@ impl Session {
     pub(super) fn bytes(&self) -> usize {
         self.subscriptions.capacity() * size_of::<Subscription>()
             + 4 * self.weight()
+            + patch::base_bytes(self.weight() + self.in_flight.bytes())
             + self.overlaps.bytes()
             + 2 * self.in_flight.bytes()
             + self.received.as_deref().map_or(0, Received::bytes)

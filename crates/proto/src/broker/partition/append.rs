@@ -348,6 +348,7 @@ impl Partitions<'_> {
             values.has_capacity(id, entry, self.logs.budgets, config.access.policy.identifies_clients())
                 && values.is_within_quota(id, entry, config.values_bytes_per_user_max);
         fits || values.admits_as_successor(id, &entry.topic, self.logs.budgets)
+            || values.admits_in_place_of_patch(id, entry)
     }
 
     /// Appends a message that has passed all checks. On disk it also carries a trim if one is due, see

@@ -3,7 +3,8 @@
 //! Each of these publishes is refused with `VALUE_CHANGED` in one case:
 //!
 //! * The write of a record, if the value has another tag than expected. The *tag* of a value is its first
-//!   eight bytes.
+//!   eight bytes, or those of its [`patch`].
+//! * The deletion of a patch that applies.
 //! * The reservation of a topic, if the topic has a value or a later holder.
 //! * A supersedable message, if its topic has a later message with a matching [`VersionMark`].
 //! * A message with an absence condition, if a topic with a given prefix has a value.
@@ -17,6 +18,7 @@
 use super::Partitions;
 use crate::broker::base::console::topic_for_log;
 use crate::broker::base::entry::{ABSENCE_HEADER, Entry};
+use crate::broker::base::patch::{self, BASE_BYTES_MIN};
 use crate::broker::base::reservations::{Action, Displaced, Request, Reserved};
 use crate::broker::base::version_mark::{SUPERSEDABLE_HEADER, VersionMark};
 use crate::broker::base::work;
@@ -56,6 +58,15 @@ enum Effect {
     KeepsValue,
     /// The body differs, or the latest value is not committed yet.
     MayChangeValue,
+}
+
+/// The latest value of a topic, which may be in the tail.
+#[derive(Clone, Copy)]
+struct Latest<'a> {
+    /// It is empty for a topic without a value.
+    body: &'a [u8],
+    is_committed: bool,
+    has_committed_value: bool,
 }
 
 impl Partitions<'_> {
@@ -98,36 +109,50 @@ impl Partitions<'_> {
         expected_tag: u64,
         now: Time,
     ) -> Result<Effect, ErrorCode> {
-        let is_value_of_topic =
-            |other: &&Arc<Entry>| other.properties.is_last_value && other.topic == entry.topic;
-        let newest_first = self.state.partition(id).replication.tail().rev();
-        let uncommitted = newest_first.inspect(|_| self.turn.work += 1).find(is_value_of_topic);
-        let committed = self.logs.values.get(id, &entry.topic).filter(|value| !value.has_expired(now));
-        // An empty body stands for a topic without a value.
-        let latest_body: &[u8] = match uncommitted {
-            Some(other) if other.expires_at().is_some_and(|at| at <= now) => &[],
-            Some(other) => &other.body,
-            None => committed.map_or(&[], Value::body),
+        let replication = &self.state.partition(id).replication;
+        let mut latest = |topic: &str| {
+            let is_of_topic = |other: &&Arc<Entry>| other.properties.is_last_value && other.topic == topic;
+            let uncommitted = replication.tail().rev().inspect(|_| self.turn.work += 1).find(is_of_topic);
+            let committed = self.logs.values.get(id, topic).filter(|value| !value.has_expired(now));
+            let body: &[u8] = match uncommitted {
+                Some(other) if other.expires_at().is_some_and(|at| at <= now) => &[],
+                Some(other) => &other.body,
+                None => committed.map_or(&[], Value::body),
+            };
+            Latest { body, is_committed: uncommitted.is_none(), has_committed_value: committed.is_some() }
         };
+        let patched_topic = patch::record_topic(&entry.topic);
+        let record_topic = patched_topic.as_ref().unwrap_or(&entry.topic);
+        let record = latest(record_topic);
+        let may_have_patch = record.body.len() >= BASE_BYTES_MIN;
+        let patch =
+            may_have_patch.then(|| patch::patch_topic(record_topic)).flatten().map(|topic| latest(&topic));
+        let is_committed = record.is_committed && patch.is_none_or(|patch| patch.is_committed);
+        let patch = patch.map(|patch| patch.body).filter(|patch| patch::applies(patch, record.body));
+        let body = patch.unwrap_or(record.body);
         let has_expected_tag = if expected_tag == NO_VALUE {
-            latest_body.is_empty()
+            body.is_empty()
         } else {
-            latest_body.starts_with(&expected_tag.to_be_bytes())
+            body.starts_with(&expected_tag.to_be_bytes())
+        };
+        let may_write = match patched_topic {
+            Some(_) if entry.body.is_empty() => patch.is_none(),
+            Some(_) => has_expected_tag && patch::applies(&entry.body, record.body),
+            // A write that was stored as a patch may be repeated whole.
+            None => has_expected_tag || patch.is_some_and(|patch| patch::has_same_tag(patch, &entry.body)),
         };
         // A repeated write finds its own value, which has replaced the expected one. It has to succeed again.
-        let has_same_body = *latest_body == *entry.body;
-        if has_same_body && uncommitted.is_none() {
-            return Ok(Effect::KeepsValue);
-        }
-        if has_expected_tag || has_same_body {
-            return Ok(Effect::MayChangeValue);
-        }
-        match uncommitted {
-            // The topic has a value whether or not that entry is lost.
-            Some(_) if expected_tag == NO_VALUE && committed.is_some() => Err(ErrorCode::ValueChanged),
+        let has_same_body = *body == *entry.body && patched_topic.is_some() == patch.is_some();
+        if has_same_body && is_committed {
+            Ok(Effect::KeepsValue)
+        } else if may_write || has_same_body {
+            Ok(Effect::MayChangeValue)
+        } else if is_committed || (expected_tag == NO_VALUE && record.has_committed_value) {
+            // In the second case, the topic has a value whether or not the uncommitted entry is lost.
+            Err(ErrorCode::ValueChanged)
+        } else {
             // That entry may still be lost, so the writer has to ask again.
-            Some(_) => Err(ErrorCode::Offline),
-            None => Err(ErrorCode::ValueChanged),
+            Err(ErrorCode::Offline)
         }
     }
 

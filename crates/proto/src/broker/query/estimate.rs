@@ -76,7 +76,8 @@ impl Queries<'_> {
             turn.work += work::MATCH;
             let routes = turn.routes();
             if routes.leader(partition) == Some(routes.own.node)
-                && let Some(session) = (self.list_session)(value, routes, turn.now, &mut |_, _| true)
+                && let Some(session) =
+                    (self.list_session)(value, &logs.values, routes, turn.now, &mut |_, _| true)
             {
                 let cursors = session.subscriptions.iter().flat_map(|subscription| &subscription.cursors);
                 let texts: BTreeSet<&str> = cursors.map(|cursor| cursor.text.as_str()).collect();

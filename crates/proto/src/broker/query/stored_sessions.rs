@@ -5,7 +5,7 @@ use super::{INTERNAL_PREFIX, OpenQuery, Queries};
 use crate::broker::base::routes::Routes;
 use crate::broker::base::work;
 use crate::broker::log::pages::PageRead;
-use crate::broker::log::values::Value;
+use crate::broker::log::values::{Value, Values};
 use crate::broker::log::{PageRequest, TopicLogName};
 use crate::broker::mail::lag::PartLag;
 use crate::broker::mail::sessions::{SessionList, StoredCursor, StoredSessionRow};
@@ -18,7 +18,7 @@ use smol_str::SmolStr;
 /// Describes a last value if it is a stored session, and if the closure accepts its name and its id. Only
 /// MQTT knows the format.
 pub(super) type ListSession =
-    fn(&Value, &Routes, Time, &mut dyn FnMut(&str, &str) -> bool) -> Option<StoredSessionRow>;
+    fn(&Value, &Values, &Routes, Time, &mut dyn FnMut(&str, &str) -> bool) -> Option<StoredSessionRow>;
 
 /// A search through the last values of a shard.
 #[derive(Debug, Default)]
@@ -52,7 +52,7 @@ impl Queries<'_> {
                 is_match && search.list.has_room_for(name)
             };
             if routes.leader(partition) == Some(routes.own.node)
-                && let Some(row) = (self.list_session)(value, routes, turn.now, &mut is_wanted)
+                && let Some(row) = (self.list_session)(value, &logs.values, routes, turn.now, &mut is_wanted)
             {
                 search.list.insert(row);
                 turn.work += work::LOG + work::of_parsed(value.body().len());

@@ -10,6 +10,7 @@
 //! | `record` | the stored form of a record, and its conditional write |
 //! | `holder` | what depends on the kind of record |
 //! | `claim` | decides what happens to a record |
+//! | `patcher` | sends small changes of a large record as patches |
 //! | `evictions` | the messages to other owners |
 //!
 //! This module gives the claims their timers, and carries out their operations through the internal client, a
@@ -19,6 +20,7 @@
 mod claim;
 mod evictions;
 mod holder;
+mod patcher;
 mod record;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -38,14 +40,17 @@ use crate::broker::base::budget::{Shares, Usage};
 use crate::broker::base::entry::add_unsynced;
 use crate::broker::base::fair_queue::{FairQueue, UserKey};
 use crate::broker::base::identity::UserId;
+use crate::broker::base::patch::{self, BASE_BYTES_MIN};
 use crate::broker::base::routes::{Membership, Routes};
+use crate::broker::base::stats::Stat;
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{Turn, work};
-use crate::broker::log::values::Value;
+use crate::broker::log::values::{Value, Values};
 use crate::class::{ClassSet, is_internal};
 use crate::time::Time;
-use claim::{Claim, Event, Operation};
-use multibeam_wire::SubscriptionId;
+use claim::{Claim, Event, Operation, is_lack_of_capacity};
+use multibeam_wire::{ErrorCode, SubscriptionId};
+use patcher::{Form, Patcher};
 use smol_str::SmolStr;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -100,6 +105,7 @@ pub(crate) enum Urgency {
 struct Claimed<H: Holder> {
     claim: Claim<H>,
     payer: Payer,
+    patcher: Patcher,
     /// Operations that were repeated since the last one that has made progress.
     repeats: u8,
     /// It begins no operation until its [`Timer::Pause`].
@@ -122,10 +128,13 @@ enum Timer {
 
 /// A read of a record. It is a watch on the last values of its topic, which ends as soon as it is current.
 #[derive(Debug)]
-struct Read<C> {
+struct Read {
     claim: ClaimId,
     deadline: Time,
-    found: Option<Record<C>>,
+    /// The value so far. It is empty if there is none.
+    found: Vec<u8>,
+    /// Set while it reads the patch of a record.
+    base: Option<Vec<u8>>,
 }
 
 /// The claims of a shard on the records of one kind. See the module's documentation.
@@ -144,7 +153,9 @@ pub(crate) struct Records<H: Holder> {
     sending: BTreeMap<SendId, (ClaimId, usize)>,
     /// The sum of these sizes for each user, which [`USER_BYTES_MAX`] limits.
     sending_bytes: Shares<UserKey>,
-    reads: BTreeMap<SubscriptionId, Read<H::Content>>,
+    /// The deletions of stale patches that have no result.
+    deletions: BTreeSet<SendId>,
+    reads: BTreeMap<SubscriptionId, Read>,
     /// The last read that has got a second [`READ_MAX`].
     extended_read: Option<SubscriptionId>,
     timers: BTreeSet<(Time, ClaimId, Timer)>,
@@ -181,6 +192,7 @@ impl<H: Holder> Records<H> {
             served: 0,
             sending: BTreeMap::new(),
             sending_bytes: Shares::default(),
+            deletions: BTreeSet::new(),
             reads: BTreeMap::new(),
             extended_read: None,
             timers: BTreeSet::new(),
@@ -297,9 +309,9 @@ impl<H: Holder> Records<H> {
         let work_max = turn.end_of_share();
         while let Some(event) = topics.poll(self.mailbox) {
             match event {
-                topics::Event::Sent { send, result } => self.handle_sent(send, result, turn.now),
+                topics::Event::Sent { send, result } => self.handle_sent(send, result, topics, turn.now),
                 topics::Event::Watched { watch, watched } => {
-                    self.handle_watched(watch, &watched, topics, turn)
+                    self.handle_watched(watch, watched, topics, turn)
                 }
             }
             if turn.work >= work_max {
@@ -324,7 +336,7 @@ impl<H: Holder> Records<H> {
             self.sending.values().all(|(id, _)| self.all.contains_key(id)),
             "a claim has gone during its write"
         );
-        let has_timer = |(watch, read): (&SubscriptionId, &Read<H::Content>)| {
+        let has_timer = |(watch, read): (&SubscriptionId, &Read)| {
             self.timers.contains(&(read.deadline, read.claim, Timer::Read(*watch)))
         };
         assert!(self.reads.iter().all(has_timer), "a read has no deadline");
@@ -365,6 +377,7 @@ impl<H: Holder> Records<H> {
             Box::new(Claimed {
                 claim,
                 payer,
+                patcher: Patcher::default(),
                 repeats: 0,
                 is_paused: false,
                 is_taking: true,
@@ -425,16 +438,30 @@ impl<H: Holder> Records<H> {
     }
 
     /// Passes the result of a write or of a due message to its claim, which pauses if it has to try again.
-    fn handle_sent(&mut self, send: SendId, result: SendResult, now: Time) {
+    fn handle_sent(&mut self, send: SendId, mut result: SendResult, topics: &mut ServiceTopics, now: Time) {
+        // The search for orphans finds a stale patch whose deletion has failed.
+        if self.deletions.remove(&send) {
+            return;
+        }
         // The evictions share the mailbox.
         let Some((id, bytes)) = self.sending.remove(&send) else {
             return self.evictions.handle_sent(send, result.is_ok(), now);
         };
         let claimed = self.all.get_mut(&id).expect("a claim with an operation is kept");
         self.sending_bytes.adjust(claimed.payer.queue, bytes, 0);
-        match result {
-            Ok(_) => claimed.repeats = 0,
+        match &mut result {
+            Ok(_) => {
+                claimed.repeats = 0;
+                if claimed.patcher.handle_stored() {
+                    let topic = claimed.claim.holder().topic();
+                    self.delete_patch(&topic, topics);
+                }
+            }
             Err(refusal) => {
+                // A patch is a further value, so the whole record may fit where the patch does not.
+                if claimed.patcher.handle_refused() && is_lack_of_capacity(refusal.code) {
+                    refusal.code = ErrorCode::Offline;
+                }
                 debug!(
                     kind = H::NAME,
                     claim = ?id,
@@ -454,13 +481,13 @@ impl<H: Holder> Records<H> {
     fn handle_watched(
         &mut self,
         watch: SubscriptionId,
-        watched: &Watched,
+        watched: Watched,
         topics: &mut ServiceTopics,
         turn: &mut Turn,
     ) {
         // The only other watch of this mailbox is that on the evictions.
         let Some(read) = self.reads.get_mut(&watch) else {
-            match self.evictions.handle_watched(watched) {
+            match self.evictions.handle_watched(&watched) {
                 Some(Received::Evicted(id)) => self.update(id, Urgency::Urgent, Claim::handle_eviction),
                 // A write of each record shows what the missing evictions would have told.
                 Some(Received::Gap) => self.unverified.add_all(),
@@ -471,18 +498,46 @@ impl<H: Holder> Records<H> {
         match watched {
             Watched::Message(body) => {
                 turn.work += work::of_bytes(body.len());
-                read.found = Record::decode(body);
+                read.found = body;
             }
             Watched::Current => {
-                let Read { claim: id, found, .. } = self.end_read(watch, topics);
-                let has_ended = |membership| turn.routes().has_ended(membership);
-                self.update(id, Urgency::Urgent, |claim, events| claim.handle_read(found, has_ended, events));
-                self.pause_if_repeating(id, turn.now);
+                let read = self.end_read(watch, topics);
+                self.handle_read(read, topics, turn);
             }
             // The watch goes on by itself. If it misses the record, the conditional write fails, and the
             // claim reads again.
             Watched::Skipped | Watched::Lost | Watched::Interrupted => {}
         }
+    }
+
+    /// Passes a record to its claim, or first reads its patch if it can have one.
+    fn handle_read(&mut self, read: Read, topics: &mut ServiceTopics, turn: &Turn) {
+        let Read { claim: id, found, base, .. } = read;
+        let Some(claimed) = self.all.get_mut(&id) else { return };
+        let body = if let Some(base) = base {
+            if !found.is_empty() {
+                claimed.patcher.note_patch();
+            }
+            patch::apply(&base, &found).unwrap_or(base)
+        } else if found.len() >= BASE_BYTES_MIN
+            && record::active_owner(&found).is_some()
+            && let Some(topic) = patch::patch_topic(&claimed.claim.holder().topic())
+        {
+            return self.begin_read(id, topic, Some(found), topics, turn.now);
+        } else {
+            found
+        };
+        let found = Record::decode(&body);
+        let has_ended = |membership| turn.routes().has_ended(membership);
+        self.update(id, Urgency::Urgent, |claim, events| claim.handle_read(found, has_ended, events));
+        self.pause_if_repeating(id, turn.now);
+    }
+
+    /// Deletes the patch of the record in a topic. The leader refuses that unless the patch is stale.
+    fn delete_patch(&mut self, record_topic: &str, topics: &mut ServiceTopics) {
+        let topic = patch::patch_topic(record_topic).expect("the record can have a patch");
+        let deletion = Write::<H::Content> { expected: None, record: None };
+        self.deletions.insert(topics.send(self.mailbox, deletion.message(topic, UserId::default(), None)));
     }
 
     /// Lets a claim that has to read or write again wait, for twice as long each time. The first repetition
@@ -499,14 +554,21 @@ impl<H: Holder> Records<H> {
         claimed.repeats = claimed.repeats.saturating_add(1);
     }
 
-    fn begin_read(&mut self, id: ClaimId, topic: SmolStr, topics: &mut ServiceTopics, now: Time) {
+    fn begin_read(
+        &mut self,
+        id: ClaimId,
+        topic: SmolStr,
+        base: Option<Vec<u8>>,
+        topics: &mut ServiceTopics,
+        now: Time,
+    ) {
         let watch = topics.watch(self.mailbox, topic, WatchStart::Values);
         let deadline = now + READ_MAX;
-        self.reads.insert(watch, Read { claim: id, deadline, found: None });
+        self.reads.insert(watch, Read { claim: id, deadline, found: Vec::new(), base });
         self.timers.insert((deadline, id, Timer::Read(watch)));
     }
 
-    fn end_read(&mut self, watch: SubscriptionId, topics: &mut ServiceTopics) -> Read<H::Content> {
+    fn end_read(&mut self, watch: SubscriptionId, topics: &mut ServiceTopics) -> Read {
         let read = self.reads.remove(&watch).expect("the read is in progress");
         topics.unwatch(watch);
         self.timers.remove(&(read.deadline, read.claim, Timer::Read(watch)));
@@ -584,27 +646,40 @@ impl<H: Holder> Records<H> {
 
     /// Adoptions wait while many claims do, because a node that has left may have had any number of records.
     fn may_adopt(&self) -> bool {
-        self.taking.total() < OPERATIONS_MAX
+        self.taking.total() + self.deletions.len() < OPERATIONS_MAX
     }
 
-    /// Examines the next stored value, and adopts it if it is an orphan. Returns false if no scan is in
-    /// progress.
+    /// Examines the next stored value, and adopts it if it is an orphan, or deletes it if it is a stale patch.
+    /// Returns false if no scan is in progress.
     fn adopt_next(&mut self, context: &mut ServiceContext<'_>) -> bool {
         let Some(rules) = H::ORPHANS.filter(|_| self.may_adopt()) else { return false };
         let now = context.turn.now;
         match self.orphans.step(&rules, context.values, context.turn, now) {
             Scanned::Nothing => return false,
-            Scanned::Orphan(value) => self.adopt(value, context.turn),
-            Scanned::Kept(_) => {}
+            Scanned::Orphan(value) => self.adopt(value, context.values, context.turn),
+            Scanned::Kept(value) => {
+                if let Some(topic) = patch::record_topic(value.topic()) {
+                    let partition = context.turn.config.classes.partition_of(&topic);
+                    let routes = context.turn.routes();
+                    let base = context.values.get(partition, &topic).map_or(&[][..], Value::body);
+                    if routes.leader(partition) == Some(routes.own.node)
+                        && !patch::applies(value.body(), base)
+                    {
+                        self.delete_patch(&topic, context.topics);
+                    }
+                }
+            }
         }
         true
     }
 
     /// Begins a claim that closes the record of a node that has left the cluster. If an earlier scan has
     /// adopted it too, only one of the two conditional writes succeeds.
-    fn adopt(&mut self, value: &Value, turn: &mut Turn) {
+    fn adopt(&mut self, value: &Value, values: &Values, turn: &mut Turn) {
         turn.work += work::FRAME + work::of_bytes(value.body().len());
-        let Some(Record { tag, content, .. }) = Record::decode(value.body()) else {
+        let patched = values.patched(value);
+        let Some(Record { tag, content, .. }) = Record::decode(patched.as_deref().unwrap_or(value.body()))
+        else {
             debug!(kind = H::NAME, topic = value.topic(), "ignoring an orphan that is not a valid record");
             return;
         };
@@ -615,12 +690,16 @@ impl<H: Holder> Records<H> {
         let id = ClaimId(turn.random.next_u64());
         let payer = Payer { user: value.user(), queue: UserKey::NONE };
         self.add(id, Claim::adopt(id.number(), holder, tag), payer);
+        if patched.is_some() {
+            self.all.entry(id).and_modify(|claimed| claimed.patcher.note_patch());
+        }
         self.news.push_back((id, News::Adopted));
     }
 
     /// A node that is no member can't name itself as the owner of a record.
     fn may_begin(&self, turn: &Turn) -> bool {
-        let operations = self.sending.len() + self.reads.len() + self.evictions.sending();
+        let operations =
+            self.sending.len() + self.deletions.len() + self.reads.len() + self.evictions.sending();
         operations < OPERATIONS_MAX && turn.routes().own_membership().is_some()
     }
 
@@ -658,16 +737,27 @@ impl<H: Holder> Records<H> {
         claimed.is_queued[urgency as usize] = false;
         if claimed.claim.is_done() {
             self.news.push_back((id, News::Done));
+            if claimed.patcher.take_patch() {
+                let topic = claimed.claim.holder().topic();
+                self.delete_patch(&topic, topics);
+            }
         } else if !claimed.is_paused {
-            self.begin_operation(id, membership, topics, turn);
+            self.begin_operation(id, urgency, membership, topics, turn);
         }
         true
     }
 
     /// Asks a claim for its next operation, and hands that to the internal client. `own` is the membership of
     /// this node, by which a write names its owner. A due message that may no longer be published is dropped.
-    fn begin_operation(&mut self, id: ClaimId, own: Membership, topics: &mut ServiceTopics, turn: &mut Turn) {
-        let Claimed { claim, payer, is_unsynced, .. } =
+    fn begin_operation(
+        &mut self,
+        id: ClaimId,
+        urgency: Urgency,
+        own: Membership,
+        topics: &mut ServiceTopics,
+        turn: &mut Turn,
+    ) {
+        let Claimed { claim, payer, patcher, is_unsynced, .. } =
             &mut **self.all.get_mut(&id).expect("the claim exists");
         // The claim has an operation in progress, whose result queues it again, or has nothing to do.
         let Some(operation) = claim.poll(own, turn.setup.id.0) else { return };
@@ -676,7 +766,7 @@ impl<H: Holder> Records<H> {
         match operation {
             Operation::Read => {
                 let topic = holder.topic();
-                self.begin_read(id, topic, topics, turn.now);
+                self.begin_read(id, topic, None, topics, turn.now);
             }
             Operation::Write(write) => {
                 let ttl = write.record.as_ref().and_then(|record| holder.ttl(record, turn));
@@ -686,6 +776,18 @@ impl<H: Holder> Records<H> {
                     add_unsynced(&mut message.properties.headers);
                 }
                 turn.work += work::of_bytes(message.body.len());
+                let form = match urgency {
+                    _ if claim.is_closed() || !turn.routes().allows_patches => Form::Final,
+                    // These writes are seconds apart, and bring the base up to date for a census.
+                    Urgency::Background => Form::Whole,
+                    Urgency::Urgent => Form::Smallest,
+                };
+                let whole_bytes = message.body.len();
+                patcher.prepare(&mut message, form, turn.now);
+                if message.body.len() < whole_bytes {
+                    turn.work += work::of_parsed(whole_bytes);
+                    turn.stats.add(Stat::MqttSessionPatches, 1);
+                }
                 if let Some(stat) = H::WRITES {
                     turn.stats.add(stat, 1);
                 }

@@ -6,7 +6,7 @@ use super::record::{SessionKey, SessionRecord};
 use crate::broker::base::entry::Entry;
 use crate::broker::base::routes::Routes;
 use crate::broker::log::TopicLogName;
-use crate::broker::log::values::Value;
+use crate::broker::log::values::{Value, Values};
 use crate::broker::mail::sessions::{StoredCursor, StoredSessionRow, StoredSubscription};
 use crate::broker::mqtt::session::{Cursor, ResumePoint, Session, Subscription};
 use crate::broker::mqtt::shared::holds_of;
@@ -22,6 +22,7 @@ use multibeam_wire::Position;
 /// The id is the key of the session in hexadecimal digits, as it is in the topic of the record.
 pub(crate) fn list_session(
     value: &Value,
+    values: &Values,
     routes: &Routes,
     now: Time,
     is_wanted: &mut dyn FnMut(&str, &str) -> bool,
@@ -29,7 +30,9 @@ pub(crate) fn list_session(
     if !value.topic().ends_with(SESSION_SUFFIX) || value.has_expired(now) {
         return None;
     }
-    let Record { owner, is_in_use, content, .. } = Record::<SessionRecord>::decode(value.body())?;
+    let patched = values.patched(value);
+    let body = patched.as_deref().unwrap_or(value.body());
+    let Record { owner, is_in_use, content, .. } = Record::<SessionRecord>::decode(body)?;
     let id = value.topic().split('.').nth(1)?;
     if content.expiry_s == 0 || !is_wanted(&content.name, id) {
         return None;

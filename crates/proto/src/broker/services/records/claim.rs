@@ -468,7 +468,7 @@ impl<H: Holder> Claim<H> {
 }
 
 /// Whether a publish would be refused again if it were repeated soon.
-const fn is_lack_of_capacity(code: ErrorCode) -> bool {
+pub(super) const fn is_lack_of_capacity(code: ErrorCode) -> bool {
     matches!(code, ErrorCode::ValuesFull | ErrorCode::DiskFull | ErrorCode::BodyTooLong)
 }
 

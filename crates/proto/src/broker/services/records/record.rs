@@ -127,6 +127,16 @@ impl Owner {
     }
 }
 
+/// Whether two encoded records have the same owner, and are both in use.
+pub(super) fn has_same_owner(first: &[u8], second: &[u8]) -> bool {
+    active_owner(first).is_some_and(|owner| active_owner(second) == Some(owner))
+}
+
+/// The owner of an encoded record that is in use.
+pub(super) fn active_owner(body: &[u8]) -> Option<Owner> {
+    postcard::from_bytes::<Prefix>(body).ok().filter(|prefix| prefix.state == State::InUse)?.owner()
+}
+
 impl<C: Content> Record<C> {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut prefix = Prefix { tag: self.tag.bits.get().to_be_bytes(), ..Prefix::default() };

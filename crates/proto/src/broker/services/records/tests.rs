@@ -406,7 +406,7 @@ pub(crate) fn check_long_queue_of_reads_makes_progress<H: Holder>() {
     let mut completed = 0;
     for step in 0..1_000 {
         let now = Time(0) + step * INTERVAL;
-        records.begin_read(ClaimId(step.into()), "a".into(), &mut topics, now);
+        records.begin_read(ClaimId(step.into()), "a".into(), None, &mut topics, now);
         while records.run_timer(&mut topics, now) {}
         // Once the queue has reached its full length, its first read gets an answer if it lasts long enough.
         let first = *records.reads.keys().next().unwrap();
