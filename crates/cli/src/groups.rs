@@ -10,8 +10,7 @@ use multibeam_node::http::types::{DeleteGroupRequest, GroupMember, Groups, Group
 
 const LIST_EXAMPLES: &str =
     "The lag is the number of messages that a group has not acknowledged. A lag with '<=' is an upper bound,
-because it may also count messages of other topics, and some that were acknowledged. This is the case for a \
-    group without members.
+because it may also count messages of other topics. This is the case for a very large backlog.
 
 Examples:
   multibeam groups

@@ -174,10 +174,8 @@ fn members_and_lag_of_a_group_are_listed_at_every_node_and_in_the_metrics() {
     wait_until("the progress is stored", || nodes.iter().any(|node| node.metric("multibeam_values", "") > 0));
 
     drop(members);
-    // Without members, the lag is an upper bound. It includes the first message if another lane of its
-    // partition had not passed that yet.
-    wait_until("the members have left", || matches!(listed(&nodes[2]), (Some(0), Some(0..=1))));
+    wait_until("the members have left", || matches!(listed(&nodes[2]), (Some(0), Some(0))));
     (0..3).for_each(|_| drop(publish(&nodes[2], &["device.7.telem", "<2>"])));
-    wait_until("the lag is listed", || matches!(listed(&nodes[2]), (Some(0), Some(3..=4))));
-    wait_until("the metric has the lag", || (3..=4).contains(&metric("multibeam_group_lag")));
+    wait_until("the lag is listed", || matches!(listed(&nodes[2]), (Some(0), Some(3))));
+    wait_until("the metric has the lag", || metric("multibeam_group_lag") == 3);
 }

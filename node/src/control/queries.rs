@@ -56,6 +56,22 @@ impl<P: Platform> Queries<P> {
 
     /// Asks the shards of all members, including this node, and merges their results.
     pub(super) async fn query(&self, query: &Query) -> ClusterAnswer {
+        let mut answer = self.ask_all_shards(query).await;
+        // A node that is silent would hold up the second query too.
+        if let Some(QueryResult::Groups(list)) = &mut answer.result
+            && answer.silent.is_empty()
+            && self.base.metadata().feature_level() >= 2
+            && let cursors = list.idle_cursors()
+            && !cursors.is_empty()
+            && let Some(QueryResult::Unread(lags)) =
+                self.ask_all_shards(&Query::UnreadInLanes { cursors }).await.result
+        {
+            list.add_unread(&lags);
+        }
+        answer
+    }
+
+    async fn ask_all_shards(&self, query: &Query) -> ClusterAnswer {
         let own = self.ask_shards(query.clone());
         let mut merged_answer = ClusterAnswer::default();
         for (node, result) in self.ask_members(requests::QUERY, requests::encode(query), own).await {

@@ -14,6 +14,7 @@ mod stored_sessions;
 mod subscribers;
 mod subscriptions;
 mod topics;
+mod unread;
 mod users;
 
 use crate::broker::base::columns::Column;
@@ -23,12 +24,12 @@ use crate::broker::base::{ClientSlot, LogSlot};
 use crate::broker::log::TopicLogName;
 use crate::broker::log::topic_log::SubscriberRef;
 use crate::broker::mail::command::RuntimeCommand;
-use crate::broker::mail::lag::PartLag;
 use crate::broker::mail::query::{
     ConnectionList, Query, QueryResult, SocketId, Subscriber, SubscriptionsRow, UserRow,
 };
 use crate::broker::mail::topics::TopicList;
 use crate::broker::services::Services;
+use crate::broker::subscription::{OwnReader, SubscriptionsState};
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use smol_str::SmolStr;
@@ -53,6 +54,8 @@ const QUERIES_MAX: usize = 32;
 pub(crate) struct QueriesState {
     open: VecDeque<OpenQuery>,
     results: VecDeque<(u64, QueryResult)>,
+    /// The query for which the store reads a page.
+    reading_for: Option<u64>,
     /// The socket of each connection, by its slot.
     sockets: Column<SocketId>,
 }
@@ -74,7 +77,7 @@ struct OpenQuery {
     /// A map, because the search may meet a subscriber twice.
     subscribers: BTreeMap<SubscriberRef, Subscriber>,
     sessions: SessionSearch,
-    unread: BTreeMap<u32, PartLag>,
+    unread: unread::UnreadCount,
     estimate: estimate::EstimateScan,
 }
 
@@ -109,8 +112,9 @@ impl QueriesState {
         self.sockets.take(client);
     }
 
-    pub(crate) fn wake(&self) -> Wake {
-        Wake::now_if(!self.open.is_empty())
+    pub(crate) fn wake(&self, subscriptions: &SubscriptionsState) -> Wake {
+        let of_open = self.open.iter().map(|open| open.unread.wake(self.reading_for.is_some()));
+        of_open.fold(Wake::now_if(subscriptions.has_own_page(OwnReader::Query)), Wake::min)
     }
 
     pub(crate) fn invariants(&self) {
@@ -138,6 +142,8 @@ impl Queries<'_> {
             self.shard.logs.end()
         } else if let Query::Unread { cursors } = &*query {
             cursors.len() as u32
+        } else if let Query::UnreadInLanes { cursors } = &*query {
+            cursors.len() as u32
         } else if matches!(*query, Query::Presence { .. }) {
             u32::MAX
         } else {
@@ -154,7 +160,7 @@ impl Queries<'_> {
             subscriptions: Vec::new(),
             subscribers: BTreeMap::new(),
             sessions: SessionSearch::default(),
-            unread: BTreeMap::new(),
+            unread: unread::UnreadCount::default(),
             estimate: estimate::EstimateScan::default(),
         });
     }
@@ -164,12 +170,19 @@ impl Queries<'_> {
     /// It is called in each turn. A result that finds the ring to the runtime thread full waits for a later
     /// call.
     pub(crate) fn advance(&mut self, now: Time) {
+        if let Some(page) = self.shard.subscriptions.take_own_page(OwnReader::Query) {
+            let id = self.state.reading_for.take();
+            // The query may have been answered without the page.
+            if let Some(open) = self.state.open.iter_mut().find(|open| Some(open.id) == id) {
+                open.unread.page = Some(page);
+            }
+        }
         if let Some(mut open) = self.state.open.pop_front() {
             match self.work_on(&mut open, now) {
                 Worked::Complete(result) => self.state.results.push_back((open.id, result)),
                 Worked::Probing => {}
                 // It goes to the end of the queue, so that a long search does not hold up the other queries.
-                Worked::Unfinished => return self.state.open.push_back(open),
+                Worked::Unfinished => self.state.open.push_back(open),
             }
         }
         if let Some((id, probed)) = self.shard.poll_probe(now) {
@@ -235,8 +248,12 @@ impl Queries<'_> {
                 })
             }
             Query::Unread { cursors } => {
-                let is_complete = self.count_unread(cursors, open);
-                Worked::complete_if(is_complete, || QueryResult::Unread(take(&mut open.unread)))
+                let is_complete = self.count_unread(|index| (&cursors[index]).into(), open);
+                Worked::complete_if(is_complete, || QueryResult::Unread(take(&mut open.unread.lags)))
+            }
+            Query::UnreadInLanes { cursors } => {
+                let is_complete = self.count_unread(|index| cursors[index].clone(), open);
+                Worked::complete_if(is_complete, || QueryResult::Unread(take(&mut open.unread.lags)))
             }
             Query::Estimate(request) => {
                 let is_complete = self.estimate(request, open);

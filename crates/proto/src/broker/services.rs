@@ -32,7 +32,7 @@ use crate::broker::log::topic_log::TopicLog;
 use crate::broker::log::values::Values;
 use crate::broker::mail::Outbox;
 use crate::broker::partition::{Partitions, PartitionsState};
-use crate::broker::subscription::{Observer, Subscriptions, SubscriptionsState};
+use crate::broker::subscription::{Observer, OwnReader, Subscriptions, SubscriptionsState};
 use crate::broker::trace::Trace;
 use crate::class::PartitionId;
 use crate::ids::ConnectionId;
@@ -151,7 +151,7 @@ impl ServicesState {
         subscriptions: &SubscriptionsState,
         turn: &Turn,
     ) -> Wake {
-        self.census.wake(logs, subscriptions.has_own_page(), turn)
+        self.census.wake(logs, subscriptions.has_own_page(OwnReader::Census), turn)
     }
 
     /// The backlogs that a census has not protected, since the start.

@@ -452,7 +452,7 @@ impl Shard {
             mqtt.wake(partitions.has_displaced(), turn),
             internal.wake(clients, services, &turn.config),
             api.wake(),
-            queries.wake(),
+            queries.wake(subscriptions),
         ])
     }
 

@@ -48,7 +48,7 @@ mod start;
 mod start_passes;
 mod unlisted;
 
-pub(crate) use catch_up::Unavailable;
+pub(crate) use catch_up::{OwnReader, Unavailable};
 pub(crate) use migration::Checked;
 pub use missed::Loss;
 pub(crate) use parts::{Part, partitions_of};
@@ -115,8 +115,8 @@ pub(crate) struct SubscriptionsState {
     matching: Vec<LogSlot>,
     broadcasts: Broadcasts,
     catch_ups: CatchUps,
-    /// The answer to [`Subscriptions::request_own_page`].
-    own_page: Option<Result<Box<Page>, Unavailable>>,
+    /// The answers to [`Subscriptions::request_own_page`], by [`OwnReader`].
+    own_pages: [Option<Result<Box<Page>, Unavailable>>; 2],
     progress: ProgressQueue,
     order_waits: OrderWaits,
     /// Subscriptions whose next page holds up other subscriptions of their client.
@@ -220,12 +220,15 @@ impl SubscriptionsState {
         self.migration.is_some()
     }
 
-    pub(crate) const fn has_own_page(&self) -> bool {
-        self.own_page.is_some()
+    pub(crate) const fn has_own_page(&self, reader: OwnReader) -> bool {
+        self.own_pages[reader as usize].is_some()
     }
 
-    pub(crate) const fn take_own_page(&mut self) -> Option<Result<Box<Page>, Unavailable>> {
-        self.own_page.take()
+    pub(crate) const fn take_own_page(
+        &mut self,
+        reader: OwnReader,
+    ) -> Option<Result<Box<Page>, Unavailable>> {
+        self.own_pages[reader as usize].take()
     }
 
     pub(crate) fn poll_loss(&mut self) -> Option<Loss> {

@@ -384,6 +384,21 @@ impl Logs {
         Some(PageRead { page, examined: examined + collected })
     }
 
+    /// As [`Logs::read_page`] without a replay, and without a search for losses. It needs no log of the filter.
+    pub(crate) fn find_page(
+        &mut self,
+        request: &PageRequest,
+        end: Offset,
+        step: u32,
+    ) -> PageRead<(LogSlot, u64)> {
+        self.partitions.entry(request.name.partition).or_default();
+        let listing = self.list_topics(&request.name, step as usize);
+        let page =
+            Page { to: request.after.offset, messages: Vec::new(), losses: Losses::default(), replay: None };
+        let read = self.collect(request, page, listing.matches.as_deref(), end, step as usize);
+        PageRead { examined: listing.examined + read.examined, ..read }
+    }
+
     /// Finds what the topics of a request have lost. `only_topic` is the log of a request without a wildcard,
     /// if there is one. `topics` is `None` for a wide filter, of which each call examines `step` more topics.
     fn find_losses(

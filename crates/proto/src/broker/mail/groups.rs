@@ -1,11 +1,11 @@
 //! [`GroupList`]: the members and the lag of consumer groups, as the result of a query.
 //!
 //! A shard with members counts the messages that they have not acknowledged. For the lanes that no member
-//! reads, the lag follows from the stored progress and the end of the partition, which other shards report.
+//! reads, a second query counts the messages after the stored progress.
 //!
 //! A *lane* is the part of a partition's messages that a group assigns to one member at a time.
 
-use super::lag::{Lag, PartLag};
+use super::lag::{Lag, LaneCursor, PartLag};
 use crate::broker::base::identity::ClientInfo;
 use crate::class::{ClassSet, GroupOrder, LaneId, PartitionId};
 use crate::ids::Replica;
@@ -18,6 +18,9 @@ use std::collections::BTreeMap;
 /// [`NAMED_ENTRIES`].
 const ENTRIES_MAX: usize = 16 * 1024;
 pub(crate) const NAMED_ENTRIES: usize = 16;
+
+/// The lanes without a member whose messages are counted. The lag of further ones is estimated from offsets.
+const COUNTED_LANES_MAX: usize = 2048;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct GroupList {
@@ -92,11 +95,39 @@ impl GroupList {
         self.is_truncated |= other.is_truncated;
     }
 
+    /// The lanes that no member reads and that may have unread messages.
+    fn idle_lanes(&self) -> impl Iterator<Item = (&GroupName, LaneId, Position)> {
+        let lanes = self.groups.iter().flat_map(|(name, row)| {
+            let idle = row.progress.iter().filter(|(lane, _)| !row.lags.contains_key(lane));
+            idle.map(move |(lane, progress)| (name, *lane, *progress))
+        });
+        lanes
+            .filter(|(_, lane, progress)| self.ends.get(&lane.partition) > Some(progress))
+            .take(COUNTED_LANES_MAX)
+    }
+
+    /// The cursors for [`super::query::Query::UnreadInLanes`].
+    #[must_use]
+    pub fn idle_cursors(&self) -> Vec<LaneCursor> {
+        self.idle_lanes()
+            .map(|(name, lane, position)| LaneCursor { text: name.topic.clone(), lane, position })
+            .collect()
+    }
+
+    /// Takes the result of the query with [`GroupList::idle_cursors`].
+    pub fn add_unread(&mut self, lags: &BTreeMap<u32, PartLag>) {
+        let lanes: Vec<_> = self.idle_lanes().map(|(name, lane, _)| (name.clone(), lane)).collect();
+        for (index, (name, lane)) in (0..).zip(lanes) {
+            let row = self.groups.get_mut(&name).expect("the group is listed");
+            row.lags.extend(lags.get(&index).map(|lag| (lane, *lag)));
+        }
+    }
+
     /// The lag of a group of this list over all its lanes. It is only an upper bound if some of it had to be
     /// estimated from offsets.
     #[must_use]
     pub fn lag(&self, group: &GroupRow, classes: Option<&ClassSet>) -> Lag {
-        // For a lane that no member reads, only its stored progress and the end of its partition are known.
+        // For a lane that was not counted, only its stored progress and the end of its partition are known.
         let unread = group.progress.iter().filter(|(lane, _)| !group.lags.contains_key(lane));
         let unread = unread.filter_map(|(lane, progress)| {
             Some((lane.partition, PartLag::new(0, *progress, *self.ends.get(&lane.partition)?)))

@@ -3,9 +3,11 @@
 //! Shards count what they can find quickly, and report the rest as a range of offsets. An offset is at most
 //! one message, although several lanes, or all children of a parent (G2), may have it in their ranges.
 
-use crate::class::{ClassSet, PartitionId};
+use super::sessions::StoredCursor;
+use crate::class::{ClassSet, Lane, LaneId, PartitionId};
 use multibeam_wire::Position;
 use serde::{Deserialize, Serialize};
+use smol_str::SmolStr;
 
 /// Messages that a group or a session has not acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -23,6 +25,24 @@ pub struct PartLag {
     unexamined: u64,
     /// The last of these.
     unexamined_to: Position,
+}
+
+/// The position up to which the messages of a topic or filter are read in one lane.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct LaneCursor {
+    pub(crate) text: SmolStr,
+    pub(crate) lane: LaneId,
+    pub(crate) position: Position,
+}
+
+impl From<&StoredCursor> for LaneCursor {
+    fn from(StoredCursor { text, partition, position }: &StoredCursor) -> Self {
+        Self {
+            text: text.clone(),
+            lane: LaneId { partition: *partition, lane: Lane::WHOLE },
+            position: *position,
+        }
+    }
 }
 
 impl PartLag {

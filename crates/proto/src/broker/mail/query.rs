@@ -2,7 +2,7 @@
 //! answers them.
 
 use super::groups::GroupList;
-use super::lag::PartLag;
+use super::lag::{LaneCursor, PartLag};
 use super::sessions::{SessionList, StoredCursor};
 use super::topics::{TopicList, TopicOrder};
 use crate::broker::base::identity::{ClientId, ClientInfo, ClientName, User};
@@ -92,6 +92,10 @@ pub enum Query {
     TopicSample {
         partition: PartitionId,
     },
+    /// As [`Query::Unread`], for the lanes of groups. It needs feature level 2.
+    UnreadInLanes {
+        cursors: Vec<LaneCursor>,
+    },
 }
 
 /// The result from one shard, or the merged results from several.
@@ -149,6 +153,7 @@ impl Query {
                 | Self::Subscriptions { .. }
                 | Self::StoredSessions { .. }
                 | Self::Unread { .. }
+                | Self::UnreadInLanes { .. }
                 | Self::Commits
                 | Self::Saves
                 | Self::TopicSample { .. }

@@ -27,6 +27,7 @@ use crate::broker::base::wake::Wake;
 use crate::broker::base::{LogSlot, Turn, work};
 use crate::broker::log::budgets::StoredBytes;
 use crate::broker::log::{Logs, TopicLogName};
+use crate::broker::subscription::OwnReader;
 use crate::class::ClassSet;
 use crate::time::Time;
 use backlogs::Backlogs;
@@ -270,8 +271,8 @@ impl Services<'_> {
         if backlogs.add_next(self.logs, self.turn) {
             return Phase::Reading(scan, backlogs);
         }
-        match scan.step(self.subscriptions.take_own_page(), self.turn) {
-            Scanned::Request(request) => self.subscriptions().request_own_page(request),
+        match scan.step(self.subscriptions.take_own_page(OwnReader::Census), self.turn) {
+            Scanned::Request(request) => self.subscriptions().request_own_page(OwnReader::Census, request),
             Scanned::Unavailable => self.state.census.paused_until = self.turn.now + RETRY,
             Scanned::Record(record) => {
                 self.turn.work += work::FRAME + work::of_parsed(record.body.len());

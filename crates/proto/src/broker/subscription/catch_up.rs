@@ -48,8 +48,15 @@ const CLIENT_PAGES_MAX: usize = 8;
 /// Pause before a request is repeated that no replica could serve.
 const RETRY: Duration = Duration::from_millis(50);
 
-/// The number of the request that the shard makes for itself. Those of subscriptions begin at 1.
-const OWN_REQUEST: u64 = 0;
+/// A part of the shard that reads pages without a subscription, one at a time.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum OwnReader {
+    Census,
+    Query,
+}
+
+/// The numbers of their requests. Those of subscriptions begin at 1.
+const OWN_REQUESTS: [u64; 2] = [0, u64::MAX];
 
 /// No replica can serve a page at the moment.
 #[derive(Clone, Copy, Debug)]
@@ -615,16 +622,16 @@ impl Subscriptions<'_> {
 
     /// Requests a page without a subscription. The answer has to be taken with
     /// [`take_own_page`](super::SubscriptionsState::take_own_page) before the next call.
-    pub(crate) fn request_own_page(&mut self, request: PageRequest) {
-        self.feeds().request_page(OWN_REQUEST, Box::new(request));
+    pub(crate) fn request_own_page(&mut self, reader: OwnReader, request: PageRequest) {
+        self.feeds().request_page(OWN_REQUESTS[reader as usize], Box::new(request));
     }
 
     /// Handles the answer to the request with this number. `page` is `None` if no replica could serve it, and
     /// the request is then repeated after a pause. Otherwise all subscriptions that wait for the page hold it
     /// and are woken, and older unsent pages may be dropped to make room.
     pub(crate) fn handle_page(&mut self, number: u64, page: Option<Box<Page>>) {
-        if number == OWN_REQUEST {
-            self.state.own_page = Some(page.ok_or(Unavailable));
+        if let Some(reader) = OWN_REQUESTS.iter().position(|own| *own == number) {
+            self.state.own_pages[reader] = Some(page.ok_or(Unavailable));
             return;
         }
         let catch_ups = &mut self.state.catch_ups;
