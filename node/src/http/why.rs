@@ -83,7 +83,13 @@ async fn ask(
 ) -> Result<(Report, Vec<NodeId>), Problem> {
     let query = Query::Why { client: ClientName::new(client), topic: topic.into(), last };
     match admin.cluster.ask(|reply| Request::Query(query, reply)).await.map_err(Problem::unavailable)? {
-        ClusterAnswer { result: Some(QueryResult::Why(report)), silent } => Ok((report, silent)),
+        ClusterAnswer { result: Some(QueryResult::Why(mut report)), silent } => {
+            let partition = admin.control.classes().map(|classes| classes.partition_of(topic));
+            for node in &silent {
+                report.note_silent_node(*node, partition.unwrap_or_default());
+            }
+            Ok((report, silent))
+        }
         ClusterAnswer { .. } => Err(Problem::no_node_answered()),
     }
 }

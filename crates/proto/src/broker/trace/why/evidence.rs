@@ -128,6 +128,13 @@ impl Report {
         }
     }
 
+    /// A member has not answered. At feature level 1 the report has no [`Coverage`] that would show that.
+    pub fn note_silent_node(&mut self, node: NodeId, partition: PartitionId) {
+        let unknown =
+            || Coverage { partition, reach_ms: 0, members: BTreeSet::new(), answered: BTreeSet::new() };
+        self.coverage.get_or_insert_with(|| Box::new(unknown())).members.insert(node);
+    }
+
     pub(crate) fn with_evidence(mut self, Evidence { coverage, spans }: Evidence) -> Self {
         let own = self.sessions.iter_mut().flat_map(|session| &mut session.spans);
         own.zip(spans).for_each(|(span, detail)| span.span_detail = detail);
