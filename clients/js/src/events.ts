@@ -61,7 +61,7 @@ export interface GapEvent {
   partition: string;
   /** The last position before the gap. */
   from: Position;
-  /** The last position inside the gap. */
+  /** The last position inside the gap. For a filter, retained messages inside an `uncertain` gap still follow. */
   to: Position;
   /**
    * Why the messages are missing:

@@ -101,7 +101,8 @@ class Gap:
 
     - "overflow": the messages are no longer retained.
     - "generation": the server lost them, for example in a restart.
-    - "uncertain": the topic was evicted, and may have had messages in this range.
+    - "uncertain": the topic was evicted, and may have had messages in this range. For a filter, the
+      retained messages inside the range still follow.
     - "conflated": a newer message replaced them.
     - "expired": their time to live has ended.
     - "silent": the client found a gap that the node did not report. This is a bug in the server.

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by a panic")]
 
 mod access;
+mod answers;
 mod bench;
 mod class_changes;
 mod class_files;

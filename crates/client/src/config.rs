@@ -98,7 +98,7 @@ impl Config {
         let compact = if self.compact { Features::COMPACT } else { Features::NONE };
         let receipts = if self.receipts { Features::RECEIPTS } else { Features::NONE };
         let token = if self.token.is_some() { Features::TOKEN } else { Features::NONE };
-        compact.with(receipts).with(Features::NODES).with(token)
+        compact.with(receipts).with(Features::NODES).with(Features::RANGES).with(token)
     }
 
     /// Moves every value outside its range to the nearest limit.

@@ -34,7 +34,8 @@ pub enum Event {
     /// A message.
     Message(Message),
     /// Messages after `from`, up to and including `to`, will not be delivered. For a filter, messages that it
-    /// matches may have been in this range, and none of them is retained.
+    /// matches may have been in this range. If the reason is *uncertain*, the retained ones among them still
+    /// follow, so resume from the cursor of the subscription and not from `to`.
     Gap {
         /// The partition with the gap.
         partition: PartitionId,

@@ -4,9 +4,9 @@ use crate::cursor::{Cursor, Start};
 use crate::error::HistoryError;
 use crate::event::{Event, GapReason, Message, Part, start_of};
 use crate::subscription::{Subscriber, Subscription};
+use multibeam_wire::TopicFilter;
 use multibeam_wire::limits::RECENT_MAX;
 use multibeam_wire::page::{self, Direction, Gap, Item, Limits, Source};
-use multibeam_wire::{Position, TopicFilter};
 use std::task::{Context, Poll};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -92,7 +92,7 @@ async fn try_read(
         if matches!(event, Event::Subscribed { .. }) {
             return Ok(None);
         }
-        page.handle_event(event)?;
+        page.handle_event(event, &subscription)?;
     }
     Ok(Some(page.finish()))
 }
@@ -126,13 +126,6 @@ fn poll_event(
     }
 }
 
-/// The bound in a partition that a split has added since the cursor was made, which the node reports as the
-/// head. Such a partition has the generation of its parent. One that has begun empty since then has a later
-/// one.
-fn inherited_bound(bound: &Cursor, part: &Part) -> Option<Position> {
-    bound.parts().any(|(_, position)| position.generation >= part.head.generation).then_some(part.head)
-}
-
 /// The error for an event that ends the reading.
 fn error_of(event: Option<Event>) -> HistoryError {
     match event {
@@ -148,6 +141,12 @@ struct Page {
     items: page::Page<SystemTime, Message, GapReason>,
 }
 
+impl From<multibeam_wire::GapReason> for GapReason {
+    fn from(reason: multibeam_wire::GapReason) -> Self {
+        Self::Reported(reason)
+    }
+}
+
 impl page::Reason for GapReason {
     fn severity(self) -> u8 {
         match self {
@@ -161,10 +160,12 @@ impl Page {
     fn new(range: &HistoryRange, limit: usize, has_one_partition: bool, parts: &[Part]) -> Self {
         let source = |part: &Part| {
             let source = Source::new(part.partition, part.from, part.head);
-            if let HistoryRange::Before(bound) = range {
-                source.up_to(bound.position_in(part.partition).or_else(|| inherited_bound(bound, part)))
-            } else {
-                source
+            let HistoryRange::Before(bound) = range else { return source };
+            match bound.position_in(part.partition) {
+                Some(bound) => source.up_to(bound),
+                None => {
+                    source.inheriting(bound.parts().map(|(_, position)| position).max().unwrap_or_default())
+                }
             }
         };
         let sources: Vec<Source> = parts.iter().map(source).collect();
@@ -177,7 +178,7 @@ impl Page {
         Self { has_one_partition, items: page::Page::new(direction, limits, &sources) }
     }
 
-    fn handle_event(&mut self, event: Event) -> Result<(), HistoryError> {
+    fn handle_event(&mut self, event: Event, subscription: &Subscription) -> Result<(), HistoryError> {
         // A topic may move to another partition, and its positions continue there.
         let only = self.items.reading().next().filter(|_| self.has_one_partition);
         match event {
@@ -187,7 +188,12 @@ impl Page {
                 self.items.add_message(partition, message.position, message.time, || (message, bytes));
             }
             Event::Gap { partition, from, to, reason } => {
-                self.items.add_gap(only.unwrap_or(partition), Gap { from, to, reason });
+                let reached = subscription.cursor().and_then(|cursor| cursor.position_in(partition));
+                self.items.add_gap(
+                    only.unwrap_or(partition),
+                    Gap { from, to, reason },
+                    reached.unwrap_or(to),
+                );
             }
             Event::Progress { partition, to } => self.items.add_progress(only.unwrap_or(partition), to),
             Event::Subscribed { .. } | Event::Unreachable { .. } | Event::Ended(_) => {
@@ -199,6 +205,7 @@ impl Page {
 
     fn finish(self) -> HistoryPage {
         let page = self.items.finish();
+        let page = if self.has_one_partition { page } else { page.with_ranges() };
         let events = page.items.into_iter().map(|(partition, item)| match item {
             Item::Message(message) => Event::Message(message),
             Item::Gap(Gap { from, to, reason }) => Event::Gap { partition, from, to, reason },

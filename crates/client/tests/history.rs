@@ -77,7 +77,13 @@ fn message(partition: u32, offset: u64, time_ms: u64, body: &[u8]) -> Payload<'_
 }
 
 fn gap(partition: u32, from: Position, to: Position) -> Payload<'static> {
-    Payload::Gap(Gap { channel: filter_channel(partition), from, to, reason: GapReason::Overflow })
+    Payload::Gap(Gap {
+        channel: filter_channel(partition),
+        from,
+        to,
+        reason: GapReason::Overflow,
+        through: None,
+    })
 }
 
 /// Answers one request from [`TIMES`], one partition after the other, each with a live message after its

@@ -5,6 +5,7 @@ mod bursts;
 mod generations;
 mod group_splits;
 mod lanes;
+mod ranges;
 mod replays;
 mod splits;
 
@@ -150,11 +151,11 @@ impl Subscriber {
                 }
                 Payload::Gap(gap) => {
                     assert_eq!(advance(gap.channel.0, gap.to), gap.from);
-                    self.gaps.push((gap.from.offset.0, gap.to.offset.0, gap.reason));
+                    self.gaps.push((gap.from.offset.0, gap.through.unwrap_or(gap.to.offset).0, gap.reason));
                 }
                 Payload::Progress(progress) => _ = advance(progress.channel.0, progress.to),
                 Payload::Error(refusal) => self.refusal = Some(refusal.code),
-                Payload::Ack | Payload::Heartbeat => {}
+                Payload::Ack | Payload::Heartbeat | Payload::GoAway(_) => {}
                 other => panic!("{other:?}"),
             }
         }

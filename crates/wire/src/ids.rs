@@ -82,6 +82,8 @@ impl Features {
     pub const TOKEN: Self = Self(8);
     /// Only in HELLO: the client follows a REJECT, at its retry-after time or to an address that it named.
     pub const RETURNING: Self = Self(16);
+    /// A GAP may stand for later holes, and a page of history may continue in a later generation.
+    pub const RANGES: Self = Self(32);
 
     /// All known features, with their names in documents and logs.
     pub const ALL: &[(Self, &str)] = &[
@@ -90,6 +92,7 @@ impl Features {
         (Self::NODES, "nodes"),
         (Self::TOKEN, "token"),
         (Self::RETURNING, "returning"),
+        (Self::RANGES, "ranges"),
     ];
 
     /// Whether all features of `other` are set.

@@ -6,7 +6,7 @@
 //! than its limits.
 
 use crate::limits::RECENT_MAX;
-use crate::{GapReason, Generation, PartitionId, Position};
+use crate::{GapReason, Generation, Offset, PartitionId, Position};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Which end of the history a page keeps.
@@ -41,29 +41,51 @@ pub struct Source {
     pub end: Position,
     /// The generation of the partition at the start.
     pub generation: Generation,
+    /// The generation of the bound, if the partition has lost messages between `end` and that bound.
+    lost_in: Option<Generation>,
 }
 
 impl Source {
     /// The range of a subscription that has started after `from`, while the partition ended at `head`.
     #[must_use]
     pub fn new(partition: PartitionId, from: Position, head: Position) -> Self {
-        Self { partition, from, end: head.max(from), generation: head.generation }
+        Self { partition, from, end: head.max(from), generation: head.generation, lost_in: None }
     }
 
-    /// Lets the range end at the position of a cursor. A partition that the cursor does not have was added
-    /// later, so it has no older messages.
+    /// Lets the range end at the position that a cursor has in this partition.
     #[must_use]
-    pub fn up_to(self, bound: Option<Position>) -> Self {
-        let bound = bound.unwrap_or(self.from);
+    pub fn up_to(self, bound: Position) -> Self {
+        if bound.generation < self.from.generation {
+            // The node has reported as the head how much of the range the present generation has kept.
+            let kept = self.or_exhausted();
+            return Self { lost_in: (kept.end.offset < bound.offset).then_some(bound.generation), ..kept };
+        }
         // The head of a lagging node may be before the bound. The subscription gets the rest when that node
         // has caught up.
         let end = if bound.generation == self.end.generation { bound } else { bound.min(self.end) };
         Self { end, ..self }
     }
+
+    /// For a partition that a cursor lacks, and whose part of the page the node has reported. `latest` is the
+    /// highest position in the cursor.
+    #[must_use]
+    pub fn inheriting(self, latest: Position) -> Self {
+        let is_restored = latest.generation < self.from.generation && self.from < self.end;
+        if is_restored { self.up_to(latest) } else { self.or_exhausted() }
+    }
+
+    /// If the node has nothing to replay, no later page has a message of the partition either.
+    fn or_exhausted(self) -> Self {
+        if self.from < self.end {
+            self
+        } else {
+            Self { end: Position { offset: Offset(0), ..self.end }, ..self }
+        }
+    }
 }
 
 /// The reason of a gap. A merged gap has the most severe reason of its parts, so that it never hides a loss.
-pub trait Reason: Copy {
+pub trait Reason: Copy + From<GapReason> + PartialEq {
     /// A higher number is more severe.
     fn severity(self) -> u8;
 }
@@ -122,6 +144,8 @@ pub struct Page<T, M, R> {
 struct Partition<T, M, R> {
     /// The last position that belongs to the page.
     end: Position,
+    /// The last item, which stands for [`Source::lost_in`].
+    lost: Option<Gap<R>>,
     items: VecDeque<Timed<T, M, R>>,
 }
 
@@ -147,6 +171,27 @@ pub struct Finished<M, R> {
     pub generation: Generation,
 }
 
+impl<M, R: Reason> Finished<M, R> {
+    /// Lets the first uncertain gap of each partition stand for the later ones, as it does for a filter.
+    #[must_use]
+    pub fn with_ranges(self) -> Self {
+        let mut items = Vec::with_capacity(self.items.len());
+        let mut first_gaps = BTreeMap::new();
+        for (id, item) in self.items {
+            if let Item::Gap(gap) = &item
+                && gap.reason == GapReason::Uncertain.into()
+                && let first = *first_gaps.entry((id, gap.to.generation)).or_insert(items.len())
+                && let Some((_, Item::Gap(first))) = items.get_mut(first)
+            {
+                first.to = first.to.max(gap.to);
+            } else {
+                items.push((id, item));
+            }
+        }
+        Self { items, ..self }
+    }
+}
+
 impl<T, M, R> Timed<T, M, R> {
     const fn is_gap(&self) -> bool {
         matches!(self.item, Item::Gap(_))
@@ -157,8 +202,12 @@ impl<T: Copy + Ord, M, R: Reason> Page<T, M, R> {
     /// An empty page that reads these partitions.
     #[must_use]
     pub fn new(direction: Direction, limits: Limits<T>, sources: &[Source]) -> Self {
-        let partition =
-            |source: &Source| (source.partition, Partition { end: source.end, items: VecDeque::new() });
+        let partition = |&Source { partition, end, lost_in, .. }: &Source| {
+            let reason = GapReason::Generation.into();
+            let lost =
+                lost_in.map(|generation| Gap { from: Position { generation, ..end }, to: end, reason });
+            (partition, Partition { end, lost, items: VecDeque::new() })
+        };
         let unread = sources.iter().filter(|source| source.from < source.end);
         Self {
             direction,
@@ -188,10 +237,11 @@ impl<T: Copy + Ord, M, R: Reason> Page<T, M, R> {
         self.reach(partition, reached);
     }
 
-    /// Adds the part of a gap that belongs to the page.
-    pub fn add_gap(&mut self, partition: PartitionId, gap: Gap<R>) {
+    /// Adds the part of a gap that belongs to the page. The partition has `reached` the end of the gap, unless
+    /// that has retained messages in it.
+    pub fn add_gap(&mut self, partition: PartitionId, gap: Gap<R>, reached: Position) {
         let is_forwards = self.direction == Direction::Forwards;
-        let Some(Partition { end, items }) = self.reach(partition, gap.to) else { return };
+        let Some(Partition { end, items, .. }) = self.reach(partition, reached) else { return };
         // A gap into a new generation ends after the messages that this has kept from the earlier one. That
         // is past the end of the page if the generation has begun since, or if the node is still catching up.
         // The page goes on to there, so that there is only one gap and no message comes twice.
@@ -203,7 +253,7 @@ impl<T: Copy + Ord, M, R: Reason> Page<T, M, R> {
         match items.back_mut() {
             // Further gaps in a row are merged, so that the limit of messages also limits the gaps.
             Some(Timed { item: Item::Gap(last), .. }) if is_third => {
-                last.to = to;
+                last.to = to.max(last.to);
                 last.reason = std::cmp::max_by_key(last.reason, gap.reason, |reason| reason.severity());
             }
             last => {
@@ -223,7 +273,7 @@ impl<T: Copy + Ord, M, R: Reason> Page<T, M, R> {
         make: impl FnOnce() -> (M, usize),
     ) {
         let is_too_old = time < self.limits.since;
-        let Some(Partition { end, items }) = self.reach(partition, position) else { return };
+        let Some(Partition { end, items, .. }) = self.reach(partition, position) else { return };
         if is_too_old || position > *end {
             return;
         }
@@ -254,7 +304,9 @@ impl<T: Copy + Ord, M, R: Reason> Page<T, M, R> {
             }
         }
         let mut items = Vec::new();
-        for (id, partition) in self.partitions {
+        for (id, mut partition) in self.partitions {
+            let time = partition.items.back().and_then(|last| last.time);
+            partition.items.extend(partition.lost.map(|gap| Timed { time, item: Item::Gap(gap) }));
             items.extend(partition.items.into_iter().map(|timed| (id, timed)));
         }
         items.sort_by_key(|(_, timed)| timed.time);
@@ -325,7 +377,7 @@ mod tests {
         let limits = Limits { since: 0, messages_max: 10, bytes_max: 100 };
         let source = Source::new(partition, from, head);
         let mut page = Page::<u64, (), _>::new(Direction::Forwards, limits, &[source]);
-        page.add_gap(partition, Gap { from, to: kept, reason: GapReason::Generation });
+        page.add_gap(partition, Gap { from, to: kept, reason: GapReason::Generation }, kept);
         assert_eq!(page.finish().next[&partition], kept);
     }
 }

@@ -209,8 +209,15 @@ fn parts_are_sorted_and_unique() {
 
 #[test]
 fn gap_is_not_empty() {
-    let gap =
-        |to| Payload::Gap(Gap { channel: ChannelId(1), from: POSITION, to, reason: GapReason::Expired });
+    let gap = |to| {
+        Payload::Gap(Gap {
+            channel: ChannelId(1),
+            from: POSITION,
+            to,
+            reason: GapReason::Expired,
+            through: None,
+        })
+    };
     assert!(encodes(gap(Position::new(1, 6))));
     assert!(encodes(gap(Position::new(2, 0))));
     assert!(!encodes(gap(POSITION)));

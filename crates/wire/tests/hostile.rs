@@ -549,7 +549,13 @@ fn invalid_payloads_are_rejected_by_field_and_offset() {
             b"\x01\x02\x01\x01\x05\x01",
         ),
         ("field reason at byte 5: unknown value 0", FrameType::Gap, ToClient, b"\x01\x01\x05\x01\x06\x00"),
-        ("field reason at byte 5: unknown value 6", FrameType::Gap, ToClient, b"\x01\x01\x05\x01\x06\x06"),
+        ("field reason at byte 5: unknown value 7", FrameType::Gap, ToClient, b"\x01\x01\x05\x01\x06\x07"),
+        (
+            "field through at byte 6: must be greater than the offset of to",
+            FrameType::Gap,
+            ToClient,
+            b"\x01\x01\x05\x01\x06\x06\x06",
+        ),
         ("field outcome at byte 2: unknown value 2", FrameType::Error, ToClient, b"\x01\x01\x02\x00"),
         (
             "field code at byte 1: 65536 exceeds the limit of 65535",

@@ -388,7 +388,9 @@ impl<'a> Bytes<'a> {
         let b = self.position();
         let (from, to) =
             if a == b { (Position::default(), Position::new(1, b.offset.0)) } else { (a.min(b), a.max(b)) };
-        Gap { channel, from, to, reason }
+        let through = Some(self.position().offset)
+            .filter(|through| reason == GapReason::Uncertain && *through > to.offset);
+        Gap { channel, from, to, reason, through }
     }
 
     fn refusal(&mut self) -> Refusal<'a> {

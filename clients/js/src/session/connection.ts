@@ -39,7 +39,7 @@ import type { Subscriptions } from "./subscriptions.js";
 import type { TokenTopics } from "./token-topics.js";
 import type { User } from "./user.js";
 
-const FEATURES = Feature.receipts | Feature.compact | Feature.nodes;
+const FEATURES = Feature.receipts | Feature.compact | Feature.nodes | Feature.ranges;
 
 /** Heartbeat intervals without input after which the connection to a silent node is closed in any case. */
 const SILENT_INTERVALS_MAX = 3;

@@ -5,7 +5,7 @@ import { SubscribeError } from "../errors.js";
 import type { GapEvent, HistoryPage, HistoryRange, StoredMessage, SubscribedEvent } from "../events.js";
 import { ReplayKind } from "../wire/client-frames.js";
 import { RECENT_MAX } from "../wire/limits.js";
-import { partitionNumber, Position } from "../wire/position.js";
+import { ORIGIN, partitionNumber, Position } from "../wire/position.js";
 import { Cursor } from "./cursor.js";
 import type { Stream } from "./stream.js";
 import { invalidSubscription, parseCursor, type Subscriptions } from "./subscriptions.js";
@@ -21,6 +21,8 @@ interface Scan {
   end: Position;
   /** Time of the last message, which also sorts the gaps after it. */
   timeMs: number;
+  /** The gap between `end` and the cursor, if a new generation has lost those messages. */
+  lost: GapEvent | undefined;
 }
 
 interface Item {
@@ -95,19 +97,23 @@ export class History {
   #begin({ parts, historySince }: SubscribedEvent): void {
     this.#historySince = historySince;
     for (const { partition, from, head } of parts) {
-      // A partition that the cursor lacks was added later. If a split has added it, it has the generation of its
-      // parent, and the node reports its bound as the head. Otherwise it has no older messages.
-      const isChild = this.#before?.parts().some(([, { generation }]) => generation >= head.generation);
-      const before =
-        this.#before && (this.#before.positionIn(partitionNumber(partition)) ?? (isChild ? head : from));
-      // The head of a lagging node may be before the bound. The node sends the rest when it has caught up.
-      const end =
-        before && (before.generation === head.generation || head.isAfter(before))
-          ? before
-          : from.isAfter(head)
-            ? from
-            : head;
-      this.#scans.set(this.#keyOf(partition), { end, timeMs: 0 });
+      let end = from.isAfter(head) ? from : head;
+      let lost: GapEvent | undefined;
+      const bound = this.#before?.positionIn(partitionNumber(partition));
+      if (bound && bound.generation >= from.generation) {
+        // The head of a lagging node may be before the bound. The node sends the rest when it has caught up.
+        if (bound.generation === end.generation || end.isAfter(bound)) end = bound;
+      } else if (this.#before) {
+        // The node reports as the head how much of the range a child or a later generation has.
+        if (!end.isAfter(from)) end = new Position(end.generation, 0n);
+        const latest = (a: Position, [, b]: [number, Position]) => (b.isAfter(a) ? b : a);
+        const { generation, offset } = bound ?? this.#before.parts().reduce(latest, ORIGIN);
+        if (generation < end.generation && end.offset < offset && (bound || end.offset)) {
+          const [{ topic }, kept] = [this.stream, new Position(generation, end.offset)];
+          lost = { type: "gap", topic, partition, from: kept, to: end, reason: "generation" };
+        }
+      }
+      this.#scans.set(this.#keyOf(partition), { end, timeMs: 0, lost });
     }
   }
 
@@ -154,6 +160,7 @@ export class History {
     const more = this.#hasMore || (this.#isBackwards && this.#messageCount === RECENT_MAX);
     const begun = new Set<Scan>();
     const events = [];
+    const ranges = new Map<Scan, GapEvent>();
     for (const { event, scan } of this.#items) {
       if (this.#isBackwards && !begun.has(scan)) {
         // A gap before the oldest message of its partition is reported by the next page, if there is one.
@@ -163,8 +170,18 @@ export class History {
           scan.end = positionBefore(event);
         }
       }
+      if (event.type === "gap" && event.reason === "uncertain" && this.stream.isFilter) {
+        // The first such gap of a partition stands for the later ones.
+        const first = ranges.get(scan);
+        if (first?.to.generation === event.to.generation) {
+          if (event.to.isAfter(first.to)) first.to = event.to;
+          continue;
+        }
+        ranges.set(scan, event);
+      }
       events.push(event);
     }
+    for (const { lost } of this.#scans.values()) if (lost) events.push(lost);
     const ends = [...this.#scans].map(([partition, { end }]): [number, Position] => [partition, end]);
     const cursor = this.stream.isFilter ? new Cursor(ends) : ends[0]![1];
     return { events, cursor: String(cursor), more, historySince: this.#historySince };

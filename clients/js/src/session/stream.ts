@@ -6,7 +6,7 @@ import type { SubscribeError } from "../errors.js";
 import type { GapEvent } from "../events.js";
 import { messageToJSON } from "../json.js";
 import { withMethods } from "../methods.js";
-import type { PartCursor, Replay, Start } from "../wire/client-frames.js";
+import { type PartCursor, type Replay, ReplayKind, type Start } from "../wire/client-frames.js";
 import { PARTITIONS_MAX } from "../wire/limits.js";
 import type { Delivery, Gap, Part } from "../wire/node-frames.js";
 import { ORIGIN, nameWithoutLane, Position } from "../wire/position.js";
@@ -189,13 +189,13 @@ export class Stream {
     this.#push({ event, update: [partition, position], release });
   }
 
-  handleGap({ from, to, reason }: Gap, partition: number, release: Release): void {
+  handleGap({ from, to, reason, through }: Gap, partition: number, release: Release): void {
     if (this.#isRepeated(partition, to)) return release();
     const cursor = this.received?.positionIn(partition);
     if (cursor?.isAfter(from) && to.isAfter(cursor)) from = cursor;
     // Another connection has reported the new generation, and the node has not said why the rest is missing.
     if (reason === "generation" && from.generation === to.generation) reason = "uncertain";
-    this.#pushGap(partition, from, to, reason, release);
+    this.#pushGap(partition, from, to, reason, release, through);
   }
 
   /** The node has ended the subscription, or another connection has to request it again. */
@@ -246,7 +246,10 @@ export class Stream {
     for (const { partition, from } of begun) {
       this.received ??= this.isFilter ? new Cursor([]) : Cursor.ofTopic(from);
       // A requested position stays even if the node begins later: the next message then reveals the gap.
-      if (this.received.positionIn(partition)) continue;
+      const requested = this.received.positionIn(partition);
+      // A page of history may begin in a later generation than its cursor.
+      const isPage = !this.#hasBegun && Array.isArray(this.#from) && this.#from[0] === ReplayKind.RECENT;
+      if (requested && !(isPage && from.isAfter(requested))) continue;
       const former = this.#former.get(partition);
       if (former) this.#tooOld.set(partition, former);
       this.received.advance(partition, former ?? from);
@@ -282,6 +285,7 @@ export class Stream {
     to: Position,
     reason: GapEvent["reason"],
     release?: Release,
+    through?: bigint,
   ): void {
     this.#context.stats[reason === "silent" ? "silentGaps" : "gapsReported"]++;
     this.received?.advance(partition, to);
@@ -290,7 +294,7 @@ export class Stream {
       topic: this.topic,
       partition: nameWithoutLane(partition),
       from,
-      to,
+      to: through ? new Position(to.generation, through) : to,
       reason,
     } as const;
     this.#push({ event, update: [partition, to], release });

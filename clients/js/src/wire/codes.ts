@@ -107,7 +107,14 @@ export enum GoAwayReason {
 /** The index is the number of the reason, minus 1. */
 export const GOAWAY_REASONS = ["drain", "isolated", "balance", "withdrawn"];
 
-export const Feature = { receipts: 1n, compact: 2n, nodes: 4n, token: 8n, returning: 16n } as const;
+export const Feature = {
+  receipts: 1n,
+  compact: 2n,
+  nodes: 4n,
+  token: 8n,
+  returning: 16n,
+  ranges: 32n,
+} as const;
 
 /** The name of an error code; `undefined` if this client is older than the code. */
 export function label(code: number | undefined): string | undefined {

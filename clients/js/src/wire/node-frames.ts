@@ -81,6 +81,8 @@ export interface Gap {
   from: Position;
   to: Position;
   reason: (typeof GAP_REASONS)[number];
+  /** The messages that are not delivered up to this offset may be lost too. */
+  through?: bigint;
 }
 
 /** A filter or a replay has no further message up to a position. */
@@ -155,7 +157,11 @@ function readFrame(type: FrameType, reader: Reader): NodeFrame {
     case FrameType.GAP: {
       const [channel, from, to] = [reader.number(), reader.position(), reader.position()];
       reader.check(to.isAfter(from), "empty range");
-      return { type, channel, from, to, reason: GAP_REASONS[reader.number(GAP_REASONS.length, 1) - 1]! };
+      const reason = GAP_REASONS[reader.number(GAP_REASONS.length + 1, 1) - 1];
+      if (reason) return { type, channel, from, to, reason };
+      const through = reader.u64();
+      reader.check(through > to.offset, "empty range");
+      return { type, channel, from, to, reason: "uncertain", through };
     }
     case FrameType.PROGRESS:
       return { type, channel: reader.number(), to: reader.position() };

@@ -103,6 +103,7 @@ export function parseNodeFrame(line: Line): NodeFrame {
         from: line.position("from")!,
         to: line.position("to")!,
         reason,
+        ...(line.field("through") && { through: BigInt(line.field("through")!) }),
       };
     }
     case FrameType.ERROR: {
@@ -209,6 +210,7 @@ function fieldsOf(frame: NodeFrame): Field[] {
         ]),
       ];
     case FrameType.GAP:
+      if (frame.through) return [frame.channel, frame.from, frame.to, GAP_REASONS.length + 1, frame.through];
       return [frame.channel, frame.from, frame.to, GAP_REASONS.indexOf(frame.reason) + 1];
     case FrameType.ERROR:
       return [frame.refSeq, frame.code, Number(frame.outcome === "unknown"), frame.detail];

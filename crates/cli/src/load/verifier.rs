@@ -219,7 +219,7 @@ mod tests {
         check(&mut chain, &delivery(1, &first)).unwrap();
         let from = Position::new(1, 20);
         let to = Position::new(1, 24);
-        chain.gap(&Gap { channel: CHANNEL, from, to, reason: GapReason::Overflow });
+        chain.gap(&Gap { channel: CHANNEL, from, to, reason: GapReason::Overflow, through: None });
         assert_eq!(chain.missing(4), (2, true));
         let fault = check(&mut chain, &delivery(4, &fourth));
         assert_eq!(fault, Err(Fault::Lost { topic: 5, expected: 2, found: 4, is_reported: true }));

@@ -201,8 +201,15 @@ impl Subscription {
             // Keep the requested positions, even if the node begins later: the next message then reveals the
             // gap.
             Some(received) => {
+                let is_page =
+                    self.replay.as_ref().is_some_and(|it| matches!(it.kind, wire::Replay::Recent(_)));
                 for (partition, from) in starts {
-                    if received.position_in(partition).is_none() {
+                    let position = received.position_in(partition);
+                    // A page of history may begin in a later generation than its cursor.
+                    if is_page && !self.subscribed_queued && position.is_some_and(|position| position < from)
+                    {
+                        received.advance(partition, from);
+                    } else if position.is_none() {
                         let former = self.former.get(&partition).copied();
                         self.too_old.extend(former.map(|position| (partition, position)));
                         received.advance(partition, former.unwrap_or(from));
@@ -358,7 +365,7 @@ impl Subscription {
         let event = Event::Gap {
             partition: self.shown(partition),
             from,
-            to: gap.to,
+            to: Position { offset: gap.through.unwrap_or(gap.to.offset), ..gap.to },
             reason: GapReason::Reported(reason),
         };
         self.receive(event, frame, partition, gap.to)

@@ -104,6 +104,7 @@ fn payload<'a>(line: &'a Line, lists: &'a Lists<'a>) -> Payload<'a> {
             from: line.position("from").unwrap(),
             to: line.position("to").unwrap(),
             reason: *GapReason::ALL.iter().find(|it| Some(it.label()) == line.field("reason")).unwrap(),
+            through: line.field("through").map(|_| Offset(line.number("through"))),
         }),
         "PROGRESS" => Payload::Progress(Progress {
             channel: ChannelId(line.number("channel")),

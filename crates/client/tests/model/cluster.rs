@@ -266,7 +266,13 @@ impl Link {
         let Some((offset, stored)) = subscriber.next(log) else { return };
         let (from, channel) = (subscriber.cursor, subscriber.channel);
         let payload = if gap {
-            Payload::Gap(Gap { channel, from: at(from), to: at(offset), reason: GapReason::Overflow })
+            Payload::Gap(Gap {
+                channel,
+                from: at(from),
+                to: at(offset),
+                reason: GapReason::Overflow,
+                through: None,
+            })
         } else {
             let Node { last_sent, acked_by_client, client_window, .. } = self.node;
             let in_flight = acked_by_client.distance(last_sent).cast_unsigned();

@@ -343,6 +343,7 @@ impl Session {
                     is_returning: false,
                     wants_receipts: true,
                     wants_nodes: false,
+                    knows_ranges: true,
                 };
                 // The caller finds the outcome in the phase of the client. A stalled client tries again when
                 // it is resumed.

@@ -289,7 +289,7 @@ impl<'a> Broker<'a> {
             self.services.join_group(id, subscription, request, name, topic, (GroupOrder::Unordered, kind))
         } else {
             // There is one part for each partition that the subscription reads.
-            let parts = self.services.subscriptions().parts(subscribe, cursors);
+            let parts = self.services.subscriptions().parts(id, subscribe, cursors);
             if matches!(parts, Err(ErrorCode::Offline)) && id.has_socket() {
                 // The client has seen later classes than this node. It would give up a subscription that is
                 // refused, but resumes it after a reconnect.

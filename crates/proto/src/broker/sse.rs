@@ -281,6 +281,7 @@ impl Sse<'_> {
             is_returning: false,
             wants_receipts: false,
             wants_nodes: false,
+            knows_ranges: true,
         };
         // A stalled client passes its request again. For a refused one, the close code makes the response.
         if let Err(Halted) = self.broker.connect(id, &credentials, SystemStart::None, now) {

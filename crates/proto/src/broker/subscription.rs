@@ -44,6 +44,7 @@ mod page_readers;
 mod parts;
 pub(crate) mod prefetch;
 mod progress;
+mod ranges;
 mod start;
 mod start_passes;
 mod unlisted;

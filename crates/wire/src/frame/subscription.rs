@@ -371,15 +371,24 @@ pub struct Gap {
     pub from: Position,
     pub to: Position,
     pub reason: GapReason,
+    /// The messages that are not delivered up to this offset, which is beyond `to`, may be lost too. It needs the
+    /// reason *uncertain*, and the feature *ranges*.
+    pub through: Option<Offset>,
 }
 
 impl Gap {
+    /// Takes the place of the reason in a gap with `through`.
+    const UNCERTAIN_RANGE: u64 = 6;
+
     pub(super) fn put<S: Sink>(&self, sink: &mut S) {
         assert!(self.from < self.to, "empty gap {}..{}", self.from, self.to);
         sink.varint(u64::from(self.channel.0));
         put_position(sink, self.from);
         put_position(sink, self.to);
-        sink.varint(self.reason.number());
+        let Some(through) = self.through else { return sink.varint(self.reason.number()) };
+        assert!(self.reason == GapReason::Uncertain && through > self.to.offset, "invalid range");
+        sink.varint(Self::UNCERTAIN_RANGE);
+        sink.varint(through.0);
     }
 
     pub(super) fn decode(reader: &mut Reader<'_>) -> Result<Self, Unreadable> {
@@ -390,7 +399,16 @@ impl Gap {
         if from >= to {
             return Err(reader.reject("to", at, Fault::Rule("must be greater than from")));
         }
-        Ok(Self { channel, from, to, reason: reader.choice("reason", GapReason::from_number)? })
+        let (reason, is_range) = reader.choice("reason", |number| match number {
+            Self::UNCERTAIN_RANGE => Some((GapReason::Uncertain, true)),
+            _ => Some((GapReason::from_number(number)?, false)),
+        })?;
+        let at = reader.offset();
+        let through = is_range.then(|| reader.varint("through").map(Offset)).transpose()?;
+        if through.is_some_and(|through| through <= to.offset) {
+            return Err(reader.reject("through", at, Fault::Rule("must be greater than the offset of to")));
+        }
+        Ok(Self { channel, from, to, reason, through })
     }
 }
 

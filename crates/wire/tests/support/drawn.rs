@@ -481,7 +481,9 @@ fn gap() -> BoxedStrategy<Drawn> {
                 to = Position::new(u64::MAX, u64::MAX);
             }
             let from = if from == to { Position::default() } else { from };
-            Payload::Gap(Gap { channel: ChannelId(channel), from, to, reason }).into()
+            let is_range = reason == GapReason::Uncertain && channel % 2 == 0;
+            let through = to.offset.0.checked_add(1 + u64::from(channel)).map(Offset).filter(|_| is_range);
+            Payload::Gap(Gap { channel: ChannelId(channel), from, to, reason, through }).into()
         })
         .boxed()
 }

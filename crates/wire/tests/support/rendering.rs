@@ -156,6 +156,9 @@ pub(crate) fn frame(frame: &Frame<'_>) -> String {
             line.plain("from", gap.from);
             line.plain("to", gap.to);
             line.plain("reason", gap.reason.label());
+            if let Some(through) = gap.through {
+                line.plain("through", through.0);
+            }
         }
         Payload::Error(refusal) => {
             line.plain("ref_seq", refusal.ref_seq.0);

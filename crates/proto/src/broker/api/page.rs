@@ -6,11 +6,10 @@ use crate::broker::mail::json_page::PageJson;
 use crate::broker::subscription::delivery::{Blocked, Offered, Sink};
 use crate::broker::subscription::lookahead::Gap;
 use crate::broker::subscription::outgoing::{CursorView, Outgoing};
-use crate::class::{ClassSet, Parent, PartitionId};
+use crate::class::PartitionId;
 use crate::http::{Event, Message, put, write_history_since};
 use multibeam_wire::page::{self, Direction, Item, Limits, Page, Source};
 use multibeam_wire::{self as wire, ErrorCode, GapReason, Position, SavedCursor, TopicFilter};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Its times are in milliseconds since 1970, and each message is kept as JSON.
@@ -21,17 +20,6 @@ pub(super) struct JsonPage {
 
 const fn partition_of(cursor: &CursorView<'_>) -> wire::PartitionId {
     wire::PartitionId(cursor.log.partition.number())
-}
-
-/// The bound of a partition in the cursor of a filter. A child that the cursor lacks inherits it (G6).
-fn bound_in(
-    partition: PartitionId,
-    bounds: &BTreeMap<wire::PartitionId, Position>,
-    classes: &ClassSet,
-) -> Option<Position> {
-    let own = |partition: PartitionId| bounds.get(&wire::PartitionId(partition.number())).copied();
-    let inherited = |parent: Parent| Some(own(parent.partition)?.min(parent.seal));
-    own(partition).or_else(|| classes.lineage(partition).find_map(inherited))
 }
 
 impl JsonPage {
@@ -46,10 +34,11 @@ impl JsonPage {
             // request that reads backwards.
             let source = Source::new(partition, started.from, started.head);
             sources.push(match &request.range {
-                HistoryRange::Before(SavedCursor::Topic(bound)) => source.up_to(Some(*bound)),
-                HistoryRange::Before(SavedCursor::Filter(bounds)) => {
-                    source.up_to(bound_in(cursor.log.partition, bounds, &out.turn().config.classes))
-                }
+                HistoryRange::Before(SavedCursor::Topic(bound)) => source.up_to(*bound),
+                HistoryRange::Before(SavedCursor::Filter(bounds)) => match bounds.get(&partition) {
+                    Some(bound) => source.up_to(*bound),
+                    None => source.inheriting(bounds.values().max().copied().unwrap_or_default()),
+                },
                 HistoryRange::Newest
                 | HistoryRange::Oldest
                 | HistoryRange::Since(_)
@@ -82,6 +71,7 @@ impl JsonPage {
     pub(super) fn finish(self, request: &HistoryRequest) -> PageJson {
         let topic = request.topic.as_str();
         let page = self.page.finish();
+        let page = if TopicFilter::has_wildcard(topic) { page.with_ranges() } else { page };
         let cursor = if TopicFilter::has_wildcard(topic) {
             SavedCursor::of_filter(page.next).ok()
         } else {
@@ -115,7 +105,11 @@ impl JsonPage {
 
 impl Sink for JsonPage {
     fn gap(&mut self, _from: &mut Outgoing<'_>, source: &CursorView<'_>, gap: Gap) -> Result<(), Blocked> {
-        self.page.add_gap(partition_of(source), page::Gap { from: gap.from, to: gap.to, reason: gap.reason });
+        self.page.add_gap(
+            partition_of(source),
+            page::Gap { from: gap.from, to: gap.through, reason: gap.reason },
+            gap.to,
+        );
         Ok(())
     }
 

@@ -44,6 +44,7 @@ impl Centrifuge<'_> {
             is_returning: false,
             wants_receipts: true,
             wants_nodes: false,
+            knows_ranges: false,
         };
         if let Err(Halted) = self.broker.connect(id, &credentials, SystemStart::None, now) {
             let refusal = self.close_reason(id, now);

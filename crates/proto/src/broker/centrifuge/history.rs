@@ -101,7 +101,7 @@ impl History {
             Range::Empty => (Direction::Forwards, nothing),
             Range::Oldest | Range::After(_) => (Direction::Forwards, all),
             Range::Newest => (Direction::Backwards, all),
-            Range::UpTo(end) => (Direction::Backwards, all.up_to(Some(end))),
+            Range::UpTo(end) => (Direction::Backwards, all.up_to(end)),
         };
         let limits = Limits { since: (), messages_max: self.limit as usize, bytes_max: PAGE_BYTES_MAX };
         self.reading = Some((started.head, Page::new(direction, limits, &[source])));
@@ -116,7 +116,7 @@ impl History {
     }
 
     pub(super) fn handle_gap(&mut self, gap: Gap) {
-        self.page().add_gap(PARTITION, page::Gap { from: gap.from, to: gap.to, reason: gap.reason });
+        self.page().add_gap(PARTITION, page::Gap { from: gap.from, to: gap.to, reason: gap.reason }, gap.to);
     }
 
     pub(super) fn handle_progress(&mut self, to: Position) {

@@ -73,6 +73,8 @@ pub(crate) struct Credentials<'a> {
     pub(crate) wants_receipts: bool,
     /// It wants to know the addresses of other nodes.
     pub(crate) wants_nodes: bool,
+    /// See [`Client::knows_ranges`](super::Client::knows_ranges).
+    pub(crate) knows_ranges: bool,
 }
 
 /// The sequence of retry-after times from which a refused client gets its own.
@@ -371,6 +373,7 @@ impl Clients<'_> {
         self.state.admission.returned += u64::from(credentials.is_returning);
         self.state.pending.remove(id.slot);
         client.requests.wants_receipts = credentials.wants_receipts;
+        client.knows_ranges = credentials.knows_ranges;
         client.requests.answer(Answer::Connected { names_nodes: credentials.wants_nodes });
         if client.authorization.is_some() {
             // This queues the answer that tells the client that its token is accepted.

@@ -122,6 +122,10 @@ pub(crate) struct Client {
     /// The next delivery does not fit into its window. The next acknowledgement clears this.
     pub(crate) is_blocked: bool,
     pub(crate) is_in_group: bool,
+    /// It was asked to move for the sake of balance, so its quiet cursors follow the progress of their logs.
+    pub(crate) is_leaving: bool,
+    /// It knows the feature *ranges*, or its protocol needs no such agreement.
+    pub(crate) knows_ranges: bool,
     pub(crate) abilities: Abilities,
     /// What its latency sample waits for. This saves other deliveries a look at the samples.
     pub(crate) tracing: Tracing,
@@ -155,6 +159,8 @@ impl Client {
             cursors: Cursors::default(),
             is_blocked: false,
             is_in_group: false,
+            is_leaving: false,
+            knows_ranges: false,
             abilities: Abilities::Full,
             tracing: Tracing::None,
             generation,

@@ -29,8 +29,9 @@ const SLOTS_EACH: u32 = 64;
 /// Replaces the number of a change for a client that was chosen to move for the sake of balance.
 const BALANCED: u8 = u8::MAX;
 
-/// No client leaves a draining node earlier, so that its quiet cursors are moved to the present first.
-const DRAIN_DELAY_MIN_MS: u32 = 100;
+/// No client leaves a working node earlier, so that its quiet cursors are moved to the present first. That may
+/// take a round trip to another node.
+const LEAVE_DELAY_MIN_MS: u32 = 200;
 
 /// Clients that move for the sake of balance do so within this time, after which others are asked.
 const BALANCE_SPREAD: Duration = Duration::from_secs(1);
@@ -126,7 +127,11 @@ impl Redirects {
         let key = u64::from(id.slot) << 32 ^ u64::from(id.generation) ^ turn.setup.seed;
         let retry_after_ms =
             u32::try_from((u128::from(mix(key)) * spread.as_millis()) >> 64).unwrap_or(u32::MAX);
-        let least_ms = if reason == GoAwayReason::Drain { DRAIN_DELAY_MIN_MS } else { 0 };
+        let least_ms = if matches!(reason, GoAwayReason::Drain | GoAwayReason::Balance) {
+            LEAVE_DELAY_MIN_MS
+        } else {
+            0
+        };
         Advice { reason, deadline, retry_after_ms: retry_after_ms.max(least_ms), addresses }
     }
 }
@@ -178,18 +183,18 @@ impl ClientsState {
     }
 
     /// Asks this many clients to use one of the nodes at these addresses, or without addresses any node that
-    /// their load balancer chooses. Clients are chosen round-robin.
-    pub(crate) fn balance(&mut self, clients: u32, to: Arc<[SmolStr]>) {
+    /// their load balancer chooses. Clients are chosen round-robin, and returned.
+    pub(crate) fn balance(&mut self, clients: u32, to: Arc<[SmolStr]>) -> Vec<ConnectionId> {
+        let mut chosen = Vec::new();
         // All clients are being asked to leave anyway.
         if self.redirects.all != Redirect::None {
-            return;
+            return chosen;
         }
         self.redirects.balance_to = to;
-        let mut left = clients;
         let slots = self.slots();
         // The search is bounded, because most slots may be empty and this runs within one turn.
         for _ in 0..slots.min(clients.saturating_mul(SLOTS_EACH).max(SLOTS_MIN)) {
-            if left == 0 {
+            if chosen.len() == clients as usize {
                 break;
             }
             let slot = (self.redirects.balanced_slot + 1) % slots;
@@ -198,15 +203,15 @@ impl ClientsState {
                 && client.phase == Phase::Open
                 && !self.redirects.is_owed(client)
             {
-                debug!(
-                    client = ?ConnectionId { slot, generation: client.generation },
-                    "asking a client to move for balance"
-                );
+                let id = ConnectionId { slot, generation: client.generation };
+                debug!(client = ?id, "asking a client to move for balance");
                 // This differs from every number of a change, so the client is owed a redirect now.
                 client.redirect_seen = BALANCED;
-                left -= 1;
+                client.is_leaving = true;
+                chosen.push(id);
                 self.touch(slot);
             }
         }
+        chosen
     }
 }

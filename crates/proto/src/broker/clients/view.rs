@@ -44,6 +44,10 @@ impl<'a> ClientView<'a> {
         self.config
     }
 
+    pub(crate) const fn knows_ranges(self) -> bool {
+        self.row.knows_ranges
+    }
+
     pub(crate) const fn phase(self) -> Phase {
         self.row.phase()
     }

@@ -100,6 +100,7 @@ impl Mqtt<'_> {
             is_returning: false,
             wants_receipts: false,
             wants_nodes: false,
+            knows_ranges: true,
         };
         // A client of MQTT gets no system subscription.
         self.broker.connect(id, &credentials, SystemStart::None, now)

@@ -382,7 +382,7 @@ impl<'a> Deliveries<'a> {
     /// one.
     fn report_gap(&mut self, from: &Outgoing<'_>, gap: Gap) -> Result<(), Waits> {
         let Some(qos) = self.connection.session.gap_qos() else { return Ok(()) };
-        if self.was_delivered(gap.to) && !self.may_lack_shared(gap, from.turn()) {
+        if self.was_delivered(gap.through) && !self.may_lack_shared(gap, from.turn()) {
             return Ok(());
         }
         let filter = &self.connection.session.subscriptions[self.source.index].filter;
@@ -394,7 +394,7 @@ impl<'a> Deliveries<'a> {
             topic: parent.unwrap_or(filter),
             partition: self.source.partition,
             from: gap.from,
-            to: gap.to,
+            to: gap.through,
             reason: gap.reason.label(),
         };
         let mut payload = Vec::new();
@@ -454,7 +454,7 @@ impl<'a> Deliveries<'a> {
         }
         if is_too_long {
             let to = message.position();
-            self.report_gap(from, Gap { from: to.previous(), to, reason: GapReason::Overflow })?;
+            self.report_gap(from, Gap::new(to.previous(), to, GapReason::Overflow))?;
             debug!(
                 client = ?from.id(),
                 partition = %self.source.partition,

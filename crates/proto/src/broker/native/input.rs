@@ -9,9 +9,9 @@ use crate::broker::clients::large_bodies::Upload;
 use crate::broker::clients::{ClientView, Credentials, Phase};
 use crate::broker::interface::Halted;
 use crate::broker::interface::socket::Received;
-use crate::class::PartitionId;
 use crate::ids::ConnectionId;
 use crate::time::Time;
+use multibeam_wire::limits::PARTITIONS_MAX;
 use multibeam_wire::{
     CloseCode, Cursor, Cursors, Features, Frame, Header, Hello, Incompatible, Payload, Publish, Rejection,
     Seq, Step, WindowUnit, flow,
@@ -192,24 +192,24 @@ impl Native<'_> {
         Ok(())
     }
 
-    /// Keeps cursors for the next SUBSCRIBE. Those of partitions that do not exist are dropped, so that the
-    /// list can't be longer than the subscription that it is for.
+    /// Keeps cursors for the next SUBSCRIBE. That includes those of partitions that do not exist any
+    /// more, because others may inherit them (G6).
     fn handle_cursors(&mut self, id: ConnectionId, cursors: &Cursors<'_>) {
         let kept = self.state.cursors.entry(id.slot).or_default();
         let turn = self.broker.turn();
-        // Ascending partitions across frames are what limits the list to one cursor for each partition.
         let first_and_previous = cursors.iter().next().zip(kept.last());
         if first_and_previous.is_some_and(|(first, previous)| first.partition <= previous.partition) {
             let detail = "CURSORS must be sorted by partition, each partition once".to_owned();
             return self.broker.close_with(id, CloseCode::BadPayload, detail);
         }
-        turn.work += cursors.iter().count() as u64;
+        let count = cursors.iter().count();
+        if kept.len() + count > PARTITIONS_MAX {
+            let detail = format!("CURSORS may have at most {PARTITIONS_MAX} partitions");
+            return self.broker.close_with(id, CloseCode::BadPayload, detail);
+        }
+        turn.work += count as u64;
         let before = charged_bytes(kept);
-        kept.extend(
-            cursors
-                .iter()
-                .filter(|cursor| turn.config.classes.contains(PartitionId::from_number(cursor.partition))),
-        );
+        kept.extend(cursors.iter());
         let after = charged_bytes(kept);
         self.broker.charge_buffers(id, before, after);
     }
@@ -256,6 +256,7 @@ impl Native<'_> {
             is_returning: hello.features.has(Features::RETURNING),
             wants_receipts: hello.features.has(Features::RECEIPTS),
             wants_nodes: hello.features.has(Features::NODES),
+            knows_ranges: hello.features.has(Features::RANGES),
         };
         // The session is changed only after this, because a HELLO that has to wait for admission is decoded
         // again.

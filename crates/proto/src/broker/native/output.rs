@@ -317,8 +317,9 @@ impl Sender<'_> {
 
     /// Stages a GAP. `is_joined` means that the next frame has to be sent with it.
     fn stage_gap(&self, sub: SubIndex, gap: lookahead::Gap, is_joined: bool, output: &mut OutputBuilder<'_>) {
-        let lookahead::Gap { from, to, reason } = gap;
-        let gap = Gap { channel: self.out.client().channel(sub), from, to, reason };
+        let lookahead::Gap { from, to, through, reason } = gap;
+        let through = (through > to).then_some(through.offset);
+        let gap = Gap { channel: self.out.client().channel(sub), from, to, reason, through };
         output.frame(&Payload::Gap(gap), Effect::Gap { sub, to, reason, is_joined });
     }
 

@@ -124,7 +124,7 @@ impl Shard {
                 // The clients of the HTTP API are told at once, and those with a socket in `advance_sweeps`.
                 self.broker().announce_to_api();
             }
-            ShardCommand::Balance { clients, to } => self.clients.balance(clients, to),
+            ShardCommand::Balance { clients, to } => self.subscriptions().balance(clients, to),
             ShardCommand::SpareCapacity(nodes) => self.clients.set_other_nodes(&nodes),
             ShardCommand::Counters(counters) => self.protocols.mqtt.set_counters(counters),
             // It only wakes the event loop, which then calls `configure`.

@@ -271,6 +271,7 @@ impl Nodes {
             is_returning: false,
             wants_receipts: false,
             wants_nodes: false,
+            knows_ranges: false,
         };
         let now = self.now;
         let shard = self.shard(node);

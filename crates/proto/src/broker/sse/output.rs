@@ -315,7 +315,7 @@ impl Sink for Events<'_> {
             topic: &source.log.text,
             partition: source.log.partition,
             from: gap.from,
-            to: gap.to,
+            to: gap.through,
             reason: gap.reason.label(),
         };
         write_event(event, self.out);

@@ -20,6 +20,7 @@
 use super::Subscriptions;
 use super::lookahead::Reads;
 use super::page_readers::PageReaders;
+use super::ranges::Ranges;
 use crate::broker::base::config::ShardConfig;
 use crate::broker::base::console::topic_for_log;
 use crate::broker::base::fair_queue::{FairQueue, UserKey};
@@ -28,13 +29,15 @@ use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, SubIndex, Turn, work};
 use crate::broker::clients::cursors::{Cursors, SubState};
 use crate::broker::log::losses::Losses;
-use crate::broker::log::pages::Replay;
+use crate::broker::log::pages::{Replay, ReplayKind};
+use crate::broker::log::seek::Seek;
 use crate::broker::log::topic_log::{Arrival, SubscriberRef, TopicLog};
 use crate::broker::log::{Page, PageRequest, TopicLogState};
 use crate::class::PartitionId;
 use crate::ids::{ConnectionId, TopicLogId};
 use crate::time::Time;
 use multibeam_wire::{Offset, Position};
+use std::cell::Cell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -101,6 +104,8 @@ pub(super) struct CatchUp {
     /// A gap that begins at the cursor, and goes on beyond the pages that were read so far. It is reported in
     /// one piece with a later page.
     open_gap: Losses,
+    /// `None` if each uncertain hole gets a gap. The output changes it while it reads the page.
+    pub(super) ranges: Cell<Option<Ranges>>,
     urgency: Urgency,
     phase: Phase,
 }
@@ -435,6 +440,7 @@ impl Subscriptions<'_> {
     /// topic log. The first request is queued here, and sent after the commits of the turn.
     pub(super) fn begin_catch_up(&mut self, subscriber: SubscriberRef, replay: Option<Replay>) {
         let id = self.clients.id(subscriber.client);
+        let knows_ranges = self.clients[subscriber.client].knows_ranges;
         let sub = &mut self.clients[subscriber.client].cursors[subscriber.sub];
         let SubState::Active { reads_pages, has_delivered, .. } = &mut sub.state else {
             unreachable!("a waiting subscription catches up")
@@ -456,6 +462,10 @@ impl Subscriptions<'_> {
         // is too slow.
         let began_at = if *has_delivered { Offset(0) } else { head };
         let reads_to = replay.map(|replay| replay.to).filter(|to| *to > head).unwrap_or_default();
+        // A page of history that is read backwards drops its first items, and would drop the gap with them.
+        let is_backwards =
+            replay.is_some_and(|replay| matches!(replay.kind, ReplayKind::Seek(Seek::Recent { .. })));
+        let ranges = (knows_ranges && log.filter && !is_backwards).then(|| Ranges::new(began_at));
         self.state.catch_ups.all.insert(
             subscriber,
             CatchUp {
@@ -464,6 +474,7 @@ impl Subscriptions<'_> {
                 began_at,
                 reads_to,
                 open_gap: Losses::default(),
+                ranges: Cell::new(ranges),
                 urgency: Urgency::Normal,
                 phase: Phase::Idle,
             },

@@ -254,6 +254,6 @@ impl<'a> Outgoing<'a> {
         let log = self.log(sub);
         let from = self.cursor(sub).position?;
         let to = log.position(log.prev(index)?);
-        (from < to).then_some(Gap { from, to, reason: GapReason::Conflated })
+        (from < to).then_some(Gap::new(from, to, GapReason::Conflated))
     }
 }

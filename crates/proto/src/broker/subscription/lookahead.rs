@@ -9,6 +9,7 @@
 
 use super::catch_up::HeldPage;
 use super::done::is_done;
+use super::ranges::Ranges;
 use crate::broker::log::losses::Done;
 use crate::broker::log::topic_log::{NextStep, TopicLog};
 use crate::class::{Class, Overflow, PartitionId};
@@ -46,6 +47,7 @@ pub(crate) struct Lookahead<'a> {
     pub(super) reads: Reads,
     /// The page that it reads. With [`Reads::Pages`], `None` means that the page has not arrived yet.
     pub(super) page: Option<&'a HeldPage>,
+    pub(super) ranges: Option<Ranges>,
     /// What the class says to do when messages are evicted before the client has got them.
     pub(super) overflow: Overflow,
     /// Whether the subscription has delivered since it began. A gap before that does not show that the client
@@ -85,7 +87,16 @@ pub(crate) enum Next {
 pub(crate) struct Gap {
     pub(crate) from: Position,
     pub(crate) to: Position,
+    /// The end of the range that the client is told of. It is beyond `to` if the gap stands for later holes
+    /// too, see [`Ranges`].
+    pub(crate) through: Position,
     pub(crate) reason: GapReason,
+}
+
+impl Gap {
+    pub(crate) const fn new(from: Position, to: Position, reason: GapReason) -> Self {
+        Self { from, to, through: to, reason }
+    }
 }
 
 /// Consecutive messages of a subscription. It has all that is needed to move the cursor without reading the
@@ -134,6 +145,17 @@ impl Lookahead<'_> {
         if expired.is_some() && self.page.is_some_and(|page| page.omits_messages) {
             return self.next_expired_alone();
         }
+        let mut range_end = None;
+        if let (Some((to, GapReason::Uncertain)), Some(ranges), Some(page)) =
+            (gap, &mut self.ranges, self.page)
+        {
+            if ranges.covers(to.offset) {
+                self.cursor = to;
+                return Next::Progress(to);
+            }
+            *ranges = ranges.after_gap(to.offset, page);
+            range_end = Some(Position { offset: ranges.told_to, ..to });
+        }
         let is_overflow = matches!(gap, Some((_, GapReason::Overflow)));
         if is_overflow && self.overflow == Overflow::Disconnect {
             if self.cursor > self.sent {
@@ -151,10 +173,15 @@ impl Lookahead<'_> {
         let is_skipped = self.may_skip() && !is_conflated && message.is_some_and(|index| self.skips(index));
         // If gaps come before a skipped message, they are returned alone, and the next call skips it.
         let message = message.filter(|_| !is_skipped);
-        let missing = gap.filter(|_| !is_conflated).map(|(to, reason)| Gap { from: self.cursor, to, reason });
+        let missing = gap.filter(|_| !is_conflated).map(|(to, reason)| Gap {
+            from: self.cursor,
+            to,
+            through: range_end.unwrap_or(to),
+            reason,
+        });
         // The expired messages follow the missing ones, so their gap begins where the first one ends.
         let expired_after = missing.map_or(self.cursor, |missing| missing.to);
-        let too_old = expired.map(|to| Gap { from: expired_after, to, reason: GapReason::Expired });
+        let too_old = expired.map(|to| Gap::new(expired_after, to, GapReason::Expired));
         let end_of_gaps = expired.or(gap.map(|(to, _)| to));
         self.cursor = end_of_gaps.unwrap_or(self.cursor);
         self.next_index = message.unwrap_or_else(|| self.log.index_after(self.cursor));
@@ -202,7 +229,7 @@ impl Lookahead<'_> {
         }
         self.cursor = to;
         Next::Deliver {
-            gaps: [None, Some(Gap { from, to, reason: GapReason::Expired })],
+            gaps: [None, Some(Gap::new(from, to, GapReason::Expired))],
             message: None,
             is_conflated: false,
         }

@@ -285,9 +285,11 @@ impl<'a> Outgoing<'a> {
         let log = self.log(index);
         let cursor = sub.cursor;
         let mut page = None;
+        let mut ranges = None;
         if reads_pages {
             let catch_up = self.catch_ups.get(self.subscriber(index));
             page = catch_up.page();
+            ranges = catch_up.ranges.get();
             // The stored index refers to the topic log, and not to the log of the page.
             next_index = log.index_after(cursor);
             // Messages that were gone before the subscription began do not show that the client is too slow.
@@ -298,9 +300,12 @@ impl<'a> Outgoing<'a> {
             log,
             reads: if reads_pages { Reads::Pages } else { Reads::of(log, class) },
             page,
+            ranges,
             overflow: class.overflow,
             has_delivered,
-            follows_progress: (!log.lane.is_whole() || self.redirects.is_draining())
+            follows_progress: (!log.lane.is_whole()
+                || self.client.is_leaving
+                || self.redirects.is_draining())
                 && self.unacknowledged() < LANE_PROGRESS_IN_FLIGHT_MAX,
             done: if self.client.is_in_group { self.done.after(self.subscriber(index), cursor) } else { &[] },
             sent: cursor,
@@ -479,6 +484,10 @@ impl<'a> Outgoing<'a> {
         self.record_gap(sub, to, reason);
         self.count(Stat::Gaps, 1);
         self.count(Stat::UncertainGaps, (reason == GapReason::Uncertain).into());
+        if let Some(page) = self.page(sub).filter(|_| reason == GapReason::Uncertain) {
+            let ranges = &self.catch_ups.get(self.subscriber(sub)).ranges;
+            ranges.set(ranges.get().map(|ranges| ranges.after_gap(to.offset, page)));
+        }
         self.charge_one(sub, to, NO_CREDIT);
         self.move_cursor(sub, to, self.log(sub).index_after(to));
         let reads_cache = reads_of(self.log(sub), self.turn) == Reads::Latest;
@@ -495,6 +504,17 @@ impl<'a> Outgoing<'a> {
     /// Moves a cursor to the position of a `Next::Progress` that was sent. It counts as a delivery without
     /// credit.
     pub(crate) fn progress_sent(&mut self, sub: SubIndex, to: Position) {
+        let catch_up = self.page(sub).map(|_| self.catch_ups.get(self.subscriber(sub)));
+        // The delivery history must not count a message as sent that an earlier gap stands for.
+        if catch_up.and_then(|catch_up| catch_up.ranges.get()).is_some_and(|ranges| ranges.covers(to.offset))
+        {
+            let from = self.client.cursors[sub].cursor;
+            self.trace.record_event(
+                self.id,
+                self.now,
+                Event::Gap { sub, from, to, reason: GapReason::Uncertain },
+            );
+        }
         self.charge(sub, to, NO_CREDIT, SentKind::Progress);
         // Unlike `move_cursor`, this leaves `has_delivered` as it is, because the client has got neither a
         // message nor a gap.

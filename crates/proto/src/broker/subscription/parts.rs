@@ -10,6 +10,7 @@ use crate::broker::feed::ends::CheckTicket;
 use crate::broker::log::TopicLogName;
 use crate::broker::log::pages::Replay;
 use crate::class::{ClassSet, Lane, PartitionId};
+use crate::ids::ConnectionId;
 use multibeam_wire::{
     Cursor, Cursors, ErrorCode, Offset, Position, Start, Subscribe, TopicFilter, TopicName,
 };
@@ -36,6 +37,8 @@ pub(super) struct Beginning {
     pub(super) requested: Option<RequestedReplay>,
     /// Its answer has the end of its replay in place of the head, or its start if it has no replay.
     pub(super) reports_replay_end: bool,
+    /// It reads history backwards, and so continues with what a later generation has kept (D21).
+    pub(super) is_older_page: bool,
     /// Set if it had started before a split, and waits for the second time.
     pub(super) continuation: Option<Box<Continuation>>,
     /// Tells which replies of the leader can refute its position. It is set when the cursor joins a log.
@@ -93,6 +96,17 @@ impl Part {
         part.beginning.reports_replay_end = matches!(kind, multibeam_wire::Replay::Values);
         part
     }
+
+    /// A part of a page of history that ends at the `replay_to` of `bound`, or is empty. Its answer has that end.
+    fn older_page(name: TopicLogName, kind: multibeam_wire::Replay, bound: Option<Cursor>) -> Self {
+        let mut part = match bound.filter(|bound| bound.replay_to > Some(Offset(0))) {
+            Some(bound) => Self::replaying(name, kind, Some(bound)),
+            None => Self::resuming(name, None, StartKind::New),
+        };
+        part.beginning.reports_replay_end = true;
+        part.beginning.is_older_page = true;
+        part
+    }
 }
 
 /// The partitions of a topic or filter.
@@ -115,6 +129,7 @@ impl Subscriptions<'_> {
     /// its positions in the new partitions, and get their messages again.
     pub(crate) fn parts(
         &self,
+        id: ConnectionId,
         subscribe: &Subscribe<'_>,
         earlier: &[Cursor],
     ) -> Result<Vec<Part>, ErrorCode> {
@@ -135,17 +150,31 @@ impl Subscriptions<'_> {
         let topic_log = self.logs.find_topic(subscribe.topic);
         let text =
             topic_log.map_or_else(|| SmolStr::new(subscribe.topic), |slot| self.logs[slot].text.clone());
+        // Such a request reads a page of history backwards, and has had none of it.
+        let is_older_page = matches!(subscribe.start, Start::Replay(multibeam_wire::Replay::Recent(_), _))
+            && self.clients[id.slot].knows_ranges
+            && !cursors.is_empty()
+            && cursors.values().all(|cursor| cursor.position.offset == Offset(0));
         let part = |partition: PartitionId| {
             let name = TopicLogName { text: text.clone(), partition, filter: is_filter, lane: Lane::WHOLE };
             // A topic has only one partition, so the number in its cursor does not matter.
             let own = if is_filter { cursors.get(&partition.number()) } else { cursors.values().next() };
             let inherit = || {
                 inherited_cursor(classes, partition, &cursors)
-                    .or_else(|| cursor_of_lost_children(partition, &cursors, self.turn))
+                    // This may repeat messages, but skips none.
+                    .or_else(|| {
+                        lost_children(partition, &cursors, self.turn).into_iter().min_by_key(|it| it.position)
+                    })
             };
             let inherited = if own.is_none() { inherit() } else { None };
             let saved = own.copied().or(inherited);
             let mut part = match subscribe.start {
+                Start::Replay(replay, _) if is_older_page && (is_filter || cursors.len() == 1) => {
+                    let children =
+                        if is_filter { lost_children(partition, &cursors, self.turn) } else { Vec::new() };
+                    let bounds = saved.into_iter().chain(children);
+                    Part::older_page(name, replay, bounds.max_by_key(|cursor| cursor.replay_to))
+                }
                 Start::Replay(replay, _) if is_filter || cursors.len() <= 1 => {
                     let mut part = Part::replaying(name, replay, saved);
                     // The client does not know which of its replays the child continues, or where that ends.
@@ -169,7 +198,7 @@ impl Subscriptions<'_> {
                 | Start::UnorderedGroup(_)
                 | Start::Replay(..) => return Err(ErrorCode::CursorMismatch),
             };
-            if inherited.is_some() {
+            if inherited.is_some() && part.start == StartKind::After {
                 part.start = StartKind::Inherited;
             }
             part.has_presence = subscribe.presence;
@@ -196,21 +225,21 @@ fn inherited_cursor(
     Some(Cursor { partition: child.number(), position: cursor.position, replay_to })
 }
 
-/// The cursor of a filter in a partition that a restore has brought back after a split had ended it, or in a
-/// new child of that. The cursor only has the lost children, and has passed all messages up to the lowest
-/// position in those.
+/// The cursors of a filter in the children that a partition, or its ancestor, has lost by a restore.
 ///
-/// The classes no longer know these children. But each has the generation of its parent, a later id, and the
-/// index of its parent modulo the number of parents. A partition that only looks like one lowers the result,
-/// which may repeat messages but skips none.
-fn cursor_of_lost_children(own: PartitionId, cursors: &BTreeMap<u32, Cursor>, turn: &Turn) -> Option<Cursor> {
+/// The classes no longer know these children, nor which topics each of them had. But each has the generation of
+/// its parent, a later id, and the index of its parent modulo the number of parents. The result may include a
+/// partition that only looks like one.
+fn lost_children(own: PartitionId, cursors: &BTreeMap<u32, Cursor>, turn: &Turn) -> Vec<Cursor> {
     let classes = &turn.config.classes;
-    let ancestors = &turn.routes().record(own).filter(|_| !cursors.is_empty())?.ancestors;
+    let ancestors = turn.routes().record(own).map(|record| &record.ancestors);
     // This spares the search for all partitions that were not restored.
-    ancestors.parent()?;
+    let Some(ancestors) = ancestors.filter(|it| !cursors.is_empty() && it.parent().is_some()) else {
+        return Vec::new();
+    };
     let layouts = || classes.switches_since(0).map(|switch| &switch.before).chain([classes.layout()]);
     let set_of = |partition: PartitionId| layouts().find_map(|layout| layout.set(partition.class));
-    let lowest = classes.sources_of(own).find_map(|(parent, _)| {
+    let children = classes.sources_of(own).find_map(|(parent, _)| {
         let parents = set_of(parent)?.settings.partitions;
         let is_child = |cursor: &&Cursor| {
             let partition = PartitionId::from_number(cursor.partition);
@@ -219,9 +248,11 @@ fn cursor_of_lost_children(own: PartitionId, cursors: &BTreeMap<u32, Cursor>, tu
                 && ancestors.common_offset(cursor.position.generation) > Offset(0)
                 && set_of(partition).is_none()
         };
-        cursors.values().filter(is_child).min_by_key(|cursor| cursor.position)
-    })?;
-    Some(Cursor { partition: own.number(), ..*lowest })
+        let children =
+            cursors.values().filter(is_child).map(|child| Cursor { partition: own.number(), ..*child });
+        Some(Vec::from_iter(children)).filter(|children| !children.is_empty())
+    });
+    children.unwrap_or_default()
 }
 
 /// Whether the cursors of a filter come from a node that has later classes. `partitions` are those of the

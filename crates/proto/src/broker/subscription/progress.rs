@@ -9,21 +9,23 @@
 //!   has missed nothing.
 //! * It tells a client that reads several logs in one order that a quiet log has no earlier message on its
 //!   way.
-//! * It moves the cursors of quiet subscriptions in memory to the present before their node stops. The next
-//!   node could not tell them that none of the topics which it has evicted since then was theirs.
+//! * It moves the cursors of quiet subscriptions in memory to the present before their client moves. The
+//!   next node could not tell them that none of the topics which it has evicted since then was theirs.
 
 use super::Subscriptions;
 use crate::broker::base::fair_queue::{FairQueue, UserKey};
 use crate::broker::base::wake::Wake;
-use crate::broker::base::{LogSlot, work};
+use crate::broker::base::{LogSlot, Turn, work};
 use crate::broker::log::TopicLogName;
-use crate::broker::log::topic_log::{Source, TopicLog};
+use crate::broker::log::topic_log::{Source, SubscriberRef, TopicLog};
 use crate::broker::mail::command::Redirect;
 use crate::class::is_internal;
-use crate::ids::TopicLogId;
+use crate::ids::{ConnectionId, TopicLogId};
 use crate::time::Time;
 use multibeam_wire::Position;
-use std::collections::VecDeque;
+use smol_str::SmolStr;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// The progress of a lane is announced at most this often, because each time costs a frame.
@@ -43,6 +45,15 @@ pub(super) struct ProgressQueue {
     paused_until: Time,
     /// The logs below this slot are still to be brought up to date, because the node is about to stop.
     unvisited: LogSlot,
+    /// The clients that were last asked to move for the sake of balance, until their cursors are in `leaving`.
+    unvisited_leavers: Vec<ConnectionId>,
+    /// Their cursors, by the logs whose progress they wait for.
+    leaving: BTreeMap<TopicLogId, Vec<SubscriberRef>>,
+}
+
+/// Whether a quiet cursor in a log could get a false gap on another node.
+fn needs_progress(log: &TopicLog, turn: &Turn) -> bool {
+    !log.subscribers.is_empty() && !turn.is_on_disk(log.partition.class) && !is_internal(&log.text)
 }
 
 impl ProgressQueue {
@@ -55,7 +66,7 @@ impl ProgressQueue {
         Wake::earliest([
             wanted,
             Wake::at(self.lanes.front().map(|(at, _)| *at)),
-            Wake::now_if(self.unvisited > 0),
+            Wake::now_if(self.unvisited > 0 || !self.unvisited_leavers.is_empty()),
         ])
     }
 
@@ -97,6 +108,32 @@ impl Subscriptions<'_> {
         self.state.progress.unvisited = if self.clients.is_draining() { self.logs.end() } else { 0 };
     }
 
+    /// Asks some clients to move to other nodes. Their subscriptions in memory get their progress.
+    pub(crate) fn balance(&mut self, clients: u32, to: Arc<[SmolStr]>) {
+        self.state.progress.unvisited_leavers = self.clients.balance(clients, to);
+        // The clients of the last request have left by now, or will not.
+        self.state.progress.leaving.clear();
+    }
+
+    fn visit_leavers(&mut self) {
+        let work_max = self.turn.end_of_share();
+        while self.turn.work < work_max
+            && let Some(id) = self.state.progress.unvisited_leavers.pop()
+        {
+            let cursors = self.clients.get(id).into_iter().flat_map(|client| client.cursors.iter());
+            for (sub, slot) in Vec::from_iter(cursors.map(|(index, sub)| (index, sub.log))) {
+                self.turn.work += work::MATCH;
+                if needs_progress(&self.logs[slot], self.turn) {
+                    let waiting = self.state.progress.leaving.entry(self.logs.id(slot)).or_default();
+                    waiting.push(SubscriberRef { client: id.slot, sub });
+                    self.want_progress(slot, UserKey::NONE);
+                    // The log may have its progress already.
+                    self.clients.wake_subscriber(SubscriberRef { client: id.slot, sub });
+                }
+            }
+        }
+    }
+
     fn visit_logs(&mut self) {
         let work_max = self.turn.end_of_share();
         while self.turn.work < work_max
@@ -104,12 +141,7 @@ impl Subscriptions<'_> {
         {
             self.state.progress.unvisited = slot;
             self.turn.work += work::MATCH;
-            let needs_progress = |log: &TopicLog| {
-                !log.subscribers.is_empty()
-                    && !self.turn.is_on_disk(log.partition.class)
-                    && !is_internal(&log.text)
-            };
-            if self.logs.at(slot).is_some_and(needs_progress) {
+            if self.logs.at(slot).is_some_and(|log| needs_progress(log, self.turn)) {
                 self.want_progress(slot, UserKey::NONE);
             }
         }
@@ -125,6 +157,7 @@ impl Subscriptions<'_> {
     /// Announces the progress that is due, within one share of the turn. A copy asks its source instead.
     pub(super) fn announce_progress(&mut self) {
         self.visit_logs();
+        self.visit_leavers();
         let now = self.turn.now;
         let work_max = self.turn.end_of_share();
         while self.turn.work < work_max
@@ -170,6 +203,11 @@ impl Subscriptions<'_> {
     fn advance_progress(&mut self, slot: LogSlot, to: Position) {
         let is_for_leavers = self.clients.is_draining() && to > self.logs[slot].passed();
         self.logs[slot].pass_to(to.offset);
+        for subscriber in self.state.progress.leaving.remove(&self.logs.id(slot)).into_iter().flatten() {
+            if self.clients.sub(subscriber).is_some() {
+                self.clients.wake_subscriber(subscriber);
+            }
+        }
         if self.logs[slot].lane.is_whole() && !is_for_leavers {
             // The log may have very many subscribers, and the few that wait for this have a timer.
             self.feeds().send_change(slot);

@@ -12,6 +12,7 @@
 //! *pages*, which are batches of retained messages that a replica builds on request.
 
 use super::catch_up::{is_before_log, reads_of};
+use super::early_logs::is_early;
 use super::lookahead::Reads;
 use super::parts::{Beginning, Continuation, Part};
 use super::{CURSOR_BYTES_MAX, SUBSCRIBER_BYTES, Subscriptions, is_exempt, shared_bytes};
@@ -453,9 +454,16 @@ impl Subscriptions<'_> {
         let mut sub = cursors[index];
         self.turn.work += self.logs.evict_sealed(sub.log) as u64;
         let log = &self.logs[sub.log];
-        let Beginning { requested, reports_replay_end, continuation, .. } =
+        let Beginning { requested, reports_replay_end, is_older_page, continuation, .. } =
             self.state.waiting.remove(&(sub.log, subscriber)).expect("a waiting cursor is listed");
         let continuation = continuation.as_deref().copied();
+        if is_older_page && sub.resumes_at().is_some_and(|end| end.generation < log.generation()) {
+            let kept = self.turn.routes().continued(log.partition, sub.cursor);
+            // Routes that are behind the log can't tell, and the client gets the gap for the generation instead.
+            if !is_early(log, self.turn) {
+                sub.cursor = if kept.generation == log.generation() { kept } else { log.position(Offset(0)) };
+            }
+        }
         // A replay with an end of its own has waited with its cursor at that end, and now goes back to where
         // it begins.
         let mut requested_end = None;

@@ -122,6 +122,7 @@ impl Sender<'_> {
         let welcome = Welcome {
             features: flag(output.compact, Features::COMPACT)
                 .with(flag(client.wants_receipts(), Features::RECEIPTS))
+                .with(flag(client.knows_ranges(), Features::RANGES))
                 .with(flag(names_nodes, Features::NODES))
                 .with(flag(client.authorization().is_some(), Features::TOKEN)),
             window_unit: self.session.unit,

@@ -69,6 +69,7 @@ fn subscription_to_new_messages_starts_after_the_restored_tail() {
         is_returning: false,
         wants_receipts: false,
         wants_nodes: false,
+        knows_ranges: false,
     };
     assert!(shard.broker().connect(id, &credentials, SystemStart::None, now).is_ok());
     shard.broker().subscribe(

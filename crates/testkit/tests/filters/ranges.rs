@@ -1,0 +1,67 @@
+//! P18: one uncertain range gives one gap, and a client that moves gets none.
+
+use super::{Subscriber, World, class};
+use crate::support::{hello, subscribe};
+use multibeam_proto::class::Overflow;
+use multibeam_proto::commands::ShardCommand;
+use multibeam_proto::shard::ShardConfig;
+use multibeam_proto::stats::Stat;
+use multibeam_testkit::{example_class_set, shard_config};
+use multibeam_wire::{Cursors, Features, GapReason, Hello, Payload, Start};
+use std::sync::Arc;
+
+fn world() -> World {
+    let classes = Arc::new(example_class_set(vec![class("a.>", 1, Overflow::Gap, 100)]));
+    World::with(ShardConfig { classes, topics_bytes_max: 64 << 10, ..shard_config() })
+}
+
+/// Publishes twenty times to `a.kept`, each time before so many one-time topics that most of those are evicted.
+fn flood(world: &mut World) {
+    for round in 0..20 {
+        world.publish(["a.kept"]);
+        world.publish((0..20).map(|number| format!("a.once-{round}-{number}")));
+    }
+    assert!(world.node.stat(Stat::TopicsEvicted) > 100);
+}
+
+#[test]
+fn filter_gets_one_gap_that_names_all_evicted_messages_and_then_the_retained_ones() {
+    let mut world = world();
+    let mut away = world.read("a.*", Start::New);
+    let cursors = Vec::from_iter(away.cursors.values().copied());
+    away.peer.send(&mut world.node, &Payload::bye(multibeam_wire::CloseCode::Normal));
+    flood(&mut world);
+    let start = Start::AfterEach(Cursors::new(&cursors));
+    let without_feature = world.read("a.*", start);
+    assert!(without_feature.gaps.len() > 5);
+
+    let Payload::Hello(plain) = hello() else { unreachable!() };
+    let mut peer = world.node.connect();
+    peer.send(&mut world.node, &Payload::Hello(Hello { features: Features::RANGES, ..plain }));
+    peer.receive(&mut world.node);
+    peer.raw.ack = None;
+    peer.send(&mut world.node, &subscribe(1, "a.*", start));
+    let mut reader = Subscriber { peer, ..Subscriber::new(&mut world.node, "a.*") };
+    reader.read(&mut world.node);
+    assert_eq!(reader.numbers(), without_feature.numbers());
+    let (_, last_lost, _) = without_feature.gaps.last().unwrap();
+    assert_eq!(reader.gaps, [(1, *last_lost, GapReason::Uncertain)]);
+}
+
+#[test]
+fn quiet_client_that_moves_for_balance_gets_no_gap_for_evicted_topics() {
+    for is_asked in [false, true] {
+        let mut world = world();
+        let mut quiet = world.read("*.quiet", Start::New);
+        flood(&mut world);
+        if is_asked {
+            world.node.command(ShardCommand::Balance { clients: 2, to: Arc::default() });
+        }
+        quiet.read(&mut world.node);
+        let mut cursors = Vec::from_iter(quiet.cursors.values().copied());
+        cursors.sort_by_key(|cursor| cursor.partition);
+        // The topic has no log yet, like on another node.
+        let moved = world.read("a.quiet", Start::After(cursors[0].position));
+        assert_eq!(moved.gaps.is_empty(), is_asked);
+    }
+}
