@@ -9,6 +9,7 @@ pub mod p10_recovery;
 pub mod p13_access;
 pub mod p14_production;
 pub mod p16_growth;
+pub mod p18_false_gaps;
 pub mod p1_sessions;
 pub mod p2_order;
 pub mod p3_gaps;
@@ -37,6 +38,7 @@ pub fn check(plan: &Plan, history: &[Entry], facts: &Facts) -> Vec<Failure> {
     failures.extend(p10_recovery::check(plan, history));
     failures.extend(p13_access::check(history));
     failures.extend(p16_growth::check(plan, history, facts));
+    failures.extend(p18_false_gaps::check(plan, history, facts));
     // It looks at the excuses that the others have used.
     failures.extend(p14_production::check(plan, history, facts));
     failures

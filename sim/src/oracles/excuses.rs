@@ -108,9 +108,9 @@ excuses! {
     permitted_by: "A change of the topic classes can remove a partition, and the cursor of a filter then \
         drops its position in that partition.";
 
-    /// A cursor lacks a partition, because that partition was removed.
+    /// A cursor lacks a partition, because that partition was removed. It excuses no gap.
     PartitionRemoved { partition: u32, period: Period },
-    oracles: "P3, P4", in_production: false,
+    oracles: "P4", in_production: false,
     permitted_by: "A change of the topic classes can remove a partition, and the cursor of a filter then \
         drops its position in that partition.";
 
@@ -132,6 +132,12 @@ excuses! {
     oracles: "P3", in_production: false,
     permitted_by: "When memory is short, a topic class or a user that holds more than an equal share of the \
         memory can lose the excess.";
+
+    /// A subscriber that was cut off gets one uncertain gap although it has missed nothing, because the partition
+    /// has evicted whole topics.
+    TopicsForgotten { partition: u32, period: Period },
+    oracles: "P18", in_production: true,
+    permitted_by: "When `topics_bytes_max` is full, a node may evict a whole topic that has no subscribers.";
 
     /// A message on disk is evicted although its class retains it, because a disk was crowded. It is not
     /// within the floor of that class.
@@ -295,6 +301,9 @@ impl Excuse {
             Self::BudgetFull { partition, period } => {
                 facts.holds(Fact::MessageBudgetFull { partition }, period)
                     || facts.holds(Fact::TopicBudgetFull { partition }, period)
+            }
+            Self::TopicsForgotten { partition, period } => {
+                facts.holds(Fact::TopicBudgetFull { partition }, period)
             }
             Self::Shortened { period } => facts.holds(Fact::DiskCrowded, period),
             Self::SyncDeferred { period } => facts.holds(Fact::StandaloneCrashed, period),

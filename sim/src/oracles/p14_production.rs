@@ -10,7 +10,6 @@ use crate::history::{ChannelEvent, DeviceEvent, End, Entry, Fact, Facts, Failure
 use crate::plan::{Interface, OverflowPlan, Plan, PlanKind};
 use multibeam_wire::{GapReason, Position};
 use std::collections::BTreeMap;
-use std::ops::Bound::{Excluded, Included};
 
 pub(crate) const ORACLE: &str = "P14";
 
@@ -34,27 +33,21 @@ fn find_loss(plan: &Plan, history: &[Entry], facts: &Facts) -> Option<String> {
 }
 
 fn is_loss(known: &Known<'_>, facts: &Facts, entry: &Entry) -> bool {
-    // A node that has evicted whole topics can't tell which filters they matched. The oracle for devices
-    // still wants each message.
-    if known.plan.is_aged
-        && matches!(entry.what, What::Device(DeviceEvent::Gap { reason: GapReason::Uncertain, .. }))
-    {
-        return false;
-    }
     if let What::Channel { topic, event: ChannelEvent::PageLost, .. } = entry.what {
         return has_all_messages(known, topic, entry.time_us);
     }
     let (What::Gap { subscription, partition, from, to, reason: Some(reason) }
     | What::Mqtt(MqttEvent::Gap { subscription, partition, from, to, reason })) = entry.what
     else {
-        return matches!(entry.what, What::Gap { reason: None, .. } | What::Device(DeviceEvent::Gap { .. }));
+        // P18 counts the uncertain gaps of devices, and their own oracle still wants each message.
+        return matches!(entry.what, What::Gap { reason: None, .. })
+            || matches!(entry.what, What::Device(DeviceEvent::Gap { reason, .. }) if reason != GapReason::Uncertain);
     };
     match reason {
         GapReason::Expired | GapReason::Conflated => false,
         // A purge has this reason too, and so may an expired or conflated message in a page of history.
         GapReason::Overflow | GapReason::Uncertain => {
-            let range = (Excluded((partition, from)), Included((partition, to.max(from))));
-            let mut skipped = known.by_position.range(range).map(|(_, message)| *message);
+            let mut skipped = known.missed(subscription, partition, from, to);
             skipped.any(|message| was_due(known, subscription, message, entry.time_us))
         }
         // A filter has no position in a class that has merged topics. P16 checks that they were unused.
@@ -85,16 +78,13 @@ fn is_memory_of_aged_plan_on_disk(plan: &Plan, partition: u32) -> bool {
         && partition == classes.partition_of("meters.event.1").number()
 }
 
-/// Whether a subscription has asked for a message of the workload, which was still meant to be delivered at
-/// this time.
+/// Whether a message of the workload was still meant to be delivered to a subscription at this time.
 fn was_due(known: &Known<'_>, subscription: usize, (publish, topic): MessageId, at_us: u64) -> bool {
     let planned = known.subscription(subscription);
-    let is_wanted = planned.is_none_or(|(_, target)| known.plan.wants(target, topic));
     // A failed recovery does not say whether its messages have expired.
     let lacks_reasons = planned.is_some_and(|(interface, _)| interface.is_centrifuge());
     let info = known.publishes.get(&publish);
-    is_wanted
-        && !(lacks_reasons && known.may_have_expired((publish, topic), at_us))
+    !(lacks_reasons && known.may_have_expired((publish, topic), at_us))
         && known.plan.class(topic).overflow != OverflowPlan::Conflate
         && !info.is_some_and(|info| may_have_expired(info.ttl_ms, info.invoked_us, at_us))
 }

@@ -11,6 +11,7 @@
 
 use super::Excuse;
 use super::mqtt::Publishes;
+use super::p3_gaps::is_range;
 use crate::history::{End, Entry, Fact, Facts, Failure, Period, Places, PublishId, What};
 use crate::plan::{Plan, Target};
 use multibeam_wire::Position;
@@ -88,8 +89,16 @@ impl<'a> Checker<'a> {
                     last.entry(*partition).or_insert(*position);
                 }
             }
-            What::Gap { subscription, partition, to, .. } => {
-                self.advance(*subscription, *partition, *to, "a gap up to")?;
+            &What::Gap { subscription, partition, from, to, reason } => {
+                let before = self.last.get(&subscription).and_then(|last| last.get(&partition)).copied();
+                self.advance(subscription, partition, to, "a gap up to")?;
+                if self.target_of.get(&subscription).is_some_and(|target| is_range(target, from, to, reason))
+                {
+                    self.last
+                        .entry(subscription)
+                        .or_default()
+                        .insert(partition, before.unwrap_or(from).max(from));
+                }
             }
             What::Progress { subscription, partition, to } => {
                 self.advance(*subscription, *partition, *to, "progress up to")?

@@ -40,6 +40,14 @@ pub fn check(plan: &Plan, history: &[Entry], facts: &Facts) -> Vec<Failure> {
     failures
 }
 
+/// Whether a gap names a range whose retained messages still follow, so that it leaves the position of its
+/// subscription open.
+pub(super) fn is_range(target: &Target, from: Position, to: Position, reason: Option<GapReason>) -> bool {
+    reason == Some(GapReason::Uncertain)
+        && !matches!(target, Target::Topic(_))
+        && from.generation == to.generation
+}
+
 /// Everything one subscription received.
 struct SubscriptionLog {
     /// Its number in the history.
@@ -97,6 +105,8 @@ struct Replays {
     begun: BTreeSet<(u32, usize)>,
     /// Partitions in which the subscription has had a gap.
     with_gap: BTreeSet<u32>,
+    /// The gaps so far for which [`is_range`] holds.
+    ranges: Vec<(u32, Position, Position)>,
     now_us: u64,
 }
 
@@ -108,7 +118,11 @@ impl Replays {
             self.of_partition.get(&partition).is_some_and(|(_, start)| *start == StartPlan::First);
         let lacks_gap =
             is_from_first && !self.with_gap.contains(&partition) && known.is_remembered(message, self.now_us);
-        !lacks_gap && self.may_omit(known, partition, position, message)
+        let is_in = |(of, from, to): &(u32, Position, Position)| {
+            *of == partition && *from < position && position <= *to
+        };
+        let is_reported = || self.ranges.iter().any(is_in) && known.may_be_gone(message, self.now_us);
+        (!lacks_gap && self.may_omit(known, partition, position, message)) || is_reported()
     }
 
     /// Whether a subscription to the topic of a message could have started after it.
@@ -262,9 +276,14 @@ impl SubscriptionLog {
                     if before < *from && !moved_from.contains(&before) {
                         self.nothing_between(known, &replays, *partition, before, *from)?;
                     }
-                    self.gap(known, &replays, *partition, before.max(*from), *to, *reason)?;
                     replays.with_gap.insert(*partition);
-                    last.insert(*partition, *to);
+                    if is_range(&self.target, *from, *to, *reason) {
+                        replays.ranges.push((*partition, *from, *to));
+                        last.insert(*partition, before.max(*from));
+                    } else {
+                        self.gap(known, &replays, *partition, before.max(*from), *to, *reason)?;
+                        last.insert(*partition, *to);
+                    }
                 }
                 Step::Message { topic, partition, position } => {
                     if let Some(last) = last.get(partition) {
@@ -372,6 +391,7 @@ impl SubscriptionLog {
     /// Checks that each message acknowledged during the subscription was received or is covered by a gap.
     fn acked(&self, known: &Known<'_>, last: &Places) -> Result<(), String> {
         let Some(served) = self.served.filter(|_| !self.over) else { return Ok(()) };
+        let end_us = self.steps.last().map_or(0, |received| received.time_us);
         for (message, invoked) in &known.acked {
             let wanted = known.plan.wants(&self.target, message.1);
             if !wanted || *invoked < served || self.got.contains(message) {
@@ -383,7 +403,8 @@ impl SubscriptionLog {
                 Some((partition, position)) => {
                     (last.get(partition).is_some_and(|last| last >= position)
                         && !self.began_after(*partition, *position))
-                        || (self.gap_covers(*partition, *position) && known.has_moved(*message, u64::MAX))
+                        || (self.gap_covers(*partition, *position)
+                            && (known.has_moved(*message, u64::MAX) || known.may_be_gone(*message, end_us)))
                         || self.gap_covers_undone_child(known, *partition, *position)
                 }
                 None => self

@@ -6,6 +6,7 @@ use crate::plan::{ClassChange, Interface, Plan, Target};
 use multibeam_testkit::core::ClassSet;
 use multibeam_wire::Position;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Included};
 use std::sync::Arc;
 
 /// A message: publish and topic. A publish with several keys makes one message per topic.
@@ -40,6 +41,8 @@ pub(in crate::oracles) struct Known<'a> {
     pub(in crate::oracles) repeated: BTreeSet<MessageId>,
     /// Acknowledged messages, with the index of the call in the history.
     pub(in crate::oracles) acked: Vec<(MessageId, usize)>,
+    /// The messages that each subscription has received.
+    received: BTreeSet<(usize, MessageId)>,
     pub(in crate::oracles) publishes: BTreeMap<PublishId, PublishInfo>,
     /// Publishes by topic, in the order of the calls.
     pub(in crate::oracles) of_topic: BTreeMap<usize, Vec<PublishId>>,
@@ -57,6 +60,7 @@ impl<'a> Known<'a> {
             first_seen_us: BTreeMap::new(),
             repeated: BTreeSet::new(),
             acked: Vec::new(),
+            received: BTreeSet::new(),
             publishes: BTreeMap::new(),
             of_topic: BTreeMap::new(),
         };
@@ -64,8 +68,13 @@ impl<'a> Known<'a> {
         for (at, entry) in history.iter().enumerate() {
             match &entry.what {
                 What::Delivered {
-                    topic: Some(topic), partition, position, publish: Some(publish), ..
+                    subscription,
+                    topic: Some(topic),
+                    partition,
+                    position,
+                    publish: Some(publish),
                 } => {
+                    known.received.insert((*subscription, (*publish, *topic)));
                     known.add((*publish, *topic), (*partition, *position));
                     known.first_seen_us.entry((*publish, *topic)).or_insert(entry.time_us);
                 }
@@ -95,6 +104,9 @@ impl<'a> Known<'a> {
                     for (topic, place) in topics.iter().zip(receipts) {
                         known.add((*publish, *topic), *place);
                     }
+                }
+                &What::Mqtt(MqttEvent::Received { subscription, topic, publish, .. }) => {
+                    known.received.insert((subscription, (publish, topic)));
                 }
                 What::Mqtt(MqttEvent::Repeated { publish }) => {
                     let Some((topics, _)) = calls.get(publish) else { continue };
@@ -136,6 +148,22 @@ impl<'a> Known<'a> {
         subscribers
             .flat_map(|it| it.subscriptions.iter().map(|plan| (it.client.interface, &plan.target)))
             .nth(centrifuge::planned(number))
+    }
+
+    /// The messages in the range of a gap that a subscription has asked for, and has never received.
+    pub(in crate::oracles) fn missed(
+        &self,
+        subscription: usize,
+        partition: u32,
+        from: Position,
+        to: Position,
+    ) -> impl Iterator<Item = MessageId> {
+        let planned = self.subscription(subscription);
+        let range = (Excluded((partition, from)), Included((partition, to.max(from))));
+        self.by_position.range(range).map(|(_, message)| *message).filter(move |message| {
+            planned.is_none_or(|(_, target)| self.plan.wants(target, message.1))
+                && !self.received.contains(&(subscription, *message))
+        })
     }
 
     /// The partition of a message. If no client has seen that, it is [that of its topic](Known::home_of).

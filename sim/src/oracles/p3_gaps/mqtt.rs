@@ -3,7 +3,7 @@
 //! its session begins anew.
 
 use super::known::{Known, MessageId};
-use super::{Replays, SubscriptionLog};
+use super::{Replays, SubscriptionLog, is_range};
 use crate::history::{End, Entry, MqttEvent, PublishId, What};
 use crate::plan::Target;
 use multibeam_wire::{GapReason, Position};
@@ -17,6 +17,8 @@ struct Session {
     served: Option<usize>,
     got: BTreeSet<MessageId>,
     gaps: Vec<Gap>,
+    /// The time of its last message or gap.
+    last_us: u64,
 }
 
 struct Gap {
@@ -29,6 +31,12 @@ struct Gap {
     reason: GapReason,
 }
 
+impl Gap {
+    fn is_range(&self, target: &Target) -> bool {
+        is_range(target, self.from, self.to, Some(self.reason))
+    }
+}
+
 /// Describes the first violation.
 pub(super) fn check(known: &Known<'_>, history: &[Entry]) -> Option<String> {
     let mut sessions = BTreeMap::<usize, Session>::new();
@@ -38,8 +46,13 @@ pub(super) fn check(known: &Known<'_>, history: &[Entry]) -> Option<String> {
         match *event {
             MqttEvent::Retained { publish } => _ = retained.insert(publish),
             MqttEvent::Subscribe { subscription, .. } => {
-                let session =
-                    Session { began_us: time_us, served: None, got: BTreeSet::new(), gaps: Vec::new() };
+                let session = Session {
+                    began_us: time_us,
+                    served: None,
+                    got: BTreeSet::new(),
+                    gaps: Vec::new(),
+                    last_us: time_us,
+                };
                 sessions.insert(subscription, session);
             }
             MqttEvent::Subscribed { subscription } => sessions.get_mut(&subscription)?.served = Some(index),
@@ -49,17 +62,14 @@ pub(super) fn check(known: &Known<'_>, history: &[Entry]) -> Option<String> {
                         "subscription {subscription} received {publish:?} as a retained message"
                     ));
                 }
-                sessions.get_mut(&subscription)?.got.insert((publish, topic));
+                let session = sessions.get_mut(&subscription)?;
+                session.got.insert((publish, topic));
+                session.last_us = time_us;
             }
             MqttEvent::Gap { subscription, partition, from, to, reason } => {
-                sessions.get_mut(&subscription)?.gaps.push(Gap {
-                    index,
-                    time_us,
-                    partition,
-                    from,
-                    to,
-                    reason,
-                });
+                let session = sessions.get_mut(&subscription)?;
+                session.last_us = time_us;
+                session.gaps.push(Gap { index, time_us, partition, from, to, reason });
             }
             MqttEvent::NewSession { .. } | MqttEvent::Repeated { .. } => {}
         }
@@ -87,7 +97,9 @@ impl Session {
         for &(message, invoked) in
             known.acked.iter().filter(|(message, _)| known.plan.wants(target, message.1))
         {
-            if invoked > served && !self.got.contains(&message) && !self.has_gap_for(known, message, invoked)
+            if invoked > served
+                && !self.got.contains(&message)
+                && !self.has_gap_for(known, target, message, invoked)
             {
                 let place = known.position_of.get(&message);
                 return Err(format!(
@@ -103,18 +115,22 @@ impl Session {
 
     fn check_reasons(&self, known: &Known<'_>, subscription: usize, target: &Target) -> Result<(), String> {
         let log = SubscriptionLog::new(subscription, target);
-        self.gaps.iter().try_for_each(|gap| {
+        // `has_gap_for` checks the messages that are missing from a range.
+        self.gaps.iter().filter(|gap| !gap.is_range(target)).try_for_each(|gap| {
             let replays = Replays { now_us: gap.time_us, ..Replays::default() };
             log.gap(known, &replays, gap.partition, gap.from, gap.to, Some(gap.reason))
         })
     }
 
-    fn has_gap_for(&self, known: &Known<'_>, message: MessageId, invoked: usize) -> bool {
+    fn has_gap_for(&self, known: &Known<'_>, target: &Target, message: MessageId, invoked: usize) -> bool {
         let place = known.position_of.get(&message).filter(|_| !known.repeated.contains(&message));
         self.gaps.iter().filter(|gap| gap.index > invoked).any(|gap| {
             place.is_none_or(|(partition, position)| {
                 let is_of_it = gap.partition == *partition || gap.from.generation < gap.to.generation;
-                is_of_it && gap.from < *position && *position <= gap.to
+                is_of_it
+                    && gap.from < *position
+                    && *position <= gap.to
+                    && (!gap.is_range(target) || known.may_be_gone(message, self.last_us))
             })
         })
     }

@@ -28,10 +28,7 @@ impl SubscriptionLog {
         if reason == GapReason::Generation && from.generation == to.generation {
             return Err(format!("received a gap for a new generation within one, from {from} to {to}"));
         }
-        // A restore can bring back a partition that was removed, when no cursor has a position in it any
-        // more.
         if let Some(kept) = goes_back_before(known, partition, from, to)
-            && !(Excuse::PartitionRemoved { partition, period: Period::until(now_us) }).applies(known.facts)
             && !(Excuse::SplitUndone { partition, period: Period::until(now_us) }).applies(known.facts)
         {
             return Err(format!("was sent back from {from} to {to}, although the log was kept up to {kept}"));
@@ -113,6 +110,11 @@ impl SubscriptionLog {
 }
 
 impl Known<'_> {
+    /// Whether a filter could rightly pass this message within an uncertain gap at that time.
+    pub(super) fn may_be_gone(&self, message: MessageId, now_us: u64) -> bool {
+        self.may_have_expired(message, now_us) || !self.is_retained_for_filter(message, now_us)
+    }
+
     /// Whether a gap for this message could rightly have the reason `expired` at that time.
     pub(in crate::oracles) fn may_have_expired(&self, message: MessageId, now_us: u64) -> bool {
         not_expired(self, message, now_us).is_none()
