@@ -185,15 +185,15 @@ test("history pages backwards over several partitions", OPTIONS, async (t) => {
 test("older page has nothing from a partition that has begun empty since", OPTIONS, async (t) => {
   const { client, node } = await connected(t);
   const page = client.history("a.*", { before: "0/0=1:2" });
-  await node.send(`${subscribed(1, 9)} channel=11 partition=1 from=2:1 head=2:1`);
-  await node.send("DATA channel=11 position=2:2 prev=1 topic=a.b", data(10, 2, 0, 20));
+  await node.send(`${subscribed(1, 9)} channel=11 partition=1 from=2:0 head=2:1`);
+  await node.send("DATA channel=11 position=2:1 topic=a.b", data(10, 2, 0, 20));
   assert.deepEqual(await summary(page), ["20", "0/0=1:1,0/1=2:0", false]);
 });
 
 test("older page continues with what a restore has kept", OPTIONS, async (t) => {
   const { client, node } = await connected(t);
   const page = client.history("a.b", { before: "1:5" });
-  await node.send("SUBSCRIBED subscription=1 channel=10 from=2:0 head=2:3");
+  await node.send("SUBSCRIBED subscription=1 channel=10 gap=yes from=2:0 head=2:3");
   await node.send("DATA channel=10 position=2:3 prev=0 time=30 body=30");
   assert.deepEqual(await summary(page), ["30 gap(1:3,2:3)", "2:2", false]);
 });

@@ -95,6 +95,7 @@ fn group_without_members_and_absent_session_show_their_real_lag() {
         wait_until("nothing waits for the group", || lags() == json!([[], 0, false, 1, false]));
         publish(&node, &["job.7.run", "open", "--count", "3000"]);
         publish(&node, &["job.7.log", "other"]);
+        publish(&node, &["job.7.run", "late", "--ttl", "1s"]);
         wait_until("the jobs wait", || lags() == json!([[], 3000, false, 3001, false]));
     }
 }

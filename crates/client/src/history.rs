@@ -161,12 +161,11 @@ impl Page {
         let source = |part: &Part| {
             let source = Source::new(part.partition, part.from, part.head);
             let HistoryRange::Before(bound) = range else { return source };
-            match bound.position_in(part.partition) {
-                Some(bound) => source.up_to(bound),
-                None => {
-                    source.inheriting(bound.parts().map(|(_, position)| position).max().unwrap_or_default())
-                }
-            }
+            source.before(
+                bound.position_in(part.partition),
+                bound.parts().map(|(_, position)| position),
+                part.gap,
+            )
         };
         let sources: Vec<Source> = parts.iter().map(source).collect();
         let direction = match range {

@@ -210,6 +210,9 @@ mutations! {
     // Answers to operators.
     /// `why` judges by the positions of subscriptions alone. It tests the oracle for its verdicts.
     WhyWithoutEvidence "why-without-evidence",
+    /// A filter gets a gap for each hole before any evicted topic, whatever its name. It tests the oracle
+    /// that counts false gaps.
+    GapsForAnyEvictedTopic "gaps-for-any-evicted-topic",
 
     // Changes of the classes.
     /// A cursor has no position in a child until it has read that. It tests that the oracles follow a

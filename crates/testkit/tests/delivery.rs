@@ -57,7 +57,7 @@ fn summary(peer: &mut Peer, node: &mut Node) -> Vec<String> {
         } else if frame.starts_with("Delivery") {
             Some(format!("d {}", field(&frame, "position")))
         } else if frame.starts_with("Gap") {
-            let reason = frame.rsplit("reason: ").next().unwrap().split(' ').next().unwrap().to_lowercase();
+            let reason = frame.rsplit("reason: ").next().unwrap().split(',').next().unwrap().to_lowercase();
             Some(format!("g {}..{} {reason}", field(&frame, "from"), field(&frame, "to")))
         } else {
             None

@@ -19,13 +19,15 @@ fn failure(script: &[u8]) -> Option<String> {
 
 /// States that need TLS, a disk, or other classes and budgets than those of scripts. The simulator reaches
 /// them.
-const SIMULATOR_ONLY_STATS: [Stat; 6] = [
+const SIMULATOR_ONLY_STATS: [Stat; 8] = [
     Stat::EvictedByAge,
     Stat::EvictedByBudget,
     Stat::TooSlow,
     Stat::TlsResumed,
     Stat::Pings,
     Stat::DiskPages,
+    Stat::MqttSessionPatches,
+    Stat::UncertainGaps,
 ];
 
 #[test]

@@ -52,35 +52,28 @@ impl Source {
         Self { partition, from, end: head.max(from), generation: head.generation, lost_in: None }
     }
 
-    /// Lets the range end at the position that a cursor has in this partition.
+    /// Lets the range end at a bound.
     #[must_use]
     pub fn up_to(self, bound: Position) -> Self {
-        if bound.generation < self.from.generation {
-            // The node has reported as the head how much of the range the present generation has kept.
-            let kept = self.or_exhausted();
-            return Self { lost_in: (kept.end.offset < bound.offset).then_some(bound.generation), ..kept };
-        }
         // The head of a lagging node may be before the bound. The subscription gets the rest when that node
         // has caught up.
         let end = if bound.generation == self.end.generation { bound } else { bound.min(self.end) };
         Self { end, ..self }
     }
 
-    /// For a partition that a cursor lacks, and whose part of the page the node has reported. `latest` is the
-    /// highest position in the cursor.
+    /// The range of a page before a cursor, which has the position `own` in this partition, and `all` these
+    /// positions. `has_gap` is that flag of the node's answer.
     #[must_use]
-    pub fn inheriting(self, latest: Position) -> Self {
-        let is_restored = latest.generation < self.from.generation && self.from < self.end;
-        if is_restored { self.up_to(latest) } else { self.or_exhausted() }
-    }
-
-    /// If the node has nothing to replay, no later page has a message of the partition either.
-    fn or_exhausted(self) -> Self {
-        if self.from < self.end {
-            self
-        } else {
-            Self { end: Position { offset: Offset(0), ..self.end }, ..self }
+    pub fn before(self, own: Option<Position>, all: impl Iterator<Item = Position>, has_gap: bool) -> Self {
+        if let Some(bound) = own.filter(|bound| bound.generation >= self.from.generation) {
+            return self.up_to(bound);
         }
+        // The node has reported as the head how much of the range a child or a later generation has. If that
+        // is nothing, no later page has a message of the partition either.
+        let end = if self.from < self.end { self.end } else { Position { offset: Offset(0), ..self.end } };
+        let earlier = all.filter(|position| position.generation < end.generation);
+        let lost = has_gap.then(|| own.or_else(|| earlier.max())).flatten();
+        Self { end, lost_in: lost.map(|bound| bound.generation), ..self }
     }
 }
 
@@ -237,8 +230,8 @@ impl<T: Copy + Ord, M, R: Reason> Page<T, M, R> {
         self.reach(partition, reached);
     }
 
-    /// Adds the part of a gap that belongs to the page. The partition has `reached` the end of the gap, unless
-    /// that has retained messages in it.
+    /// Adds the part of a gap that belongs to the page. The partition has `reached` the end of the gap,
+    /// unless that has retained messages in it.
     pub fn add_gap(&mut self, partition: PartitionId, gap: Gap<R>, reached: Position) {
         let is_forwards = self.direction == Direction::Forwards;
         let Some(Partition { end, items, .. }) = self.reach(partition, reached) else { return };

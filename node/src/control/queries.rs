@@ -60,13 +60,15 @@ impl<P: Platform> Queries<P> {
         // A node that is silent would hold up the second query too.
         if let Some(QueryResult::Groups(list)) = &mut answer.result
             && answer.silent.is_empty()
-            && self.base.metadata().feature_level() >= 2
+            && let metadata = self.base.metadata()
+            && metadata.feature_level() >= 2
+            && let Some(classes) = metadata.classes()
             && let cursors = list.idle_cursors()
             && !cursors.is_empty()
             && let Some(QueryResult::Unread(lags)) =
                 self.ask_all_shards(&Query::UnreadInLanes { cursors }).await.result
         {
-            list.add_unread(&lags);
+            list.add_unread(&lags, classes);
         }
         answer
     }

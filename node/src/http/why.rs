@@ -47,8 +47,8 @@ pub(super) async fn why(
     let sessions =
         if lines.iter().any(is_unsent) { stored_sessions(&admin, &client).await } else { Vec::new() };
     let describe = |line: &Line| {
-        let partition =
-            report.coverage.as_ref().map(|coverage| coverage.partition).filter(|_| is_unsent(line));
+        let coverage = report.coverage.as_ref().filter(|coverage| !coverage.expired.contains(&line.position));
+        let partition = coverage.map(|coverage| coverage.partition).filter(|_| is_unsent(line));
         let waiting =
             partition.and_then(|id| sessions.iter().find(|it| it.awaits(&topic, id, line.position)));
         let verdict = message(&report, line);

@@ -131,6 +131,7 @@ fn listed() -> Vec<Listed> {
     add(&[Mutation::CursorNotInherited, Mutation::SealedLeaderAppends], |plan| {
         Feature::ClassChanges.is_in(plan)
     });
+    add(&[Mutation::GapsForAnyEvictedTopic], |plan| plan.is_aged && Feature::Mqtt.is_in(plan));
     add(&[Mutation::WhyWithoutEvidence], |plan| plan.operator.contains(&Duty::Why));
     add(&[Mutation::ExcludedReturnsAtOnce], |plan| plan.lasting.iter().any(breaks_link));
     listed

@@ -133,8 +133,8 @@ excuses! {
     permitted_by: "When memory is short, a topic class or a user that holds more than an equal share of the \
         memory can lose the excess.";
 
-    /// A subscriber that was cut off gets one uncertain gap although it has missed nothing, because the partition
-    /// has evicted whole topics.
+    /// A subscriber that was cut off gets one uncertain gap although it has missed nothing, because the
+    /// partition has evicted whole topics.
     TopicsForgotten { partition: u32, period: Period },
     oracles: "P18", in_production: true,
     permitted_by: "When `topics_bytes_max` is full, a node may evict a whole topic that has no subscribers.";

@@ -1,8 +1,8 @@
-//! P18, a gap means something: counts the *false* gaps of a production plan, in which the subscriber has missed
-//! nothing.
+//! P18, a gap means something: counts the *false* gaps of a production plan, in which the subscriber has
+//! missed nothing.
 //!
-//! A node that has forgotten whole topics can't tell a subscriber that was away whether it has missed one. That
-//! excuses one uncertain gap in a partition for each time that the subscriber was cut off.
+//! A node that has forgotten whole topics can't tell a subscriber that was away whether it has missed one.
+//! That excuses one uncertain gap in a partition for each time that the subscriber was cut off.
 
 use super::Excuse;
 use super::p3_gaps::Known;
@@ -28,6 +28,7 @@ pub fn check(plan: &Plan, history: &[Entry], facts: &Facts) -> Vec<Failure> {
     let mut returns = BTreeMap::<Reader, usize>::new();
     let mut false_gaps = BTreeMap::<(Reader, u32), usize>::new();
     for Entry { time_us, what } in history {
+        #[expect(clippy::wildcard_enum_match_arm, reason = "only gaps and resumes matter")]
         let (reader, partition) = match *what {
             What::Subscribe { subscription, after: Some(_), .. } => {
                 *returns.entry(Reader::Subscription(subscription)).or_default() += 1;

@@ -352,7 +352,7 @@ export class Connection {
     } else if (frame.type === FrameType.PARTS) {
       this.#session.subscriptions.handleParts(frame.parts);
     } else if (frame.type === FrameType.SUBSCRIBED) {
-      this.#session.subscriptions.handleSubscribed(frame, generation);
+      this.#session.subscriptions.handleSubscribed(frame, generation, this.#has(Feature.ranges));
     } else if (frame.type === FrameType.AUTHORIZED) {
       if (!this.#has(Feature.token))
         throw new Violation(CloseCode.FEATURE_MISSING, "AUTHORIZED without a token");

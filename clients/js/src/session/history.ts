@@ -96,7 +96,7 @@ export class History {
 
   #begin({ parts, historySince }: SubscribedEvent): void {
     this.#historySince = historySince;
-    for (const { partition, from, head } of parts) {
+    for (const { partition, from, head, gap } of parts) {
       let end = from.isAfter(head) ? from : head;
       let lost: GapEvent | undefined;
       const bound = this.#before?.positionIn(partitionNumber(partition));
@@ -106,11 +106,18 @@ export class History {
       } else if (this.#before) {
         // The node reports as the head how much of the range a child or a later generation has.
         if (!end.isAfter(from)) end = new Position(end.generation, 0n);
+        const earlier = this.#before.parts().filter(([, { generation }]) => generation < end.generation);
         const latest = (a: Position, [, b]: [number, Position]) => (b.isAfter(a) ? b : a);
-        const { generation, offset } = bound ?? this.#before.parts().reduce(latest, ORIGIN);
-        if (generation < end.generation && end.offset < offset && (bound || end.offset)) {
-          const [{ topic }, kept] = [this.stream, new Position(generation, end.offset)];
-          lost = { type: "gap", topic, partition, from: kept, to: end, reason: "generation" };
+        if (gap && earlier.length > 0) {
+          const kept = new Position((bound ?? earlier.reduce(latest, ORIGIN)).generation, end.offset);
+          lost = {
+            type: "gap",
+            topic: this.stream.topic,
+            partition,
+            from: kept,
+            to: end,
+            reason: "generation",
+          };
         }
       }
       this.#scans.set(this.#keyOf(partition), { end, timeMs: 0, lost });

@@ -106,6 +106,18 @@ export class Stream {
     if (topic && !topicFault(topic) && (this.id === SYSTEM || matches(this.topic, topic))) return topic;
   }
 
+  /** A node without the feature *ranges* also replays a partition that began after the cursor of a page. */
+  limitPage(part: Part): Part {
+    const isOlder = ([, { generation }]: [number, Position]) => generation < part.from.generation;
+    return this.#isNewPage && this.received?.parts().every(isOlder)
+      ? { ...part, head: part.from, gap: false }
+      : part;
+  }
+
+  get #isNewPage(): boolean {
+    return !this.#hasBegun && Array.isArray(this.#from) && this.#from[0] === ReplayKind.RECENT;
+  }
+
   /** With `isComplete`, partitions without a part do not belong to the subscription any more. */
   handleSubscribed(parts: Part[], isComplete: boolean): void {
     this.hasRetried = false;
@@ -190,12 +202,14 @@ export class Stream {
   }
 
   handleGap({ from, to, reason, through }: Gap, partition: number, release: Release): void {
-    if (this.#isRepeated(partition, to)) return release();
+    const end = through ? new Position(to.generation, through) : to;
+    if (this.#isRepeated(partition, end)) return release();
     const cursor = this.received?.positionIn(partition);
-    if (cursor?.isAfter(from) && to.isAfter(cursor)) from = cursor;
+    if (cursor?.isAfter(from) && (this.group ? to : end).isAfter(cursor)) from = cursor;
+    if (from.isAfter(to)) to = from;
     // Another connection has reported the new generation, and the node has not said why the rest is missing.
     if (reason === "generation" && from.generation === to.generation) reason = "uncertain";
-    this.#pushGap(partition, from, to, reason, release, through);
+    this.#pushGap(partition, from, to, reason, release, end);
   }
 
   /** The node has ended the subscription, or another connection has to request it again. */
@@ -248,8 +262,7 @@ export class Stream {
       // A requested position stays even if the node begins later: the next message then reveals the gap.
       const requested = this.received.positionIn(partition);
       // A page of history may begin in a later generation than its cursor.
-      const isPage = !this.#hasBegun && Array.isArray(this.#from) && this.#from[0] === ReplayKind.RECENT;
-      if (requested && !(isPage && from.isAfter(requested))) continue;
+      if (requested && !(this.#isNewPage && from.isAfter(requested))) continue;
       const former = this.#former.get(partition);
       if (former) this.#tooOld.set(partition, former);
       this.received.advance(partition, former ?? from);
@@ -285,7 +298,7 @@ export class Stream {
     to: Position,
     reason: GapEvent["reason"],
     release?: Release,
-    through?: bigint,
+    end = to,
   ): void {
     this.#context.stats[reason === "silent" ? "silentGaps" : "gapsReported"]++;
     this.received?.advance(partition, to);
@@ -294,7 +307,7 @@ export class Stream {
       topic: this.topic,
       partition: nameWithoutLane(partition),
       from,
-      to: through ? new Position(to.generation, through) : to,
+      to: end,
       reason,
     } as const;
     this.#push({ event, update: [partition, to], release });

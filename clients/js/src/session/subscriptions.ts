@@ -188,7 +188,7 @@ export class Subscriptions {
   }
 
   /** The channels replace earlier ones of the subscription. `epoch` is the generation in WELCOME. */
-  handleSubscribed({ subscription, parts }: Subscribed, epoch: bigint): void {
+  handleSubscribed({ subscription, parts }: Subscribed, epoch: bigint, hasRanges: boolean): void {
     this.handleParts(parts);
     parts = this.#earlierParts.splice(0);
     // A node that is cut off may not know all partitions.
@@ -207,7 +207,7 @@ export class Subscriptions {
     if (!stream) return;
     stream.channels = channels;
     for (const { channel, partition } of parts) this.#channels.set(channel, { stream, partition });
-    stream.handleSubscribed(parts, isComplete);
+    stream.handleSubscribed(hasRanges ? parts : parts.map((part) => stream.limitPage(part)), isComplete);
     this.#checkBacklog(stream);
   }
 

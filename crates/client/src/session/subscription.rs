@@ -153,6 +153,21 @@ impl Subscription {
         }
     }
 
+    /// Whether it reads a page of history backwards, and has had no answer.
+    fn is_new_page(&self) -> bool {
+        !self.subscribed_queued
+            && self.replay.as_ref().is_some_and(|it| matches!(it.kind, wire::Replay::Recent(_)))
+    }
+
+    /// A node without the feature *ranges* also replays a partition that began after the cursor of a page.
+    pub(super) fn limit_page(&self, part: &mut wire::Part) {
+        let is_older =
+            |cursor: &Cursor| cursor.positions().all(|(_, own)| own.generation < part.from.generation);
+        if self.is_new_page() && self.received.as_ref().is_some_and(is_older) {
+            *part = wire::Part { head: part.from, gap: false, ..*part };
+        }
+    }
+
     /// Processes SUBSCRIBED. Returns whether an event was queued or the cursor lost a partition. With
     /// `is_complete`, other partitions do not belong to the subscription any more.
     pub(super) fn handle_subscribed(&mut self, parts: &[wire::Part], is_complete: bool) -> bool {
@@ -194,6 +209,7 @@ impl Subscription {
             replay.begin(&new, self.selector.has_one_partition());
         }
         let mut has_lost_partition = false;
+        let is_new_page = self.is_new_page();
         match &mut self.received {
             None => {
                 self.received = Cursor::of_positions(self.selector.has_one_partition(), starts.into_iter())
@@ -201,13 +217,10 @@ impl Subscription {
             // Keep the requested positions, even if the node begins later: the next message then reveals the
             // gap.
             Some(received) => {
-                let is_page =
-                    self.replay.as_ref().is_some_and(|it| matches!(it.kind, wire::Replay::Recent(_)));
                 for (partition, from) in starts {
                     let position = received.position_in(partition);
                     // A page of history may begin in a later generation than its cursor.
-                    if is_page && !self.subscribed_queued && position.is_some_and(|position| position < from)
-                    {
+                    if is_new_page && position.is_some_and(|position| position < from) {
                         received.advance(partition, from);
                     } else if position.is_none() {
                         let former = self.former.get(&partition).copied();
@@ -350,7 +363,8 @@ impl Subscription {
         stats: &mut ClientStats,
     ) -> bool {
         let cursor = self.cursor_to_check(partition, gap.to);
-        if cursor.is_some_and(|cursor| gap.to <= cursor) {
+        let through = Position { offset: gap.through.unwrap_or(gap.to.offset), ..gap.to };
+        if cursor.is_some_and(|cursor| through <= cursor) {
             let is_too_old = self.too_old.get(&partition).is_some_and(|last| gap.to <= *last);
             stats.duplicates_dropped += u64::from(!is_too_old);
             return false;
@@ -365,10 +379,10 @@ impl Subscription {
         let event = Event::Gap {
             partition: self.shown(partition),
             from,
-            to: Position { offset: gap.through.unwrap_or(gap.to.offset), ..gap.to },
+            to: through,
             reason: GapReason::Reported(reason),
         };
-        self.receive(event, frame, partition, gap.to)
+        self.receive(event, frame, partition, gap.to.max(from))
     }
 
     /// Moves the cursor past positions without a matching message. Returns whether an event was queued. Its

@@ -309,13 +309,14 @@ impl Subscriptions {
         &mut self,
         subscribed: &Subscribed<'_>,
         epoch: Generation,
+        has_ranges: bool,
         notices: &mut VecDeque<Notice>,
     ) -> Result<(), CloseCode> {
         // A node that is cut off may not know all partitions.
         let is_complete = epoch >= self.newest_epoch;
         self.newest_epoch = self.newest_epoch.max(epoch);
         self.handle_parts(&subscribed.parts)?;
-        let all = std::mem::take(&mut self.earlier_parts);
+        let mut all = std::mem::take(&mut self.earlier_parts);
         let parts = || all.iter();
         let channels: BTreeSet<_> = parts().map(|part| part.channel).collect();
         let partitions: BTreeSet<_> = parts().map(|part| part.partition).collect();
@@ -343,6 +344,9 @@ impl Subscriptions {
         self.channels.extend(parts().map(|part| (part.channel, (id, PartitionId(part.partition)))));
         subscription.has_retried = false;
         self.state_changes += 1;
+        if !has_ranges {
+            all.iter_mut().for_each(|part| subscription.limit_page(part));
+        }
         if subscription.handle_subscribed(&all, is_complete) {
             notices.push_back(Notice::Readable(id));
         }

@@ -174,7 +174,7 @@ impl Queries<'_> {
             let id = self.state.reading_for.take();
             // The query may have been answered without the page.
             if let Some(open) = self.state.open.iter_mut().find(|open| Some(open.id) == id) {
-                open.unread.page = Some(page);
+                open.unread.handle_page(page);
             }
         }
         if let Some(mut open) = self.state.open.pop_front() {

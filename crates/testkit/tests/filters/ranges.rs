@@ -15,7 +15,8 @@ fn world() -> World {
     World::with(ShardConfig { classes, topics_bytes_max: 64 << 10, ..shard_config() })
 }
 
-/// Publishes twenty times to `a.kept`, each time before so many one-time topics that most of those are evicted.
+/// Publishes twenty times to `a.kept`, each time before so many one-time topics that most of those are
+/// evicted.
 fn flood(world: &mut World) {
     for round in 0..20 {
         world.publish(["a.kept"]);
@@ -27,9 +28,8 @@ fn flood(world: &mut World) {
 #[test]
 fn filter_gets_one_gap_that_names_all_evicted_messages_and_then_the_retained_ones() {
     let mut world = world();
-    let mut away = world.read("a.*", Start::New);
-    let cursors = Vec::from_iter(away.cursors.values().copied());
-    away.peer.send(&mut world.node, &Payload::bye(multibeam_wire::CloseCode::Normal));
+    // A log of the filter itself would cache the messages.
+    let cursors = Vec::from_iter(world.read("a.*.other", Start::New).cursors.into_values());
     flood(&mut world);
     let start = Start::AfterEach(Cursors::new(&cursors));
     let without_feature = world.read("a.*", start);

@@ -371,8 +371,8 @@ pub struct Gap {
     pub from: Position,
     pub to: Position,
     pub reason: GapReason,
-    /// The messages that are not delivered up to this offset, which is beyond `to`, may be lost too. It needs the
-    /// reason *uncertain*, and the feature *ranges*.
+    /// The messages that are not delivered up to this offset, which is beyond `to`, may be lost too. It needs
+    /// the reason *uncertain*, and the feature *ranges*.
     pub through: Option<Offset>,
 }
 

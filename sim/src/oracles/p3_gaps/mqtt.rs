@@ -17,6 +17,8 @@ struct Session {
     served: Option<usize>,
     got: BTreeSet<MessageId>,
     gaps: Vec<Gap>,
+    /// Its messages with their times, in order.
+    deliveries: Vec<(u64, MessageId)>,
     /// The time of its last message or gap.
     last_us: u64,
 }
@@ -51,6 +53,7 @@ pub(super) fn check(known: &Known<'_>, history: &[Entry]) -> Option<String> {
                     served: None,
                     got: BTreeSet::new(),
                     gaps: Vec::new(),
+                    deliveries: Vec::new(),
                     last_us: time_us,
                 };
                 sessions.insert(subscription, session);
@@ -64,6 +67,7 @@ pub(super) fn check(known: &Known<'_>, history: &[Entry]) -> Option<String> {
                 }
                 let session = sessions.get_mut(&subscription)?;
                 session.got.insert((publish, topic));
+                session.deliveries.push((time_us, (publish, topic)));
                 session.last_us = time_us;
             }
             MqttEvent::Gap { subscription, partition, from, to, reason } => {
@@ -130,9 +134,21 @@ impl Session {
                 is_of_it
                     && gap.from < *position
                     && *position <= gap.to
-                    && (!gap.is_range(target) || known.may_be_gone(message, self.last_us))
+                    && (!gap.is_range(target)
+                        || known.may_be_gone(message, self.passed_us(known, gap, *position)))
             })
         })
+    }
+
+    /// When the subscription had passed a position in the range of a gap, at the latest.
+    fn passed_us(&self, known: &Known<'_>, gap: &Gap, position: Position) -> u64 {
+        let is_later = |message: &MessageId| {
+            let place = known.position_of.get(message).filter(|_| !known.repeated.contains(message));
+            place.is_some_and(|(partition, own)| *partition == gap.partition && *own > position)
+        };
+        let mut later =
+            self.deliveries.iter().filter(|(at_us, message)| *at_us >= gap.time_us && is_later(message));
+        later.next().map_or(self.last_us, |(at_us, _)| *at_us)
     }
 
     /// Whether a retained message was stored before the subscription began and was never lost, and the

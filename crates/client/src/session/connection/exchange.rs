@@ -249,7 +249,7 @@ impl Exchange {
             Payload::Subscribed(subscribed) => {
                 let epoch = self.established.map(|established| established.generation).unwrap_or_default();
                 return subscriptions
-                    .handle_subscribed(subscribed, epoch, notices)
+                    .handle_subscribed(subscribed, epoch, self.has(Features::RANGES), notices)
                     .map_err(|code| self.violation(code));
             }
             Payload::GoAway(go_away) => {

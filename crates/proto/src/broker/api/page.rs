@@ -34,11 +34,12 @@ impl JsonPage {
             // request that reads backwards.
             let source = Source::new(partition, started.from, started.head);
             sources.push(match &request.range {
-                HistoryRange::Before(SavedCursor::Topic(bound)) => source.up_to(*bound),
-                HistoryRange::Before(SavedCursor::Filter(bounds)) => match bounds.get(&partition) {
-                    Some(bound) => source.up_to(*bound),
-                    None => source.inheriting(bounds.values().max().copied().unwrap_or_default()),
-                },
+                HistoryRange::Before(SavedCursor::Topic(bound)) => {
+                    source.before(Some(*bound), [].into_iter(), started.has_gap)
+                }
+                HistoryRange::Before(SavedCursor::Filter(bounds)) => {
+                    source.before(bounds.get(&partition).copied(), bounds.values().copied(), started.has_gap)
+                }
                 HistoryRange::Newest
                 | HistoryRange::Oldest
                 | HistoryRange::Since(_)

@@ -5,8 +5,8 @@
 //! ```
 //!
 //! A patch has all changes since its *base*, which is the record as it was last written whole. It *applies*
-//! while the stored record has the tag of that base, and is *stale* afterwards. The two values are one record:
-//! its tag is that of the patch if that applies.
+//! while the stored record has the tag of that base, and is *stale* afterwards. The two values are one
+//! record: its tag is that of the patch if that applies.
 
 use crate::class::{PATCH_SUFFIX, SESSION_SUFFIX};
 use foldhash::fast::FixedState;
@@ -69,13 +69,13 @@ pub(crate) fn make(base: &[u8], record: &[u8]) -> Option<Vec<u8>> {
 
 fn pieces<'a>(base: &[u8], mut rest: &'a [u8]) -> Vec<Piece<'a>> {
     let mut blocks = HashMap::with_capacity_and_hasher(base.len() / BLOCK_BYTES, FixedState::default());
-    for (index, block) in base.chunks_exact(BLOCK_BYTES).enumerate() {
+    for (index, block) in base.as_chunks::<BLOCK_BYTES>().0.iter().enumerate() {
         blocks.entry(block).or_insert(index * BLOCK_BYTES);
     }
     let find = |(at, block)| Some((at, *blocks.get(block)?));
     let is_equal = |(first, second): &(&u8, &u8)| first == second;
     let mut pieces = Vec::new();
-    while let Some((at, from)) = rest.windows(BLOCK_BYTES).enumerate().find_map(find) {
+    while let Some((at, from)) = rest.array_windows::<BLOCK_BYTES>().enumerate().find_map(find) {
         let before = rest[..at].iter().rev().zip(base[..from].iter().rev()).take_while(is_equal).count();
         let after = rest[at..].iter().zip(&base[from..]).take_while(is_equal).count();
         pieces.push(Piece { added: &rest[..at - before], from: from - before, len: before + after });

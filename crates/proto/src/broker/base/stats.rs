@@ -155,7 +155,7 @@ stats! {
     /// Writes of the records of MQTT sessions.
     MqttSessionWrites "mqtt_session_writes" Count,
     /// The writes among these that had only the changes of a large record.
-    MqttSessionPatches "mqtt_session_patches" Count,
+    MqttSessionPatches "mqtt_session_patches" Rare,
     /// Wills of MQTT clients that were published.
     MqttWills "mqtt_wills" Count,
     /// Wills that were not published, because the token was revoked or no space for the message became free
@@ -226,7 +226,7 @@ stats! {
     MessagesLost "messages_lost" Count,
     /// Gaps with the reason `uncertain`. The node has evicted whole topics, and does not know whether the
     /// subscriber has missed anything.
-    UncertainGaps "uncertain_gaps" Count,
+    UncertainGaps "uncertain_gaps" Rare,
     /// Times that a shard has read all stored sessions and groups, to learn which of its messages in memory
     /// they still need.
     Censuses "censuses" Count,

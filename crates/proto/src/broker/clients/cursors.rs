@@ -50,9 +50,17 @@ pub(crate) enum SubState {
         has_delivered: bool,
         /// It catches up by pages instead of reading its topic log.
         reads_pages: bool,
-        /// Its answer has the end of its replay in place of the head of its log.
-        reports_replay_end: bool,
+        reports: Reported,
     },
+}
+
+/// What the answer to a subscription has as the head of a partition.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Reported {
+    Head,
+    ReplayEnd,
+    /// The replay ends before the requested offset, because a new generation has lost the rest.
+    ShortenedReplayEnd,
 }
 
 /// A subscription that waits for the state of its topic log.
@@ -249,16 +257,11 @@ impl Cursors {
         channel: ChannelId,
         cursor: Position,
         next_index: u64,
-        reports_replay_end: bool,
+        reports: Reported,
     ) {
         self[index].cursor = cursor;
-        self[index].state = SubState::Active {
-            channel,
-            next_index,
-            has_delivered: false,
-            reads_pages: false,
-            reports_replay_end,
-        };
+        self[index].state =
+            SubState::Active { channel, next_index, has_delivered: false, reads_pages: false, reports };
     }
 
     /// Removes a subscription, also from the queue, and returns it. The caller removes it from its topic log.
@@ -362,7 +365,7 @@ mod tests {
                         let sub = Sub::new(SubscriptionId(1), index, 0, Position::default(), waiting);
                         let at = subs.add(0, sub);
                         prop_assert_eq!(Some(at), (0..).find(|at| !taken.contains(at)));
-                        subs.start(at, subs.free_channels(&[at])[0], Position::default(), 0, false);
+                        subs.start(at, subs.free_channels(&[at])[0], Position::default(), 0, Reported::Head);
                         taken.insert(at);
                     }
                     _ if !taken.contains(&index) => prop_assert!(subs.at(index).is_none()),

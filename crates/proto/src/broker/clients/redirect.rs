@@ -29,8 +29,8 @@ const SLOTS_EACH: u32 = 64;
 /// Replaces the number of a change for a client that was chosen to move for the sake of balance.
 const BALANCED: u8 = u8::MAX;
 
-/// No client leaves a working node earlier, so that its quiet cursors are moved to the present first. That may
-/// take a round trip to another node.
+/// No client leaves a working node earlier, so that its quiet cursors are moved to the present first. That
+/// may take a round trip to another node.
 const LEAVE_DELAY_MIN_MS: u32 = 200;
 
 /// Clients that move for the sake of balance do so within this time, after which others are asked.

@@ -3,6 +3,7 @@
 //! Their names can't be kept, but most come from a few families, such as `reply.*`. A filter that matches
 //! none of those has lost nothing, and needs no gap.
 
+use crate::mutations::{self, Mutation};
 use multibeam_wire::{Generation, Offset, Position};
 
 /// Beyond this number, a family is widened, or else counts as any topic.
@@ -72,7 +73,8 @@ impl EvictedTopics {
 
     /// The same for the topics of a filter.
     pub(super) fn to_for(&self, filter: &str, generation: Generation) -> Offset {
-        let matching = self.families.iter().filter(|(family, _)| overlaps(family, filter));
+        let is_blind = mutations::on(Mutation::GapsForAnyEvictedTopic);
+        let matching = self.families.iter().filter(|(family, _)| is_blind || overlaps(family, filter));
         matching.map(|(_, to)| *to).fold(self.unnamed_to, Offset::max).min(self.to(generation))
     }
 }

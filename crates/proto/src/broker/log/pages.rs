@@ -384,7 +384,8 @@ impl Logs {
         Some(PageRead { page, examined: examined + collected })
     }
 
-    /// As [`Logs::read_page`] without a replay, and without a search for losses. It needs no log of the filter.
+    /// As [`Logs::read_page`] without a replay, and without a search for losses. It needs no log of the
+    /// filter.
     pub(crate) fn find_page(
         &mut self,
         request: &PageRequest,

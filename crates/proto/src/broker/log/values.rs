@@ -259,8 +259,8 @@ impl Values {
         patch::apply(record.body(), self.get(self.classes.partition_of(&topic), &topic)?.body())
     }
 
-    /// Whether a write of a record is no larger than the stored one with its patch. The patch has paid for that
-    /// growth, and is deleted next.
+    /// Whether a write of a record is no larger than the stored one with its patch. The patch has paid for
+    /// that growth, and is deleted next.
     #[cold]
     pub(crate) fn admits_in_place_of_patch(&self, partition: PartitionId, entry: &Entry) -> bool {
         let record = self.get(partition, &entry.topic).filter(|_| is_internal(&entry.topic));

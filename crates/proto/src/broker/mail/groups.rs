@@ -115,11 +115,18 @@ impl GroupList {
     }
 
     /// Takes the result of the query with [`GroupList::idle_cursors`].
-    pub fn add_unread(&mut self, lags: &BTreeMap<u32, PartLag>) {
-        let lanes: Vec<_> = self.idle_lanes().map(|(name, lane, _)| (name.clone(), lane)).collect();
-        for (index, (name, lane)) in (0..).zip(lanes) {
-            let row = self.groups.get_mut(&name).expect("the group is listed");
-            row.lags.extend(lags.get(&index).map(|lag| (lane, *lag)));
+    pub fn add_unread(&mut self, lags: &BTreeMap<u32, PartLag>, classes: &ClassSet) {
+        let lanes: Vec<_> =
+            self.idle_lanes().map(|(name, lane, progress)| (name.clone(), lane, progress)).collect();
+        for (index, (name, lane, progress)) in (0..).zip(lanes) {
+            // The group may have done some of the messages from before a split (G7), which the count
+            // includes.
+            let seal = classes
+                .parent_of(lane.partition)
+                .map(|parent| parent.seal)
+                .max(classes.last_seal(lane.partition));
+            let lag = lags.get(&index).filter(|lag| lag.counted == 0 || seal <= Some(progress));
+            self.groups.get_mut(&name).expect("the group is listed").lags.extend(lag.map(|lag| (lane, *lag)));
         }
     }
 

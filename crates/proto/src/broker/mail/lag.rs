@@ -20,7 +20,7 @@ pub struct Lag {
 /// The lag in one lane or partition.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PartLag {
-    counted: u64,
+    pub(super) counted: u64,
     /// The number of offsets that were not examined. They may belong to other topics or lanes.
     unexamined: u64,
     /// The last of these.

@@ -2,7 +2,7 @@
 
 use super::ownership::Ownership;
 use super::replies::Replies;
-use super::session::{Session, number_of};
+use super::session::{Place, Session, number_of};
 use super::shared::HOLD_BYTES;
 use super::store::Request;
 use crate::broker::base::SubIndex;
@@ -19,8 +19,9 @@ use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::limits::TOPIC_BYTES_MAX;
 use multibeam_wire::mqtt::{Connect, Property, Qos, Version};
-use multibeam_wire::{CloseCode, ProducerId};
+use multibeam_wire::{CloseCode, Position, ProducerId};
 use smol_str::SmolStr;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -83,6 +84,8 @@ pub(super) struct Extras {
     pub(super) order: Option<PublishOrder>,
     /// The rest of the payload of a large message. Nothing else can be sent before it.
     pub(super) unsent: Option<UnsentBody>,
+    /// The ends of the uncertain ranges that it was told of. A repeated SUBSCRIBE may resume within one.
+    pub(super) ranges: BTreeMap<Place, Position>,
 }
 
 /// What the client has stated in its CONNECT.

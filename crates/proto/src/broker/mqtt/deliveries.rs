@@ -385,6 +385,11 @@ impl<'a> Deliveries<'a> {
         if self.was_delivered(gap.through) && !self.may_lack_shared(gap, from.turn()) {
             return Ok(());
         }
+        let told_to =
+            self.connection.extras.as_ref().and_then(|extras| extras.ranges.get(&self.source.place));
+        if gap.reason == GapReason::Uncertain && told_to >= Some(&gap.through) {
+            return Ok(());
+        }
         let filter = &self.connection.session.subscriptions[self.source.index].filter;
         // The topic `a` of the filter `a/#` has its own cursor. Its gap may cover messages of `a/b` that the
         // client has received.
@@ -411,6 +416,9 @@ impl<'a> Deliveries<'a> {
             publish.id = self.add_packet(from, gap.from, qos, Some(gap.to))?.id;
         }
         publish.encode(self.connection.terms.version, self.out);
+        if gap.through > gap.to {
+            self.connection.extras.get_or_insert_default().ranges.insert(self.source.place, gap.through);
+        }
         Ok(())
     }
 

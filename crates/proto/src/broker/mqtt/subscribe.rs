@@ -108,6 +108,9 @@ impl Mqtt<'_> {
     fn remove_subscription(&mut self, id: ConnectionId, index: usize) {
         let removed = self.connection(id).session.remove(index);
         let number = removed.number;
+        if let Some(extras) = &mut self.connection(id).extras {
+            extras.ranges.retain(|place, _| place.subscription_number() != number);
+        }
         debug!(
             client = ?id,
             number,

@@ -215,14 +215,18 @@ impl Queries<'_> {
         }
         self.shard.turn.work += work::of_subscribers(self.shard.trace.history().events.len());
         let mut messages = BTreeMap::new();
+        let mut coverage = self.coverage(partition, now);
         for log in self.logs_of(topic).map(|slot| &self.shard.logs[slot]) {
             let retained = (0..log.next_index()).rev().take(last.min(MESSAGES_MAX));
-            let entries = retained.map_while(|index| log.entry(index));
-            messages.extend(entries.map(|entry| (log.position(entry.offset), entry.ingress.age_ms(now))));
+            for entry in retained.map_while(|index| log.entry(index)) {
+                let position = log.position(entry.offset);
+                messages.insert(position, entry.ingress.age_ms(now));
+                coverage.expired.extend(entry.expired(now).then_some(position));
+            }
         }
         let sessions = drafts.into_values().map(|draft| draft.report).collect();
         // Merging into an empty report applies its limits.
-        let coverage = Some(Box::new(self.coverage(partition, now)));
+        let coverage = Some(Box::new(coverage));
         let mut report = Report { coverage: coverage.clone(), ..Report::default() };
         report.merge(Report { messages, sessions, is_cut: false, coverage }, last);
         if mutations::on(Mutation::WhyWithoutEvidence) {
@@ -243,6 +247,7 @@ impl Queries<'_> {
             reach_ms: unbroken_ms.min(history.events.reach_ms(now).saturating_sub(SKEW_MS)),
             members: routes.members.iter().map(|member| member.node).chain(linked).collect(),
             answered: [routes.own.node].into(),
+            expired: [].into(),
         }
     }
 

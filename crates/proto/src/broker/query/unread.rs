@@ -16,6 +16,9 @@ use std::time::Duration;
 /// The pages that a query may read beside the first one of each cursor. What they do not reach is estimated.
 const FURTHER_PAGES_MAX: u32 = 64;
 
+/// So many messages of one topic are counted in one step. More are read by pages.
+const COUNTED_IN_LOG_MAX: u64 = 1 << 16;
+
 /// A query reads no page after this time, so that a slow disk does not make its node count as silent.
 const READING_MAX: Duration = Duration::from_millis(500);
 
@@ -29,7 +32,7 @@ pub(super) struct UnreadCount {
     began_at: Option<Time>,
     /// It can't go on while the store reads a page for any query.
     awaits_store: bool,
-    pub(super) page: Option<Result<Box<Page>, Unavailable>>,
+    page: Option<Result<Box<Page>, Unavailable>>,
 }
 
 /// How far the count after one cursor has come.
@@ -43,6 +46,11 @@ struct Count {
 }
 
 impl UnreadCount {
+    /// Takes the page that the store has read, unless it comes too late for its cursor.
+    pub(super) fn handle_page(&mut self, page: Result<Box<Page>, Unavailable>) {
+        self.page = self.awaits_store.then_some(page);
+    }
+
     pub(super) fn wake(&self, is_store_reading: bool) -> Wake {
         let deadline = self.began_at.map(|at| at + READING_MAX);
         if self.awaits_store && is_store_reading { Wake::at(deadline) } else { Wake::Now }
@@ -50,8 +58,8 @@ impl UnreadCount {
 }
 
 impl Count {
-    fn add<E>(&mut self, page: &Page<E>) {
-        self.messages += page.messages.len() as u64;
+    fn add<E>(&mut self, page: &Page<E>, has_expired: impl Fn(&E) -> bool) {
+        self.messages += page.messages.iter().filter(|(_, message)| !has_expired(message)).count() as u64;
         self.to.offset = page.to;
         self.has_read = true;
     }
@@ -85,7 +93,7 @@ impl Queries<'_> {
             };
             let page = unread.page.take();
             if let Some(Ok(page)) = &page {
-                count.add(page);
+                count.add(page, |entry| entry.expires_at().is_some_and(|at| at <= now));
             }
             let classes = &self.shard.turn.config.classes;
             let may_read = !is_late
@@ -113,7 +121,9 @@ impl Queries<'_> {
                 logs.find_page(&count.request(), count.end.offset, turn.config.scan_step);
             turn.work += work::MATCH * (examined + page.messages.len()) as u64;
             unread.further_pages += u32::from(count.has_read);
-            count.add(&page);
+            count.add(&page, |(slot, index)| {
+                logs[*slot].entry(*index).is_some_and(|entry| entry.expired(now))
+            });
             unread.present = Some(count);
         }
         query.unchecked == 0
@@ -140,8 +150,13 @@ impl Queries<'_> {
             Count { name: TopicLogName::of_lane(text, lane), messages: 0, to, end, has_read: false };
         // The log of a topic has the exact count, unless some of its messages after the cursor are only on
         // disk.
-        if let Some(log) = log.filter(|log| !turn.is_on_disk(partition.class) || log.first_prev() <= to) {
-            count.messages = log.next_index() - log.index_after(to);
+        if let Some(log) = log.filter(|log| !turn.is_on_disk(partition.class) || log.first_prev() <= to)
+            && let unread = (log.index_after(to)..log.next_index())
+            && unread.end - unread.start <= COUNTED_IN_LOG_MAX
+        {
+            turn.work += (unread.end - unread.start) / 4;
+            let entries = unread.filter_map(|index| log.entry(index));
+            count.messages = entries.filter(|entry| !entry.expired(turn.now)).count() as u64;
             count.to = end;
         }
         Some(count)

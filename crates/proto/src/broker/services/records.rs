@@ -449,10 +449,11 @@ impl<H: Holder> Records<H> {
         };
         let claimed = self.all.get_mut(&id).expect("a claim with an operation is kept");
         self.sending_bytes.adjust(claimed.payer.queue, bytes, 0);
+        let is_write = claimed.claim.is_writing();
         match &mut result {
             Ok(_) => {
                 claimed.repeats = 0;
-                if claimed.patcher.handle_stored() {
+                if is_write && claimed.patcher.handle_stored() {
                     let topic = claimed.claim.holder().topic();
                     self.delete_patch(&topic, topics);
                 }
@@ -649,8 +650,8 @@ impl<H: Holder> Records<H> {
         self.taking.total() + self.deletions.len() < OPERATIONS_MAX
     }
 
-    /// Examines the next stored value, and adopts it if it is an orphan, or deletes it if it is a stale patch.
-    /// Returns false if no scan is in progress.
+    /// Examines the next stored value, and adopts it if it is an orphan, or deletes it if it is a stale
+    /// patch. Returns false if no scan is in progress.
     fn adopt_next(&mut self, context: &mut ServiceContext<'_>) -> bool {
         let Some(rules) = H::ORPHANS.filter(|_| self.may_adopt()) else { return false };
         let now = context.turn.now;

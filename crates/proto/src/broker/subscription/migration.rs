@@ -22,7 +22,7 @@ use super::start::system_log;
 use super::{Dismissal, LeaveCause, Subscriptions};
 use crate::broker::base::columns::EXTRA_SLOT;
 use crate::broker::base::{ClientSlot, LogSlot, SubIndex, work};
-use crate::broker::clients::cursors::{StartKind, Sub, SubState, Waiting};
+use crate::broker::clients::cursors::{Reported, StartKind, Sub, SubState, Waiting};
 use crate::broker::log::TopicLogName;
 use crate::broker::log::topic_log::SubscriberRef;
 use crate::class::{ClassSet, LaneId, PartitionId};
@@ -316,7 +316,8 @@ impl Subscriptions<'_> {
         let sub = &self.clients[client].cursors[source];
         let (start, beginning) = match sub.state {
             SubState::Waiting(waiting) => (waiting.start, self.state.waiting[&(sub.log, subscriber)].clone()),
-            SubState::Active { reads_pages, reports_replay_end, .. } => {
+            SubState::Active { reads_pages, reports, .. } => {
+                let reports_replay_end = reports != Reported::Head;
                 let replay = if reads_pages { self.state.catch_ups.get(subscriber).replay } else { None };
                 let migration = self.state.migration.as_ref();
                 let received_to = migration.and_then(|it| it.received_to.get(&self.logs[sub.log].partition));

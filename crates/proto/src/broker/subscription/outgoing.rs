@@ -20,7 +20,7 @@ use crate::broker::base::console::topic_for_log;
 use crate::broker::base::numbers::DeliveryNumber;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{LogSlot, SubIndex, Turn};
-use crate::broker::clients::cursors::{StartKind, Sub, SubState};
+use crate::broker::clients::cursors::{Reported, StartKind, Sub, SubState};
 use crate::broker::clients::requests::Answer;
 use crate::broker::clients::window::Runs;
 use crate::broker::clients::{Advice, Client, ClientOutput, ClientView, CloseDetail, Redirects};
@@ -124,7 +124,7 @@ pub(crate) struct Started {
     /// Number of retained messages up to there. For a filter or a replay by pages it is not known in advance,
     /// and 0.
     pub(crate) count: u64,
-    /// Whether a gap comes first.
+    /// Whether a gap comes first, or an older page of history has lost its end.
     pub(crate) has_gap: bool,
 }
 
@@ -347,7 +347,7 @@ impl<'a> Outgoing<'a> {
     pub(crate) fn started(&self, index: SubIndex) -> Option<Started> {
         let ahead = self.lookahead(index)?;
         let from = ahead.cursor;
-        let has_gap = ahead.step().is_some_and(|step| step.gap.is_some());
+        let mut has_gap = ahead.step().is_some_and(|step| step.gap.is_some());
         let log = &self.logs[self.client.cursors[index].log];
         // The messages can only be counted if this log has all that the subscription is going to read.
         let is_countable = !log.filter
@@ -358,7 +358,8 @@ impl<'a> Outgoing<'a> {
         // A client tells a replay from later messages by the head, so that must not include what was stored
         // since the start.
         let head = match self.client.cursors[index].state {
-            SubState::Active { reports_replay_end: true, reads_pages, .. } => {
+            SubState::Active { reports, reads_pages, .. } if reports != Reported::Head => {
+                has_gap |= reports == Reported::ShortenedReplayEnd;
                 let catch_up = reads_pages.then(|| self.catch_ups.get(self.subscriber(index)));
                 catch_up.and_then(|catch_up| catch_up.replay_end).map_or(from, |end| log.position(end))
             }

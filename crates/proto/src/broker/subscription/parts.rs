@@ -97,14 +97,15 @@ impl Part {
         part
     }
 
-    /// A part of a page of history that ends at the `replay_to` of `bound`, or is empty. Its answer has that end.
+    /// A part of a page of history that ends at the `replay_to` of `bound`, or is empty. Its answer has that
+    /// end.
     fn older_page(name: TopicLogName, kind: multibeam_wire::Replay, bound: Option<Cursor>) -> Self {
-        let mut part = match bound.filter(|bound| bound.replay_to > Some(Offset(0))) {
+        let mut part = match bound {
             Some(bound) => Self::replaying(name, kind, Some(bound)),
             None => Self::resuming(name, None, StartKind::New),
         };
         part.beginning.reports_replay_end = true;
-        part.beginning.is_older_page = true;
+        part.beginning.is_older_page = part.beginning.requested.is_some();
         part
     }
 }
@@ -227,9 +228,9 @@ fn inherited_cursor(
 
 /// The cursors of a filter in the children that a partition, or its ancestor, has lost by a restore.
 ///
-/// The classes no longer know these children, nor which topics each of them had. But each has the generation of
-/// its parent, a later id, and the index of its parent modulo the number of parents. The result may include a
-/// partition that only looks like one.
+/// The classes no longer know these children, nor which topics each of them had. But each has the generation
+/// of its parent, a later id, and the index of its parent modulo the number of parents. The result may
+/// include a partition that only looks like one.
 fn lost_children(own: PartitionId, cursors: &BTreeMap<u32, Cursor>, turn: &Turn) -> Vec<Cursor> {
     let classes = &turn.config.classes;
     let ancestors = turn.routes().record(own).map(|record| &record.ancestors);

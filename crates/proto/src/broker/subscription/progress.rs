@@ -45,7 +45,8 @@ pub(super) struct ProgressQueue {
     paused_until: Time,
     /// The logs below this slot are still to be brought up to date, because the node is about to stop.
     unvisited: LogSlot,
-    /// The clients that were last asked to move for the sake of balance, until their cursors are in `leaving`.
+    /// The clients that were last asked to move for the sake of balance, until their cursors are in
+    /// `leaving`.
     unvisited_leavers: Vec<ConnectionId>,
     /// Their cursors, by the logs whose progress they wait for.
     leaving: BTreeMap<TopicLogId, Vec<SubscriberRef>>,

@@ -20,7 +20,7 @@ use crate::broker::base::console::topic_for_log;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{LogSlot, SubIndex, Turn, work};
-use crate::broker::clients::cursors::{StartKind, Sub, SubState, Waiting};
+use crate::broker::clients::cursors::{Reported, StartKind, Sub, SubState, Waiting};
 use crate::broker::clients::requests::Answer;
 use crate::broker::feed::Opener;
 use crate::broker::feed::ends::{CheckTicket, Verdict};
@@ -457,12 +457,16 @@ impl Subscriptions<'_> {
         let Beginning { requested, reports_replay_end, is_older_page, continuation, .. } =
             self.state.waiting.remove(&(sub.log, subscriber)).expect("a waiting cursor is listed");
         let continuation = continuation.as_deref().copied();
-        if is_older_page && sub.resumes_at().is_some_and(|end| end.generation < log.generation()) {
+        let mut reports = if reports_replay_end { Reported::ReplayEnd } else { Reported::Head };
+        // Routes that are behind the log can't tell what it has kept. The client then gets the gap for the
+        // generation.
+        if is_older_page && sub.cursor.generation < log.generation() && !is_early(log, self.turn) {
             let kept = self.turn.routes().continued(log.partition, sub.cursor);
-            // Routes that are behind the log can't tell, and the client gets the gap for the generation instead.
-            if !is_early(log, self.turn) {
-                sub.cursor = if kept.generation == log.generation() { kept } else { log.position(Offset(0)) };
+            let kept = if kept.generation == log.generation() { kept } else { log.position(Offset(0)) };
+            if kept.offset < sub.cursor.offset {
+                reports = Reported::ShortenedReplayEnd;
             }
+            sub.cursor = kept;
         }
         // A replay with an end of its own has waited with its cursor at that end, and now goes back to where
         // it begins.
@@ -515,7 +519,7 @@ impl Subscriptions<'_> {
         let passes_to = continuation
             .map(|continuation| continuation.complete_to)
             .filter(|to| cursor < *to && is_before_log(log, cursor, next_index, self.turn.now));
-        cursors.start(index, channel, cursor, next_index, reports_replay_end);
+        cursors.start(index, channel, cursor, next_index, reports);
         cursors.push_pending(index);
         // The delivery history must not count the messages that a replay omits as sent.
         let selective = replay.filter(|replay| replay.omits_messages());

@@ -87,9 +87,11 @@ pub(crate) fn session_cursors(value: &Entry, classes: &ClassSet) -> Vec<StoredPo
 
 fn subscription_row(subscription: &Subscription) -> StoredSubscription {
     let sources = subscription.sources();
-    let cursor = |Cursor { place, sent, .. }: &Cursor| {
+    let cursor = |Cursor { place, sent, replay_to }: &Cursor| {
         let (_, text) = sources.iter().find(|(source, _)| source.0 == place.source)?;
-        Some(StoredCursor { text: text.into(), partition: place.partition_id(), position: *sent })
+        // Up to the end of an unfinished replay, the session gets only retained messages.
+        let position = Position { offset: replay_to.unwrap_or(sent.offset), ..*sent };
+        Some(StoredCursor { text: text.into(), partition: place.partition_id(), position })
     };
     StoredSubscription {
         filter: subscription.filter.clone(),

@@ -435,9 +435,12 @@ impl<H: Holder> Claim<H> {
     /// membership of its node. A first write that is still in progress may name an earlier membership, so it
     /// is followed by another one too.
     pub(crate) fn verify(&mut self) {
-        let is_writing =
-            self.pending.as_ref().is_some_and(|pending| matches!(pending.operation, Operation::Write(_)));
-        self.is_dirty |= self.is_owner || is_writing;
+        self.is_dirty |= self.is_owner || self.is_writing();
+    }
+
+    /// Whether the operation that is in progress, or waits to be repeated, is a write.
+    pub(super) fn is_writing(&self) -> bool {
+        self.pending.as_ref().is_some_and(|pending| matches!(pending.operation, Operation::Write(_)))
     }
 
     /// Another claim wants the record, or has taken it.

@@ -1,4 +1,5 @@
-//! [`Patcher`]: decides whether a write of a record is sent whole or as a [patch](crate::broker::base::patch).
+//! [`Patcher`]: decides whether a write of a record is sent whole or as a
+//! [patch](crate::broker::base::patch).
 //!
 //! The claim does not know of patches. A write has the same tag in both forms, so it may be repeated in the
 //! other one.

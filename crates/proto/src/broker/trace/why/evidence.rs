@@ -18,12 +18,15 @@ pub struct Coverage {
     /// The nodes that any shard knows of, and those whose shards have answered.
     pub(crate) members: BTreeSet<NodeId>,
     pub(crate) answered: BTreeSet<NodeId>,
+    /// The messages of the report whose time to live is over.
+    pub expired: BTreeSet<Position>,
 }
 
 impl Coverage {
     pub(super) fn merged(mut self, mut other: Self) -> Self {
         self.members.append(&mut other.members);
         self.answered.append(&mut other.answered);
+        self.expired.append(&mut other.expired);
         Self { reach_ms: self.reach_ms.min(other.reach_ms), ..self }
     }
 
@@ -130,8 +133,13 @@ impl Report {
 
     /// A member has not answered. At feature level 1 the report has no [`Coverage`] that would show that.
     pub fn note_silent_node(&mut self, node: NodeId, partition: PartitionId) {
-        let unknown =
-            || Coverage { partition, reach_ms: 0, members: BTreeSet::new(), answered: BTreeSet::new() };
+        let unknown = || Coverage {
+            partition,
+            reach_ms: 0,
+            members: BTreeSet::new(),
+            answered: BTreeSet::new(),
+            expired: BTreeSet::new(),
+        };
         self.coverage.get_or_insert_with(|| Box::new(unknown())).members.insert(node);
     }
 
