@@ -1,7 +1,10 @@
 //! [`ClassFile`]: the topic classes of a configuration, whose missing keys depend on the feature level and on
 //! the classes that exist already (F4, U2).
 
-use super::{ALL_MESSAGES, Class, FLOOR_MESSAGES, Pattern, RETAIN_BYTES_MAX, Retention, WhenFull};
+use super::{
+    ALL_MESSAGES, Class, FLOOR_MESSAGES, LIVE_PATTERN, OWN_PATTERN, Pattern, RETAIN_BYTES_MAX, Retention,
+    WhenFull,
+};
 
 /// See the module's documentation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -48,7 +51,7 @@ impl ClassFile {
     #[must_use]
     pub fn wanted(&self, present: &[Class], feature_level: u16) -> Vec<Class> {
         if feature_level < 2 {
-            return self.at_level_1.clone();
+            return with_live_class_first(self.at_level_1.clone(), present);
         }
         let keep_floor = |mut class: Class| {
             // Topics that are on disk already were promised more than the default.
@@ -61,16 +64,26 @@ impl ClassFile {
             class
         };
         let keep_retention = |mut class: Class| {
-            let retention =
-                |pattern: &Pattern| Some(present.iter().find(|it| it.pattern == *pattern)?.retain);
+            // The file may add or remove a class between an heir and the one that it has inherited from.
+            let has_inherited = |own: &Class, heir: &Heir| {
+                present.iter().any(|other| {
+                    let covers = other.pattern != own.pattern
+                        && other.pattern.as_str() != ">"
+                        && other.pattern.scope().covers(own.pattern.scope());
+                    other.retain == own.retain && (covers || other.pattern == heir.wider)
+                })
+            };
             if let Some(heir) = self.heirs.iter().find(|heir| heir.pattern == class.pattern)
-                && retention(&heir.pattern).is_some_and(|own| Some(own) != retention(&heir.wider))
+                && present.iter().any(|own| own.pattern == heir.pattern && !has_inherited(own, heir))
             {
                 class.retain = heir.from_catch_all;
             }
             class
         };
-        self.classes.iter().cloned().map(keep_floor).map(keep_retention).collect()
+        with_live_class_first(
+            self.classes.iter().cloned().map(keep_floor).map(keep_retention).collect(),
+            present,
+        )
     }
 
     /// Whether the `present` classes are what it has meant at feature level 1. An interrupted upgrade may
@@ -82,6 +95,20 @@ impl ClassFile {
                 class == former || (class.pattern == former.pattern && wanted.contains(class))
             })
     }
+}
+
+/// The class of groups and sessions comes before one such as `*.eu.*`, and must not take the topics of the
+/// readiness checks with it. Where it has them already, they stay, because moving them would need
+/// `--discard`.
+fn with_live_class_first(mut classes: Vec<Class>, present: &[Class]) -> Vec<Class> {
+    let hidden = |classes: &[Class]| {
+        let index_of = |pattern| classes.iter().position(|class| class.pattern.as_str() == pattern);
+        index_of(OWN_PATTERN).zip(index_of(LIVE_PATTERN)).filter(|(own, live)| own < live)
+    };
+    if let Some((own, live)) = hidden(&classes).filter(|_| hidden(present).is_none()) {
+        classes[own..=live].rotate_right(1);
+    }
+    classes
 }
 
 impl Class {
@@ -143,4 +170,38 @@ pub fn differences<'a>(present: &'a [Class], wanted: &'a [Class]) -> Vec<(&'a Pa
         differences.extend(moved.map(|(_, class)| (&class.pattern, "in another place".to_owned())));
     }
     differences
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::class::{ClassSet, catch_all};
+
+    fn class(pattern: &str, messages: u32) -> Class {
+        let retain = Retention { messages, ..catch_all().retain };
+        Class { pattern: Pattern::new(pattern).unwrap(), retain, ..catch_all() }
+    }
+
+    #[test]
+    fn class_that_begins_with_a_wildcard_leaves_the_readiness_checks_in_their_class() {
+        let listed = ClassSet::new(vec![class("*.eu.*", 7)]).unwrap().configured().to_vec();
+        let class_of_probe = |present: &[Class]| {
+            let classes = ClassSet::complete(ClassFile::stating(listed.clone()).wanted(present, 2)).unwrap();
+            classes.class(classes.partition_of("$.1.live.probe").class).pattern.as_str().to_owned()
+        };
+        assert_eq!(class_of_probe(ClassSet::default().configured()), LIVE_PATTERN);
+        assert_eq!(class_of_probe(&listed), OWN_PATTERN);
+    }
+
+    #[test]
+    fn heir_keeps_its_retention_when_a_class_is_put_between_it_and_the_wider_one() {
+        let classes = vec![class("a.b.c.>", 500), class("a.b.>", 500), class("a.>", 500), class(">", 7)];
+        let [pattern, wider] = [0, 1].map(|index| classes[index].pattern.clone());
+        let heirs = vec![Heir { pattern, wider, from_catch_all: classes[3].retain }];
+        let file = ClassFile { heirs, ..ClassFile::stating(classes) };
+        for messages in [500, 7] {
+            let present = [class("a.b.c.>", messages), class("a.>", 500), class(">", 7)];
+            assert_eq!(file.wanted(&present, 2)[0].retain.messages, messages);
+        }
+    }
 }
