@@ -368,6 +368,11 @@ impl Logs {
         self.partitions.get(&id).map_or(Offset(0), |logs| logs.evicted.to(generation))
     }
 
+    /// The same for the evicted topics that a topic or filter may have matched.
+    fn evicted_to_for(&self, id: PartitionId, text: &str, generation: Generation) -> Offset {
+        self.partitions.get(&id).map_or(Offset(0), |logs| logs.evicted.to_for(text, generation))
+    }
+
     /// Records that a topic of the partition has no log although it had a message at `head`.
     pub(crate) fn note_evicted(&mut self, id: PartitionId, head: Position) {
         self.removals.handle_unnamed(id, head.offset);
@@ -389,10 +394,10 @@ impl Logs {
     /// filters. The arguments are those of [`Logs::open_home`].
     fn insert_home(&mut self, name: &TopicLogName, home: ShardId, end: Position) -> LogSlot {
         let Position { generation, offset: last } = end;
-        let evicted_to = self.evicted_to(name.partition, generation);
+        let evicted_to = self.evicted_to_for(name.partition, &name.text, generation);
         // The log of a filter begins at the end of the partition, and earlier messages are read by pages. A
         // topic may have had a log that was evicted, so its history is only known after the highest head of
-        // all evicted topics.
+        // its family.
         let start = if name.filter { last } else { evicted_to };
         let state = TopicLogState {
             generation,
@@ -561,7 +566,7 @@ impl Logs {
     /// departed. Otherwise it stays for its messages, and is charged to the budget for idle topics.
     pub(crate) fn release(&mut self, slot: LogSlot) {
         let topic_log = &self[slot];
-        let evicted_to = self.evicted_to(topic_log.partition, topic_log.generation());
+        let evicted_to = self.evicted_to_for(topic_log.partition, &topic_log.text, topic_log.generation());
         // A log that is opened later begins at `evicted_to`, so it would report the same gaps as this one.
         let has_nothing_to_keep = topic_log.len() == 0 && topic_log.head().offset <= evicted_to;
         if topic_log.filter || has_nothing_to_keep {

@@ -44,9 +44,14 @@ fn send_readings(node: &mut Node) {
 
 /// The back end fills the budget for topics twice.
 fn send_replies(node: &mut Node) {
+    send_to_new_topics(node, "reply");
+}
+
+/// The same with topics under a first level. It makes all others with two levels there uncertain.
+fn send_to_new_topics(node: &mut Node, level: &str) {
     let mut backend = publisher(node, 0);
     for number in 0..400 {
-        backend.publish(node, message(&format!("reply/{number}"), "ok", Qos::AtLeastOnce));
+        backend.publish(node, message(&format!("{level}/n{number}"), "ok", Qos::AtLeastOnce));
     }
     assert!(node.stat(Stat::TopicsEvicted) > 0);
 }
@@ -145,7 +150,7 @@ fn gap_in_the_parent_topic_of_a_filter_names_that_topic() {
     let node = &mut node();
     let mut valve = Device::subscribed(node, session("valve"), "cmd/7/#", Qos::AtLeastOnce);
     valve.subscribe(node, "$gap", Qos::AtMostOnce);
-    send_replies(node);
+    send_to_new_topics(node, "cmd");
     send_command(node);
     assert_eq!(valve.receive(node), ["cmd/7/valve close q1 #1"]);
     valve.acknowledge(node, AckKind::PubAck, 1);
@@ -158,7 +163,7 @@ fn gap_in_the_parent_topic_of_a_filter_names_that_topic() {
 fn session_to_which_nothing_was_sent_counts_no_loss() {
     let node = &mut node();
     Device::subscribed(node, session("valve"), "cmd/7/#", Qos::AtLeastOnce).vanish(node);
-    send_replies(node);
+    send_to_new_topics(node, "cmd");
     assert_eq!(Device::connect(node, session("valve")).1[1..], NOTHING);
     // Only the topic `cmd/7` is uncertain, because the filter matches none of the evicted topics.
     assert_eq!([Stat::MessagesLost, Stat::UncertainGaps].map(|stat| node.stat(stat)), [0, 1]);
@@ -169,7 +174,7 @@ fn quiet_session_that_leaves_a_draining_node_gets_no_gap_for_evicted_topics() {
     let node = &mut node();
     let mut valve = Device::subscribed(node, session("valve"), "cmd/7", Qos::AtLeastOnce);
     valve.subscribe(node, "$gap", Qos::AtMostOnce);
-    send_replies(node);
+    send_to_new_topics(node, "cmd");
     let within = Duration::from_secs(1);
     node.command(ShardCommand::Redirect(Redirect::Drain { until: node.now + 10 * within, within }));
     node.advance(2 * within);

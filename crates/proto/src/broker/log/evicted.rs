@@ -1,7 +1,7 @@
 //! [`EvictedTopics`]: roughly which topics a partition has evicted as a whole.
 //!
-//! Their names can't be kept, but most come from a few families, such as `reply.*`. A filter that matches
-//! none of those has lost nothing, and needs no gap.
+//! Their names can't be kept, but most come from a few families, such as `reply.*`. A topic or filter that
+//! matches none of those has lost nothing, and needs no gap.
 
 use crate::mutations::{self, Mutation};
 use multibeam_wire::{Generation, Offset, Position};
@@ -66,12 +66,13 @@ impl EvictedTopics {
         Some(at)
     }
 
-    /// Up to this offset, the history of a topic without a log is uncertain.
+    /// The highest head of all evicted topics.
     pub(super) fn to(&self, generation: Generation) -> Offset {
         if self.to.generation == generation { self.to.offset } else { Offset(0) }
     }
 
-    /// The same for the topics of a filter.
+    /// Up to this offset, the history of those topics of a filter that have no log is uncertain. A topic
+    /// counts as a filter.
     pub(super) fn to_for(&self, filter: &str, generation: Generation) -> Offset {
         let is_blind = mutations::on(Mutation::GapsForAnyEvictedTopic);
         let matching = self.families.iter().filter(|(family, _)| is_blind || overlaps(family, filter));

@@ -339,7 +339,9 @@ impl Logs {
             Some(ReplayKind::All(_)) if has_one_topic => {
                 let gone = match only_topic {
                     Some(slot) => Losses::of_topic(&self[slot]),
-                    None => Losses::uncertain(self.evicted_to(name.partition, after.generation)),
+                    None => {
+                        Losses::uncertain(self.evicted_to_for(name.partition, &name.text, after.generation))
+                    }
                 };
                 page.to = gone.to.min(to).max(after.offset);
                 page.end_with_opening_gap(after.offset, gone);
@@ -410,17 +412,17 @@ impl Logs {
         step: usize,
     ) -> TopicLosses {
         let PageRequest { name, after, .. } = request;
-        let evicted = &self.partitions[&name.partition].evicted;
+        let evicted_to = self.evicted_to_for(name.partition, &name.text, after.generation);
         if name.has_one_topic() {
             return TopicLosses::Found(match only_topic {
                 Some(slot) => Losses::of_topic_after(&self[slot], *after),
                 // The topic may be one of those that were evicted as a whole.
-                None => Losses::uncertain(evicted.to(after.generation)),
+                None => Losses::uncertain(evicted_to),
             });
         }
         // The names of topics with missed messages are not recorded, so any of them may have matched.
         let missed_to = self.partitions[&name.partition].topics.missed_to;
-        let uncertain = Losses::uncertain(evicted.to_for(&name.text, after.generation).max(missed_to));
+        let uncertain = Losses::uncertain(evicted_to.max(missed_to));
         if let Some(topics) = topics {
             let of_topics = topics.iter().filter_map(|slot| {
                 let log = &self[*slot];
