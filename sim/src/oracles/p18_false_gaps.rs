@@ -7,7 +7,7 @@
 use super::Excuse;
 use super::p3_gaps::Known;
 use crate::history::{DeviceEvent, Entry, Fact, Facts, Failure, MqttEvent, Period, What};
-use crate::plan::{Plan, PlanKind};
+use crate::plan::{Interface, Plan, PlanKind};
 use multibeam_wire::GapReason;
 use std::collections::BTreeMap;
 
@@ -56,7 +56,12 @@ pub fn check(plan: &Plan, history: &[Entry], facts: &Facts) -> Vec<Failure> {
         let faults = facts.find(|fact| (fact == Fact::FaultOfNodesActive).then_some(()));
         let faults = faults.iter().filter(|(_, own)| own.overlaps(period)).count();
         let interruptions = returns.get(&reader).unwrap_or(&0) + faults;
-        if *count > interruptions || !(Excuse::TopicsForgotten { partition, period }).applies(facts) {
+        // Each page of a history is an answer of its own.
+        let reads_pages = matches!(reader, Reader::Subscription(number)
+            if matches!(known.subscription(number), Some((Interface::Http, _))));
+        if (*count > interruptions && !reads_pages)
+            || !(Excuse::TopicsForgotten { partition, period }).applies(facts)
+        {
             let detail = format!(
                 "at {time_us} us: false gap {count} of {reader:?} in its partition, after {interruptions} \
                  interruptions: {what:?}"
