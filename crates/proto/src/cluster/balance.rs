@@ -100,7 +100,7 @@ impl Balance {
     /// report.
     ///
     /// None should leave unless all members that are up have reported recently, and this one has more than
-    /// 6/5 of the mean.
+    /// 6/5 of the mean in two reports in a row.
     pub fn report(
         &mut self,
         metadata: &ClusterMetadata,
@@ -109,7 +109,9 @@ impl Balance {
         rate: u32,
         now: Time,
     ) -> Surplus {
-        self.reports.insert(node, Report { clients, at: now, promised: 0, capacity: 0 });
+        let before = self.reports.insert(node, Report { clients, at: now, promised: 0, capacity: 0 });
+        // The reports of the others are older than this one, and lack the clients that have arrived since.
+        let settled = before.map_or(clients, |before| before.clients.min(clients));
         let members = metadata.members();
         self.reports.retain(|node, _| members.contains_key(node));
         self.trials.retain(|node, _| members.contains_key(node));
@@ -124,8 +126,8 @@ impl Balance {
             return Surplus::default();
         }
         let mean = reports.iter().map(|(_, report)| report.clients).sum::<u64>() / reports.len() as u64;
-        let surplus = clients.saturating_sub(mean);
-        if surplus < SURPLUS_MIN || clients * CLIENTS_MAX.1 <= mean * CLIENTS_MAX.0 {
+        let surplus = settled.saturating_sub(mean);
+        if surplus < SURPLUS_MIN || settled * CLIENTS_MAX.1 <= mean * CLIENTS_MAX.0 {
             self.trials.remove(&node);
             return Surplus::default();
         }
@@ -228,6 +230,17 @@ mod tests {
             [15, 0, 0, 0],
             "no more than the spare capacity"
         );
+    }
+
+    #[test]
+    fn crowd_that_arrives_evenly_between_two_reports_is_not_redirected() {
+        let metadata = members(3);
+        let mut balance = Balance::default();
+        for (second, clients) in (1..).zip([0, 200, 200, 900, 900]) {
+            let mut report =
+                |node| balance.report(&metadata, NodeId(node), clients, 100, Time(second * 1_000_000));
+            assert_eq!([1, 2, 3].map(|node| report(node).clients), [0; 3]);
+        }
     }
 
     #[test]
