@@ -7,13 +7,12 @@ import json
 import math
 import os
 import ssl
-import urllib.error
-import urllib.request
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import quote, urlencode
 
+from ._connections import Connections
 from ._errors import ApiError, PublishError
 from ._tokens import Token, fetch_token
 from ._values import Position, Receipt
@@ -37,9 +36,9 @@ class Removal:
 class HttpApi:
     """A client of the HTTP API. `url` is a base URL such as `http://127.0.0.1:7480`.
 
-    It needs no compiled code, keeps no connection open, and may be used after a fork. `ca_file` is a PEM file with the
-    CA certificates to trust for HTTPS. `timeout` is in seconds. Publishes raise PublishError if they fail, and the other
-    calls raise ApiError.
+    It needs no compiled code, and may be used after a fork. It keeps its connections open between calls, so create it
+    once. `ca_file` is a PEM file with the CA certificates to trust for HTTPS. `timeout` is in seconds. Publishes raise
+    PublishError if they fail, and the other calls raise ApiError.
     """
 
     def __init__(
@@ -54,8 +53,8 @@ class HttpApi:
             raise ValueError(f"invalid URL {url!r}; it must begin with http:// or https://")
         self._url = url.rstrip("/")
         self._token = token
-        self._tls = ssl.create_default_context(cafile=ca_file) if url.startswith("https://") else None
-        self._timeout = timeout
+        tls = ssl.create_default_context(cafile=ca_file) if url.startswith("https://") else None
+        self._connections = Connections(self._url, tls, timeout)
 
     async def publish(
         self,
@@ -78,7 +77,7 @@ class HttpApi:
             query.append(("last_value", "true"))
         if ttl is not None:
             query.append(("ttl_ms", str(math.ceil(ttl * 1000))))
-        path = f"/v1/publish/{quote(topic, safe='')}?{urlencode(query)}".removesuffix("?")
+        path = f"/v1/publish/{quote(topic, safe='')}" + (f"?{urlencode(query)}" if query else "")
         return _receipt_of(await self._publish(path, _bytes(body), idempotency_key))
 
     async def publish_each(
@@ -166,34 +165,34 @@ class HttpApi:
             raise PublishError(str(error), error.code, error.retryable, error._outcome) from error
 
     async def _request(self, path: str, body: bytes | None, idempotency_key: str | None = None) -> Any:
-        request = urllib.request.Request(self._url + path, body, {"Content-Type": "application/json"})
+        headers = {"Content-Type": "application/json"}
         if idempotency_key is not None:
             # Header values are sent as Latin-1, so this sends the UTF-8 bytes of the key.
-            request.add_header("Idempotency-Key", idempotency_key.encode().decode("latin-1"))
+            headers["Idempotency-Key"] = idempotency_key.encode().decode("latin-1")
         if self._token is not None:
-            request.add_unredirected_header("Authorization", f"Bearer {await fetch_token(self._token)}")
+            headers["Authorization"] = f"Bearer {await fetch_token(self._token)}"
         try:
-            return await asyncio.to_thread(self._send, request)
+            response, content = await self._send(path, body, headers)
+            if 200 <= response.status < 300:
+                return json.loads(content)
+            # The errors of a proxy are usually not JSON.
+            fields = json.loads(content) if response.headers.get_content_type() == "application/json" else {}
         except (OSError, http.client.HTTPException, json.JSONDecodeError) as error:
-            failure = ApiError(f"the request to {request.full_url} failed: {error}", retryable=True)
+            failure = ApiError(f"the request to {self._url}{path} failed: {error}", retryable=True)
             # With an idempotency key, an earlier attempt may have stored the message.
-            if isinstance(getattr(error, "reason", None), ConnectionRefusedError) and idempotency_key is None:
+            if isinstance(error, ConnectionRefusedError) and idempotency_key is None:
                 failure._outcome = "not_stored"
             raise failure from error
+        status = response.status
+        text = f"{self._url}{path} answered with status {status}: {fields.get('error', response.reason)}"
+        refusal = ApiError(text, fields.get("code"), status in (408, 429) or status >= 500, status)
+        refusal._outcome = fields.get("outcome", "unknown")
+        raise refusal
 
-    def _send(self, request: urllib.request.Request) -> Any:
-        try:
-            with urllib.request.urlopen(request, timeout=self._timeout, context=self._tls) as response:
-                return json.load(response)
-        except urllib.error.HTTPError as error:
-            with error:
-                # The errors of a proxy are usually not JSON.
-                fields = json.load(error) if error.headers.get_content_type() == "application/json" else {}
-            text = f"{request.full_url} answered with status {error.code}: {fields.get('error', error.reason)}"
-            retryable = error.code in (408, 429) or error.code >= 500
-            refusal = ApiError(text, fields.get("code"), retryable, error.code)
-            refusal._outcome = fields.get("outcome", "unknown")
-            raise refusal from None
+    async def _send(
+        self, path: str, body: bytes | None, headers: dict[str, str]
+    ) -> tuple[http.client.HTTPResponse, bytes]:
+        return await asyncio.to_thread(self._connections.send, path, body, headers)
 
 
 def _bytes(body: bytes | str) -> bytes:

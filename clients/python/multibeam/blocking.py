@@ -1,12 +1,13 @@
 """Blocking versions of the classes for asyncio, with the same methods and arguments. Any thread may use them."""
 
 import asyncio
+import http.client
 import os
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from datetime import datetime
-from typing import Any, Generic, Literal, Self, TypeVar
+from typing import Any, Generic, Literal, Self, TypeVar, cast
 
 from . import _api, _streams
 from ._api import Removal
@@ -312,16 +313,23 @@ class Client:
         self._thread.run(self._client.__aexit__(error_type))
 
 
+class _DirectApi(_api.HttpApi):
+    """Sends in the thread of the caller, so that its coroutines never suspend and need no event loop."""
+
+    async def _send(
+        self, path: str, body: bytes | None, headers: dict[str, str]
+    ) -> tuple[http.client.HTTPResponse, bytes]:
+        return self._connections.send(path, body, headers)
+
+
 def _run(call: Coroutine[Any, Any, T]) -> T:
-    """Runs a call on an event loop of its own. That needs another thread if this one has a loop, as in a notebook."""
+    """Runs a call of `_DirectApi`."""
     try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        pass
-    else:
-        with ThreadPoolExecutor(1) as executor:
-            return executor.submit(asyncio.run, call).result()
-    return asyncio.run(call)
+        call.send(None)
+    except StopIteration as end:
+        return cast(T, end.value)
+    call.close()
+    raise TypeError("the token function of a blocking HttpApi must not be asynchronous")
 
 
 class HttpApi:
@@ -335,7 +343,7 @@ class HttpApi:
         ca_file: str | os.PathLike[str] | None = None,
         timeout: float = 30,
     ) -> None:
-        self._api = _api.HttpApi(url, token=token, ca_file=ca_file, timeout=timeout)
+        self._api = _DirectApi(url, token=token, ca_file=ca_file, timeout=timeout)
 
     def publish(
         self,

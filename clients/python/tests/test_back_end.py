@@ -7,7 +7,7 @@ import sys
 
 import pytest
 from multibeam import Client, HttpApi, Message, PublishError, blocking, topic_segment
-from nodes import Node
+from nodes import Node, proxy_to
 
 
 async def test_publish_with_the_same_key_is_stored_once(node: Node) -> None:
@@ -103,3 +103,40 @@ def test_publish_to_a_closed_port_is_not_stored() -> None:
     with pytest.raises(PublishError) as error:
         blocking.HttpApi("http://127.0.0.1:1").publish("a", "x")
     assert (error.value.outcome, error.value.retryable) == ("not_stored", True)
+
+
+async def test_api_keeps_its_connection_and_replaces_a_closed_one(node: Node) -> None:
+    async with proxy_to(node.api.removeprefix("http://")) as proxy:
+        api = HttpApi(f"http://{proxy.address}")
+        for _ in range(3):
+            await api.publish("open.kept", "a")
+        assert len(proxy.openings) == 1
+        proxy.cut()
+        await asyncio.sleep(0.1)
+        await api.publish("open.kept", "b")
+        assert len(proxy.openings) == 2
+
+
+async def test_api_uses_the_proxy_of_the_environment(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with proxy_to(node.api.removeprefix("http://")) as proxy:
+        monkeypatch.setenv("http_proxy", f"http://ann:secret@{proxy.address}")
+        monkeypatch.setenv("no_proxy", "example.com")
+        await HttpApi(node.api).publish("open.proxied", "a")
+        assert proxy.openings[0].startswith(f"POST {node.api}/v1/publish/open.proxied ".encode())
+        assert b"Proxy-Authorization: Basic YW5uOnNlY3JldA==" in proxy.openings[0]
+
+
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
+def test_api_shares_no_connection_with_a_forked_process(node: Node) -> None:
+    api = blocking.HttpApi(node.api)
+    api.publish("open.forked.parent", "a")
+    is_child = (child := os.fork()) == 0
+    topic = "open.forked.child" if is_child else "open.forked.parent"
+    status = 1
+    try:
+        assert all(api.publish(topic, "a").topic == topic for _ in range(50))
+        status = 0
+    finally:
+        if is_child:
+            os._exit(status)
+    assert os.waitpid(child, 0)[1] == 0
