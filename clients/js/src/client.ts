@@ -20,7 +20,7 @@ import { type Owner, type ReadOptions, Subscription } from "./subscription.js";
 import type { Transport } from "./transport.js";
 import type { WebSocketClass } from "./transport/websocket.js";
 import { UnreadWatch } from "./unread.js";
-import { utf8 } from "./wire/bytes.js";
+import { encodeFields, utf8 } from "./wire/bytes.js";
 import { isTokenRefusal } from "./wire/codes.js";
 
 /** A page of history is read again if its partitions split meanwhile. That hardly happens twice in a row. */
@@ -484,5 +484,5 @@ export class Client extends EventTarget {
 }
 
 function copyOf({ buffer, byteOffset, byteLength }: ArrayBufferView): Uint8Array {
-  return new Uint8Array(buffer, byteOffset, byteLength).slice();
+  return encodeFields([new Uint8Array(buffer, byteOffset, byteLength)]);
 }

@@ -1,7 +1,7 @@
 // The subscription handle.
 
 import type { Driver } from "./driver.js";
-import type { SubscriptionEvent, SubscriptionState } from "./events.js";
+import type { Message, SubscriptionEvent, SubscriptionState } from "./events.js";
 import { withMethods } from "./methods.js";
 import { Reader } from "./reader.js";
 import type { Session } from "./session.js";
@@ -9,6 +9,10 @@ import type { Entry, Inbox } from "./session/inbox.js";
 import type { Stream } from "./session/stream.js";
 import { type StateChecks, type StateOptions, StateWatch } from "./state-watch.js";
 import type { UnreadWatch } from "./unread.js";
+
+/** While messages are queued, the session learns of the handled ones after so many bytes, or by its own timer. */
+const UNPOLLED_BYTES_MAX = 16 << 10;
+const MESSAGE_OVERHEAD_BYTES = 64;
 
 /** The options for reading a subscription. */
 export interface ReadOptions extends StateOptions {
@@ -126,12 +130,19 @@ export class Subscription implements AsyncIterable<SubscriptionEvent> {
 
   async *#read(): AsyncGenerator<SubscriptionEvent, undefined> {
     const { session, driver, unread, readable } = this.#owner;
+    let unpolledBytes = 0;
     try {
       for (;;) {
         this.#signal?.throwIfAborted();
         const entry = this.#inbox.next();
         unread.handleRead(this.#stream);
-        driver.wake();
+        unpolledBytes +=
+          entry?.event.type === "message" ? entry.event.body.length + MESSAGE_OVERHEAD_BYTES : Infinity;
+        // The progress of a group depends on prompt acknowledgements.
+        if (unpolledBytes > UNPOLLED_BYTES_MAX || this.#stream.group) {
+          driver.wake();
+          unpolledBytes = 0;
+        }
         if (entry && session.echo.skips(this.#stream, entry.event)) this.#inbox.ack(entry);
         else if (entry) yield this.#eventOf(entry);
         else if (this.#stream.error) throw this.#stream.error;
@@ -151,13 +162,9 @@ export class Subscription implements AsyncIterable<SubscriptionEvent> {
 
   #eventOf(entry: Entry): SubscriptionEvent {
     const { event } = entry;
-    if (event.type !== "message") return event;
+    if (event.type !== "message" || !this.#inbox.manualAcks) return event;
     const { driver } = this.#owner;
-    const { text, json, toJSON } = event;
     const methods = {
-      text,
-      json,
-      toJSON,
       ack: () => {
         this.#inbox.ack(entry);
         driver.wake();
@@ -168,6 +175,7 @@ export class Subscription implements AsyncIterable<SubscriptionEvent> {
         driver.wake();
       },
     };
-    return withMethods({ ...event }, methods);
+    // Each attempt is an object of its own.
+    return withMethods(Object.assign(Object.create(Object.getPrototypeOf(event)) as Message, event), methods);
   }
 }

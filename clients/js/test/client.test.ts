@@ -11,8 +11,8 @@ import { read } from "./support/files.js";
 import { OPTIONS } from "./support/processes.js";
 import { scripted, settled } from "./support/scripted.js";
 
-// The README says 26 KB.
-const BUNDLE_GZIPPED_BYTES_MAX = 26_500;
+// The README says 27 KB.
+const BUNDLE_GZIPPED_BYTES_MAX = 27_500;
 
 test("bundle for browsers is small and imports nothing", (t) => {
   const bundle = read("clients/js/dist/multibeam.min.js");

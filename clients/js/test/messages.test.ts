@@ -8,11 +8,11 @@ import { OPTIONS } from "./support/processes.js";
 import { scripted, settled } from "./support/scripted.js";
 
 /** A connected client, and its node. */
-async function connected(t: TestContext) {
+async function connected(t: TestContext, welcome = "WELCOME") {
   const { client, socket } = scripted(t, undefined, { windowBytes: 4 << 20 });
   let index = 0;
   let current = await socket(index);
-  await current.answer("WELCOME");
+  await current.answer(welcome);
   const node = {
     async send(...frames: string[]) {
       for (const frame of frames) await current.answer(frame);
@@ -26,7 +26,7 @@ async function connected(t: TestContext) {
     async reconnect() {
       current.close();
       current = await socket(++index);
-      await current.answer("WELCOME");
+      await current.answer(welcome);
     },
   };
   return { client, node };
@@ -191,7 +191,7 @@ test("older page has nothing from a partition that has begun empty since", OPTIO
 });
 
 test("older page continues with what a restore has kept", OPTIONS, async (t) => {
-  const { client, node } = await connected(t);
+  const { client, node } = await connected(t, "WELCOME features=39");
   const page = client.history("a.b", { before: "1:5" });
   await node.send("SUBSCRIBED subscription=1 channel=10 gap=yes from=2:0 head=2:3");
   await node.send("DATA channel=10 position=2:3 prev=0 time=30 body=30");

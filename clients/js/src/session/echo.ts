@@ -6,7 +6,7 @@
 // Each message has a different mark, so that other subscribers can't tell which messages come from one client. That would
 // defeat the setting `hide_sender`. A mark is a nonce, followed by its encryption.
 
-import type { QueuedEvent } from "./inbox.js";
+import type { SubscriptionEvent } from "../events.js";
 import type { PublishRequest } from "./publishes.js";
 import type { Stream } from "./stream.js";
 import type { User } from "./user.js";
@@ -40,7 +40,7 @@ export class Echo {
     return { ...request, headers };
   }
 
-  skips(stream: Stream, event: QueuedEvent): boolean {
+  skips(stream: Stream, event: SubscriptionEvent): boolean {
     return (
       this.skipping.has(stream) &&
       event.type === "message" &&

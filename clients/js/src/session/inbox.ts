@@ -4,14 +4,11 @@
 //
 // A process that resumes after the `acked` cursor misses nothing.
 
-import type { Message, SubscriptionEvent } from "../events.js";
+import type { SubscriptionEvent } from "../events.js";
 import type { Position } from "../wire/position.js";
 import { Cursor } from "./cursor.js";
 import type { Release } from "./deliveries.js";
 import { Queue } from "./queue.js";
-
-/** The client adds the methods that acknowledge a message. */
-export type QueuedEvent = Exclude<SubscriptionEvent, Message> | Omit<Message, "ack" | "nack">;
 
 enum State {
   AUTOMATIC,
@@ -21,7 +18,7 @@ enum State {
 }
 
 export interface Entry {
-  readonly event: QueuedEvent;
+  readonly event: SubscriptionEvent;
   /** How the event moves a cursor: to another cursor, or forward in one partition. */
   update?: Cursor | [partition: number, to: Position];
   /** Positions without a message that follow the event. The cursors move there together with it. */
@@ -134,7 +131,7 @@ export class Inbox {
 
 function moved(cursor: Cursor | undefined, { update, progress }: Entry): Cursor | undefined {
   if (update instanceof Cursor) cursor = update.clone();
-  else if (update) cursor?.advance(...update);
+  else if (update) cursor?.advance(update[0], update[1]);
   progress?.forEach((to, partition) => cursor?.advance(partition, to));
   return cursor;
 }

@@ -7,7 +7,7 @@
 
 import { PublishError, refused } from "../errors.js";
 import type { Receipt } from "../events.js";
-import { utf8 } from "../wire/bytes.js";
+import { utf8Length } from "../wire/bytes.js";
 import type { PublishFrame } from "../wire/client-frames.js";
 import { FrameType } from "../wire/framing.js";
 import { encodeHeaders, headersFault, type Pairs } from "../wire/headers.js";
@@ -89,7 +89,7 @@ export class Publishes {
     const { topic, keys = [], headers, body, ttlMs = Infinity } = request;
     const fault = faultOf(request);
     if (fault) throw new PublishError("invalid", `publish to "${topic}" is invalid: ${fault}`);
-    const bytes = utf8(topic + keys.join("")).length + encodeHeaders(headers).length + body.length;
+    const bytes = utf8Length(topic + keys.join("")) + encodeHeaders(headers).length + body.length;
     if (!this.hasCapacity(bytes)) {
       const fact = `publish queue is full with ${this.#open.size} messages of ${this.#bytes} bytes`;
       throw new PublishError("queue_full", `${fact}; await waitForCapacity() first`, { retryable: true });
@@ -307,7 +307,7 @@ function faultOf({
   if (![ttlMs, deadlineMs].every((ms) => typeof ms === "number" && ms >= 0)) {
     return "ttlMs and deadlineMs must be numbers of at least 0";
   }
-  if (id !== undefined && (typeof id !== "string" || !id || utf8(id).length > IDEMPOTENCY_KEY_BYTES_MAX)) {
+  if (id !== undefined && (typeof id !== "string" || !id || utf8Length(id) > IDEMPOTENCY_KEY_BYTES_MAX)) {
     return `idempotencyKey must be a string of 1 to ${IDEMPOTENCY_KEY_BYTES_MAX} bytes`;
   }
   const fault = headersFault(headers);
@@ -316,7 +316,7 @@ function faultOf({
     if (keys.length === 0 || keys.length > KEYS_MAX) return `use 1 to ${KEYS_MAX} keys`;
     if (!topic.split(".").includes("*")) return "a template needs one segment '*'";
     for (const key of keys) {
-      const keyBytes = utf8(key).length;
+      const keyBytes = utf8Length(key);
       if (keyBytes > KEY_BYTES_MAX || key.includes(".")) {
         return `a key must be one segment of at most ${KEY_BYTES_MAX} bytes`;
       }

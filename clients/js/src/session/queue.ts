@@ -19,7 +19,7 @@ export class Queue<Item> {
     if (this.length === 0) return;
     const item = this.#items[this.#first];
     this.#items[this.#first++] = undefined;
-    if (this.#first >= this.length) {
+    if (this.#first >= Math.max(this.length, 64)) {
       this.#items = this.toArray();
       this.#first = 0;
     }

@@ -4,7 +4,7 @@
 
 import type { SubscribeError } from "../errors.js";
 import type { GapEvent } from "../events.js";
-import { messageToJSON } from "../json.js";
+import { ReceivedMessage } from "../message.js";
 import { withMethods } from "../methods.js";
 import { type PartCursor, type Replay, ReplayKind, type Start } from "../wire/client-frames.js";
 import { PARTITIONS_MAX } from "../wire/limits.js";
@@ -20,8 +20,6 @@ import { type Entry, Inbox } from "./inbox.js";
 export const SYSTEM = 0xffff_ffff;
 
 export type From = "new" | "last" | "first" | Cursor | Replay;
-
-const decoder = new TextDecoder();
 
 export class Stream {
   /** Unset while nothing is subscribed to the system topics; their events are dropped then. */
@@ -172,7 +170,7 @@ export class Stream {
   }
 
   handleDelivery(delivery: Delivery, topic: string, partition: number, release: Release): void {
-    const { position, sender, lastValue, body } = delivery;
+    const { position } = delivery;
     if (this.#isRepeated(partition, position)) return release();
     const cursor = this.received?.positionIn(partition);
     const previous = new Position(position.generation, delivery.prev);
@@ -181,23 +179,7 @@ export class Stream {
     }
     this.#context.stats[this.inbox ? "messages" : "systemDropped"]++;
     this.received?.advance(partition, position);
-    const fields = {
-      type: "message",
-      topic,
-      partition: nameWithoutLane(partition),
-      position,
-      time: new Date(delivery.timeMs),
-      sender,
-      headers: Object.fromEntries(delivery.headers),
-      lastValue,
-      body,
-      attempt: 1,
-    } as const;
-    const event = withMethods(fields, {
-      text: () => decoder.decode(body),
-      json: () => JSON.parse(decoder.decode(body)),
-      toJSON: messageToJSON,
-    });
+    const event = new ReceivedMessage(delivery, topic, nameWithoutLane(partition));
     this.#push({ event, update: [partition, position], release });
   }
 
@@ -232,7 +214,10 @@ export class Stream {
 
   /** Tells the driver that the application has something to read. */
   notify(): void {
-    this.#context.outputs.push({ kind: OutputKind.READABLE, subscription: this.id });
+    const { outputs } = this.#context;
+    const last = outputs[outputs.length - 1];
+    if (last?.kind === OutputKind.READABLE && last.subscription === this.id) return;
+    outputs.push({ kind: OutputKind.READABLE, subscription: this.id });
   }
 
   /**

@@ -27,5 +27,5 @@ export function withSafeJson<Message extends StoredMessage>(message: Message): M
     }
   };
   const properties = { ...Object.getOwnPropertyDescriptors(message), json: { value: json } };
-  return Object.defineProperties({}, properties) as Message;
+  return Object.create(Object.getPrototypeOf(message), properties) as Message;
 }

@@ -1,6 +1,6 @@
 // Frame headers: splits a byte stream into frames, and puts a header before a payload.
 
-import { concat, Reader } from "./bytes.js";
+import { concat, encodeFields, Reader } from "./bytes.js";
 import { CloseCode, Violation } from "./codes.js";
 import { PAYLOAD_BYTES_MAX } from "./limits.js";
 
@@ -97,17 +97,17 @@ export function fitsWindow(windowBytes: number, inFlightBytes: number, credit: n
   return inFlightBytes === 0 ? windowBytes > 0 : inFlightBytes + credit <= windowBytes;
 }
 
+const fixedBytes = concat([PREFIX, new Uint8Array(HEADER_BYTES - PREFIX.length)]);
+const fixed = new DataView(fixedBytes.buffer);
+
 /** A frame with the fixed header, which is always allowed. The compact one would save a client little. */
 export function encodeFrame(header: Header, payload: Uint8Array): Uint8Array {
-  const bytes = new Uint8Array(HEADER_BYTES + payload.length);
-  const view = new DataView(bytes.buffer);
-  bytes.set([...PREFIX, header.type]);
-  view.setUint32(4, header.seq);
-  view.setUint32(8, header.ack);
-  view.setUint16(12, header.window);
-  view.setUint16(14, payload.length);
-  bytes.set(payload, HEADER_BYTES);
-  return bytes;
+  fixed.setUint8(PREFIX.length, header.type);
+  fixed.setUint32(4, header.seq);
+  fixed.setUint32(8, header.ack);
+  fixed.setUint16(12, header.window);
+  fixed.setUint16(14, payload.length);
+  return encodeFields([fixedBytes, payload]);
 }
 
 /** A header, its own length, and the length of its payload. */
@@ -123,7 +123,9 @@ export class Decoder {
   constructor(readonly forbidden: FrameType[] = CLIENT_ONLY) {}
 
   push(bytes: Uint8Array): void {
-    this.#input = this.#input.length > 0 ? concat([this.#input, bytes]) : bytes;
+    // `Reader` needs a plain array, whose views are also cheaper than those of a `Buffer`.
+    const plain = new Uint8Array(bytes.buffer, bytes.byteOffset, bytes.length);
+    this.#input = this.#input.length > 0 ? concat([this.#input, plain]) : plain;
   }
 
   /** The next complete frame. Throws a {@link Violation} if its header is malformed. */
@@ -157,8 +159,9 @@ export class Decoder {
     const first = input[reader.at++]!;
     reader.check(first < 0x80, "bit 7 is set");
     const type = this.#type(first & 0x0f);
-    reader.check(!FIXED_ONLY.includes(type), `frame type ${type} needs the fixed header`);
-    const header = { ...this.previous, type, seq: nextSeq(this.previous.seq, type) };
+    if (FIXED_ONLY.includes(type)) reader.check(false, `frame type ${type} needs the fixed header`);
+    const { seq, ack, window } = this.previous;
+    const header = { type, seq: nextSeq(seq, type), ack, window };
     try {
       if (first & HAS_SEQ) header.seq = (header.seq + reader.number(undefined, 1)) >>> 0;
       if (first & HAS_ACK) header.ack = (header.ack + reader.number(undefined, 1)) >>> 0;

@@ -1,6 +1,6 @@
 // Headers of a message: their encoding, and the rules for those of a publish.
 
-import { encodeFields, Reader } from "./bytes.js";
+import { encodeFields, NO_BYTES, Reader } from "./bytes.js";
 import { HEADER_NAME_BYTES_MAX, HEADERS_BYTES_MAX, HEADERS_MAX } from "./limits.js";
 
 export type Pairs = (readonly [name: string, value: string])[];
@@ -10,7 +10,7 @@ const NAME = /^(?!\$)[!-~]+$/;
 
 /** The pairs without the length that precedes them in a frame. */
 export function encodeHeaders(headers: Pairs = []): Uint8Array {
-  return encodeFields(headers.flat());
+  return headers.length > 0 ? encodeFields(headers.flat()) : NO_BYTES;
 }
 
 /** Checks only the structure, because a node may send headers that a client may not. */
@@ -24,6 +24,7 @@ export function readHeaders(reader: Reader): [headers: Pairs, bytes: number] {
 
 /** The rule that the headers of a publish break, if any. */
 export function headersFault(headers: Pairs = []): string | undefined {
+  if (headers.length === 0) return;
   if (headers.flat().some((text) => typeof text !== "string")) return "headers must be strings";
   if (headers.some(([name]) => !NAME.test(name) || name.length > HEADER_NAME_BYTES_MAX)) {
     return `a header name must have 1 to ${HEADER_NAME_BYTES_MAX} printable ASCII characters, and not begin with '$'`;

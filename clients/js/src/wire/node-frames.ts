@@ -135,8 +135,8 @@ export type NodeFrame =
 
 /** Throws a `Violation` if the payload is malformed. */
 export function decodePayload(type: FrameType, payload: Uint8Array): NodeFrame {
-  const reader: Reader = new Reader(payload, `frame type ${type}`);
-  const frame = readFrame(type, reader);
+  const reader: Reader = new Reader(payload, type);
+  const frame = type === FrameType.DATA ? readDelivery(reader) : readFrame(type, reader);
   reader.check(reader.at === payload.length, "the fields end");
   return frame;
 }
@@ -146,8 +146,6 @@ function readFrame(type: FrameType, reader: Reader): NodeFrame {
   const code = () => reader.number(0xffff);
   const detail = () => reader.string(limits.DETAIL_BYTES_MAX);
   switch (type) {
-    case FrameType.DATA:
-      return readDelivery(reader);
     case FrameType.BODY:
       return { type, piece: reader.body(0) };
     case FrameType.WELCOME:
@@ -212,10 +210,12 @@ function readFrame(type: FrameType, reader: Reader): NodeFrame {
 }
 
 function readDelivery(reader: Reader): Delivery {
-  const [channel, flags, position] = [reader.number(), reader.number(31), reader.position()];
+  const channel = reader.number();
+  const flags = reader.number(31);
+  const position = reader.position();
   const distance = reader.u64();
   reader.check(distance > 0n && distance <= position.offset, "invalid distance");
-  const timeMs = Number(reader.u64());
+  const timeMs = reader.number(Infinity);
   const topic = flags & 2 ? reader.string(limits.TOPIC_BYTES_MAX) : undefined;
   const sender = flags & 4 ? reader.string(limits.SENDER_BYTES_MAX, 1) : undefined;
   const [headers, headersBytes] = flags & 8 ? readHeaders(reader) : [[], 0];

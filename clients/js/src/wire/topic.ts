@@ -1,6 +1,6 @@
 // Topic names and filters.
 
-import { utf8 } from "./bytes.js";
+import { utf8, utf8Length } from "./bytes.js";
 import { GROUP_BYTES_MAX, TOPIC_BYTES_MAX, TOPIC_SEGMENTS_MAX } from "./limits.js";
 
 /** A lone surrogate (Cs) has no encoding in UTF-8. */
@@ -28,7 +28,7 @@ export function topicSegment(text: string | number): string {
 /** The rule that a topic name or filter breaks, if any. */
 export function topicFault(topic: string, isFilter = false): string | undefined {
   const segments = topic.split(".");
-  if (utf8(topic).length > TOPIC_BYTES_MAX) return `use at most ${TOPIC_BYTES_MAX} bytes`;
+  if (utf8Length(topic) > TOPIC_BYTES_MAX) return `use at most ${TOPIC_BYTES_MAX} bytes`;
   if (segments.length > TOPIC_SEGMENTS_MAX) return `use at most ${TOPIC_SEGMENTS_MAX} segments`;
   for (const [at, segment] of segments.entries()) {
     const isWildcard = segment === "*" || (segment === ">" && at === segments.length - 1);

@@ -6,9 +6,9 @@ import { type ConnectionError, PublishError, SubscribeError } from "../../dist/e
 import { Session } from "../../dist/session.js";
 import { OutputKind } from "../../dist/session/context.js";
 import type { Credentials } from "../../dist/session/credentials.js";
-import type { Entry, Inbox, QueuedEvent } from "../../dist/session/inbox.js";
+import type { Entry, Inbox } from "../../dist/session/inbox.js";
 import type { Stream } from "../../dist/session/stream.js";
-import type { Receipt } from "../../dist/events.js";
+import type { Receipt, SubscriptionEvent } from "../../dist/events.js";
 import { partitionNumber } from "../../dist/wire/position.js";
 import { Line } from "./line.js";
 import { describeHeaders, NodeEnd } from "./node-end.js";
@@ -311,7 +311,7 @@ function parseRange(text: string): [number, number] {
   return [first!, last!];
 }
 
-function describeEvent(event: QueuedEvent): Line {
+function describeEvent(event: SubscriptionEvent): Line {
   switch (event.type) {
     case "message": {
       const { topic, position, attempt, time, sender, lastValue } = event;

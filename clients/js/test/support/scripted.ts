@@ -32,7 +32,7 @@ export function scripted(t: TestContext, urls: string | string[] = "ws://node:1"
     async answer(frame: string) {
       if (this.frames.length === 0) this.onopen();
       await settled();
-      this.onmessage({ data: this.node.encode(Line.parse(frame)).buffer });
+      this.onmessage({ data: this.node.encode(Line.parse(frame)).slice().buffer });
       await settled();
     }
   }
