@@ -42,7 +42,7 @@ pub fn check(plan: &Plan, history: &[Entry], facts: &Facts) -> Vec<Failure> {
 
 /// Whether a gap names a range whose retained messages still follow, so that it leaves the position of its
 /// subscription open.
-pub(super) fn is_range(target: &Target, from: Position, to: Position, reason: Option<GapReason>) -> bool {
+pub(crate) fn is_range(target: &Target, from: Position, to: Position, reason: Option<GapReason>) -> bool {
     reason == Some(GapReason::Uncertain)
         && !matches!(target, Target::Topic(_))
         && from.generation == to.generation

@@ -4,6 +4,7 @@ use crate::clients::{Shared, SubscriptionState};
 use crate::history::publish_of;
 use crate::history::{Period, Places, PublishId, What};
 use crate::oracles::Excuse;
+use crate::oracles::p3_gaps::is_range;
 use crate::plan::{StartPlan, SubscriptionPlan, Target};
 use crate::random::Random;
 use multibeam_client::{
@@ -11,7 +12,8 @@ use multibeam_client::{
     StoredSubscription, Subscription,
 };
 use multibeam_wire::Position;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -107,6 +109,8 @@ struct Subscriber {
     /// Delivered messages without an acknowledgement, and positions that have one.
     held: Vec<Message>,
     acked: BTreeSet<(PartitionId, Position)>,
+    /// The last uncertain range of each partition, whose retained messages follow its gap.
+    ranges: BTreeMap<u32, RangeInclusive<Position>>,
 }
 
 enum Stream {
@@ -124,7 +128,18 @@ impl Subscriber {
         let client = client.clone();
         let held = Vec::new();
         let acked = BTreeSet::new();
-        Self { shared, client, subscriber, subscription, plan, stored, random, held, acked }
+        Self {
+            shared,
+            client,
+            subscriber,
+            subscription,
+            plan,
+            stored,
+            random,
+            held,
+            acked,
+            ranges: BTreeMap::new(),
+        }
     }
 
     async fn run(mut self) {
@@ -286,6 +301,9 @@ impl Subscriber {
                     GapReason::Reported(reason) => Some(reason),
                     GapReason::Silent => None,
                 };
+                if is_range(&self.plan.target, from, to, reason) {
+                    self.ranges.insert(partition.0, from..=to);
+                }
                 What::Gap { subscription, partition: partition.0, from, to, reason }
             }
             Event::Ended(error) => What::Refused { subscription, error: error.to_string() },
@@ -376,6 +394,15 @@ impl Subscriber {
                 return;
             }
             let cursor = stream.cursor().map(|cursor| self.places(&cursor));
+            // Until the end of a range is passed, the cursor is somewhere inside it.
+            for (partition, position) in &mut seen {
+                if let Some(range) = self.ranges.get(partition).filter(|range| range.end() == position)
+                    && let Some(own) = cursor.as_ref().and_then(|cursor| cursor.get(partition))
+                    && range.contains(own)
+                {
+                    *position = *own;
+                }
+            }
             // The cursor leaves out the partitions that do not exist any more, and that of a topic those that
             // it has left.
             // A topic has left each partition in which it has only older messages.
