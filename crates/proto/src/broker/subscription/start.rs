@@ -458,8 +458,8 @@ impl Subscriptions<'_> {
             self.state.waiting.remove(&(sub.log, subscriber)).expect("a waiting cursor is listed");
         let continuation = continuation.as_deref().copied();
         let mut reports = if reports_replay_end { Reported::ReplayEnd } else { Reported::Head };
-        // Routes that are behind the log can't tell what it has kept. The client then gets the gap for the
-        // generation.
+        // Routes that are older than the log's generation do not say which messages survived the restore.
+        // The client then gets a gap instead of the page.
         if is_older_page && sub.cursor.generation < log.generation() && !is_early(log, self.turn) {
             let kept = self.turn.routes().continued(log.partition, sub.cursor);
             let kept = if kept.generation == log.generation() { kept } else { log.position(Offset(0)) };
