@@ -286,22 +286,41 @@ pub(crate) fn put_string(text: &str, out: &mut Vec<u8>) {
 }
 
 /// Works on bytes, unlike `serde_json`, so that a long text can be cut anywhere.
-fn escape(mut text: &[u8], out: &mut Vec<u8>) {
-    while let Some(at) = text.iter().position(|byte| matches!(byte, ..0x20 | b'"' | b'\\')) {
-        out.extend_from_slice(&text[..at]);
-        match text[at] {
-            b'\n' => out.extend_from_slice(br"\n"),
-            b'\r' => out.extend_from_slice(br"\r"),
-            b'\t' => out.extend_from_slice(br"\t"),
-            byte @ (b'"' | b'\\') => out.extend_from_slice(&[b'\\', byte]),
-            byte => {
-                let low = b"0123456789abcdef"[usize::from(byte % 16)];
-                out.extend_from_slice(&[b'\\', b'u', b'0', b'0', b'0' + byte / 16, low]);
+fn escape(text: &[u8], out: &mut Vec<u8>) {
+    const CHUNK_BYTES: usize = 32;
+    let is_special = |byte: u8| matches!(byte, ..0x20 | b'"' | b'\\');
+    out.reserve(text.len());
+    for chunk in text.chunks(CHUNK_BYTES) {
+        // Without an early exit, the compiler checks all bytes at once.
+        if !chunk.iter().fold(false, |found, byte| found | is_special(*byte)) {
+            out.extend_from_slice(chunk);
+            continue;
+        }
+        // Text such as JSON has many short runs, for each of which a copy would cost a call.
+        let (mut escaped, mut end) = ([0; 6 * CHUNK_BYTES], 0);
+        let mut add = |bytes: &[u8]| {
+            escaped[end..end + bytes.len()].copy_from_slice(bytes);
+            end += bytes.len();
+        };
+        for &byte in chunk {
+            match byte {
+                _ if !is_special(byte) => add(&[byte]),
+                b'"' | b'\\' => add(&[b'\\', byte]),
+                b'\n' => add(br"\n"),
+                b'\r' => add(br"\r"),
+                b'\t' => add(br"\t"),
+                _ => add(&[
+                    b'\\',
+                    b'u',
+                    b'0',
+                    b'0',
+                    b'0' + byte / 16,
+                    b"0123456789abcdef"[usize::from(byte % 16)],
+                ]),
             }
         }
-        text = &text[at + 1..];
+        out.extend_from_slice(&escaped[..end]);
     }
-    out.extend_from_slice(text);
 }
 
 /// Appends formatted text.

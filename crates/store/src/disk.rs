@@ -1,6 +1,7 @@
 //! The file interface of the consensus and of the message store, implemented by the operating system and by
 //! the simulator.
 
+use crate::sorted_writes::SortedWrites;
 use multibeam_proto::class::stable_hash;
 use redb::{BackendError, StorageBackend};
 use std::sync::Arc;
@@ -20,7 +21,7 @@ pub struct Usage {
 
 /// A file with random access. Synced data survives a power loss.
 ///
-/// One store uses it at a time, and writes from one thread at a time. After an error the store rejects all
+/// One store uses it at a time, from several threads. After an error the store rejects all
 /// operations, and the node is expected to stop. A dropped store writes once more to close cleanly; a
 /// simulated power loss has to fail these writes.
 pub trait Disk: fmt::Debug + Send + Sync + 'static {
@@ -153,12 +154,13 @@ const CHECKSUM_BYTES: usize = size_of::<u64>();
 pub struct Backend {
     disk: Arc<dyn Disk>,
     spare_bytes: Option<u64>,
+    writes: SortedWrites,
 }
 
 impl Backend {
     #[must_use]
     pub fn new(disk: Arc<dyn Disk>) -> Self {
-        Self { disk, spare_bytes: None }
+        Self { disk, spare_bytes: None, writes: SortedWrites::default() }
     }
 
     /// Keeps the whole file allocated, and so many bytes after its end. The database can then be written on a
@@ -166,7 +168,7 @@ impl Backend {
     #[must_use]
     pub fn with_spare_space(disk: Arc<dyn Disk>, spare_bytes: u64) -> Self {
         disk.allocate(spare_bytes);
-        Self { disk, spare_bytes: Some(spare_bytes) }
+        Self { spare_bytes: Some(spare_bytes), ..Self::new(disk) }
     }
 
     /// Whether the header of an existing database is as it was written.
@@ -191,7 +193,7 @@ impl Backend {
         let used = header.get_mut(..data.len());
         used.ok_or_else(|| io::Error::other("the header of the database is too long"))?.copy_from_slice(data);
         checksum.copy_from_slice(&stable_hash(header).to_be_bytes());
-        self.disk.write(0, &sector)
+        self.writes.write(&*self.disk, 0, &sector)
     }
 }
 
@@ -201,10 +203,11 @@ impl StorageBackend for Backend {
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> Result<(), BackendError> {
-        Ok(self.disk.read(offset, out)?)
+        Ok(self.writes.read(&*self.disk, offset, out)?)
     }
 
     fn set_len(&self, len: u64) -> Result<(), BackendError> {
+        self.writes.pass_on(&*self.disk)?;
         self.disk.set_len(len)?;
         if let Some(spare_bytes) = self.spare_bytes {
             self.disk.allocate(spare_bytes);
@@ -213,11 +216,13 @@ impl StorageBackend for Backend {
     }
 
     fn sync_data(&self) -> Result<(), BackendError> {
+        self.writes.pass_on(&*self.disk)?;
         Ok(self.disk.sync()?)
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> Result<(), BackendError> {
-        let written = if offset == 0 { self.write_header(data) } else { self.disk.write(offset, data) };
+        let written =
+            if offset == 0 { self.write_header(data) } else { self.writes.write(&*self.disk, offset, data) };
         Ok(written?)
     }
 }

@@ -23,6 +23,7 @@ mod message_store;
 mod paced_disk;
 mod read_only_disk;
 mod settings;
+mod sorted_writes;
 mod tables;
 mod version;
 

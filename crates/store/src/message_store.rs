@@ -8,6 +8,7 @@
 //! file beyond that. The *context* is what the shards send with each request: the topic classes and the
 //! clock.
 
+mod block_cache;
 mod estimate;
 mod export;
 mod flush;
@@ -131,6 +132,7 @@ impl MessageStore {
             );
             return Ok(ReadResult::Missing);
         };
+        source.uses_cache = matches!(read.kind, ReadKind::Page(_));
         // Ages are measured by the wall clock, but only as far as the store believes it.
         let horizon_ms = lock(&self.state).horizon.at(read.context.clock.now, read.context.clock.wall_ms);
         match store::read(&mut source, read, horizon_ms) {

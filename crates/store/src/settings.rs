@@ -40,11 +40,18 @@ pub struct StoreSettings {
 }
 
 impl StoreSettings {
+    /// Memory for the blocks that pages have read.
+    pub(crate) const fn cached_block_bytes(&self) -> usize {
+        self.cache_bytes / 4
+    }
+
     /// The most memory that the store takes, apart from the heads of its topics. Unflushed messages are held
     /// as blocks, a flush copies them into pages, and a step of sweeps keeps up to half of what it may read.
     #[must_use]
     pub const fn memory_bytes(&self) -> usize {
-        self.cache_bytes + (2 + SWEPT_PER_FLUSHED / 2) * BACKLOG_JOURNALS_MAX * self.journal_bytes
+        self.cache_bytes
+            + self.cached_block_bytes()
+            + (2 + SWEPT_PER_FLUSHED / 2) * BACKLOG_JOURNALS_MAX * self.journal_bytes
     }
 
     /// Lowers the sizes so that [`StoreSettings::memory_bytes`] is at most `bytes_max`.

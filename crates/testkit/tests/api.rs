@@ -272,6 +272,37 @@ fn pages_of_a_filter_or_topic_have_each_message_once_in_both_directions() {
 }
 
 #[test]
+fn pages_of_a_filter_are_in_order_although_one_inbox_has_most_messages() {
+    let (mut node, bodies) = (node(shard_config()), (0..200).map(|number| number.to_string()));
+    for (number, body) in bodies.clone().enumerate() {
+        let user = if number % 5 == 0 || (90..130).contains(&number) { number } else { 7 };
+        publish(&mut node, Caller::Host(1), "", vec![message(&format!("user.{user}.msg"), &body)]);
+        node.advance(Duration::from_millis(2));
+    }
+    for is_backwards in [false, true] {
+        assert_eq!(all_pages(&mut node, "user.*.msg", is_backwards, 20), (bodies.clone().collect(), 10));
+    }
+}
+
+#[test]
+fn page_of_a_filter_reads_only_a_few_messages_of_each_partition() {
+    let mut node = node(shard_config());
+    for _ in 0..60 {
+        for users in [0..250, 250..500] {
+            let messages = users.map(|user| message(&format!("user.{user}.msg"), "")).collect();
+            publish(&mut node, Caller::Host(1), "", messages);
+        }
+        node.advance(Duration::from_millis(2));
+    }
+    for range in [HistoryRange::Newest, HistoryRange::Oldest] {
+        let before = node.stat(Stat::Delivered);
+        assert_eq!(history(&mut node, "user.*.msg", range, 50)["events"].as_array().unwrap().len(), 50);
+        let read = node.stat(Stat::Delivered) - before;
+        assert!((50..2000).contains(&read), "{read} messages were read");
+    }
+}
+
+#[test]
 fn page_has_a_limit_in_bytes() {
     // JSON takes six bytes for each of these.
     let (mut node, body) = (node(shard_config()), "\u{1}".repeat(HISTORY_BYTES_MAX / 6 / 4));

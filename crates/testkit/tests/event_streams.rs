@@ -245,6 +245,21 @@ fn unread_stream_holds_a_piece_of_a_long_event_and_completes_it_after_its_evicti
 }
 
 #[test]
+fn streams_that_share_pieces_each_get_their_own_long_bodies() {
+    let mut node = narrow_node(classes_keeping(1000));
+    let mut publisher = Publisher::new(&mut node);
+    let mut streams = [(); 2].map(|()| Stream::open(&mut node, "topic=a", ""));
+    streams.iter_mut().for_each(|stream| _ = stream.events(&mut node));
+    // Together they have more pieces than are remembered.
+    let text = |number: usize| (0..4000).map(|at| format!("{number:4}\"{at:6}\n")).collect::<String>();
+    (0..40).for_each(|number| publisher.publish(&mut node, "a", text(number).as_bytes()));
+    for stream in &mut streams {
+        let events = stream.events(&mut node);
+        assert!(events.iter().map(|event| event["text"].as_str().unwrap()).eq((0..40).map(text)));
+    }
+}
+
+#[test]
 fn slow_reader_is_treated_as_its_class_says() {
     for (overflow, expected) in [
         (Overflow::Gap, &["overflow", "last"][..]),

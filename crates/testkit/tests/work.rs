@@ -78,6 +78,24 @@ fn output_to_many_connections_of_one_user_does_not_come_before_that_of_a_neighbo
     assert!(deliveries <= 16, "{deliveries} deliveries came first");
 }
 
+#[test]
+fn broadcasts_of_a_busy_shard_share_sends_and_private_messages_overtake_them() {
+    let config = ShardConfig { quiet_delivery_interval: Duration::from_millis(5), ..shard_config() };
+    let mut node = Node::new(config, LoopLimits::default(), Caps::default());
+    let (mut crowd, mut publisher) = (crowd(&mut node, 20), node.client());
+    for (peer, number) in crowd.iter_mut().zip(0..) {
+        peer.send(&mut node, &subscribe(1, "alarm.all", Start::New));
+        peer.send(&mut node, &subscribe(2, &format!("user.{number}.msg"), Start::New));
+    }
+    let topics = ["alarm.all", "alarm.all", "user.3.msg", "alarm.all"];
+    for (number, topic) in (1..).zip(topics) {
+        publisher.send(&mut node, &publish(number, topic, b"x"));
+    }
+    assert_eq!(node.stat(Stat::Delivered), 20 + 1);
+    node.advance(Duration::from_millis(30));
+    assert_eq!(node.stat(Stat::Delivered), 3 * 20 + 1);
+}
+
 /// A node with a ring of eight slots to a second shard that never runs, and the topics whose home that is.
 fn node_with_idle_home(ring_replies: usize) -> (Node, impl Iterator<Item = String>) {
     // Without system topics, there are no other requests to the other shard.

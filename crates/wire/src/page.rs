@@ -140,6 +140,8 @@ struct Partition<T, M, R> {
     /// The last item, which stands for [`Source::lost_in`].
     lost: Option<Gap<R>>,
     items: VecDeque<Timed<T, M, R>>,
+    /// One of its messages was beyond the far end of the page.
+    has_dropped: bool,
 }
 
 #[derive(Debug)]
@@ -195,23 +197,44 @@ impl<T: Copy + Ord, M, R: Reason> Page<T, M, R> {
     /// An empty page that reads these partitions.
     #[must_use]
     pub fn new(direction: Direction, limits: Limits<T>, sources: &[Source]) -> Self {
-        let partition = |&Source { partition, end, lost_in, .. }: &Source| {
-            let reason = GapReason::Generation.into();
-            let lost =
-                lost_in.map(|generation| Gap { from: Position { generation, ..end }, to: end, reason });
-            (partition, Partition { end, lost, items: VecDeque::new() })
-        };
-        let unread = sources.iter().filter(|source| source.from < source.end);
-        Self {
+        let mut page = Self {
             direction,
             limits,
-            partitions: sources.iter().map(partition).collect(),
-            reading: unread.map(|source| source.partition).collect(),
+            partitions: BTreeMap::new(),
+            reading: BTreeSet::new(),
             messages: BTreeMap::new(),
             bytes: 0,
             has_dropped: false,
-            generation: sources.iter().map(|source| source.generation).max().unwrap_or_default(),
+            generation: Generation::default(),
+        };
+        page.read_anew(sources);
+        page
+    }
+
+    /// Begins to read these partitions, in place of what the page has of them.
+    pub fn read_anew(&mut self, sources: &[Source]) {
+        for &Source { partition, from, end, generation, lost_in } in sources {
+            let reason = GapReason::Generation.into();
+            let lost =
+                lost_in.map(|generation| Gap { from: Position { generation, ..end }, to: end, reason });
+            self.partitions
+                .insert(partition, Partition { end, lost, items: VecDeque::new(), has_dropped: false });
+            self.reading.extend((from < end).then_some(partition));
+            self.generation = self.generation.max(generation);
         }
+        let anew: BTreeSet<PartitionId> = sources.iter().map(|source| source.partition).collect();
+        let former = self.messages.extract_if(.., |(_, partition, _), _| anew.contains(partition));
+        self.bytes -= former.map(|(_, bytes)| bytes).sum::<usize>();
+    }
+
+    /// The partitions whose older messages may belong into a complete page of the newest ones, if each was
+    /// only asked for so many. A gap may stand for some of those.
+    pub fn too_short(&self, asked: usize) -> impl Iterator<Item = PartitionId> {
+        let is_short = move |partition: &Partition<T, M, R>| {
+            !partition.has_dropped
+                && (partition.items.len() >= asked || partition.items.iter().any(Timed::is_gap))
+        };
+        self.partitions.iter().filter(move |(_, partition)| is_short(partition)).map(|(id, _)| *id)
     }
 
     /// The partitions that have not reached their end. The page is complete when there are none.
@@ -330,6 +353,7 @@ impl<T: Copy + Ord, M, R: Reason> Page<T, M, R> {
             let partition = self.partitions.get_mut(&id).expect("each message has a partition");
             self.bytes -= bytes;
             self.has_dropped = true;
+            partition.has_dropped = true;
             match self.direction {
                 Direction::Forwards => {
                     while partition.items.pop_back().is_some_and(|item| item.is_gap()) {}

@@ -357,6 +357,8 @@ fn node(random: &mut Random, clients: usize, slow: bool) -> NodeKnobs {
         store: None,
         tokens: None,
         small_fan_out_max: random.pick(&[0, 1, 16]),
+        // The few subscribers of a plan then keep a shard busy.
+        quiet_delivery_interval_ms: Some(20),
     };
     spare_slow_clients(&mut knobs);
     knobs

@@ -28,6 +28,9 @@ pub struct NodeKnobs {
     #[serde(default)]
     pub cache_messages_max: Option<usize>,
     pub small_fan_out_max: usize,
+    /// `None` for the default.
+    #[serde(default)]
+    pub quiet_delivery_interval_ms: Option<u64>,
     pub connection_work_max: u64,
     pub turn_work_max: u64,
     pub topics_max: usize,
@@ -74,6 +77,7 @@ impl NodeKnobs {
             scan_step: shard.scan_step,
             cache_messages_max: None,
             small_fan_out_max: shard.small_fan_out_max,
+            quiet_delivery_interval_ms: None,
             connection_work_max: shard.connection_work_max,
             turn_work_max: shard.turn_work_max,
             topics_max: shard.topics_bytes_max / multibeam_testkit::core::footprint().idle_topic,
@@ -137,6 +141,8 @@ impl NodeKnobs {
         shard.scan_step = self.scan_step;
         shard.cache_messages_max = self.cache_messages_max.unwrap_or(shard.cache_messages_max);
         shard.small_fan_out_max = self.small_fan_out_max;
+        shard.quiet_delivery_interval =
+            self.quiet_delivery_interval_ms.map_or(shard.quiet_delivery_interval, Duration::from_millis);
         shard.connection_work_max = self.connection_work_max;
         shard.turn_work_max = self.turn_work_max;
         shard.topics_bytes_max = self.topics_max * multibeam_testkit::core::footprint().idle_topic;

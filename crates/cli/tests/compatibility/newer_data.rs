@@ -112,6 +112,7 @@ fn newer_database_format_is_not_taken_for_damage() {
             file.read(0, &mut header).unwrap();
             header[64] = NEWER;
             file.write(0, &header).unwrap();
+            file.sync_data().unwrap();
         });
     }
 }

@@ -56,7 +56,7 @@ use crate::broker::subscription::Part;
 use crate::broker::subscription::outgoing::Outgoing;
 use crate::broker::trace::history::Event;
 use crate::broker::trace::latency::Tracing;
-use crate::class::{CURSORS_GROWTH_MAX, GroupOrder, is_internal};
+use crate::class::{CURSORS_GROWTH_MAX, GroupOrder, Lane, LaneId, PartitionId, is_internal};
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_token::TokenError;
@@ -79,11 +79,13 @@ pub(crate) struct Broker<'a> {
 pub(crate) struct Halted;
 
 /// Whether the limit on the number of a client's subscriptions applies to one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Admission {
+#[derive(Clone, Copy)]
+pub(crate) enum Admission<'a> {
     New,
     /// It comes from a stored session, so it was admitted before. It may have gained partitions since (G9).
     Resumed,
+    /// It is new, and reads one page of history, see [`Broker::subscribe_for_page`].
+    Page(&'a dyn Fn(PartitionId) -> Option<u32>),
 }
 
 impl<'a> Broker<'a> {
@@ -248,6 +250,28 @@ impl<'a> Broker<'a> {
         self.subscribe_as(id, subscribe, cursors, MemberKind::Native, Admission::New)
     }
 
+    /// Subscribes for one page of history. `needed` says for a partition how many of its messages the page is
+    /// likely to need. With `None`, the partition is left out.
+    pub(crate) fn subscribe_for_page(
+        &mut self,
+        id: ConnectionId,
+        subscribe: &Subscribe<'_>,
+        cursors: &[Cursor],
+        needed: &dyn Fn(PartitionId) -> Option<u32>,
+    ) {
+        self.subscribe_as(id, subscribe, cursors, MemberKind::Native, Admission::Page(needed));
+    }
+
+    /// Ends a subscription in one of its partitions.
+    pub(crate) fn leave_partition(
+        &mut self,
+        id: ConnectionId,
+        subscription: SubscriptionId,
+        partition: PartitionId,
+    ) {
+        self.services.subscriptions().end_lane(id, subscription, LaneId { partition, lane: Lane::WHOLE });
+    }
+
     /// Does the work of [`Broker::subscribe`]: checks the request, and adds the subscription or joins the
     /// group. A refusal is queued as an answer. `kind` only matters for a member of a group. The client may
     /// be closed instead of answered, and other clients may be closed to free memory.
@@ -257,7 +281,7 @@ impl<'a> Broker<'a> {
         subscribe: &Subscribe<'_>,
         cursors: &[Cursor],
         kind: MemberKind,
-        admission: Admission,
+        admission: Admission<'_>,
     ) -> RequestNumber {
         let Subscribe { subscription, topic, start, .. } = *subscribe;
         let request = self.services.clients[id.slot].requests.open_without_deadline();
@@ -268,9 +292,8 @@ impl<'a> Broker<'a> {
             topic = topic_for_log(topic),
             "subscription requested"
         );
-        // Several steps look at all cursors of the client.
-        self.services.turn.work +=
-            work::of_subscribers(self.services.clients[id.slot].cursors.end() as usize);
+        // Several steps search the cursors of the client.
+        self.services.turn.work += work::of_subscribers(self.services.clients[id.slot].cursors.searched());
         let result = if subscription == SubscriptionId::SYSTEM || self.has_subscription(id, subscription) {
             Err(ErrorCode::SubscriptionTaken)
         } else if is_internal(topic) && TopicFilter::has_wildcard(topic) && !id.is_internal() {
@@ -297,9 +320,13 @@ impl<'a> Broker<'a> {
                 self.close_with(id, CloseCode::TopicsMoved, detail.to_owned());
                 return request;
             }
-            parts.and_then(|parts| {
+            parts.and_then(|mut parts| {
+                if let Admission::Page(needed) = admission {
+                    let limit = |part: Part| needed(part.partition()).map(|count| part.limited_to(count));
+                    parts = parts.into_iter().filter_map(limit).collect();
+                }
                 self.services.clients().check_subscribe(id, subscription, topic)?;
-                let is_counted = admission == Admission::New && !id.is_internal();
+                let is_counted = !matches!(admission, Admission::Resumed) && !id.is_internal();
                 if is_counted && !self.may_add_subscription(id, &parts) {
                     return Err(ErrorCode::SubscriptionsMax);
                 }
@@ -364,16 +391,17 @@ impl<'a> Broker<'a> {
     }
 
     /// Whether a client may have another subscription with these parts.
-    fn may_add_subscription(&self, id: ConnectionId, parts: &[Part]) -> bool {
+    fn may_add_subscription(&mut self, id: ConnectionId, parts: &[Part]) -> bool {
         let config = &self.services.turn.config;
         let cursors = &self.services.clients[id.slot].cursors;
         // The subscription of each cursor. The system subscription does not count against the limit.
         let subscriptions =
             || cursors.iter().map(|(_, sub)| sub.id).filter(|id| *id != SubscriptionId::SYSTEM);
-        let cursor_count = subscriptions().count() + parts.len();
+        let cursor_count = cursors.len() - cursors.with_id(SubscriptionId::SYSTEM).count() + parts.len();
         if cursor_count <= config.subscriptions_max {
             return true;
         }
+        self.services.turn.work += work::of_subscribers(cursors.end() as usize);
         // A filter has a cursor in each of its partitions. There is an allowance for one filter over all
         // partitions, which might otherwise never fit.
         let cursors_max = config.subscriptions_max + config.classes.partition_count();

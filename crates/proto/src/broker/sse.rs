@@ -66,6 +66,7 @@ pub struct StreamRules {
 pub(crate) struct SseState {
     streams: Column<Stream>,
     encoded: EncodedMessages<Encoded>,
+    pieces: encoded::Pieces,
 }
 
 /// What this protocol keeps for one connection, beside the row of its client.

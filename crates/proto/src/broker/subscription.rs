@@ -28,6 +28,7 @@
 //! | `unlisted` | the cursors that do not make their users present |
 //! | `prefetch` | loads what the next messages need into the processor's cache |
 
+mod broadcast_hold;
 mod broadcasts;
 mod catch_up;
 pub(crate) mod delivery;
@@ -59,7 +60,7 @@ use crate::broker::base::identity::UserId;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, LogSlot, SubIndex, Turn, work};
-use crate::broker::clients::cursors::{Sub, SubState};
+use crate::broker::clients::cursors::{INDEXED_BYTES, Sub, SubState};
 use crate::broker::clients::{Client, Clients, ClientsState};
 use crate::broker::feed::{Feeds, FeedsState};
 use crate::broker::log::idle::log_bytes;
@@ -93,8 +94,8 @@ fn shared_bytes(text: &str, is_filter: bool, partition: PartitionId, turn: &Turn
 }
 
 /// The most that is charged for a cursor, without its log: its entries among the subscribers and in a table
-/// that is half full, and its part of an MQTT session.
-const CURSOR_BYTES_MAX: usize = SUBSCRIBER_BYTES + 2 * size_of::<Sub>() + 64;
+/// that is half full with its index, and its part of an MQTT session.
+const CURSOR_BYTES_MAX: usize = SUBSCRIBER_BYTES + 2 * size_of::<Sub>() + INDEXED_BYTES + 64;
 
 /// Whether the charges for a cursor are exempt from the limit in a token. A client has not asked for the
 /// cursors that splits have added to its filters, and must not lose its subscriptions to them (G9).
@@ -243,7 +244,7 @@ impl SubscriptionsState {
     /// Subscribers have to be woken or started, or can go on to their next page.
     pub(crate) fn wake(&self, turn: &Turn) -> Wake {
         Wake::earliest([
-            Wake::now_if(self.broadcasts.has_backlog()),
+            self.broadcasts.wake(),
             Wake::now_if(!self.starting.is_empty() || !self.exhausted.is_empty()),
             self.catch_ups.wake(turn.config.page_requests_max()),
             Wake::now_if(!self.awaited_pages.is_empty()),
@@ -343,9 +344,8 @@ impl Subscriptions<'_> {
         }
         // A client that waits for an answer, or for the partitions of a group, would never get them once its
         // subscriptions have ended.
-        let awaits_answer = client.is_in_group
-            || client.requests.has_answers()
-            || client.cursors.iter().any(|(_, sub)| sub.is_waiting());
+        let awaits_answer =
+            client.is_in_group || client.requests.has_answers() || client.cursors.waiting().next().is_some();
         if awaits_answer || !id.has_socket() {
             return Dismissal::MustCloseNow;
         }

@@ -3,6 +3,7 @@
 //! It locks the state at its beginning and at its end. The work in between needs no such lock, so it can run
 //! at a low priority without holding up a write or a read.
 
+use super::block_cache::BlockCache;
 use super::state::State;
 use super::{MessageStore, lock};
 use crate::catalog::{Catalog, Listed, head_block_key};
@@ -127,6 +128,7 @@ impl State {
         self.last_flush_bytes = changes.batch_bytes;
         self.summary_bytes = catalog.replicas.values().map(|listed| listed.bytes() as u64).sum();
         self.metrics.flushes += 1;
+        self.cached_blocks = BlockCache::default();
     }
 }
 

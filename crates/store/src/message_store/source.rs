@@ -53,6 +53,8 @@ pub(super) struct ReplicaSource<'a> {
     pub(super) generation: Generation,
     /// The size of the blocks that it has read from the file.
     pub(super) read_bytes: usize,
+    /// Whether it shares those blocks with other readers.
+    pub(super) uses_cache: bool,
 }
 
 impl<'a> ReplicaSource<'a> {
@@ -60,7 +62,14 @@ impl<'a> ReplicaSource<'a> {
     pub(super) fn new(store: &'a MessageStore, partition: PartitionId) -> Option<Self> {
         let state = lock(&store.state);
         let Replica { number, log } = state.replicas.get(&partition)?;
-        Some(Self { store, partition, number: *number, generation: log.generation(), read_bytes: 0 })
+        Some(Self {
+            store,
+            partition,
+            number: *number,
+            generation: log.generation(),
+            read_bytes: 0,
+            uses_cache: false,
+        })
     }
 
     /// Whether a replica of the partition is still the one that this source was created for.
@@ -100,11 +109,15 @@ impl Source for ReplicaSource<'_> {
     /// Returns the block that covers a committed offset, from memory or from the file. If its checksum is
     /// wrong, this lists it as damaged in the status of the store, which starts its repair.
     fn block(&mut self, offset: Offset) -> Result<Arc<Block>, Unreadable> {
-        let flushes_before = lock(&self.store.state).metrics.flushes;
+        let state = lock(&self.store.state);
+        let flushes_before = state.metrics.flushes;
+        let replica = state.replicas.get(&self.partition).filter(|replica| self.is_same(replica));
+        let cached = || state.cached_blocks.find(self.number, offset).filter(|_| self.uses_cache);
         // A block leaves the memory only once the file has it, so looking in this order can't miss it.
-        if let Some(block) = self.with_log(|log| log.unflushed_block(offset))? {
+        if let Some(block) = replica.ok_or(Unreadable::Gone)?.log.unflushed_block(offset).or_else(cached) {
             return Ok(block);
         }
+        drop(state);
         let result = catch_damage(|| self.read_from_file(offset));
         let mut state = lock(&self.store.state);
         state.metrics.blocks_read += 1;
@@ -116,7 +129,14 @@ impl Source for ReplicaSource<'_> {
         };
         let flushed_to = replica.log.flushed_to();
         let damage = match result.map_err(Unreadable::Fatal)? {
-            FileBlock::Intact(block) => return Ok(Arc::new(block)),
+            FileBlock::Intact(block) => {
+                let block = Arc::new(block);
+                // A flush may have replaced the block since it was read.
+                if self.uses_cache && state.metrics.flushes == flushes_before {
+                    state.cached_blocks.insert(self.number, &block, self.store.settings.cached_block_bytes());
+                }
+                return Ok(block);
+            }
             FileBlock::WrongChecksum(damage) => damage,
         };
         // A flush may have repaired the block since it was read. Reporting it would then ask for the repair

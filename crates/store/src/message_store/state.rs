@@ -3,6 +3,7 @@
 //! The *head* of a topic names its last record. The *horizon* is the present time, as far as the store
 //! believes its wall clock.
 
+use super::block_cache::BlockCache;
 use super::horizon::Horizon;
 use crate::catalog::Catalog;
 use crate::disk::Usage;
@@ -76,6 +77,7 @@ pub(super) struct State {
     /// The size of the unflushed batches without their padding.
     pub(super) unflushed_bytes: usize,
     pub(super) deferral: Deferral,
+    pub(super) cached_blocks: BlockCache,
     /// The size of the journal's file.
     pub(super) ring_bytes: u64,
     /// The journal is flushed at the latest when it has this many bytes.

@@ -10,7 +10,11 @@ use crate::class::PartitionId;
 use crate::http::{Event, Message, put, write_history_since};
 use multibeam_wire::page::{self, Direction, Item, Limits, Page, Source};
 use multibeam_wire::{self as wire, ErrorCode, GapReason, Position, SavedCursor, TopicFilter};
+use std::collections::BTreeSet;
 use std::sync::Arc;
+
+/// The usual size of a message in JSON, without its body.
+const FIELDS_BYTES: usize = 192;
 
 /// Its times are in milliseconds since 1970, and each message is kept as JSON.
 #[derive(Debug)]
@@ -26,6 +30,32 @@ impl JsonPage {
     /// Begins the page for the subscription of a client. Fails if one of its partitions is out of reach, and
     /// so has not started.
     pub(super) fn new(request: &HistoryRequest, out: &Outgoing<'_>) -> Result<Self, ErrorCode> {
+        let sources = Self::sources(request, out)?;
+        let direction = match request.range {
+            HistoryRange::Newest | HistoryRange::Before(_) => Direction::Backwards,
+            HistoryRange::Oldest | HistoryRange::Since(_) | HistoryRange::After(_) | HistoryRange::End => {
+                Direction::Forwards
+            }
+        };
+        let limits = Limits {
+            since: if let HistoryRange::Since(time_ms) = request.range { time_ms } else { 0 },
+            messages_max: request.limit as usize,
+            bytes_max: HISTORY_BYTES_MAX,
+        };
+        Ok(Self { page: Page::new(direction, limits, &sources) })
+    }
+
+    /// Replaces what the page has of the partitions of a further subscription.
+    pub(super) fn read_anew(
+        &mut self,
+        request: &HistoryRequest,
+        out: &Outgoing<'_>,
+    ) -> Result<(), ErrorCode> {
+        self.page.read_anew(&Self::sources(request, out)?);
+        Ok(())
+    }
+
+    fn sources(request: &HistoryRequest, out: &Outgoing<'_>) -> Result<Vec<Source>, ErrorCode> {
         let mut sources = Vec::new();
         for cursor in out.cursors() {
             let started = out.started(cursor.sub).ok_or(ErrorCode::Offline)?;
@@ -48,23 +78,22 @@ impl JsonPage {
                 HistoryRange::End => Source::new(partition, started.from, started.from),
             });
         }
-        let direction = match request.range {
-            HistoryRange::Newest | HistoryRange::Before(_) => Direction::Backwards,
-            HistoryRange::Oldest | HistoryRange::Since(_) | HistoryRange::After(_) | HistoryRange::End => {
-                Direction::Forwards
-            }
-        };
-        let limits = Limits {
-            since: if let HistoryRange::Since(time_ms) = request.range { time_ms } else { 0 },
-            messages_max: request.limit as usize,
-            bytes_max: HISTORY_BYTES_MAX,
-        };
-        Ok(Self { page: Page::new(direction, limits, &sources) })
+        Ok(sources)
     }
 
     /// Whether no partition has to be read any further.
     pub(super) fn is_complete(&self) -> bool {
         self.page.reading().next().is_none()
+    }
+
+    /// The partitions that have to be read further, in the order of their numbers.
+    pub(super) fn reading(&self) -> impl Iterator<Item = PartitionId> {
+        self.page.reading().map(|partition| PartitionId::from_number(partition.0))
+    }
+
+    /// See [`Page::too_short`].
+    pub(super) fn too_short(&self, asked: u32) -> BTreeSet<PartitionId> {
+        self.page.too_short(asked as usize).map(|partition| PartitionId::from_number(partition.0)).collect()
     }
 
     /// The response to `request`, as JSON. It has the events, the cursor with which the caller continues, and
@@ -127,6 +156,7 @@ impl Sink for JsonPage {
         let mut json_bytes = 0;
         self.page.add_message(partition_of(source), position, delivery.metadata.time_ms, || {
             let mut out = PageJson::default();
+            out.json.reserve(FIELDS_BYTES + delivery.body.len() + delivery.body.len() / 4);
             let large = message.log().large_body(message.index());
             let message = Message {
                 topic: delivery.topic.unwrap_or(&message.log().text),

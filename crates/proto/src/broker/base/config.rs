@@ -74,6 +74,9 @@ pub struct ShardConfig {
     /// A message for more subscribers of this shard is a *broadcast*: they are woken over several turns, and
     /// other output goes first.
     pub small_fan_out_max: usize,
+    /// A shard whose broadcasts need a delivery more often than this is busy, and lets them wait a little for
+    /// further messages.
+    pub quiet_delivery_interval: Duration,
     /// Unanswered requests to another shard: the reply slots of the ring quota.
     pub ring_replies: usize,
     /// Number of commands for one thread that are written to its ring as a batch.
@@ -194,6 +197,8 @@ impl Default for ShardConfig {
             scan_step: 4096,
             cache_messages_max: 1024,
             small_fan_out_max: 16,
+            // A send takes about half of this.
+            quiet_delivery_interval: Duration::from_micros(16),
             ring_replies: 256,
             command_batch: 16,
             // This rate takes half a core without TLS, and three cores with it.

@@ -7,10 +7,14 @@
 //! A `Sub` in that queue is *pending*. The queue is a linked list through the entries themselves, so it needs
 //! no memory of its own.
 
+mod entries;
+
+pub(crate) use entries::INDEXED_BYTES;
+
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::{LogSlot, SubIndex};
+use entries::{Entries, SEARCHED_MAX};
 use multibeam_wire::{ChannelId, Position, SubscriptionId};
-use smallvec::SmallVec;
 use std::collections::BTreeSet;
 use std::ops::{Index, IndexMut};
 
@@ -103,6 +107,21 @@ pub(crate) enum StartKind {
 }
 
 impl Sub {
+    const FREE: Self = Self {
+        id: SubscriptionId(0),
+        log: NONE,
+        subscriber: 0,
+        next: UNQUEUED,
+        cursor: Position::new(0, 0),
+        state: SubState::Active {
+            channel: ChannelId(0),
+            next_index: 0,
+            has_delivered: false,
+            reads_pages: false,
+            reports: Reported::Head,
+        },
+    };
+
     pub(crate) const fn new(
         id: SubscriptionId,
         log: LogSlot,
@@ -158,7 +177,7 @@ impl Sub {
 #[derive(Debug)]
 pub(crate) struct Cursors {
     /// The last entry is never free.
-    entries: SmallVec<Sub, 2>,
+    entries: Entries,
     /// The ends of the queue of pending subscriptions.
     first: SubIndex,
     last: SubIndex,
@@ -166,7 +185,7 @@ pub(crate) struct Cursors {
 
 impl Default for Cursors {
     fn default() -> Self {
-        Self { entries: SmallVec::new(), first: NONE, last: NONE }
+        Self { entries: Entries::EMPTY, first: NONE, last: NONE }
     }
 }
 
@@ -199,15 +218,41 @@ impl Cursors {
 
     /// The memory that it takes outside of the row of its client.
     pub(crate) fn memory(&self) -> usize {
-        if self.entries.spilled() { self.entries.capacity() * size_of::<Sub>() } else { 0 }
+        self.entries.heap_bytes()
+    }
+
+    /// The number of cursors.
+    pub(crate) fn len(&self) -> usize {
+        self.entries.index().map_or_else(|| self.iter().count(), |index| index.by_id.len())
+    }
+
+    /// What the search for one subscription costs, in entries.
+    pub(crate) fn searched(&self) -> usize {
+        self.entries.len().min(SEARCHED_MAX)
     }
 
     pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (SubIndex, &Sub)> {
-        (0..self.end()).zip(&self.entries).filter(|(_, sub)| !sub.is_free())
+        (0..self.end()).zip(self.entries.iter()).filter(|(_, sub)| !sub.is_free())
     }
 
     pub(crate) fn with_id(&self, id: SubscriptionId) -> impl DoubleEndedIterator<Item = (SubIndex, &Sub)> {
-        self.iter().filter(move |(_, sub)| sub.id == id)
+        let indexed = self
+            .entries
+            .index()
+            .into_iter()
+            .flat_map(move |index| index.by_id.range((id, 0)..=(id, SubIndex::MAX)));
+        indexed.map(|(_, at)| (*at, &self[*at])).chain(self.unindexed().filter(move |(_, sub)| sub.id == id))
+    }
+
+    pub(crate) fn waiting(&self) -> impl Iterator<Item = &Sub> {
+        let indexed = self.entries.index().into_iter().flat_map(|index| &index.waiting).map(|at| &self[*at]);
+        indexed.chain(self.unindexed().map(|(_, sub)| sub).filter(|sub| sub.is_waiting()))
+    }
+
+    /// All cursors if the table has no index, and otherwise none.
+    fn unindexed(&self) -> impl DoubleEndedIterator<Item = (SubIndex, &Sub)> {
+        let end = if self.entries.index().is_some() { 0 } else { self.end() };
+        (0..end).zip(self.entries.iter()).filter(|(_, sub)| !sub.is_free())
     }
 
     #[inline]
@@ -227,12 +272,16 @@ impl Cursors {
 
     /// Adds a subscription in the first free entry from the index `from` on.
     pub(crate) fn add(&mut self, from: SubIndex, sub: Sub) -> SubIndex {
-        let Some(at) = (from..self.end()).find(|at| self.at(*at).is_none()) else {
-            self.entries.push(sub);
-            return self.end() - 1;
+        let free = match self.entries.index() {
+            Some(index) => index.free.range(from..).next().copied(),
+            None => (from..self.end()).find(|at| self.at(*at).is_none()),
         };
-        self.entries[at as usize] = sub;
-        at
+        if let Some(at) = free {
+            self.entries.replace(at, sub);
+            return at;
+        }
+        self.entries.push(sub);
+        self.end() - 1
     }
 
     /// The channels for waiting subscriptions to different topic logs. Each gets the channel of its log, so
@@ -240,7 +289,8 @@ impl Cursors {
     pub(crate) fn free_channels(&self, waiting: &[SubIndex]) -> Vec<ChannelId> {
         let shared = |index: SubIndex| ChannelId(self[index].log);
         let mut free: BTreeSet<ChannelId> = waiting.iter().map(|index| shared(*index)).collect();
-        self.iter().for_each(|(other, _)| _ = free.remove(&self.channel(other)));
+        free.retain(|channel| self.entries.index().is_none_or(|index| !index.channels.contains(channel)));
+        self.unindexed().for_each(|(other, _)| _ = free.remove(&self.channel(other)));
         waiting
             .iter()
             .map(|index| free.take(&shared(*index)).unwrap_or_else(|| self.channel(*index)))
@@ -259,25 +309,24 @@ impl Cursors {
         next_index: u64,
         reports: Reported,
     ) {
-        self[index].cursor = cursor;
-        self[index].state =
+        let state =
             SubState::Active { channel, next_index, has_delivered: false, reads_pages: false, reports };
+        self.entries.replace(index, Sub { cursor, state, ..self[index] });
+    }
+
+    /// Lets a subscription wait, which may have started before.
+    pub(crate) fn suspend(&mut self, index: SubIndex, waiting: Waiting) {
+        self.remove_pending(index);
+        self.entries.replace(index, Sub { state: SubState::Waiting(waiting), ..self[index] });
     }
 
     /// Removes a subscription, also from the queue, and returns it. The caller removes it from its topic log.
     pub(crate) fn remove(&mut self, index: SubIndex) -> Sub {
         self.remove_pending(index);
-        let sub = self[index];
-        self[index].log = NONE;
+        let sub = self.entries.replace(index, Sub::FREE);
         // Other entries can't move, because topic logs refer to their indexes. Only free ones at the end are
         // dropped.
-        while self.entries.last().is_some_and(Sub::is_free) {
-            self.entries.pop();
-        }
-        if self.entries.is_empty() {
-            // This frees the heap memory of a table that has outgrown the row.
-            self.entries = SmallVec::new();
-        }
+        self.entries.trim();
         sub
     }
 
@@ -346,7 +395,42 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::VecDeque;
 
+    const WAITING: Waiting = Waiting {
+        start: StartKind::New,
+        request: None,
+        is_answered: false,
+        is_hidden: false,
+        replies_needed: 0,
+    };
+
     proptest! {
+        #[test]
+        fn index_agrees_with_a_search(steps in proptest::collection::vec((0u8..4, 0u32..16), 0..100)) {
+            let mut subs = Cursors::default();
+            let new = |number: u32| Sub::new(SubscriptionId(number % 5), number, 0, Position::default(), WAITING);
+            (0..SEARCHED_MAX as u32 - 2).for_each(|number| _ = subs.add(0, new(number)));
+            for (kind, number) in steps {
+                let at = subs.end() - 1 - number;
+                match (kind, subs.at(at).map(Sub::is_waiting)) {
+                    (0, Some(_)) => _ = subs.remove(at),
+                    (1, Some(true)) => {
+                        subs.start(at, subs.free_channels(&[at])[0], Position::default(), 0, Reported::Head);
+                    }
+                    (1, Some(false)) => subs.suspend(at, WAITING),
+                    _ => {
+                        let first_free = (0..).find(|at| subs.at(*at).is_none());
+                        prop_assert_eq!(Some(subs.add(0, new(number))), first_free);
+                    }
+                }
+                prop_assert!(subs.entries.index().is_none_or(|index| *index == entries::TableIndex::of(&subs.entries)));
+                let id = SubscriptionId(number % 5);
+                let searched = subs.iter().filter(|(_, sub)| sub.id == id).map(|(at, _)| at);
+                prop_assert!(subs.with_id(id).map(|(at, _)| at).eq(searched));
+                prop_assert_eq!(subs.waiting().count(), subs.iter().filter(|(_, sub)| sub.is_waiting()).count());
+                prop_assert_eq!(subs.iter().map(|(at, _)| subs.channel(at)).collect::<BTreeSet<_>>().len(), subs.len());
+            }
+        }
+
         #[test]
         fn queue_agrees_with_a_list(steps in proptest::collection::vec((0u8..4, 0u32..8), 0..200)) {
             let mut subs = Cursors::default();
@@ -355,14 +439,7 @@ mod tests {
             for (kind, index) in steps {
                 match kind {
                     0 if taken.len() < 8 => {
-                        let waiting = Waiting {
-                            start: StartKind::New,
-                            request: None,
-                            is_answered: false,
-                            is_hidden: false,
-                            replies_needed: 0,
-                        };
-                        let sub = Sub::new(SubscriptionId(1), index, 0, Position::default(), waiting);
+                        let sub = Sub::new(SubscriptionId(1), index, 0, Position::default(), WAITING);
                         let at = subs.add(0, sub);
                         prop_assert_eq!(Some(at), (0..).find(|at| !taken.contains(at)));
                         subs.start(at, subs.free_channels(&[at])[0], Position::default(), 0, Reported::Head);

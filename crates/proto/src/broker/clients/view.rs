@@ -252,6 +252,6 @@ impl<'a> ClientView<'a> {
 
     /// The subscription of each cursor that waits for its partition.
     pub(crate) fn waiting_subscriptions(self) -> impl Iterator<Item = SubscriptionId> + 'a {
-        self.row.cursors.iter().filter(|(_, sub)| sub.is_waiting()).map(|(_, sub)| sub.id)
+        self.row.cursors.waiting().map(|sub| sub.id)
     }
 }

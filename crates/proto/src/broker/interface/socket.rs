@@ -29,6 +29,8 @@ pub struct Needs {
     pub is_ending: bool,
     /// As [`crate::shard::Shard::wants_to_send`].
     pub wants_to_send: bool,
+    /// It is in the middle of a large message, of which only what the socket accepts counts as sent.
+    pub can_restage: bool,
     /// See [`crate::shard::Shard::stalled`].
     pub is_stalled: bool,
     /// When [`crate::shard::Shard::timeout`] has to be called.
@@ -74,11 +76,17 @@ pub(crate) trait SocketState {
         false
     }
 
+    /// See [`Needs::can_restage`].
+    fn can_restage(&self) -> bool {
+        false
+    }
+
     #[inline]
     fn needs(&self, client: ClientView<'_>) -> Needs {
         Needs {
             is_ending: !client.accepts_input(),
             wants_to_send: self.wants_to_send(client),
+            can_restage: self.can_restage(),
             is_stalled: client.stalled().is_some(),
             deadline: self.next_deadline(client),
         }

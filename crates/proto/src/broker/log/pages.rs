@@ -29,6 +29,7 @@ use smol_str::SmolStr;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::iter::Peekable;
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use tracing::debug;
 
@@ -43,11 +44,18 @@ pub struct PageRequest {
     pub(crate) replay: Option<Replay>,
     /// The messages that do not count as lost. There are none, except for a lane after a split (G7).
     pub(crate) done: Vec<Done>,
+    /// The page may end after this many messages. That only saves work, so other nodes are not told.
+    #[serde(skip)]
+    pub(crate) enough: Option<NonZeroU32>,
 }
 
 impl PageRequest {
     pub(crate) const fn new(name: TopicLogName, after: Position, replay: Option<Replay>) -> Self {
-        Self { name, after, replay, done: Vec::new() }
+        Self { name, after, replay, done: Vec::new(), enough: None }
+    }
+
+    pub(crate) fn messages_max(&self) -> usize {
+        self.enough.map_or(usize::MAX, |count| count.get() as usize)
     }
 
     /// Whether the requester needs none of the messages of a topic up to an offset.
@@ -250,7 +258,7 @@ impl Collector<'_> {
         // The heap has the next message of each topic, with the lowest offset on top.
         let mut heap: BinaryHeap<_> = topics.iter().filter_map(first_entry).collect();
         while let Some(Reverse((offset, slot, index))) = heap.pop() {
-            if self.bytes_left == 0 {
+            if self.bytes_left == 0 || self.page.messages.len() >= self.request.messages_max() {
                 return Merged::PageFull;
             }
             // A message of another lane is left out, but it counts a little, so that the work for a page

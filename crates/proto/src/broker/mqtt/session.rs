@@ -6,6 +6,7 @@
 //! with the number `n` has the source `2n` for its filter. If that ends with `/#`, it also has the source
 //! `2n+1` for the parent level, which the native wildcard does not match.
 
+mod filter_index;
 mod in_flight;
 mod overlaps;
 mod received;
@@ -18,9 +19,11 @@ pub(super) use splits::Heir;
 
 use super::news::Resumed;
 use crate::broker::base::numbers::RequestNumber;
-use crate::broker::base::patch;
+use crate::broker::base::{patch, work};
 use crate::broker::subscription::outgoing::CursorView;
 use crate::class::PartitionId;
+use crate::time::Time;
+use filter_index::FilterIndex;
 use multibeam_wire::mqtt::{Options, Qos, names};
 use multibeam_wire::{Offset, Position, SubscriptionId};
 use overlaps::Overlaps;
@@ -40,6 +43,9 @@ const CURSOR_WEIGHT: usize = 28;
 
 /// The number of a subscription gives two native ids, so it stays below this.
 const NUMBER_LIMIT: u32 = 1 << 30;
+
+/// A session with more subscriptions gets a [`FilterIndex`].
+pub(super) const SEARCHED_MAX: usize = 64;
 
 #[derive(Debug, Default, Deserialize)]
 pub(super) struct Session {
@@ -63,6 +69,11 @@ pub(super) struct Session {
     /// It is empty in MQTT 5.0.
     #[serde(skip)]
     pub(super) overlaps: Overlaps,
+    #[serde(skip)]
+    index: Option<Box<FilterIndex>>,
+    /// Whether one of its subscriptions has ever been tracked.
+    #[serde(skip)]
+    pub(super) has_tracked: bool,
 }
 
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -238,6 +249,41 @@ impl Session {
         self.subscriptions.binary_search_by_key(&number, |subscription| subscription.number).ok()
     }
 
+    /// The index of the subscription with this filter.
+    pub(super) fn find(&mut self, filter: &str) -> Option<usize> {
+        match self.filter_index().map(|index| index.numbers.get(filter).copied()) {
+            Some(number) => self.index_of(number?),
+            None => self.subscriptions.iter().position(|subscription| subscription.filter == filter),
+        }
+    }
+
+    /// Notes the older subscriptions that overlap with one that has begun. Returns the work of that.
+    pub(super) fn find_overlaps(&mut self, index: usize, now: Time) -> u64 {
+        let mut work = 0;
+        let filter = self.subscriptions[index].filter.clone();
+        let mut older: Vec<usize> =
+            match self.filter_index().map(|index| index.candidates(&filter, &mut work)) {
+                Some(numbers) => numbers.into_iter().filter_map(|number| self.index_of(number)).collect(),
+                None => (0..index).collect(),
+            };
+        work += work::of_subscribers(2 * older.len());
+        older.retain(|other| *other < index);
+        self.overlaps.add(
+            older.into_iter().map(|at| &self.subscriptions[at]),
+            &self.subscriptions[index],
+            now,
+        );
+        work
+    }
+
+    fn filter_index(&mut self) -> Option<&FilterIndex> {
+        if self.index.is_none() && self.subscriptions.len() > SEARCHED_MAX {
+            let numbers = self.subscriptions.iter().map(|it| (it.filter.clone(), it.number)).collect();
+            self.index = Some(Box::new(FilterIndex { numbers }));
+        }
+        self.index.as_deref()
+    }
+
     pub(super) const fn weight(&self) -> usize {
         self.weight as usize
     }
@@ -263,9 +309,11 @@ impl Session {
         self.next_number += 1;
         // Most devices have one or two subscriptions.
         self.subscriptions.reserve_exact(usize::from(self.subscriptions.len() < 2));
+        let filter = SmolStr::from(filter);
+        self.index.iter_mut().for_each(|index| _ = index.numbers.insert(filter.clone(), number));
         self.subscriptions.push(Subscription {
             number,
-            filter: filter.into(),
+            filter,
             is_starting: true,
             ..Subscription::default()
         });
@@ -293,6 +341,7 @@ impl Session {
         let subscription = self.subscriptions.remove(index);
         self.in_flight.give_up(|packet| packet.place.subscription_number() == subscription.number);
         self.overlaps.remove(subscription.number);
+        self.index.iter_mut().for_each(|index| _ = index.numbers.remove(&subscription.filter));
         subscription
     }
 
@@ -302,6 +351,7 @@ impl Session {
             + 4 * self.weight()
             + patch::base_bytes(self.weight() + self.in_flight.bytes())
             + self.overlaps.bytes()
+            + self.index.as_ref().map_or(0, |index| index.numbers.len() * filter_index::ENTRY_BYTES)
             + 2 * self.in_flight.bytes()
             + self.received.as_deref().map_or(0, Received::bytes)
     }
@@ -310,6 +360,7 @@ impl Session {
         let all = || self.subscriptions.iter();
         assert!(all().is_sorted_by_key(|subscription| subscription.number));
         assert_eq!(all().map(|subscription| subscription.weight).sum::<u32>(), self.weight);
+        assert!(self.index.as_ref().is_none_or(|index| index.numbers.len() == all().len()));
         self.in_flight.invariants();
     }
 }

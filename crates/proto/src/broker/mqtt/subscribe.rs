@@ -10,8 +10,8 @@
 use super::connection::{ChargeChange, Connection, FilterResult, Setup, SetupStep, Wait};
 use super::replies::Content;
 use super::session::{
-    Cursor, GAP_FILTER, Place, ResumePoint, Subscription, WEIGHT_MAX, is_parent, number_of, source_ids,
-    weight_of,
+    Cursor, GAP_FILTER, Place, ResumePoint, SEARCHED_MAX, Subscription, WEIGHT_MAX, is_parent, number_of,
+    source_ids, weight_of,
 };
 use super::shared::{AT_ONCE, member_kind};
 use super::{Mqtt, counters, reasons};
@@ -171,6 +171,7 @@ impl Mqtt<'_> {
             return Err(ErrorCode::SubscriptionsMax);
         }
         session.configure(index, options, weight);
+        session.has_tracked |= is_tracked;
         let subscription = &mut session.subscriptions[index];
         subscription.is_tracked = is_tracked;
         if !is_tracked {
@@ -242,13 +243,13 @@ impl Mqtt<'_> {
     fn finish_starts(&mut self, id: ConnectionId, now: Time) -> Result<(), Halted> {
         // Each attempt finishes at least one, however small the share of the connection is.
         let mut has_progress = false;
-        for index in 0..self.connection(id).session.subscriptions.len() {
-            if self.subscription(id, index).is_starting {
-                self.broker.check_share(id, has_progress)?;
-                has_progress = true;
-                self.subscription(id, index).is_starting = false;
-                self.find_overlaps(id, index, now);
-            }
+        // New subscriptions are appended, and are finished in their order.
+        let subscriptions = &self.connection(id).session.subscriptions;
+        for index in subscriptions.partition_point(|it| !it.is_starting)..subscriptions.len() {
+            self.broker.check_share(id, has_progress)?;
+            has_progress = true;
+            self.subscription(id, index).is_starting = false;
+            self.find_overlaps(id, index, now);
         }
         Ok(())
     }
@@ -258,8 +259,7 @@ impl Mqtt<'_> {
     fn find_overlaps(&mut self, id: ConnectionId, index: usize, now: Time) {
         let Connection { session, terms, .. } = &mut *self.state.connections[id.slot];
         if terms.version == Version::V3 {
-            self.broker.turn().work += work::of_subscribers(2 * index);
-            session.overlaps.add(&session.subscriptions[..index], &session.subscriptions[index], now);
+            self.broker.turn().work += session.find_overlaps(index, now);
         }
     }
 
@@ -286,9 +286,10 @@ impl Mqtt<'_> {
 
     /// The index of the subscription with this filter.
     fn find_subscription(&mut self, id: ConnectionId, filter: &str) -> Option<usize> {
-        let subscriptions = &self.state.connections[id.slot].session.subscriptions;
-        self.broker.turn().work += work::FRAME + work::of_subscribers(subscriptions.len());
-        subscriptions.iter().position(|subscription| subscription.filter == filter)
+        let session = &mut self.state.connections[id.slot].session;
+        self.broker.turn().work +=
+            work::FRAME + work::of_subscribers(session.subscriptions.len().min(SEARCHED_MAX));
+        session.find(filter)
     }
 
     /// Adds a subscription or replaces the options of one, and notes the reason for SUBACK.
@@ -611,6 +612,9 @@ impl Mqtt<'_> {
     fn add_missing_cursors(&mut self, id: ConnectionId, also: Option<usize>, now: Time) {
         self.follow_switches(id);
         let session = &mut self.state.connections[id.slot].session;
+        if also.is_none() && !session.has_tracked {
+            return;
+        }
         let mut out = self.broker.outgoing(id, now);
         out.turn_mut().work += out.client().cursor_slots() as u64;
         let mut started = Vec::new();

@@ -292,9 +292,8 @@ impl Sender<'_> {
                 self.stage_gap(sub, gap, is_joined, output);
             }
             if let Some(first) = message {
-                if let Some(body) = ahead.log.large_body(first) {
-                    // The remaining pieces are staged once the socket has accepted this one.
-                    Self::stage_first_piece(sub, ahead.take(1, is_conflated), body, output);
+                if ahead.log.large_body(first).is_some() {
+                    self.stage_large(sub, ahead.take(1, is_conflated), ahead.log, output);
                     return Stop::Full;
                 }
                 self.stage_messages(sub, &mut ahead, framing, is_conflated, output, may_use_range);

@@ -109,6 +109,11 @@ impl Session {
 
 impl SocketState for Session {
     #[inline]
+    fn can_restage(&self) -> bool {
+        self.sending == Sending::LargeMessage
+    }
+
+    #[inline]
     fn wants_to_send(&self, client: ClientView<'_>) -> bool {
         let is_owed = client.has_answers() || self.is_ack_owed(client) || self.is_heartbeat_owed;
         match client.phase() {

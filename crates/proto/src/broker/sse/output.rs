@@ -1,6 +1,6 @@
 //! Output: writes the response and its events, and moves the cursors at once.
 
-use super::encoded::Encoded;
+use super::encoded::{Encoded, Pieces};
 use super::id::{self, Moved};
 use super::response::{LAST_CHUNK, StreamError, make_chunk, write_preflight, write_stream_head};
 use super::{Sse, Step, Stream};
@@ -26,6 +26,7 @@ const RETRY_SPREAD_MS: u64 = 4000;
 struct Writer<'a> {
     stream: &'a mut Stream,
     encoded: &'a mut EncodedMessages<Encoded>,
+    pieces: &'a mut Pieces,
     from: Outgoing<'a>,
     out: &'a mut Vec<u8>,
     /// Where the events in `out` begin. `None` as long as the response has no body with events.
@@ -50,6 +51,7 @@ impl Sse<'_> {
             let mut writer = Writer {
                 stream: &mut self.state.streams[id.slot],
                 encoded: &mut self.state.encoded,
+                pieces: &mut self.state.pieces,
                 from: self.broker.outgoing(id, now),
                 out,
                 events_at: &mut events_at,
@@ -131,7 +133,7 @@ impl Writer<'_> {
         if let Some(rare) = &mut self.stream.rare
             && let Some(long) = &mut rare.long
         {
-            if long.write_piece(self.out, self.from.turn_mut()) {
+            if long.write_piece(self.pieces, self.out, self.from.turn_mut()) {
                 rare.long = None;
             }
             return Ok(true);

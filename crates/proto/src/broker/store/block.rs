@@ -6,7 +6,7 @@ use crate::class::Retention;
 use multibeam_wire::Offset;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// Bytes that a message counts for in `retain_bytes` beside its sender, headers and body. It is about the
 /// same in memory.
@@ -179,6 +179,9 @@ pub struct Block {
     pub(super) is_incomplete: bool,
     #[serde(with = "serde_bytes")]
     records: Vec<u8>,
+    /// For each record: its offset, and where it begins in `records`. The first search builds it.
+    #[serde(skip)]
+    index: OnceLock<Box<[(Offset, u32)]>>,
 }
 
 impl Block {
@@ -195,15 +198,26 @@ impl Block {
 
     /// Decodes its records, in the order of their offsets.
     pub(super) fn records(&self) -> impl Iterator<Item = Record<'_>> + Clone {
-        let mut rest = &self.records[..];
+        self.records_from(0).map(|(_, record)| record)
+    }
+
+    /// The records from a byte on, each with the byte at which it begins.
+    fn records_from(&self, mut at: usize) -> impl Iterator<Item = (u32, Record<'_>)> + Clone {
         std::iter::from_fn(move || {
-            (!rest.is_empty()).then(|| {
-                let (record, later) =
-                    postcard::take_from_bytes(rest).expect("the checksum of the block is right");
-                rest = later;
-                record
+            (at < self.records.len()).then(|| {
+                let (record, rest) = postcard::take_from_bytes(&self.records[at..])
+                    .expect("the checksum of the block is right");
+                (std::mem::replace(&mut at, self.records.len() - rest.len()) as u32, record)
             })
         })
+    }
+
+    /// The record at an offset.
+    pub(super) fn record(&self, offset: Offset) -> Option<Record<'_>> {
+        let index =
+            self.index.get_or_init(|| self.records_from(0).map(|(at, record)| (record.offset, at)).collect());
+        let (_, at) = index[index.binary_search_by_key(&offset, |(offset, _)| *offset).ok()?];
+        self.records_from(at as usize).next().map(|(_, record)| record)
     }
 
     /// Appends a record, and extends the range of the block up to it.
@@ -211,6 +225,7 @@ impl Block {
         debug_assert!(record.offset > self.to, "{record:?} is not after {:?}", self.to);
         postcard::to_extend(record, &mut self.records).expect("all sequences have a known length");
         self.to = record.offset;
+        self.index.take();
     }
 }
 
@@ -233,6 +248,10 @@ impl Blocks {
         let bytes = postcard::serialized_size(record).expect("all sequences have a known length");
         if self.open.bytes() > 0 && self.open.bytes() + bytes > self.block_bytes {
             self.seal();
+        }
+        // Growing by doubling would copy each record once more.
+        if self.open.bytes() == 0 {
+            self.open.records.reserve_exact(bytes.max(self.sealed.back().map_or(0, |_| self.block_bytes)));
         }
         self.open.push(record);
         bytes

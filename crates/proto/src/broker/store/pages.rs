@@ -1,8 +1,8 @@
 //! Pages from the disk: the same answers that `log/pages.rs` gives from memory.
 //!
 //! If only a few matching topics have messages after the cursor, their records are followed backwards from
-//! their heads, or from [waypoints](super::waypoints). If none has, no block is read. Otherwise the blocks
-//! are scanned forwards from the cursor.
+//! their heads, or from [waypoints](super::waypoints). If none has, no block is read. If they are many, or
+//! have much of the partition, the blocks are scanned forwards from the cursor.
 //!
 //! A page also states its *losses*: up to where matching messages are gone, which the subscriber gets as a
 //! gap. A *replay* is the part of a subscription that was published before it began. Sweeps and writes go on
@@ -23,7 +23,7 @@ use crate::broker::log::losses::{Baseline, Losses};
 use crate::broker::log::pages::{PAGE_BYTES_PER_STEP, Replay, ReplayKind};
 use crate::broker::log::seek::Seek;
 use crate::broker::log::{Page, PageRequest, TopicLogName};
-use multibeam_wire::Offset;
+use multibeam_wire::{Offset, Position};
 use smol_str::SmolStr;
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
@@ -35,6 +35,15 @@ const FOLLOWED_TOPICS_MAX: usize = RANKED_MAX - 1;
 /// The most topics with swept messages that a page compares with what a group has done. With more, all of
 /// those messages count as lost.
 const SHORTENED_MAX: usize = 4096;
+
+/// A scan reads this many records for about the cost of one step along a chain.
+const SCANNED_PER_STEP: f64 = 2.5;
+
+/// Chains with fewer steps in all are always followed.
+const FOLLOWED_STEPS_MIN: f64 = 32.0;
+
+/// So are those of topics with a smaller share of their partition, which may have no message for a long way.
+const SCANNED_SHARE_MIN: f64 = 1.0 / 16.0;
 
 /// The result of an attempt to answer a read topic by topic.
 enum Followed<T> {
@@ -182,6 +191,9 @@ impl<S: Source> Reader<'_, S> {
             Some((_, ReplayKind::Seek(seek))) => {
                 // A search returns no messages. The cursor moves only once the start is found.
                 let next = self.seek(name, *seek, after, to)?;
+                if let Some(page) = self.page_after_seek(request, next)? {
+                    return Ok(page);
+                }
                 let to = if next.kind == ReplayKind::Skip { next.to.max(after) } else { after };
                 return Ok(Page { to, replay: Some(next), ..page });
             }
@@ -221,6 +233,33 @@ impl<S: Source> Reader<'_, S> {
         Ok(page)
     }
 
+    /// Answers the requests that would follow a search too, for a short page whose reads cost more than its
+    /// messages. Returns `None` if there is a loss to report, which needs a page of its own.
+    fn page_after_seek(&mut self, request: &PageRequest, next: Replay) -> Result<Option<Page>, S::Error> {
+        let start = next.to.max(request.after.offset);
+        let is_passed = match next.kind {
+            _ if request.enough.is_none() => false,
+            ReplayKind::Skip => true,
+            // It only finds out whether earlier messages are gone.
+            ReplayKind::All(None) => {
+                let page = self.page(&PageRequest { replay: Some(next), ..request.clone() })?;
+                page.to == start && page.messages.is_empty() && page.losses.to <= request.after.offset
+            }
+            ReplayKind::Seek(_)
+            | ReplayKind::All(Some(_))
+            | ReplayKind::Last
+            | ReplayKind::Values
+            | ReplayKind::AllValues => false,
+        };
+        if !is_passed {
+            return Ok(None);
+        }
+        let after = Position { offset: start, ..request.after };
+        let page = self.page(&PageRequest { after, replay: None, ..request.clone() })?;
+        let replay = Some(Replay::new(ReplayKind::Skip, start));
+        Ok((page.losses.to <= start).then(|| Page { losses: Losses::default(), replay, ..page }))
+    }
+
     /// Fills a page with the retained messages after the cursor, and counts its losses. The page may end
     /// earlier.
     fn read_messages(
@@ -240,7 +279,9 @@ impl<S: Source> Reader<'_, S> {
             page.to = page.to.min(range.from);
         }
         match self.follow_topics(request, page.to, counter)? {
-            Followed::Found(Selection { offsets, to }) => self.fill(Page { to, ..page }, offsets, counter),
+            Followed::Found(Selection { offsets, to }) => {
+                self.fill(Page { to, ..page }, offsets, request.messages_max(), counter)
+            }
             Followed::NeedsScan => self.scan_page(request, page, counter),
         }
     }
@@ -271,6 +312,36 @@ impl<S: Source> Reader<'_, S> {
         Ok(Followed::Found(self.heads_of(&newest)?))
     }
 
+    /// Whether so many messages of these topics are found sooner by a scan that begins with the block of an
+    /// offset than by following the topics back from their heads. It assumes that their messages are spread
+    /// evenly. If that is wrong, one request scans in vain, and the next one decides anew.
+    fn is_scan_cheaper(
+        &mut self,
+        heads: &[(SmolStr, Head)],
+        at: Offset,
+        count: usize,
+    ) -> Result<bool, S::Error> {
+        let messages = |head: &Head| head.totals.messages as f64;
+        let later =
+            |head: &Head| messages(head) * head.last.0.saturating_sub(at.0) as f64 / head.last.0 as f64;
+        let steps: f64 = heads.iter().map(|(_, head)| later(head)).sum();
+        let share = heads.iter().map(|(_, head)| messages(head)).sum::<f64>() / self.end.0 as f64;
+        // Only the heads tell that nothing follows, so a scan would read on in vain.
+        let has_fallen_silent = heads.iter().all(|(_, head)| head.last.0 < at.0.midpoint(self.end.0));
+        let seems_cheaper = !has_fallen_silent
+            && steps >= FOLLOWED_STEPS_MIN
+            && share >= SCANNED_SHARE_MIN
+            && steps.min(count as f64) / share < steps * SCANNED_PER_STEP;
+        if !seems_cheaper || at > self.end {
+            return Ok(false);
+        }
+        // The totals also count the messages that are gone, and say nothing of when a topic began.
+        let is_wanted = |record: Record<'_>| {
+            heads.iter().any(|(topic, head)| topic == record.topic && self.rule.retains(head, &record))
+        };
+        Ok(self.source.block(at)?.records().any(is_wanted))
+    }
+
     /// The present heads of the listed topics, without those that have been deleted.
     fn heads_of(&mut self, listed: &Listed) -> Result<Vec<(SmolStr, Head)>, S::Error> {
         with_heads(self.source, listed.iter().map(|(_, topic)| topic.as_str()), |log, fetched| {
@@ -289,6 +360,9 @@ impl<S: Source> Reader<'_, S> {
         let name = &request.name;
         let after = request.after.offset;
         let Followed::Found(heads) = self.few_heads(name, after)? else { return Ok(Followed::NeedsScan) };
+        if self.is_scan_cheaper(&heads, Offset(after.0 + 1), request.messages_max())? {
+            return Ok(Followed::NeedsScan);
+        }
         let mut offsets = Vec::new();
         for (topic, head) in heads {
             if self.residents.is_discarded(&topic) {
@@ -363,7 +437,7 @@ impl<S: Source> Reader<'_, S> {
 
         let Selection { offsets, to } = self.last_offsets(name, after, page.to)?;
         let mut counter = LossCounter::new(self.rule, Offset(0));
-        let page = self.fill(Page { to, ..page }, offsets, &mut counter)?;
+        let page = self.fill(Page { to, ..page }, offsets, usize::MAX, &mut counter)?;
         // A last message that retention has just removed is no loss.
         let lost_to = if is_in_range { page.to } else { counter.damaged_to };
         Ok(Page { losses: Losses::uncertain(lost_to), ..page })
@@ -400,20 +474,21 @@ impl<S: Source> Reader<'_, S> {
         &mut self,
         mut page: Page,
         mut offsets: Vec<Offset>,
+        messages_max: usize,
         counter: &mut LossCounter<'_>,
     ) -> Result<Page, S::Error> {
         offsets.sort_unstable();
         let mut block = Arc::new(Block::default());
         let mut bytes = 0;
         for offset in offsets {
-            if bytes >= self.page_bytes_max() {
+            if bytes >= self.page_bytes_max() || page.messages.len() >= messages_max {
                 page.to = Offset(offset.0 - 1);
                 break;
             }
             if offset > block.to {
                 block = self.source.block(offset)?;
             }
-            match block.records().find(|record| record.offset == offset) {
+            match block.record(offset) {
                 Some(record) if !self.residents.is_discarded(record.topic) => {
                     let entry = record.to_entry(self.read.context.clock);
                     bytes += entry.bytes();
@@ -479,7 +554,11 @@ impl<S: Source> Reader<'_, S> {
                         debug!(%partition, to = to.0, "reporting a gap for an incomplete block");
                         counter.add_uncertain(to);
                     }
-                    Scanned::Record(..) if bytes >= bytes_max => return Break(()),
+                    Scanned::Record(..)
+                        if bytes >= bytes_max || page.messages.len() >= request.messages_max() =>
+                    {
+                        return Break(());
+                    }
                     // The message belongs to another lane of the consumer group.
                     Scanned::Record(record, _) if !name.lane.has_offset(record.offset) => {}
                     // A former lane has delivered it, so it is neither needed nor lost.
@@ -579,6 +658,9 @@ impl<S: Source> Reader<'_, S> {
         to: Offset,
     ) -> Result<Followed<Vec<Offset>>, S::Error> {
         let Followed::Found(heads) = self.few_heads(name, Offset(0))? else { return Ok(Followed::NeedsScan) };
+        if to > Offset(0) && self.is_scan_cheaper(&heads, to, count as usize)? {
+            return Ok(Followed::NeedsScan);
+        }
         let mut offsets = Vec::new();
         let wall_ms = self.horizon_ms;
         for (topic, head) in heads {

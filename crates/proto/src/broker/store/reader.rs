@@ -188,7 +188,7 @@ impl<S: Source> Reader<'_, S> {
                 block = self.source.block(offset)?;
                 offsets_of_blocks += block.to.0 - block.from.0;
             }
-            match block.records().find(|record| record.offset == offset && record.topic == topic) {
+            match block.record(offset).filter(|record| record.topic == topic) {
                 // The record was lost to damage, or has just been swept, or a repair has not yet found the
                 // true predecessor. Earlier ones may still be retained, and only a scan finds them.
                 None => return Ok(ChainEnd::Abandoned),

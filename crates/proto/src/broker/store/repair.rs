@@ -256,6 +256,6 @@ impl<'a, S: Source> Neighbours<'a, S> {
         if !self.has_read(offset) {
             self.block = self.source.block(offset).map_err(Obstacle::Unreadable)?;
         }
-        Ok(self.block.records().find(|record| record.offset == offset))
+        Ok(self.block.record(offset))
     }
 }

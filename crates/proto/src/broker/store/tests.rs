@@ -30,6 +30,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
+use std::num::NonZeroU32;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -450,6 +451,7 @@ struct Case {
     retention: Retention,
     block_bytes: usize,
     step: u32,
+    enough: Option<NonZeroU32>,
     filter: &'static str,
     start: Start,
     before_start: Vec<Event>,
@@ -475,7 +477,7 @@ impl Case {
             Start::Recent(count) => Some(Replay::requested(multibeam_wire::Replay::Recent(count), to)),
         };
         let replay = replay.filter(|replay| replay.to > after);
-        PageRequest::new(name_of(self.filter), position(after), replay)
+        PageRequest { enough: self.enough, ..PageRequest::new(name_of(self.filter), position(after), replay) }
     }
 
     fn run(&self) -> Result<(), TestCaseError> {
@@ -652,6 +654,7 @@ prop_compose! {
         retention in any_retention(),
         block_bytes in select(vec![100, 2000, 1 << 16]),
         step in select(vec![2, 16, 100, 4096]),
+        enough in select(vec![0, 0, 1, 5]).prop_map(NonZeroU32::new),
         filter in select(vec![">", "a.*", "b.*", "*.0", "b.0", "b.1", "a.1"]),
         start in any_start(),
         before_start in vec(any_event(), 0..160),
@@ -659,7 +662,7 @@ prop_compose! {
         after_first_page in few_events(),
     ) -> Case {
         Case {
-            retention, block_bytes, step, filter, start, before_start, before_first_page, after_first_page
+            retention, block_bytes, step, enough, filter, start, before_start, before_first_page, after_first_page
         }
     }
 }
@@ -693,6 +696,7 @@ fn replay_since_a_time_reports_a_gap_for_an_evicted_topic() {
         },
         block_bytes: 100,
         step: 100,
+        enough: None,
         filter: "b.0",
         start: Start::Since(0),
         before_start: vec![publish, Event::Wait { ticks: 10 }, Event::EvictEmptyTopics],

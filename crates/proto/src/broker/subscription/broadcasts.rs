@@ -4,15 +4,22 @@
 //! Each log has one *pass* over its subscribers at a time. Passes are served round-robin, first by the user
 //! whose message began them. A pass goes from the last subscriber to the first. When a subscriber leaves, the
 //! last one takes its index, so no subscriber can move into the part that a pass has completed.
+//!
+//! A new pass may be held back for a moment, see [`Hold`].
 
+use super::broadcast_hold::{Broadcast, Hold, RETAINED_BYTES_MIN, RETAINED_MESSAGES_MIN};
 use super::{Subscriptions, SubscriptionsState};
+use crate::broker::base::entry::Entry;
 use crate::broker::base::fair_queue::{FairQueue, UserKey};
 use crate::broker::base::identity::UserId;
+use crate::broker::base::wake::Wake;
 use crate::broker::base::{LogSlot, Turn, work};
 use crate::broker::clients::Client;
 use crate::broker::log::Logs;
 use crate::broker::log::topic_log::{TopicLog, Waking};
 use crate::ids::TopicLogId;
+use crate::time::Time;
+use std::time::Duration;
 
 /// Subscribers that a pass wakes before the next pass is served.
 const STEP: usize = 32;
@@ -20,10 +27,14 @@ const STEP: usize = 32;
 /// The pending subscriptions of a client that are examined to decide whether its output may wait.
 const PENDING_EXAMINED_MAX: usize = 8;
 
+/// A message with a shorter time to live is never held back.
+const HELD_LIFETIME_MIN: Duration = Duration::from_secs(1);
+
 /// See the module's documentation.
 #[derive(Debug, Default)]
 pub(super) struct Broadcasts {
     passes: FairQueue<Pass>,
+    hold: Hold,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -45,15 +56,34 @@ impl Broadcasts {
         !self.passes.is_empty()
     }
 
+    pub(super) fn has_held(&self) -> bool {
+        self.hold.next_release().is_some()
+    }
+
+    pub(super) fn wake(&self) -> Wake {
+        Wake::now_if(self.has_backlog()).min(Wake::at(self.hold.next_release()))
+    }
+
+    /// Queues a new pass over a log, or holds it back.
+    fn begin(&mut self, user: UserKey, log: TopicLogId, now: Time) {
+        if !self.hold.try_hold(log, user, now) {
+            self.passes.push(user, Pass::new(log));
+        }
+    }
+
+    fn all_passes(&self) -> impl Iterator<Item = Pass> {
+        self.passes.iter().copied().chain(self.hold.waiting().map(Pass::new))
+    }
+
     /// Whether the subscriber with this index will be woken for the present state of a log. For checks.
     pub(super) fn will_wake(&self, logs: &Logs, slot: LogSlot, index: usize) -> bool {
-        let pass = self.passes.iter().find(|pass| pass.log == logs.id(slot));
+        let pass = self.all_passes().find(|pass| pass.log == logs.id(slot));
         pass.is_some_and(|pass| index < pass.unwoken_below || logs[slot].waking == Waking::Outdated)
     }
 
     pub(super) fn invariants(&self, logs: &Logs) {
         // The pass of a log that was removed stays in the queue until it is served.
-        let passes = self.passes.iter().filter(|pass| logs.slot(pass.log).is_some()).count();
+        let passes = self.all_passes().filter(|pass| logs.slot(pass.log).is_some()).count();
         assert_eq!(
             passes,
             logs.iter().filter(|log| log.waking != Waking::Done).count(),
@@ -84,6 +114,22 @@ impl SubscriptionsState {
 }
 
 impl Subscriptions<'_> {
+    /// Counts a new message of a large topic log towards the load of broadcasts.
+    pub(super) fn count_broadcast(&mut self, slot: LogSlot, entry: &Entry) {
+        let (log, config) = (&self.logs[slot], &self.turn.config);
+        let retain = config.classes.class(log.partition.class).retain;
+        let lifetimes = [retain.age, entry.properties.borrowed().ttl_ms().map(Duration::from_millis)];
+        let broadcast = Broadcast {
+            log: self.logs.id(slot),
+            bytes: entry.body.len(),
+            can_wait: retain.messages >= RETAINED_MESSAGES_MIN
+                && retain.bytes >= RETAINED_BYTES_MIN
+                && lifetimes.into_iter().flatten().all(|lifetime| lifetime >= HELD_LIFETIME_MIN),
+            delivery_time: config.quiet_delivery_interval * log.subscribers.len() as u32,
+        };
+        self.state.broadcasts.hold.add(broadcast, self.turn.now);
+    }
+
     /// Makes sure that a pass visits all subscribers of a topic log from now on. A new pass waits in the
     /// round-robin queue of `publisher`, whose message has caused it.
     pub(super) fn begin_pass(&mut self, slot: LogSlot, publisher: UserId) {
@@ -91,7 +137,7 @@ impl Subscriptions<'_> {
             Waking::Done => {
                 // The publisher may be connected elsewhere, and have no account here.
                 let user = UserKey::of(publisher, self.turn.setup.seed);
-                self.state.broadcasts.passes.push(user, Pass::new(self.logs.id(slot)));
+                self.state.broadcasts.begin(user, self.logs.id(slot), self.turn.now);
                 Waking::Queued
             }
             Waking::Queued => Waking::Queued,
@@ -105,10 +151,13 @@ impl Subscriptions<'_> {
     /// a turn. An unfinished pass is queued again, and a finished one is followed by another if its log has
     /// changed meanwhile.
     pub(super) fn advance_broadcasts(&mut self) {
-        let passes = &mut self.state.broadcasts.passes;
+        let broadcasts = &mut self.state.broadcasts;
+        while let Some((log, user)) = broadcasts.hold.poll_release(self.turn.now) {
+            broadcasts.passes.push(user, Pass::new(log));
+        }
         let mut capacity = self.turn.output_capacity;
         while capacity > 0
-            && let Some((user, pass)) = passes.pop_and_postpone()
+            && let Some((user, pass)) = broadcasts.passes.pop_and_postpone()
         {
             // The log may have been removed since the pass was queued.
             let Some(slot) = self.logs.slot(pass.log) else { continue };
@@ -123,10 +172,10 @@ impl Subscriptions<'_> {
             let is_outdated = log.waking == Waking::Outdated;
             if start > 0 {
                 log.waking = if is_outdated { Waking::Outdated } else { Waking::Running };
-                passes.push(user, Pass { unwoken_below: start, ..pass });
+                broadcasts.passes.push(user, Pass { unwoken_below: start, ..pass });
             } else if is_outdated {
                 log.waking = Waking::Queued;
-                passes.push(user, Pass::new(pass.log));
+                broadcasts.begin(user, pass.log, self.turn.now);
             } else {
                 log.waking = Waking::Done;
             }

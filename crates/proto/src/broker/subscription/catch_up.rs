@@ -40,6 +40,7 @@ use multibeam_wire::{Offset, Position};
 use std::cell::Cell;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 use tracing::debug;
@@ -47,6 +48,9 @@ use tracing::debug;
 /// Pages of one client that are requested or not sent yet. Its subscriptions catch up in parallel, so that on
 /// a slow connection one long page does not hold up all the others.
 const CLIENT_PAGES_MAX: usize = 8;
+
+/// The factor by which [`CatchUp::enough`] grows.
+const PAGE_GROWTH: NonZeroU32 = NonZeroU32::new(4).expect("it is not 0");
 
 /// Pause before a request is repeated that no replica could serve.
 const RETRY: Duration = Duration::from_millis(50);
@@ -106,6 +110,8 @@ pub(super) struct CatchUp {
     open_gap: Losses,
     /// `None` if each uncertain hole gets a gap. The output changes it while it reads the page.
     pub(super) ranges: Cell<Option<Ranges>>,
+    /// The messages that the next page needs at most, if its reader may stop soon. It grows with each page.
+    enough: Option<NonZeroU32>,
     urgency: Urgency,
     phase: Phase,
 }
@@ -246,6 +252,11 @@ impl CatchUps {
     /// Panics if the subscription does not read pages.
     pub(super) fn get(&self, subscriber: SubscriberRef) -> &CatchUp {
         &self.all[&subscriber]
+    }
+
+    /// Lets a subscription that reads pages begin with a short one.
+    pub(super) fn set_enough(&mut self, subscriber: SubscriberRef, enough: Option<NonZeroU32>) {
+        self.all.entry(subscriber).and_modify(|catch_up| catch_up.enough = enough);
     }
 
     fn may_request(&self, requests_max: usize) -> bool {
@@ -475,6 +486,7 @@ impl Subscriptions<'_> {
                 reads_to,
                 open_gap: Losses::default(),
                 ranges: Cell::new(ranges),
+                enough: None,
                 urgency: Urgency::Normal,
                 phase: Phase::Idle,
             },
@@ -555,14 +567,14 @@ impl Subscriptions<'_> {
         self.turn.work += work::SUBSCRIPTION;
         let catch_ups = &mut self.state.catch_ups;
         let sub = &self.clients[subscriber.client].cursors[subscriber.sub];
-        let CatchUp { replay, open_gap, .. } = *catch_ups.get(subscriber);
+        let CatchUp { replay, open_gap, enough, .. } = *catch_ups.get(subscriber);
         // The cursor stays before an open gap, but earlier pages have searched up to its end.
         let after = Position { offset: sub.cursor.offset.max(open_gap.to), ..sub.cursor };
         catch_ups.last_request += 1;
         let new_number = catch_ups.last_request;
         let done = self.state.done.after(subscriber, after);
         // A replay, an open gap and what a group has done belong to one subscription, and change its page.
-        let is_joinable = replay.is_none() && after == sub.cursor && done.is_empty();
+        let is_joinable = replay.is_none() && after == sub.cursor && done.is_empty() && enough.is_none();
         let number = if is_joinable {
             *catch_ups.joinable.entry((self.logs.id(sub.log), after)).or_insert(new_number)
         } else {
@@ -571,7 +583,8 @@ impl Subscriptions<'_> {
         catch_ups.set_phase(subscriber, Phase::Requested(number));
         if number == new_number {
             catch_ups.readers.begin(number, self.clients.ledger.user_key(subscriber.client));
-            let request = PageRequest { name: self.logs[sub.log].name(), after, replay, done: done.to_vec() };
+            let request =
+                PageRequest { name: self.logs[sub.log].name(), after, replay, done: done.to_vec(), enough };
             self.feeds().request_page(number, Box::new(request));
         }
     }
@@ -686,6 +699,7 @@ impl Subscriptions<'_> {
             "page received"
         );
         self.turn.stats.add(Stat::Pages, 1);
+        let growth = if page.messages.is_empty() { NonZeroU32::MIN } else { PAGE_GROWTH };
         // The held page has its own copy of the messages, so their entries can be used again.
         for (_, entry) in page.messages {
             self.turn.work += work::MATCH + work::of_bytes(entry.copied_bytes());
@@ -698,6 +712,9 @@ impl Subscriptions<'_> {
         let is_scarce = catch_ups.held_bytes + held.memory() > bytes_max / 2;
         for subscriber in subscribers {
             catch_ups.clients.entry(subscriber.client).or_default().is_memory_scarce = is_scarce;
+            catch_ups.all.entry(subscriber).and_modify(|catch_up| {
+                catch_up.enough = catch_up.enough.and_then(|count| count.checked_mul(growth));
+            });
             catch_ups.set_phase(subscriber, Phase::Held { request: number, page: Arc::clone(&held) });
             self.clients.wake_subscriber(subscriber);
         }

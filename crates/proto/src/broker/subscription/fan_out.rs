@@ -284,7 +284,11 @@ impl Subscriptions<'_> {
     fn notify(&mut self, slot: LogSlot, entry: &Arc<Entry>) {
         let log = &self.logs[slot];
         let has_readers = !log.readers().is_empty();
+        let is_broadcast = is_large(log, self.turn);
         self.charge_fan_out(log.subscribers.len());
+        if is_broadcast {
+            self.count_broadcast(slot, entry);
+        }
         let unwoken = self.state.unwoken.replace((slot, entry.properties.user));
         if let Some((other, publisher)) = unwoken.filter(|(other, _)| *other != slot) {
             self.wake(other, publisher);

@@ -384,10 +384,8 @@ impl Subscriptions<'_> {
         self.turn.work += work::SUBSCRIPTION;
         let sub = self.clients[id.slot].cursors[index];
         self.end_deliveries(id, index, &sub, LeaveCause::Migrated);
-        let cursors = &mut self.clients[id.slot].cursors;
-        cursors.remove_pending(index);
         let replies_needed = sub.waiting().map_or(0, |earlier| earlier.replies_needed);
-        cursors[index].state = SubState::Waiting(Waiting { replies_needed, ..waiting });
+        self.clients[id.slot].cursors.suspend(index, Waiting { replies_needed, ..waiting });
         self.state.waiting.insert((sub.log, SubscriberRef { client: id.slot, sub: index }), beginning);
     }
 }

@@ -27,7 +27,7 @@ use crate::broker::clients::{Advice, Client, ClientOutput, ClientView, CloseDeta
 use crate::broker::feed::FeedsState;
 use crate::broker::log::Logs;
 use crate::broker::log::pages::Replay;
-use crate::broker::log::topic_log::{SubscriberRef, TopicLog};
+use crate::broker::log::topic_log::{SubscriberRef, TopicLog, Waking};
 use crate::broker::partition::PartitionsState;
 use crate::broker::trace::Trace;
 use crate::broker::trace::history::{Event, Extent, Send};
@@ -90,6 +90,8 @@ pub(crate) struct Outgoing<'a> {
     partitions: &'a PartitionsState,
     /// Whether subscribers of this shard have messages, and are not woken yet.
     has_unwoken: bool,
+    /// A broadcast waits for further messages.
+    has_held: bool,
 }
 
 /// The cursor of a subscription in one partition.
@@ -153,6 +155,7 @@ impl<'a> Subscriptions<'a> {
             feeds,
             partitions,
             has_unwoken: state.unwoken.is_some() || state.broadcasts.has_backlog(),
+            has_held: state.broadcasts.has_held(),
         }
     }
 }
@@ -682,7 +685,9 @@ impl Outgoing<'_> {
         // In each of these cases, a cursor that looks idle may have an earlier message: one that is still on
         // its way, one for which it was not woken yet, or one in a page that it has not asked for yet.
         let includes_all = is_beyond_watermark || self.has_unwoken || !self.exhausted.is_empty();
-        let is_unsettled = move |sub: &Sub| includes_all || sub.is_waiting() || sub.reads_pages();
+        let is_held = move |sub: &Sub| self.has_held && self.logs[sub.log].waking != Waking::Done;
+        let is_unsettled =
+            move |sub: &Sub| includes_all || sub.is_waiting() || sub.reads_pages() || is_held(sub);
         let cursors = self.client.cursors.iter();
         cursors.filter(move |(_, sub)| !sub.is_pending() && is_unsettled(sub)).map(|(index, _)| index)
     }

@@ -16,6 +16,7 @@ use multibeam_wire::{
 };
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
+use std::num::NonZeroU32;
 
 /// A node learns of a change of the classes within this time, or notices that it is isolated.
 const CLASSES_DELAY_MAX_MS: u64 = 60_000;
@@ -41,6 +42,8 @@ pub(super) struct Beginning {
     pub(super) is_older_page: bool,
     /// Set if it had started before a split, and waits for the second time.
     pub(super) continuation: Option<Box<Continuation>>,
+    /// The messages that its reader is likely to need, if it only wants one page of history.
+    pub(super) enough: Option<NonZeroU32>,
     /// Tells which replies of the leader can refute its position. It is set when the cursor joins a log.
     pub(super) ticket: CheckTicket,
 }
@@ -67,6 +70,18 @@ pub(super) struct Continuation {
 impl Part {
     pub(crate) const fn partition(&self) -> PartitionId {
         self.name.partition
+    }
+
+    /// The same part for a reader that is likely to need only so many messages of it. A replay of recent
+    /// messages then has no more.
+    pub(crate) fn limited_to(mut self, count: u32) -> Self {
+        self.beginning.enough = NonZeroU32::new(count);
+        if let Some(RequestedReplay { kind: multibeam_wire::Replay::Recent(recent), .. }) =
+            &mut self.beginning.requested
+        {
+            *recent = count.min(*recent);
+        }
+        self
     }
 
     /// A part that resumes after `cursor`, or starts as `otherwise` says if there is none.

@@ -454,7 +454,7 @@ impl Subscriptions<'_> {
         let mut sub = cursors[index];
         self.turn.work += self.logs.evict_sealed(sub.log) as u64;
         let log = &self.logs[sub.log];
-        let Beginning { requested, reports_replay_end, is_older_page, continuation, .. } =
+        let Beginning { requested, reports_replay_end, is_older_page, continuation, enough, .. } =
             self.state.waiting.remove(&(sub.log, subscriber)).expect("a waiting cursor is listed");
         let continuation = continuation.as_deref().copied();
         let mut reports = if reports_replay_end { Reported::ReplayEnd } else { Reported::Head };
@@ -537,6 +537,16 @@ impl Subscriptions<'_> {
         } else if let Some(to) = passes_to {
             self.begin_catch_up(subscriber, None);
             self.hold_empty_page(subscriber, cursor.offset, to.offset);
+        }
+        if enough.is_some() {
+            // A cursor before its log would only begin to read pages with its first delivery.
+            let log = &self.logs[sub.log];
+            let needs_page = reads_of(log, self.turn) == Reads::Latest
+                && is_before_log(log, cursor, next_index, self.turn.now);
+            if needs_page && replay.is_none() && passes_to.is_none() {
+                self.begin_catch_up(subscriber, None);
+            }
+            self.state.catch_ups.set_enough(subscriber, enough);
         }
         self.trace.record_event(
             id,

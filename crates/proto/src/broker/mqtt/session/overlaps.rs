@@ -25,13 +25,18 @@ struct Pairs {
 
 impl Overlaps {
     /// Compares a subscription that has begun by `now` with the older ones of its session.
-    pub(in super::super) fn add(&mut self, older: &[Subscription], new: &Subscription, now: Time) {
+    pub(super) fn add<'a>(
+        &mut self,
+        older: impl Iterator<Item = &'a Subscription>,
+        new: &Subscription,
+        now: Time,
+    ) {
         // A shared subscription gets only some of the messages, so it can't stand in for another one.
         let is_plain = |subscription: &Subscription| names::split_shared(&subscription.filter).0.is_none();
         let overlaps = |other: &&Subscription| {
             can_overlap(&other.filter, &new.filter) && is_plain(other) && is_plain(new)
         };
-        for other in older.iter().filter(overlaps) {
+        for other in older.filter(overlaps) {
             let table = self.table.get_or_insert_default();
             if table.pairs.len() < PAIRS_MAX {
                 table.pairs.extend([(other.number, new.number), (new.number, other.number)]);

@@ -7,7 +7,7 @@
 use super::Sender;
 use super::staged::{Effect, Framing, OutputBuilder, Staged};
 use crate::broker::base::SubIndex;
-use crate::broker::base::body::{SharedBody, UnsentBody};
+use crate::broker::base::body::UnsentBody;
 use crate::broker::log::frames::StoredFrame;
 use crate::broker::log::topic_log::TopicLog;
 use crate::broker::native::session::Sending;
@@ -33,19 +33,50 @@ pub(super) fn credit_of(log: &TopicLog, index: u64, framing: Framing) -> u32 {
     credit + body_bytes as u32
 }
 
+/// Stages the rest of a body as far as it fits, and after it the stored frame of its message.
+fn stage_pieces(
+    rest: &[u8],
+    stored: &[u8],
+    channel: ChannelId,
+    is_conflated: bool,
+    output: &mut OutputBuilder<'_>,
+) {
+    for piece in rest.chunks(PIECE_BYTES) {
+        if output.is_full() {
+            return;
+        }
+        output.frame(&Payload::Body(piece), Effect::Piece);
+    }
+    let before = output.out.len();
+    output.copy(&StoredFrame::of(stored), channel, is_conflated);
+    let bytes = output.out.len() - before;
+    output.staged.push(Staged { bytes, ack: output.ack, effect: Effect::EndOfLarge, is_last: false });
+}
+
 impl Sender<'_> {
-    /// Stages the first piece of the large message that is the only one of a batch.
-    pub(super) fn stage_first_piece(
+    /// Stages the large message that is the only one of a batch, as far as it fits.
+    pub(super) fn stage_large(
+        &self,
         sub: SubIndex,
         batch: Batch,
-        body: &SharedBody,
+        log: &TopicLog,
         output: &mut OutputBuilder<'_>,
     ) {
-        output.frame(&Payload::Body(&body[..PIECE_BYTES]), Effect::FirstPiece { sub, batch });
+        let frames = log.frames().expect("the log has a message");
+        let at = log.relative_index(batch.first);
+        let (first, rest) = frames.large_body(at).expect("the message is large").split_at(PIECE_BYTES);
+        output.frame(&Payload::Body(first), Effect::FirstPiece { sub, batch });
+        stage_pieces(
+            rest,
+            frames.slice(at..at + 1),
+            self.out.client().channel(sub),
+            batch.is_conflated,
+            output,
+        );
     }
 
-    /// The socket has accepted that piece, at least in part. Moves the cursor past the message, and keeps its
-    /// rest in the session, because the log may evict it before the last piece is sent.
+    /// The socket has accepted its first piece, at least in part. Moves the cursor past the message, and
+    /// keeps its rest in the session, because the log may evict it before the last piece is sent.
     pub(super) fn commit_first_piece(&mut self, sub: SubIndex, batch: &Batch) {
         let log = self.out.log(sub);
         let frames = log.frames().expect("the log has not changed");
@@ -73,16 +104,7 @@ impl Sender<'_> {
         // A new acknowledgement would overtake the receipts and answers that wait for the end of this
         // message.
         output.ack = output.sent_ack;
-        for piece in message.body.rest().chunks(PIECE_BYTES) {
-            if output.is_full() {
-                return;
-            }
-            output.frame(&Payload::Body(piece), Effect::Piece);
-        }
-        let before = output.out.len();
-        output.copy(&StoredFrame::of(&message.stored), message.channel, message.is_conflated);
-        let bytes = output.out.len() - before;
-        output.staged.push(Staged { bytes, ack: output.ack, effect: Effect::EndOfLarge, is_last: false });
+        stage_pieces(message.body.rest(), &message.stored, message.channel, message.is_conflated, output);
     }
 
     pub(super) fn commit_piece(&mut self) {
