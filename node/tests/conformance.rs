@@ -115,3 +115,15 @@ impl Rig for EpollRig {
 fn epoll_kernel_passes_the_conformance_suite() {
     conformance::all(EpollRig::new);
 }
+
+#[test]
+fn epoll_kernel_with_io_uring_passes_the_conformance_suite() {
+    if let Err(error) = EpollRig::new().kernel.io.use_io_uring(1) {
+        return println!("*** SKIPPED: no io_uring here: {error}");
+    }
+    conformance::all(|| {
+        let mut rig = EpollRig::new();
+        rig.kernel.io.use_io_uring(1).unwrap();
+        rig
+    });
+}

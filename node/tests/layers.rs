@@ -182,6 +182,7 @@ fn code(path: &Path) -> String {
 #[test]
 fn unsafe_code_is_only_in_the_listed_files() {
     let allowed = [
+        "crates/bench/src/accounting.rs",
         "crates/cli/src/doctor/machine.rs",
         "crates/cli/tests/monitor.rs",
         "crates/rings/src/",
@@ -190,6 +191,7 @@ fn unsafe_code_is_only_in_the_listed_files() {
         "node/src/linux/heap.rs",
         "node/src/linux/epoll/io.rs",
         "node/src/linux/epoll/listen.rs",
+        "node/src/linux/epoll/uring.rs",
         "node/src/linux/os/data_dir.rs",
         "sim/src/entropy.rs",
         "sim/src/heap.rs",

@@ -93,7 +93,7 @@ fn second_signal_stops_at_once() {
 #[test]
 fn health_checks_are_answered_while_clients_use_all_connections() {
     let mut command = Command::new("sh");
-    command.args(["-c", "ulimit -n 168; exec \"$0\" \"$@\"", PROGRAM]);
+    command.args(["-c", "ulimit -n 170; exec \"$0\" \"$@\"", PROGRAM]);
     let node = NodeProcess::start(command, "shards = 2\n");
     let mut served = Vec::new();
     let mut rejected = 0;
@@ -107,7 +107,7 @@ fn health_checks_are_answered_while_clients_use_all_connections() {
             }
         }
     }
-    // Of 168 files, 106 are reserved. Each shard has 31 sockets, 3 of them to reject others.
+    // Of 170 files, 108 are reserved. Each shard has 31 sockets, 3 of them to reject others.
     assert_eq!((served.len(), rejected), (56, 64));
     node.get("/healthz");
     assert_eq!(node.metric("multibeam_out_of_descriptors_total", ""), 0);

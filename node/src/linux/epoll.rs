@@ -14,10 +14,11 @@ mod errno;
 mod io;
 mod listen;
 mod timer;
+mod uring;
 
 pub use doorbell::Doorbell;
 pub use driver::drive_epoll;
-pub use io::{EpollIo, LINUX_MIN, ShardSockets};
+pub use io::{EpollIo, LINUX_MIN, RING_SENDS_MIN, ShardSockets};
 pub(crate) use listen::set_connection_options;
 pub use listen::{BACKLOG, defer_accept, listen_shards};
 pub(crate) use timer::Timer;

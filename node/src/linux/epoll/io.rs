@@ -3,6 +3,7 @@
 use super::doorbell::Doorbell;
 use super::errno::{of_accept, of_socket};
 use super::timer::Timer;
+use super::uring::SendRing;
 use crate::shard::kernel::{Errno, Event, Io, Read, SEND_BATCH_MAX, Send, Token};
 use rustix::buffer::spare_capacity;
 use rustix::event::{Timespec, epoll};
@@ -32,6 +33,9 @@ const READ_EDGES: epoll::EventFlags =
 
 /// Two buffers with up to this many bytes are copied into one: a call for several takes longer.
 const JOINED_BYTES_MAX: usize = 512;
+
+/// Fewer sends than this are cheaper with a system call each.
+pub const RING_SENDS_MIN: usize = 4;
 
 /// Descriptors of one shard. They are opened before its thread starts, so that errors end the start of the
 /// node.
@@ -74,12 +78,24 @@ pub struct EpollIo {
     sockets: ShardSockets,
     /// Events of the last wait.
     ready: Vec<epoll::Event>,
+    /// With the smallest batch that uses it. Otherwise each send is a system call.
+    ring: Option<(SendRing, usize)>,
 }
 
 impl EpollIo {
     #[must_use]
     pub fn new(sockets: ShardSockets) -> Self {
-        Self { sockets, ready: Vec::with_capacity(EVENTS_MAX) }
+        Self { sockets, ready: Vec::with_capacity(EVENTS_MAX), ring: None }
+    }
+
+    /// Lets it send batches of at least `sends_min` through io_uring. It has to stay on this thread
+    /// afterwards.
+    ///
+    /// # Errors
+    /// The system does not offer that. Sends work as before.
+    pub fn use_io_uring(&mut self, sends_min: usize) -> std::io::Result<()> {
+        self.ring = Some((SendRing::open()?, sends_min));
+        Ok(())
     }
 
     /// Blocks until an event or `timeout`, and keeps the events for [`Io::events`]. With `None`, there is no
@@ -177,8 +193,14 @@ impl Io for EpollIo {
 
     fn send(&mut self, batch: &mut [Send<'_, OwnedFd>]) {
         debug_assert!(batch.len() <= SEND_BATCH_MAX);
+        if let Some((ring, sends_min)) = self.ring.take_if(|(_, sends_min)| batch.len() >= *sends_min) {
+            let warn = |error: &std::io::Error| {
+                tracing::warn!(%error, "io_uring has failed, so this shard sends without it from now on");
+            };
+            self.ring = ring.send(batch).inspect_err(warn).ok().map(|ring| (ring, sends_min));
+        }
         for entry in batch {
-            let mut done = send_one(entry.sock, &entry.bufs);
+            let mut done = entry.done.unwrap_or_else(|| send_one(entry.sock, &entry.bufs));
             // Sockets are registered without write edges, so one has to be requested now that the socket is
             // full.
             if done == Err(Errno::Again) {

@@ -21,8 +21,8 @@ const HTTP_PART: usize = 32;
 /// pending handshakes.
 const LINKS: usize = 6 * MEMBERS_MAX + 64;
 
-/// Epoll instance, listener, doorbell and two perf events of a shard.
-const SHARD: usize = 5;
+/// Epoll instance, listener, doorbell, io_uring and two perf events of a shard.
+const SHARD: usize = 6;
 
 /// A shard needs one socket for a client and one to reject others.
 const SOCKETS_MIN: usize = 2;
@@ -117,15 +117,15 @@ mod tests {
 
     #[test]
     fn clients_get_what_the_reserve_leaves() {
-        assert_eq!(sockets_per_shard(1024, &config(2)), Ok((1024 - 106) / 2));
-        assert_eq!(sockets_per_shard(usize::MAX, &config(1)), Ok(usize::MAX - 69 - 4096));
+        assert_eq!(sockets_per_shard(1024, &config(2)), Ok((1024 - 108) / 2));
+        assert_eq!(sockets_per_shard(usize::MAX, &config(1)), Ok(usize::MAX - 70 - 4096));
         let mut member = config(2);
         member.cluster.listen = Some("127.0.0.1:7401".parse().unwrap());
-        assert_eq!(sockets_per_shard(1024, &member), Ok((1024 - 106 - 664) / 2));
-        assert_eq!(sockets_per_shard(110, &config(2)), Ok(2));
-        let error = sockets_per_shard(109, &config(2)).unwrap_err().to_string();
-        assert!(error.contains("109 files"), "{error}");
-        assert!(error.contains("at least 110"), "{error}");
+        assert_eq!(sockets_per_shard(1024, &member), Ok((1024 - 108 - 664) / 2));
+        assert_eq!(sockets_per_shard(112, &config(2)), Ok(2));
+        let error = sockets_per_shard(111, &config(2)).unwrap_err().to_string();
+        assert!(error.contains("111 files"), "{error}");
+        assert!(error.contains("at least 112"), "{error}");
         assert!(error.contains("ulimit -n"), "{error}");
     }
 

@@ -2,7 +2,9 @@
 
 use super::mailbox::{Mailboxes, RingMailbox};
 use crate::linux::clock::Clock;
-use crate::linux::epoll::{EpollIo, EpollKernel, ShardSockets, defer_accept, drive_epoll, listen_shards};
+use crate::linux::epoll::{
+    EpollIo, EpollKernel, RING_SENDS_MIN, ShardSockets, defer_accept, drive_epoll, listen_shards,
+};
 use crate::linux::monitor::{Profile, Sampler};
 use crate::platform::{ShardError, ShardsSetup, Started};
 use crate::shard::event_loop::Loop;
@@ -82,7 +84,12 @@ where
         let profile = Arc::clone(profile);
         thread::Builder::new().name(format!("{SHARD_THREAD}{index}")).spawn(move || {
             let shard = || {
-                let kernel = EpollKernel::new(EpollIo::new(sockets), mailbox);
+                let mut io = EpollIo::new(sockets);
+                // All shards get the same answer, so only one reports it.
+                if let (Err(error), 0) = (io.use_io_uring(RING_SENDS_MIN), index) {
+                    tracing::info!(%error, "io_uring is not available, so each send is a system call");
+                }
+                let kernel = EpollKernel::new(io, mailbox);
                 tracing::debug!(shard = index, "shard started");
                 drive_epoll(&mut make(index, kernel), clock, Sampler::new(profile, clock))
             };

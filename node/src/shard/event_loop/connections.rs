@@ -48,6 +48,8 @@ impl Flags {
     pub(super) const HANDSHAKING: Self = Self { bits: 1 << 12 };
     /// The connection comes from a trusted proxy, whose HTTP request may name the client.
     pub(super) const FORWARDED: Self = Self { bits: 1 };
+    /// The socket has accepted all of the last send, which had the full length.
+    pub(super) const KEEPS_UP: Self = Self { bits: 1 << 14 };
     /// Another connection needs its slot or its socket, so it is closed as soon as BYE is sent and its input
     /// is read.
     pub(super) const DISPLACED: Self = Self { bits: 1 << 15 };

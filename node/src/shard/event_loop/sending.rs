@@ -20,6 +20,10 @@ use tracing::debug;
 /// earlier sends of the batch would evict them.
 const COPIED_BYTES_MAX: usize = 256;
 
+/// The sends of a large message are this many times as long as others, if the socket keeps up and what it
+/// refuses need not be kept. Much of their cost is for each call, and not for each byte.
+const LARGE_SEND_FACTOR: usize = 4;
+
 /// One user's share of a round of output is one part in this many of the bytes that a turn may stage.
 const USER_PART: usize = 4;
 
@@ -175,8 +179,10 @@ impl<K: Kernel> Loop<K> {
         let frames_start = self.staged_frames.len();
         let mut range = None;
         if tail < self.limits.send_bytes {
-            let bytes_max = self.limits.send_bytes - tail;
             let id = self.connections.id(slot);
+            let is_long = flags.has(Flags::KEEPS_UP) && self.shard.needs(id).can_restage;
+            let factor = if is_long { LARGE_SEND_FACTOR } else { 1 };
+            let bytes_max = factor * self.limits.send_bytes - tail;
             // A send has two buffers: the tail and copied frames, or copied frames and a range of a topic
             // log.
             let direct = tail == 0;
@@ -234,7 +240,8 @@ impl<K: Kernel> Loop<K> {
         self.sends.clear();
         self.staged_bytes.clear();
         // The last send of a turn may pass the limit, which would double the buffer for good.
-        self.staged_bytes.shrink_to(self.limits.stage_bytes + 2 * self.limits.send_bytes);
+        self.staged_bytes
+            .shrink_to(self.limits.stage_bytes + (LARGE_SEND_FACTOR + 1) * self.limits.send_bytes);
         self.staged_frames.clear();
     }
 
@@ -248,6 +255,10 @@ impl<K: Kernel> Loop<K> {
                 let range = send.range.map_or(0, |range| range.bytes);
                 let total = connection.tail().len() + send.bytes.len() + range;
                 assert!((1..=total).contains(&count), "the kernel sent {count} of {total} bytes");
+                connection.flags.clear(Flags::KEEPS_UP);
+                if count == total && total >= self.limits.send_bytes {
+                    connection.flags.set(Flags::KEEPS_UP);
+                }
                 // What the socket has not accepted may wait in the tail.
                 // After many bytes, a timer has the socket's buffers measured and charged to the user.
                 if let Some(at) = connection.buffered.add(total, now) {
