@@ -270,8 +270,17 @@ fn usage_failure(sentence: &str) -> ExitCode {
 /// Runs a client command. The client has its own thread, so that it keeps its connection while the
 /// command blocks on a slow reader of its output.
 fn run_client<T>(command: impl Future<Output = Result<T>>) -> Result<T> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
-    let runtime = runtime.context("can't start")?;
+    run_on(tokio::runtime::Builder::new_multi_thread().worker_threads(1), command)
+}
+
+/// Runs a client command that prints next to nothing until its end. It shares a thread with the client, which
+/// saves a wake-up for each message.
+fn run_silent_client<T>(command: impl Future<Output = Result<T>>) -> Result<T> {
+    run_on(&mut tokio::runtime::Builder::new_current_thread(), command)
+}
+
+fn run_on<T>(builder: &mut tokio::runtime::Builder, command: impl Future<Output = Result<T>>) -> Result<T> {
+    let runtime = builder.enable_all().build().context("can't start")?;
     let result = runtime.block_on(command);
     // A task that reads standard input may never return.
     runtime.shutdown_background();

@@ -5,7 +5,7 @@ mod report;
 mod source;
 
 use super::stop::{Stop, Stopper};
-use super::{ClientArgs, config, connected, follow, run_client, values};
+use super::{ClientArgs, config, connected, follow, run_client, run_silent_client, values};
 use crate::usage_error;
 use anyhow::{Result, bail};
 use clap::{ArgGroup, Args};
@@ -175,7 +175,7 @@ impl Target {
 
 pub(super) fn publish(args: &PublishArgs) -> Result<()> {
     let target = Target::new(args)?;
-    run_client(async {
+    let command = async {
         let stopper = Stopper::new(args.client.timeout)?;
         let source = source(args)?.paced(args.rate);
         let style = Style { json: args.client.json, quiet: args.quiet };
@@ -186,7 +186,8 @@ pub(super) fn publish(args: &PublishArgs) -> Result<()> {
         let sender =
             Sender { client, target: &target, report, under_way: VecDeque::new(), newest: None, number: 0 };
         sender.run(source, stopper).await
-    })
+    };
+    if args.client.json && !args.quiet { run_client(command) } else { run_silent_client(command) }
 }
 
 fn source(args: &PublishArgs) -> Result<Source> {

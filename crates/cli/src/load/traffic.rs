@@ -46,6 +46,17 @@ impl Pattern {
         }
     }
 
+    /// Number of subscribers. Idle clients are not planned, and so not counted.
+    #[must_use]
+    pub const fn subscribers(self) -> usize {
+        match self {
+            Self::Fanout { subscribers, .. } => subscribers,
+            Self::Unicast { users, .. } | Self::Requests { users, .. } => users,
+            Self::PingPong => 1,
+            Self::Idle => 0,
+        }
+    }
+
     /// Total number of clients.
     #[must_use]
     pub fn clients(self, subscribers: usize) -> usize {

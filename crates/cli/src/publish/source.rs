@@ -1,7 +1,7 @@
 //! Where the messages of `pub` come from: the command line, a file, or the standard input.
 //!
 //! A separate thread reads the lines, because neither a file nor standard input can be polled. It reads
-//! at most a few lines ahead, and never holds a line that is longer than a message may be.
+//! only a little ahead, and never holds a line that is longer than a message may be.
 
 use super::pace::Pace;
 use anyhow::{Result, anyhow};
@@ -12,8 +12,13 @@ use std::path::Path;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// Lines that are read ahead. With messages of maximum length they take 4 MiB.
-const LINES_AHEAD: usize = 64;
+/// Lines are handed over in batches, which end when the input pauses or at this size.
+const BATCH_BYTES: usize = 64 << 10;
+
+/// Batches that are read ahead. Each may end with a message of the maximum length.
+const BATCHES_AHEAD: usize = 2;
+
+type Batch = Vec<io::Result<Line>>;
 
 /// Result of reading one line.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -35,7 +40,7 @@ pub(super) struct Source {
 #[derive(Debug)]
 enum From {
     Repeated { body: Vec<u8>, left: u64 },
-    Lines(mpsc::Receiver<io::Result<Line>>),
+    Lines { batches: mpsc::Receiver<Batch>, batch: std::vec::IntoIter<io::Result<Line>> },
 }
 
 impl Source {
@@ -46,9 +51,13 @@ impl Source {
 
     /// The lines of the standard input.
     pub(super) fn stdin() -> Self {
-        let (sender, lines) = mpsc::channel(LINES_AHEAD);
-        std::thread::spawn(move || send_lines(io::stdin().lock(), &sender));
-        Self::new(From::Lines(lines))
+        Self::lines(io::stdin())
+    }
+
+    fn lines(input: impl Read + Send + 'static) -> Self {
+        let (sender, batches) = mpsc::channel(BATCHES_AHEAD);
+        std::thread::spawn(move || send_lines(input, &sender));
+        Self::new(From::Lines { batches, batch: Vec::new().into_iter() })
     }
 
     /// The lines of a file.
@@ -59,9 +68,7 @@ impl Source {
         if file.metadata().map_err(wrong)?.is_dir() {
             return Err(wrong(io::ErrorKind::IsADirectory.into()));
         }
-        let (sender, lines) = mpsc::channel(LINES_AHEAD);
-        std::thread::spawn(move || send_lines(BufReader::new(file), &sender));
-        Ok(Self::new(From::Lines(lines)))
+        Ok(Self::lines(file))
     }
 
     fn new(from: From) -> Self {
@@ -77,7 +84,7 @@ impl Source {
     pub(super) const fn len(&self) -> Option<u64> {
         match self.from {
             From::Repeated { left, .. } => Some(left),
-            From::Lines(_) => None,
+            From::Lines { .. } => None,
         }
     }
 
@@ -96,7 +103,12 @@ impl Source {
                 *left -= 1;
                 Some(Ok(Line::Body(body.clone())))
             }
-            From::Lines(lines) => lines.recv().await,
+            From::Lines { batches, batch } => {
+                if batch.as_slice().is_empty() {
+                    *batch = batches.recv().await?.into_iter();
+                }
+                batch.next()
+            }
         };
         if let Some(pace) = &mut self.pace {
             pace.take();
@@ -110,19 +122,18 @@ pub(super) fn too_long() -> String {
     format!("the line is too long: a message has at most {MESSAGE_BYTES_MAX} bytes")
 }
 
-fn send_lines(reader: impl BufRead, sender: &mpsc::Sender<io::Result<Line>>) {
-    let mut reader = match multibeam_node::text::stream(reader) {
-        Ok(reader) => reader,
-        Err(error) => return drop(sender.blocking_send(Err(error))),
+fn send_lines(input: impl Read, sender: &mpsc::Sender<Batch>) {
+    let mut reader = match multibeam_node::text::stream(BufReader::with_capacity(BATCH_BYTES, input)) {
+        Ok(text) => BufReader::with_capacity(BATCH_BYTES, text),
+        Err(error) => return drop(sender.blocking_send(vec![Err(error)])),
     };
-    loop {
-        let line = match next_line(&mut reader) {
-            Ok(None) => return,
-            Ok(Some(line)) => Ok(line),
-            Err(error) => Err(error),
-        };
-        let last = line.is_err();
-        if sender.blocking_send(line).is_err() || last {
+    let mut batch = Vec::new();
+    while let Some(line) = next_line(&mut reader).transpose() {
+        let is_last = line.is_err();
+        batch.push(line);
+        // A line must not wait while the next one is read, which may take any time.
+        let may_block = is_last || !reader.buffer().contains(&b'\n');
+        if may_block && (sender.blocking_send(std::mem::take(&mut batch)).is_err() || is_last) {
             return;
         }
     }
