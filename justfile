@@ -195,11 +195,11 @@ bench-rings *flags:
 bench-wire *flags:
     cargo bench -p multibeam-wire --bench codec -- {{flags}}
 
-# Benchmark nodes: `all`, `fanout`, `unicast`, `pingpong`, `connect`, `idle`, `million`, `failover`, `storm`, `replication`, `inboxes`, `store` or `instructions`; also `--json`
-bench-node *flags="all":
-    cargo run --profile dist -p multibeam-bench -- {{flags}}
-
-# Benchmark a node beside uWebSockets, NATS and Redis: `fanout`, `unicast`, `idle` or `connect`; needs g++, nats-server and redis-server
-bench-peer *flags="unicast":
+# Time every interface beside a control, or some parts; needs g++, Node.js, Python, Valkey, mosquitto and nginx with nchan
+bench *parts:
     crates/bench/peer/build
-    cargo run --profile dist -p multibeam-bench -- {{flags}} --peer target/peer/uwebsockets nats-server redis-server
+    PATH="$PWD/target/peer/bin:$PATH" cargo run --profile dist -p multibeam-bench -- table {{parts}}
+
+# Examine nodes: `fanout`, `unicast`, `pingpong`, `connect`, `idle`, `million`, `failover`, `storm`, `inboxes`, `store` or `instructions`; also `--json`
+bench-node *flags="unicast":
+    cargo run --profile dist -p multibeam-bench -- {{flags}}

@@ -1,12 +1,9 @@
 //! CPU time, memory and descriptors of a process, from `/proc`.
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, ensure};
 use rustix::process::{Pid, setpriority_process};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
-
-/// Ticks per second in `/proc/PID/stat`; the same on every Linux that Rust runs on.
-const NS_PER_TICK: u64 = 10_000_000;
 
 /// A process is idle if it used no CPU time for this long.
 const QUIET: Duration = Duration::from_millis(2);
@@ -16,6 +13,7 @@ const QUIET_TRIES: u32 = 100;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Accounts {
+    pid: u32,
     proc: PathBuf,
 }
 
@@ -29,20 +27,23 @@ pub(crate) fn cpu_ns_of(processes: &[Accounts]) -> Result<u64> {
 
 impl Accounts {
     pub(crate) fn of(pid: u32) -> Self {
-        Self { proc: PathBuf::from(format!("/proc/{pid}")) }
+        Self { pid, proc: PathBuf::from(format!("/proc/{pid}")) }
     }
 
-    /// CPU time so far in nanoseconds: all threads, user and system. Exact while the process sleeps; the
-    /// scheduler updates a running thread at its ticks.
+    /// CPU time so far in nanoseconds: user and system time of all threads, also of those that have ended.
     ///
     /// # Errors
-    /// The process has ended.
+    /// The process has ended, and its parent has waited for it.
+    #[allow(unsafe_code, reason = "rustix has no clocks of other processes")]
     pub(crate) fn cpu_ns(&self) -> Result<u64> {
-        let gone = |error: std::io::Error| anyhow!("can't read the CPU time of the server: {error}");
-        let tasks = std::fs::read_dir(self.proc.join("task")).map_err(gone)?;
-        // The time of a thread that ends meanwhile is lost; no thread of a node does.
-        let times = tasks.filter_map(Result::ok).map(|task| thread_ns(&task.path()));
-        times.sum::<Option<u64>>().map_or_else(|| self.ticks_ns().map_err(gone), Ok)
+        let (mut clock, mut time) = (0, libc::timespec::default());
+        // SAFETY: each call only writes to the variable that it is given.
+        let is_read = unsafe {
+            libc::clock_getcpuclockid(self.pid.cast_signed(), &raw mut clock) == 0
+                && libc::clock_gettime(clock, &raw mut time) == 0
+        };
+        ensure!(is_read, "can't read the CPU time of process {}", self.pid);
+        Ok((time.tv_sec * 1_000_000_000 + time.tv_nsec).cast_unsigned())
     }
 
     /// [`Accounts::cpu_ns`] as soon as the process is idle.
@@ -62,13 +63,13 @@ impl Accounts {
         Ok(last)
     }
 
-    /// CPU time on a kernel without scheduler statistics, in steps of 10 ms.
-    fn ticks_ns(&self) -> std::io::Result<u64> {
-        let text = std::fs::read_to_string(self.proc.join("stat"))?;
-        // The name in parentheses may contain spaces; utime and stime are the 12th and 13th field after it.
-        let fields: Vec<&str> = text.rsplit(')').next().unwrap_or_default().split_whitespace().collect();
-        let ticks = |at: usize| fields.get(at).and_then(|ticks| ticks.parse::<u64>().ok()).unwrap_or(0);
-        Ok((ticks(11) + ticks(12)) * NS_PER_TICK)
+    /// The bytes that the process has caused to be written to disks.
+    ///
+    /// # Errors
+    /// The process has ended.
+    pub(crate) fn written_bytes(&self) -> Result<u64> {
+        let text = std::fs::read_to_string(self.proc.join("io")).context("can't read what a server wrote")?;
+        Ok(number(&text, "write_bytes:"))
     }
 
     /// Lowers the priority of the threads whose names are chosen.
@@ -108,15 +109,13 @@ pub(crate) fn kernel_bytes() -> u64 {
     kibibytes(&std::fs::read_to_string("/proc/meminfo").unwrap_or_default(), "Slab:")
 }
 
-/// CPU time of a thread; `None`: the kernel has no scheduler statistics.
-fn thread_ns(task: &Path) -> Option<u64> {
-    let text = std::fs::read_to_string(task.join("schedstat")).ok()?;
-    text.split_whitespace().next()?.parse().ok()
+fn kibibytes(status: &str, label: &str) -> u64 {
+    number(status, label) * 1024
 }
 
-fn kibibytes(status: &str, label: &str) -> u64 {
-    let line = status.lines().find_map(|line| line.strip_prefix(label)).unwrap_or_default();
-    line.split_whitespace().next().and_then(|kib| kib.parse::<u64>().ok()).unwrap_or(0) * 1024
+fn number(text: &str, label: &str) -> u64 {
+    let line = text.lines().find_map(|line| line.strip_prefix(label)).unwrap_or_default();
+    line.split_whitespace().next().and_then(|number| number.parse().ok()).unwrap_or(0)
 }
 
 #[cfg(test)]
@@ -142,12 +141,20 @@ mod tests {
         while accounts.cpu_ns().unwrap() < cpu_ns + 20_000_000 {
             std::hint::black_box(&block);
         }
-        assert!(accounts.ticks_ns().is_ok());
+    }
+
+    #[test]
+    fn cpu_time_of_an_ended_thread_is_kept() {
+        let accounts = Accounts::of(std::process::id());
+        let own_ns = || rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime).tv_nsec;
+        let before_ns = accounts.cpu_ns().unwrap();
+        std::thread::spawn(move || while own_ns() < 50_000_000 {}).join().unwrap();
+        assert!(accounts.cpu_ns().unwrap() >= before_ns + 50_000_000);
     }
 
     #[test]
     fn ended_process_is_an_error() {
-        let accounts = Accounts::of(0);
+        let accounts = Accounts::of(1 << 23);
         assert!(accounts.cpu_ns().is_err());
         assert!(accounts.resident_bytes().is_err());
     }

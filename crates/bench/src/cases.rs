@@ -93,7 +93,7 @@ impl Case {
                 "connect: clients subscribe, {outstanding} at a time, and later leave by {close}"
             );
         }
-        let subscribers = self.subscribers();
+        let subscribers = self.pattern.subscribers();
         let outstanding = self.pattern.outstanding();
         let mut name = format!("{}: {subscribers} subscribers, {outstanding} outstanding", self.bench());
         if amount.spread_bytes > 0 {
@@ -114,21 +114,12 @@ impl Case {
         name
     }
 
-    const fn subscribers(&self) -> usize {
-        match self.pattern {
-            Pattern::Fanout { subscribers, .. } => subscribers,
-            Pattern::Unicast { users, .. } | Pattern::Requests { users, .. } => users,
-            Pattern::PingPong => 1,
-            Pattern::Idle => 0,
-        }
-    }
-
     /// Clients in all, including those that only publish.
     pub(crate) fn clients(&self, rounds: Option<usize>) -> usize {
         if self.pattern == Pattern::Idle {
             rounds.unwrap_or(CONNECT_ROUNDS)
         } else {
-            self.pattern.clients(self.subscribers())
+            self.pattern.clients(self.pattern.subscribers())
         }
     }
 
@@ -155,7 +146,7 @@ impl Case {
     /// Seconds that `contenders` need.
     fn estimate(&self, effort: &Effort, contenders: usize) -> f64 {
         let turn = (effort.rounds as u64 * self.round_ns()) as f64 / 1e9 + 0.02;
-        let connecting = self.subscribers() as f64 / CONNECTS_PER_SECOND + 0.1;
+        let connecting = self.pattern.subscribers() as f64 / CONNECTS_PER_SECOND + 0.1;
         (contenders * effort.pairs) as f64 * ((effort.turns + 12) as f64 * turn + connecting)
     }
 }
@@ -214,7 +205,7 @@ pub(crate) fn run(case: &Case, setting: &Setting<'_>) -> Result<CaseReport> {
     Ok(CaseReport {
         name: case.name(setting),
         bench: case.bench(),
-        subscribers: case.subscribers(),
+        subscribers: case.pattern.subscribers(),
         outstanding: case.pattern.outstanding(),
         rounds: effort.rounds,
         seconds: watch.elapsed().as_secs_f64(),

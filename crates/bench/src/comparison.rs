@@ -63,11 +63,10 @@ impl Contender {
         pattern: Pattern,
         cores: &Cores,
     ) -> Result<Self> {
-        let (topic, subscribers) = match pattern {
-            Pattern::Fanout { subscribers, .. } => (FANOUT_TOPIC, subscribers),
-            Pattern::PingPong => ("bench.ping", 1),
-            Pattern::Unicast { users, .. } | Pattern::Requests { users, .. } => ("user.*.msg", users),
-            Pattern::Idle => ("user.*.msg", 0),
+        let topic = match pattern {
+            Pattern::Fanout { .. } => FANOUT_TOPIC,
+            Pattern::PingPong => "bench.ping",
+            Pattern::Unicast { .. } | Pattern::Requests { .. } | Pattern::Idle => "user.*.msg",
         };
         let plan = Plan {
             servers: vec![server.address()],
@@ -85,7 +84,7 @@ impl Contender {
             name: name.to_owned(),
             accounts: server.accounts(),
             pattern,
-            subscribers,
+            subscribers: pattern.subscribers(),
             arrivals: Arrivals::DEFAULT,
             amount: Amount::default(),
             generator,

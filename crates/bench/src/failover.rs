@@ -4,7 +4,8 @@
 //! Three nodes run on hosts of their own (network namespaces). One run:
 //!
 //! ```text
-//!  all replicas in sync ─► load at all nodes ─► fault ─► every client is served again ─► count ─► repair ─► …
+//!  all replicas in sync ─► load at all nodes ─► fault ─► every client is served again ─► count ─► repair ─►
+//! …
 //!                                                 │ 0        ├─ next acknowledged publish
 //!                                                 │          └─ next delivery
 //! ```
@@ -15,9 +16,9 @@
 mod report;
 
 use crate::cores::Cores;
+use crate::jetstream::{Jetstream, Storage};
 use crate::processes::new_folder;
 use crate::progress::ProgressDisplay;
-use crate::replication::Jetstream;
 use crate::report::print;
 use crate::sdk_load::{Load, Recovery, Served, Topics, connect, partition_of, servers_of};
 use anyhow::{Context as _, Result, bail};
@@ -139,7 +140,8 @@ fn measure_nats(args: &FailoverArgs, program: &Path) -> Result<Vec<(Fault, Vec<D
         let run = |run| {
             progress.run(run, runs);
             let folder = new_folder()?;
-            let cluster = Jetstream::start(program, NATS_PORT, folder.path(), false, &Cores::NONE)?;
+            let cluster =
+                Jetstream::start(program, NATS_PORT, folder.path(), 3, Storage::Memory, &Cores::NONE)?;
             cluster.fail_leader(signal)
         };
         Ok((fault, (0..runs).map(run).collect::<Result<_, _>>()?))

@@ -26,7 +26,7 @@ fn process_orders() -> Result<()> {
     let Setup { plan, server, web } = serde_json::from_slice(&line).context("invalid setup")?;
     let dialect = match server {
         ServerKind::Node => None,
-        ServerKind::Peer(peer) => Some(peer.dialect()),
+        ServerKind::Peer(peer) => Some(peer.dialect()?),
     };
     let mut load = LoadGenerator::new(plan, dialect)?;
     if let Some(credentials) = web {

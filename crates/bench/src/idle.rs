@@ -42,8 +42,6 @@ pub(crate) struct IdleCase {
 }
 
 impl IdleCase {
-    pub(crate) const DEFAULT: Self = Self { clients: 14_000, seconds: 20 };
-
     const fn few(&self) -> usize {
         self.clients * 2 / 7
     }

@@ -23,17 +23,19 @@ mod hosts;
 mod idle;
 mod inboxes;
 mod instructions;
+mod jetstream;
 mod million;
 mod peer;
 mod processes;
 mod progress;
 mod protocol;
-mod replication;
+mod publishers;
 mod report;
 mod sdk_load;
 mod statistics;
 mod store;
 mod storm;
+mod table;
 mod web;
 
 use anyhow::{Context as _, Result, bail};
@@ -56,6 +58,8 @@ const BODY_BYTES: usize = 128;
 #[derive(Debug, Parser)]
 #[command(name = "multibeam-bench", version)]
 enum Bench {
+    /// Every interface with default settings, beside a control: one table, with the worst ratio first.
+    Table(table::TableArgs),
     /// Memory of idle connections, and CPU time of their heartbeats.
     Idle(IdleArgs),
     /// One topic with many subscribers: CPU time per delivery.
@@ -66,8 +70,6 @@ enum Bench {
     Pingpong(RoundsArgs),
     /// Clients that connect, subscribe and disconnect: CPU time per connection.
     Connect(ConnectArgs),
-    /// All of these, with one shard and with two.
-    All(Options),
     /// A cluster of which a node is killed, stopped or cut off: time until clients are served again, and lost
     /// messages.
     Failover(failover::FailoverArgs),
@@ -76,8 +78,6 @@ enum Bench {
     /// Many clients that lose their node at once: time until they are back, refusals, and the latency of the
     /// others.
     Storm(storm::StormArgs),
-    /// Publishes to a cluster of three nodes, beside NATS with JetStream: CPU time and latency.
-    Replication(replication::ReplicationArgs),
     /// A cluster with a million clients: time to connect, memory, idle CPU time, a broadcast, unicast, and
     /// the loss of a node. With --one-node, one node with that many: the longest wait of a client during
     /// broadcasts and the commands of an operator.
@@ -104,6 +104,8 @@ enum Child {
     /// Load generator that takes orders on the standard input.
     #[command(hide = true)]
     Generate,
+    #[command(hide = true)]
+    BareBroker,
 }
 
 #[derive(Debug, Args)]
@@ -111,9 +113,8 @@ struct Options {
     /// Prints one JSON document.
     #[arg(long)]
     json: bool,
-    /// Shards of the node, all on one processor; several numbers are measured side by side [default: 1; with
-    /// all: 1 2].
-    #[arg(long, value_name = "N", num_args = 1.., value_parser = clap::value_parser!(u8).range(1..=16))]
+    /// Shards of the node, all on one processor; several numbers are measured side by side.
+    #[arg(long, value_name = "N", default_value = "1", num_args = 1.., value_parser = clap::value_parser!(u8).range(1..=16))]
     shards: Vec<u8>,
     /// Times that the servers are started anew, and measured.
     #[arg(
@@ -134,7 +135,7 @@ struct Options {
     /// Compares the CPU time with that of this other `multibeam`, such as an earlier build.
     #[arg(long, value_name = "FILE")]
     beside: Option<PathBuf>,
-    /// Compares it with those of these brokers: nats-server, redis-server, or the program uwebsockets that
+    /// Compares it with those of these brokers: nats-server, valkey-server, or the program uwebsockets that
     /// crates/bench/peer/build makes. With --web, the only one is nginx, which needs the module nchan.
     #[arg(long, value_name = "FILE", num_args = 1.., value_parser = peer::Program::parse)]
     peer: Vec<peer::Program>,
@@ -245,8 +246,8 @@ fn runtime() -> Result<tokio::runtime::Runtime> {
 }
 
 fn main() -> ExitCode {
-    // Nodes are child processes of this program.
-    if std::env::args().nth(1).is_some_and(|command| command == "serve") {
+    // Nodes, and the commands that are measured, are child processes of this program.
+    if matches!(std::env::args().nth(1).as_deref(), Some("serve" | "pub" | "backup" | "restore")) {
         return multibeam::run();
     }
     match bench(Bench::parse()) {
@@ -267,20 +268,18 @@ fn bench(bench: Bench) -> Result<()> {
         Bench::Store(args) => store::store(&args),
         Bench::Storm(args) => storm::storm(&args),
         Bench::Million(args) => million::million(&args),
-        Bench::Replication(args) => replication::replication(&args),
+        Bench::Table(args) => table::table(&args),
+        Bench::Child(Child::BareBroker) => table::bare_broker::serve(),
         Bench::Child(Child::Core) => instructions::core(),
         Bench::Child(Child::Generate) => generator::generate(),
-        Bench::Fanout(args) => run(&args.options, &args.fanout()?, args.rounds, &[1]),
-        Bench::Unicast(args) => run(&args.options, &args.unicast(), args.rounds, &[1]),
-        Bench::Pingpong(args) => {
-            run(&args.options, &[Job::Load(Case::of(Pattern::PingPong))], args.rounds, &[1])
-        }
+        Bench::Fanout(args) => run(&args.options, &args.fanout()?, args.rounds),
+        Bench::Unicast(args) => run(&args.options, &args.unicast(), args.rounds),
+        Bench::Pingpong(args) => run(&args.options, &[Job::Load(Case::of(Pattern::PingPong))], args.rounds),
         Bench::Connect(ConnectArgs { of: args, outstanding, reset }) => {
             let arrivals = Arrivals { outstanding: outstanding.into(), resets: reset };
-            run(&args.options, &[Job::Load(Case::connect(arrivals))], args.rounds, &[1])
+            run(&args.options, &[Job::Load(Case::connect(arrivals))], args.rounds)
         }
-        Bench::Idle(args) => run(&args.options, &[args.idle()], None, &[1]),
-        Bench::All(options) => run(&options, &all(), None, &[1, 2]),
+        Bench::Idle(args) => run(&args.options, &[args.idle()], None),
     }
 }
 
@@ -295,15 +294,6 @@ fn fanouts() -> Vec<Job> {
     cases
         .map(|(subscribers, outstanding)| Job::Load(Case::of(Pattern::Fanout { subscribers, outstanding })))
         .into()
-}
-
-fn all() -> Vec<Job> {
-    let mut jobs = fanouts();
-    jobs.push(Job::Load(Case::of(Pattern::Unicast { users: SUBSCRIBERS, outstanding: UNICAST_OUTSTANDING })));
-    jobs.push(Job::Load(Case::of(Pattern::PingPong)));
-    jobs.push(Job::Load(Case::connect(Arrivals::DEFAULT)));
-    jobs.push(Job::Idle(IdleCase::DEFAULT));
-    jobs
 }
 
 impl LoadArgs {
@@ -341,7 +331,7 @@ impl IdleArgs {
     }
 }
 
-fn run(options: &Options, jobs: &[Job], rounds: Option<u32>, shards: &[usize]) -> Result<()> {
+fn run(options: &Options, jobs: &[Job], rounds: Option<u32>) -> Result<()> {
     let rounds = rounds.map(|rounds| rounds as usize);
     // Clients are one process, and so is their server.
     reserve_descriptors(jobs.iter().map(|job| job.clients(rounds)).max().unwrap_or(0))?;
@@ -349,8 +339,7 @@ fn run(options: &Options, jobs: &[Job], rounds: Option<u32>, shards: &[usize]) -
     if options.peer.iter().any(|program| (program.peer == peer::Peer::Nchan) != is_web) {
         bail!("--web goes with the peer nginx, and with no other");
     }
-    let given: Vec<usize> = options.shards.iter().copied().map(usize::from).collect();
-    let shards = if given.is_empty() { shards } else { &given };
+    let shards: &Vec<usize> = &options.shards.iter().copied().map(usize::from).collect();
     let cores = Cores::choose();
     let progress = ProgressDisplay::new();
     if cores.server.is_none() {

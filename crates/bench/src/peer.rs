@@ -4,8 +4,8 @@
 //! acknowledgements nor heartbeats.
 
 mod nats;
-mod redis;
 mod uwebsockets;
+mod valkey;
 
 use anyhow::{Result, bail};
 use multibeam::load::Dialect;
@@ -18,8 +18,10 @@ pub(crate) enum Peer {
     UWebSockets,
     /// Core NATS, without JetStream.
     Nats,
-    /// The commands SUBSCRIBE and PUBLISH of Redis.
-    Redis,
+    /// The commands SUBSCRIBE and PUBLISH of Valkey or Redis.
+    Valkey,
+    /// The load generator does not speak to it.
+    Mosquitto,
     /// nginx with the module nchan, for the [path of a web application](crate::web).
     Nchan,
 }
@@ -37,10 +39,11 @@ impl Program {
         let peer = match Path::new(path).file_name().and_then(|name| name.to_str()) {
             Some("uwebsockets") => Peer::UWebSockets,
             Some("nats-server") => Peer::Nats,
-            Some("redis-server") => Peer::Redis,
+            Some("valkey-server" | "redis-server") => Peer::Valkey,
+            Some("mosquitto") => Peer::Mosquitto,
             Some("nginx") => Peer::Nchan,
             Some(_) | None => {
-                bail!("the file must be named uwebsockets, nats-server, redis-server or nginx");
+                bail!("the file must be named uwebsockets, nats-server, valkey-server or redis-server");
             }
         };
         Ok(Self { peer, path: path.into() })
@@ -52,16 +55,18 @@ impl Peer {
         match self {
             Self::UWebSockets => "uWebSockets",
             Self::Nats => "NATS",
-            Self::Redis => "Redis",
+            Self::Valkey => "Valkey",
+            Self::Mosquitto => "mosquitto",
             Self::Nchan => "nchan",
         }
     }
 
-    pub(crate) const fn dialect(self) -> Dialect {
+    pub(crate) fn dialect(self) -> Result<Dialect> {
         match self {
-            Self::UWebSockets | Self::Nchan => uwebsockets::DIALECT,
-            Self::Nats => nats::DIALECT,
-            Self::Redis => redis::DIALECT,
+            Self::UWebSockets | Self::Nchan => Ok(uwebsockets::DIALECT),
+            Self::Nats => Ok(nats::DIALECT),
+            Self::Valkey => Ok(valkey::DIALECT),
+            Self::Mosquitto => bail!("only `table` compares with mosquitto"),
         }
     }
 
@@ -69,11 +74,11 @@ impl Peer {
     pub(crate) fn arguments(self, port: &str) -> Vec<&str> {
         match self {
             Self::UWebSockets => vec![port],
-            Self::Nchan => unreachable!("nginx takes its ports from a file"),
+            Self::Nchan | Self::Mosquitto => unreachable!("it takes its ports from a file"),
             Self::Nats => vec!["--addr", "127.0.0.1", "--port", port],
             // It lowers the number of clients to the limit of open files. Its protected mode would refuse the
             // other loopback addresses that clients connect from.
-            Self::Redis => {
+            Self::Valkey => {
                 vec![
                     "--bind",
                     "127.0.0.1",
@@ -85,6 +90,10 @@ impl Peer {
                     "1000000",
                     "--protected-mode",
                     "no",
+                    "--enable-debug-command",
+                    "local",
+                    "--client-output-buffer-limit",
+                    "pubsub 0 0 0",
                 ]
             }
         }
@@ -113,10 +122,10 @@ mod tests {
             (Peer::UWebSockets, &[0x82, 126, 1, 2], 258),
             (Peer::Nats, b"MSG user.7.msg 1 128\r\n", 128),
             (Peer::Nats, b"\r\nPING\r\nMSG a 1 5\r\n", 5),
-            (Peer::Redis, b"\r\n*3\r\n$7\r\nmessage\r\n$3\r\na.7\r\n$12\r\n", 12),
+            (Peer::Valkey, b"\r\n*3\r\n$7\r\nmessage\r\n$3\r\na.7\r\n$12\r\n", 12),
         ];
         for (peer, head, length) in heads {
-            let body = peer.dialect().body;
+            let body = peer.dialect().unwrap().body;
             let message = [head, &vec![b'\n'; length]].concat();
             assert_eq!(body(&message), Some(head.len()..message.len()));
             assert!((0..message.len()).all(|cut| body(&message[..cut]).is_none()));

@@ -7,10 +7,11 @@ use crate::cores::{Cores, Side};
 use crate::peer::{Peer, Program};
 use crate::protocol::{Order, Reply, Setup};
 use crate::web;
-use anyhow::{Context as _, Result, anyhow, bail};
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use multibeam::admin_client::{Asking, Question};
 use multibeam::load::Stopwatch;
 use multibeam::local_cluster::IN_MEMORY;
+use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 use serde::Serialize;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -35,6 +36,17 @@ pub(crate) fn piped(program: &Path) -> Command {
     let mut command = Command::new(program);
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
     command
+}
+
+/// Runs a command to its end, and returns its CPU time in microseconds.
+pub(crate) fn run_for_cpu_us(command: &mut Command) -> Result<f64> {
+    let spawned = command.stdout(Stdio::null()).spawn();
+    let mut child = spawned.with_context(|| format!("can't start {command:?}"))?;
+    // The process keeps its clock until it is waited for.
+    waitid(WaitId::Pid(Pid::from_child(&child)), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT)?;
+    let cpu_ns = Accounts::of(child.id()).cpu_ns();
+    ensure!(child.wait()?.success(), "{command:?} has failed");
+    Ok(cpu_ns? as f64 / 1e3)
 }
 
 /// A node or another broker.
@@ -116,18 +128,26 @@ impl Server {
         let listen = || TcpListener::bind("127.0.0.1:0").map_err(failed);
         let [address, second_address] = [listen()?, listen()?].map(|free| free.local_addr().map_err(failed));
         let address = address?;
-        let mut command = Command::new(path);
-        let (api, data_dir) = if *peer == Peer::Nchan {
-            let (api, folder) = (second_address?, new_folder()?);
+        let folder = new_folder()?;
+        let api = (*peer == Peer::Nchan).then_some(second_address?);
+        // A relative path of a file would not lead to it from the folder.
+        let mut command = Command::new(path.canonicalize().unwrap_or_else(|_| path.clone()));
+        command.current_dir(folder.path());
+        if let Some(api) = api {
             write(&folder.path().join("nginx.conf"), &web::nginx_settings(folder.path(), address, api)?)?;
             command.arg("-p").arg(folder.path()).args(["-c", "nginx.conf"]);
-            (Some(api), Some(folder))
+        } else if *peer == Peer::Mosquitto {
+            let settings = "allow_anonymous true\nset_tcp_nodelay true\n";
+            write(
+                &folder.path().join("settings"),
+                &format!("{settings}listener {} 127.0.0.1", address.port()),
+            )?;
+            command.args(["-c", "settings"]).stderr(Stdio::null());
         } else {
             command.args(peer.arguments(&address.port().to_string())).stderr(Stdio::null());
-            (None, None)
-        };
+        }
         let child = cores.spawn(Side::Server, command.stdout(Stdio::null())).map_err(failed)?;
-        let mut server = Self { child, address, admin: None, api, data_dir };
+        let mut server = Self { child, address, admin: None, api, data_dir: Some(folder) };
         let watch = Stopwatch::start();
         while TcpStream::connect(address).is_err() {
             if watch.elapsed() > REPLY_TIMEOUT {
@@ -139,6 +159,13 @@ impl Server {
             std::thread::sleep(Duration::from_millis(10));
         }
         Ok(server)
+    }
+
+    /// Starts the [bare broker](crate::table::bare_broker).
+    pub(crate) fn bare_broker(cores: &Cores) -> Result<Self> {
+        let mut command = this_program()?;
+        command.arg("bare-broker");
+        Self::start(cores, command, None)
     }
 
     fn start(cores: &Cores, mut command: Command, data_dir: Option<TempDir>) -> Result<Self> {

@@ -244,19 +244,16 @@ fn failover_measures_how_long_clients_wait() {
 }
 
 #[test]
-fn replication_measures_publishes_of_three_nodes() {
-    let base = ports::free_base().to_string();
-    let sizes = ["--pairs", "1", "--publishes", "300", "--rate", "100", "--outstanding", "4"];
-    let Output { status, stdout, stderr } =
-        bench(&[&["replication", "--json", "--base-port", &base], &sizes[..]].concat());
+#[ignore = "slow; run it with `just test-slow`"]
+fn table_has_the_worst_ratio_first() {
+    let Output { status, stdout, stderr } = bench(&["table", "durable", "--rounds", "1", "--json"]);
     assert!(status.success(), "{}", String::from_utf8_lossy(&stderr));
     let report: Value = serde_json::from_slice(&stdout).unwrap();
-    let clusters = report["clusters"].as_array().unwrap();
-    assert_eq!((clusters.len(), &report["rate"], &report["outstanding"]), (1, &100.into(), &4.into()));
-    for what in ["cpu_ns_per_publish", "publishes_per_second"] {
-        assert!(clusters[0][what]["median"].as_f64().unwrap() > 0.0, "{report}");
-    }
-    assert_eq!(clusters[0]["latency"]["count"], 100, "{report}");
+    let ratio = |row: &Value| row["own"].as_f64().unwrap() / row["control"].as_f64().unwrap();
+    let ratios: Vec<f64> = report["rows"].as_array().unwrap().iter().map(ratio).collect();
+    assert_eq!(ratios.len(), 6, "{report}");
+    assert!(ratios.iter().all(|ratio| ratio.is_normal()), "{report}");
+    assert!(ratios.iter().rev().is_sorted(), "{report}");
 }
 
 #[test]

@@ -1,23 +1,26 @@
 //! Publishers: one connection to each server, on which publishes are sent and acknowledged.
 
-use super::{BODY, TOPIC};
+use crate::BODY_BYTES;
 use anyhow::{Context as _, Result, anyhow, bail};
-use multibeam::load::{Latencies, Stopwatch};
 use multibeam_wire::{
     Direction, Encoder, Features, Hello, Inbound, Payload, ProducerId, Publish, Seq, SystemStart, WindowUnit,
 };
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::time::Duration;
+
+/// A topic of the class `>`, and the subject of the stream.
+pub(crate) const TOPIC: &str = "bench.replication";
+
+pub(crate) const BODY: [u8; BODY_BYTES] = [b'x'; BODY_BYTES];
 
 /// Without an acknowledgement for this long, a run fails.
-const STALLED: Duration = Duration::from_secs(10);
+const STALLED: Timespec = Timespec { tv_sec: 10, tv_nsec: 0 };
 
 const SCRATCH_BYTES: usize = 64 << 10;
 
 /// How a server takes and acknowledges publishes.
-pub(super) trait Protocol {
+pub(crate) trait Protocol {
     /// Appends what opens the session.
     fn open(&mut self, out: &mut Vec<u8>);
 
@@ -29,38 +32,22 @@ pub(super) trait Protocol {
     fn receive(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> Result<Option<u64>>;
 }
 
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Load {
-    /// Each publisher keeps this many publishes unanswered.
-    Outstanding(u64),
-    /// All publishers together send this many per second.
-    Rate(u32),
-}
-
-pub(super) struct Published {
-    pub(super) wall_ns: u64,
-    /// From when a publish was due until it was acknowledged.
-    pub(super) latencies: Latencies,
-}
-
 struct Publisher {
     stream: TcpStream,
     protocol: Box<dyn Protocol>,
     unsent: Vec<u8>,
     acknowledged: Option<u64>,
-    /// When each unanswered publish was due; the last one is the newest.
-    due_ns: std::collections::VecDeque<u64>,
+    published: u64,
 }
 
-pub(super) struct Publishers {
+pub(crate) struct Publishers {
     all: Vec<Publisher>,
-    watch: Stopwatch,
     scratch: Vec<u8>,
 }
 
 impl Publishers {
     /// Connects one to each address, and waits until all sessions are open.
-    pub(super) fn connect(
+    pub(crate) fn connect(
         addresses: &[SocketAddr],
         protocol: impl Fn(usize) -> Box<dyn Protocol>,
     ) -> Result<Self> {
@@ -72,84 +59,53 @@ impl Publishers {
             let mut protocol = protocol(index);
             let mut unsent = Vec::new();
             protocol.open(&mut unsent);
-            all.push(Publisher { stream, protocol, unsent, acknowledged: None, due_ns: [].into() });
+            all.push(Publisher { stream, protocol, unsent, acknowledged: None, published: 0 });
         }
-        let mut publishers = Self { all, watch: Stopwatch::start(), scratch: vec![0; SCRATCH_BYTES] };
-        let mut latencies = Latencies::default();
+        let mut publishers = Self { all, scratch: vec![0; SCRATCH_BYTES] };
         while publishers.all.iter().any(|publisher| publisher.acknowledged.is_none()) {
-            publishers.turn(None, &mut latencies)?;
+            publishers.turn()?;
         }
         Ok(publishers)
     }
 
-    /// Sends this many publishes, and waits until all are acknowledged.
-    pub(super) fn run(&mut self, publishes: u64, load: Load) -> Result<Published> {
-        let mut latencies = Latencies::default();
-        let start_ns = self.now_ns();
-        let mut sent = 0;
-        loop {
-            let due_ns = self.publish(&mut sent, publishes, load, start_ns);
-            if sent == publishes && self.all.iter().all(|publisher| publisher.due_ns.is_empty()) {
-                return Ok(Published { wall_ns: self.now_ns() - start_ns, latencies });
+    /// Sends publishes, of which so many are unanswered at a time, and waits until all are acknowledged.
+    /// Returns their number.
+    pub(crate) fn run(&mut self, publishes: u64, outstanding: u64) -> Result<u64> {
+        let share = outstanding.div_ceil(self.all.len() as u64);
+        let mut left = publishes;
+        while left > 0 || self.all.iter().any(|publisher| publisher.unanswered() > 0) {
+            for publisher in &mut self.all {
+                for _ in 0..left.min(share - publisher.unanswered()) {
+                    publisher.published += 1;
+                    publisher.protocol.publish(publisher.published, &mut publisher.unsent);
+                    left -= 1;
+                }
             }
-            self.turn(due_ns, &mut latencies)?;
+            self.turn()?;
         }
+        Ok(publishes)
     }
 
-    fn now_ns(&self) -> u64 {
-        self.watch.elapsed().as_nanos() as u64
-    }
-
-    /// Encodes the publishes that are due, and returns when the next one is, if it depends on time.
-    fn publish(&mut self, sent: &mut u64, publishes: u64, load: Load, start_ns: u64) -> Option<u64> {
-        let now_ns = self.now_ns();
-        let count = self.all.len() as u64;
-        while *sent < publishes {
-            let (publisher, due_ns) = match load {
-                Load::Outstanding(most) => {
-                    let is_free = |publisher: &&mut Publisher| (publisher.due_ns.len() as u64) < most;
-                    (self.all.iter_mut().find(is_free)?, now_ns)
-                }
-                Load::Rate(rate) => {
-                    let due_ns = start_ns + *sent * 1_000_000_000 / u64::from(rate);
-                    if due_ns > now_ns {
-                        return Some(due_ns);
-                    }
-                    (&mut self.all[(*sent % count) as usize], due_ns)
-                }
-            };
-            publisher.due_ns.push_back(due_ns);
-            let number = publisher.acknowledged.unwrap_or(0) + publisher.due_ns.len() as u64;
-            publisher.protocol.publish(number, &mut publisher.unsent);
-            *sent += 1;
-        }
-        None
-    }
-
-    /// Sends, waits for answers at most until `until_ns`, and reads them.
-    fn turn(&mut self, until_ns: Option<u64>, latencies: &mut Latencies) -> Result<()> {
+    /// Sends, waits for answers, and reads them.
+    fn turn(&mut self) -> Result<()> {
         self.all.iter_mut().try_for_each(Publisher::send)?;
-        let wait =
-            until_ns.map_or(STALLED, |until| Duration::from_nanos(until.saturating_sub(self.now_ns())));
-        let wait = Timespec { tv_sec: wait.as_secs() as i64, tv_nsec: wait.subsec_nanos().into() };
         let interest = |publisher: &Publisher| {
             if publisher.unsent.is_empty() { PollFlags::IN } else { PollFlags::IN | PollFlags::OUT }
         };
         let mut sockets: Vec<_> =
             self.all.iter().map(|publisher| PollFd::new(&publisher.stream, interest(publisher))).collect();
-        let ready = poll(&mut sockets, Some(&wait)).context("can't wait")?;
-        if ready == 0 && until_ns.is_none() {
-            bail!("no publish was acknowledged for {} s", STALLED.as_secs());
+        if poll(&mut sockets, Some(&STALLED)).context("can't wait")? == 0 {
+            bail!("no publish was acknowledged for {} s", STALLED.tv_sec);
         }
-        let now_ns = self.now_ns();
-        for publisher in &mut self.all {
-            publisher.receive(&mut self.scratch, now_ns, latencies)?;
-        }
-        Ok(())
+        self.all.iter_mut().try_for_each(|publisher| publisher.receive(&mut self.scratch))
     }
 }
 
 impl Publisher {
+    fn unanswered(&self) -> u64 {
+        self.published - self.acknowledged.unwrap_or(0)
+    }
+
     fn send(&mut self) -> Result<()> {
         while !self.unsent.is_empty() {
             match self.stream.write(&self.unsent) {
@@ -161,26 +117,20 @@ impl Publisher {
         Ok(())
     }
 
-    fn receive(&mut self, scratch: &mut [u8], now_ns: u64, latencies: &mut Latencies) -> Result<()> {
+    fn receive(&mut self, scratch: &mut [u8]) -> Result<()> {
         let count = match self.stream.read(scratch) {
             Ok(0) => bail!("the server closed the connection"),
             Ok(count) => count,
             Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
             Err(error) => bail!("can't read: {error}"),
         };
-        let Some(acknowledged) = self.protocol.receive(&scratch[..count], &mut self.unsent)? else {
-            return Ok(());
-        };
-        let before = self.acknowledged.replace(acknowledged).unwrap_or(acknowledged);
-        for due_ns in self.due_ns.drain(..(acknowledged - before) as usize) {
-            latencies.record(now_ns.saturating_sub(due_ns));
-        }
+        self.acknowledged = self.protocol.receive(&scratch[..count], &mut self.unsent)?;
         Ok(())
     }
 }
 
 /// Multibeam's protocol, with compact headers.
-pub(super) struct MultibeamProtocol {
+pub(crate) struct MultibeamProtocol {
     producer: ProducerId,
     encoder: Encoder,
     inbound: Inbound,
@@ -194,7 +144,7 @@ pub(super) struct MultibeamProtocol {
 const WINDOW: u16 = 64;
 
 impl MultibeamProtocol {
-    pub(super) fn new(index: usize) -> Self {
+    pub(crate) fn new(index: usize) -> Self {
         Self {
             producer: ProducerId(index as u128 + 1),
             encoder: Encoder::new(),

@@ -1,8 +1,7 @@
 //! A cluster of NATS servers on this machine, and its protocol as far as a publisher needs it.
 
-use super::publishers::Protocol;
-use super::{BODY, NODES, TOPIC};
 use crate::cores::{Cores, Side};
+use crate::publishers::{BODY, Protocol, TOPIC};
 use anyhow::{Context as _, Result, anyhow, bail};
 use multibeam::load::Stopwatch;
 use rustix::process::{Pid, Signal, kill_process};
@@ -23,10 +22,20 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(50);
 /// The servers need some seconds to elect a leader.
 const ATTEMPTS: u32 = 120;
 
-/// Servers with a stream of three replicas. Dropping it ends them.
+/// Where a stream keeps its messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Storage {
+    Memory,
+    /// Files, which are synced every two minutes.
+    File,
+    /// Files, which are synced before each acknowledgement.
+    SyncedFile,
+}
+
+/// Servers with a stream of which each has a replica. Dropping it ends them.
 pub(crate) struct Jetstream {
     servers: Vec<Child>,
-    pub(super) addresses: Vec<SocketAddr>,
+    pub(crate) addresses: Vec<SocketAddr>,
 }
 
 impl Jetstream {
@@ -34,7 +43,8 @@ impl Jetstream {
         program: &Path,
         port: u16,
         folder: &Path,
-        is_on_disk: bool,
+        servers: u16,
+        storage: Storage,
         cores: &Cores,
     ) -> Result<Self> {
         let settings = folder.join("nats.conf");
@@ -42,29 +52,31 @@ impl Jetstream {
             .and_then(|()| std::fs::write(&settings, "jetstream { sync_interval: always }\n"));
         written.with_context(|| format!("can't write {}", settings.display()))?;
         let at = |port| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-        let clients: Vec<_> = (0..NODES).map(|index| at(port + index)).collect();
-        let routes: Vec<_> = (0..NODES).map(|index| format!("nats://{}", at(port + 100 + index))).collect();
+        let clients: Vec<_> = (0..servers).map(|index| at(port + index)).collect();
+        let routes: Vec<_> = (0..servers).map(|index| format!("nats://{}", at(port + 100 + index))).collect();
         let mut cluster = Self { servers: Vec::new(), addresses: clients };
         for (index, route) in routes.iter().enumerate() {
             let name = format!("nats-{}", index + 1);
             let mut command = Command::new(program);
             command.args(["--name", &name, "--addr", "127.0.0.1", "--port"]);
             command.arg(cluster.addresses[index].port().to_string());
-            if is_on_disk {
+            if storage == Storage::SyncedFile {
                 command.arg("--config").arg(&settings);
             }
             command.args(["--jetstream", "--store_dir"]).arg(folder.join(&name));
-            command.args(["--cluster_name", "bench", "--cluster", route, "--routes", &routes.join(",")]);
+            if servers > 1 {
+                command.args(["--cluster_name", "bench", "--cluster", route, "--routes", &routes.join(",")]);
+            }
             command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
             let server = cores.spawn(Side::Server, &mut command);
             let failed = |error| anyhow!("can't start {}: {error}", program.display());
             cluster.servers.push(server.map_err(failed)?);
         }
-        cluster.create_stream(if is_on_disk { "file" } else { "memory" })?;
+        cluster.create_stream(if storage == Storage::Memory { "memory" } else { "file" })?;
         Ok(cluster)
     }
 
-    pub(super) fn processes(&self) -> impl Iterator<Item = u32> {
+    pub(crate) fn processes(&self) -> impl Iterator<Item = u32> {
         self.servers.iter().map(Child::id)
     }
 
@@ -91,9 +103,7 @@ impl Jetstream {
 
     fn create_stream(&self, storage: &str) -> Result<()> {
         let config = serde_json::json!({
-            "name": "bench", "subjects": [TOPIC], "num_replicas": NODES, "storage": storage,
-            // As many messages as a Multibeam topic keeps.
-            "retention": "limits", "discard": "old", "max_msgs": 256,
+            "name": "bench", "subjects": [TOPIC], "num_replicas": self.servers.len(), "storage": storage,
         });
         let mut last = String::new();
         for _ in 0..ATTEMPTS {
@@ -141,7 +151,7 @@ fn request(server: SocketAddr, subject: &str, body: &str, timeout: Duration) -> 
 }
 
 /// NATS, with an inbox for the acknowledgements of JetStream.
-pub(super) struct NatsProtocol {
+pub(crate) struct NatsProtocol {
     inbox: String,
     /// The beginning of a line that has not come completely.
     rest: Vec<u8>,
@@ -151,7 +161,7 @@ pub(super) struct NatsProtocol {
 }
 
 impl NatsProtocol {
-    pub(super) fn new(index: usize) -> Self {
+    pub(crate) fn new(index: usize) -> Self {
         Self { inbox: format!("_INBOX.{index}"), rest: Vec::new(), is_open: false, acknowledged: 0 }
     }
 

@@ -1,4 +1,4 @@
-//! The clients' side of the Redis protocol, RESP2. Publishers turn the replies off.
+//! The clients' side of the protocol of Valkey and Redis, RESP2. Publishers turn the replies off.
 
 use super::{after, last_number};
 use multibeam::load::{Dialect, Message};
