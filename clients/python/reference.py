@@ -1,28 +1,14 @@
-"""Generates docs/reference/python.md from the signatures and docstrings of the package.
+"""Prints the API of the package as Markdown, for docs/site/build to append to docs/reference/python.md.
 
-It fails if the file differs, or rewrites the file if UPDATE_DOCUMENTS is set. It only reads the sources, so the
-package need not be built.
+It only reads the signatures and docstrings in the sources, so the package need not be built.
 """
 
 import ast
-import os
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 PACKAGE = Path(__file__).resolve().parent / "multibeam"
-DOCUMENT = PACKAGE.parents[2] / "docs/reference/python.md"
 LINE_LENGTH = 100
-
-INTRODUCTION = """# Python API
-
-This page lists everything that the package `multibeam` exports. Start with [`Client`](#client). For installation and
-examples, see the [README of the SDK](../../clients/python/README.md).
-
-The module `multibeam.blocking` has a `Client` and an `HttpApi` for programs without asyncio. They have the same methods
-as the classes below, and you call them without `await`.
-
-The page is generated from the docstrings in [clients/python/multibeam](../../clients/python/multibeam) by `just docs`."""
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
@@ -95,7 +81,6 @@ def describe_class(node: ast.ClassDef, module: dict[str, ast.stmt]) -> Iterator[
 
 
 def blocks() -> Iterator[str | None]:
-    yield INTRODUCTION
     for name, module in sorted(exports(), key=lambda export: export[0] != "Client"):
         yield f"## {name}"
         match module[name]:
@@ -108,8 +93,4 @@ def blocks() -> Iterator[str | None]:
 
 
 if __name__ == "__main__":
-    expected = "\n\n".join(filter(None, blocks())) + "\n"
-    if os.environ.get("UPDATE_DOCUMENTS"):
-        DOCUMENT.write_text(expected)
-    elif DOCUMENT.read_text() != expected:
-        sys.exit("docs/reference/python.md differs from the docstrings; run `just docs`")
+    print("\n\n".join(filter(None, blocks())))

@@ -1,22 +1,11 @@
-// Generates docs/reference/javascript.md from the doc comments of the SDK.
-// It fails if the file differs, or rewrites the file if UPDATE_DOCUMENTS is set.
+// Prints the API of the SDK as Markdown, for docs/site/build to append to docs/reference/javascript.md.
 
-import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { mkdtempSync, readFileSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { Application, ReflectionKind, TSConfigReader } from "typedoc";
 
-const INTRODUCTION = `# JavaScript API
-
-This page lists everything that the package \`multibeam\` exports. Start with [\`connect\`](#connect), which returns a
-[\`Client\`](#client). For installation and examples, see the [README of the SDK](../../clients/js/README.md).
-
-The page is generated from the doc comments in [clients/js/src](../../clients/js/src) by \`just docs\`.
-
-`;
-
 const path = (relative) => join(import.meta.dirname, relative);
-const document = path("../../../docs/reference/javascript.md");
 const out = mkdtempSync(join(tmpdir(), "multibeam-reference-"));
 
 const application = await Application.bootstrapWithPlugins(
@@ -64,13 +53,5 @@ for (const group of project.groups) group.children.sort((a, b) => a.name.localeC
 await application.generateOutputs(project);
 // A cell of a table can't hold a list, so the items of one get a line each.
 const withListsInCells = (row) => row.replaceAll(" - `", "<br>`");
-const expected =
-  INTRODUCTION + readFileSync(join(out, "README.md"), "utf8").replace(/^\|.*/gm, withListsInCells);
+process.stdout.write(readFileSync(join(out, "README.md"), "utf8").replace(/^\|.*/gm, withListsInCells));
 rmSync(out, { recursive: true });
-
-if (process.env.UPDATE_DOCUMENTS) {
-  writeFileSync(document, expected);
-} else if (readFileSync(document, "utf8") !== expected) {
-  console.error("docs/reference/javascript.md differs from the doc comments; run `just docs`");
-  process.exitCode = 1;
-}
