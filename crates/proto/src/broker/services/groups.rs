@@ -167,6 +167,9 @@ struct Group {
     has_native_member: bool,
     /// Whether a member is known to have read a lane.
     has_begun: bool,
+    /// Whether this shard has found progress that it has not stored itself. A lane without progress then gets
+    /// a gap for evicted messages, even if it was claimed before that was known.
+    has_found_progress: bool,
     /// For a new group: where each partition ended when its first lane started on this shard.
     beginnings: BTreeMap<PartitionId, Position>,
     /// Its time in [`Groups::due`].
@@ -291,6 +294,7 @@ impl Groups {
             former_paused_until: Time::default(),
             has_native_member: false,
             has_begun: false,
+            has_found_progress: false,
             beginnings: BTreeMap::new(),
             due_at: None,
             pass: None,
@@ -397,9 +401,11 @@ impl Groups {
         while let Some((id, news)) = self.records.poll_news() {
             let held = self.records.holder(id).expect("a claim with news exists");
             let key = held.group.clone();
-            let claims = &mut self.all.get_mut(&key).expect("a group outlives its claims").claims;
-            let claim = claims.get_mut(&held.progress.lane).expect("a lane outlives its claim");
+            let group = self.all.get_mut(&key).expect("a group outlives its claims");
+            let claim = group.claims.get_mut(&held.progress.lane).expect("a lane outlives its claim");
+            let had_progress = claim.has_progress();
             let needs_check = claim.handle_news(id, news, &mut self.records, turn);
+            group.has_found_progress |= !had_progress && claim.has_progress();
             if needs_check {
                 self.schedule(&key, turn.now);
             }
@@ -488,11 +494,8 @@ impl Groups {
                 if let Some(stored) = LaneProgress::of_record(body).filter(|stored| stored.start().is_some())
                 {
                     group.has_former_lanes |= !group.lanes.contains(&stored.lane);
-                    if !group.has_begun {
-                        group.has_begun = true;
-                        // These lanes were claimed on the assumption that the group is new.
-                        group.claims.values_mut().for_each(ClaimedLane::mark_late);
-                    }
+                    group.has_begun = true;
+                    group.has_found_progress = true;
                 }
             }
             Watched::Current => {

@@ -120,10 +120,6 @@ impl ClaimedLane {
         Self { is_late, ..Self::default() }
     }
 
-    pub(super) const fn mark_late(&mut self) {
-        self.is_late = true;
-    }
-
     pub(super) const fn has_progress(&self) -> bool {
         self.progress.is_some()
     }
@@ -504,7 +500,7 @@ impl Services<'_> {
         if claim.progress.is_none() {
             let began_empty = self.turn.config.classes.has_predecessor(lane.id.partition.class);
             let has_moved = has_former_progress && inherited.is_empty() && began_empty;
-            claim.is_late |= has_former_progress;
+            claim.is_late |= has_former_progress || group.has_found_progress;
             claim.begin_progress(self.turn, lane, History { may_be_lost: stored_in.is_renewed, has_moved });
         }
         debug!(
