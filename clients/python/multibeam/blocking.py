@@ -2,21 +2,22 @@
 
 import asyncio
 import http.client
+import inspect
 import os
 import threading
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from concurrent.futures import Future
 from datetime import datetime
-from typing import Any, Generic, Literal, Self, TypeVar, cast
+from typing import Any, Concatenate, Generic, Literal, ParamSpec, Self, TypeVar, cast
 
 from . import _api, _streams
-from ._api import Removal
 from ._client import Client as AsyncClient
 from ._dispatcher import check_process
-from ._values import Event, Member, HistoryPage, PresenceEvent, Receipt, Start, Status, SubscriptionState
+from ._values import Event, HistoryPage, Member, PresenceEvent, Start, Status, SubscriptionState
 
 __all__ = ["Client", "HttpApi", "Presence", "Subscription", "Token"]
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 Token = str | Callable[[], str]
@@ -59,6 +60,27 @@ class _LoopThread:
 def _in_thread(token: Token | None) -> str | Callable[[], Coroutine[Any, Any, str]] | None:
     """Keeps a token function that blocks out of the event loop."""
     return (lambda: asyncio.to_thread(token)) if callable(token) else token
+
+
+def _copy_description(method: Callable[..., object], wrapper: Any) -> None:
+    """Works like `functools.wraps`, but sets no `__wrapped__`, through which `unittest.mock` would find a coroutine."""
+    for name in ("__name__", "__qualname__", "__doc__"):
+        setattr(wrapper, name, getattr(method, name))
+    wrapper.__signature__ = inspect.signature(method, eval_str=True)
+    wrapper.__annotations__ = inspect.get_annotations(method, eval_str=True)
+
+
+def _in_loop(
+    method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate["Client", P], T]:
+    """Returns the blocking version of a method of `multibeam.Client`."""
+
+    def run(self: "Client", /, *args: P.args, **kwargs: P.kwargs) -> T:
+        thread, client = self._connection()
+        return thread.run(method(client, *args, **kwargs))
+
+    _copy_description(method, run)
+    return run
 
 
 class _Stream(Generic[T]):
@@ -178,51 +200,13 @@ class Client:
     def _client(self) -> AsyncClient:
         return self._connection()[1]
 
-    def publish(
-        self,
-        topic: str,
-        body: bytes | str,
-        *,
-        headers: Mapping[str, str] | None = None,
-        last_value: bool = False,
-        ttl: float | None = None,
-        idempotency_key: str | None = None,
-        timeout: float = 30,
-    ) -> Receipt:
-        publishing = self._client.publish(
-            topic,
-            body,
-            headers=headers,
-            last_value=last_value,
-            ttl=ttl,
-            idempotency_key=idempotency_key,
-            timeout=timeout,
-        )
-        return self._thread.run(publishing)
+    publish = _in_loop(AsyncClient.publish)
+    publish_each = _in_loop(AsyncClient.publish_each)
+    refresh_token = _in_loop(AsyncClient.refresh_token)
+    wait_connected = _in_loop(AsyncClient.wait_connected)
+    close = _in_loop(AsyncClient.close)
 
-    def publish_each(
-        self,
-        template: str,
-        keys: Iterable[str],
-        body: bytes | str,
-        *,
-        headers: Mapping[str, str] | None = None,
-        last_value: bool = False,
-        ttl: float | None = None,
-        idempotency_key: str | None = None,
-        timeout: float = 30,
-    ) -> list[Receipt]:
-        publishing = self._client.publish_each(
-            template,
-            keys,
-            body,
-            headers=headers,
-            last_value=last_value,
-            ttl=ttl,
-            idempotency_key=idempotency_key,
-            timeout=timeout,
-        )
-        return self._thread.run(publishing)
+    # The methods with a `token` are written out, because its type differs: a function must not be asynchronous here.
 
     def subscribe(
         self,
@@ -283,12 +267,6 @@ class Client:
         """Works like `multibeam.Client.current_cursor`. Raises TimeoutError after `timeout` seconds."""
         return self._thread.run(asyncio.wait_for(self._client.current_cursor(topic, token=_in_thread(token)), timeout))
 
-    def refresh_token(self) -> None:
-        self._thread.run(self._client.refresh_token())
-
-    def wait_connected(self) -> None:
-        self._thread.run(self._client.wait_connected())
-
     @property
     def status(self) -> Status:
         return self._client.status
@@ -301,9 +279,6 @@ class Client:
 
         while status := self._thread.run(next_change()):
             yield status
-
-    def close(self) -> None:
-        self._thread.run(self._client.close())
 
     def __enter__(self) -> Self:
         self._thread.run(self._client.__aenter__())
@@ -322,14 +297,22 @@ class _DirectApi(_api.HttpApi):
         return self._connections.send(path, body, headers)
 
 
-def _run(call: Coroutine[Any, Any, T]) -> T:
-    """Runs a call of `_DirectApi`."""
-    try:
-        call.send(None)
-    except StopIteration as end:
-        return cast(T, end.value)
-    call.close()
-    raise TypeError("the token function of a blocking HttpApi must not be asynchronous")
+def _direct(
+    method: Callable[Concatenate[_api.HttpApi, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate["HttpApi", P], T]:
+    """Returns the blocking version of a method of `multibeam.HttpApi`."""
+
+    def run(self: "HttpApi", /, *args: P.args, **kwargs: P.kwargs) -> T:
+        call = method(self._api, *args, **kwargs)
+        try:
+            call.send(None)
+        except StopIteration as end:
+            return cast(T, end.value)
+        call.close()
+        raise TypeError("the token function of a blocking HttpApi must not be asynchronous")
+
+    _copy_description(method, run)
+    return run
 
 
 class HttpApi:
@@ -345,51 +328,11 @@ class HttpApi:
     ) -> None:
         self._api = _DirectApi(url, token=token, ca_file=ca_file, timeout=timeout)
 
-    def publish(
-        self,
-        topic: str,
-        body: bytes | str,
-        *,
-        headers: Mapping[str, str] | None = None,
-        last_value: bool = False,
-        ttl: float | None = None,
-        idempotency_key: str | None = None,
-    ) -> Receipt:
-        publishing = self._api.publish(
-            topic, body, headers=headers, last_value=last_value, ttl=ttl, idempotency_key=idempotency_key
-        )
-        return _run(publishing)
-
-    def publish_each(
-        self,
-        template: str,
-        keys: Iterable[str | int],
-        body: bytes | str,
-        *,
-        headers: Mapping[str, str] | None = None,
-        last_value: bool = False,
-        ttl: float | None = None,
-        idempotency_key: str | None = None,
-    ) -> list[Receipt]:
-        publishing = self._api.publish_each(
-            template, keys, body, headers=headers, last_value=last_value, ttl=ttl, idempotency_key=idempotency_key
-        )
-        return _run(publishing)
-
-    def current_cursor(self, topic: str) -> str:
-        return _run(self._api.current_cursor(topic))
-
-    def get(self, path: str, query: Mapping[str, str | int] | None = None) -> Any:
-        return _run(self._api.get(path, query))
-
-    def post(self, path: str, fields: Mapping[str, Any]) -> Any:
-        return _run(self._api.post(path, fields))
-
-    def purge(self, topic: str) -> Receipt:
-        return _run(self._api.purge(topic))
-
-    def unsubscribe(self, sub: str | int, topic: str, *, issued_up_to: float | None = None) -> Removal:
-        return _run(self._api.unsubscribe(sub, topic, issued_up_to=issued_up_to))
-
-    def disconnect(self, sub: str | int, *, issued_up_to: float | None = None) -> int:
-        return _run(self._api.disconnect(sub, issued_up_to=issued_up_to))
+    publish = _direct(_api.HttpApi.publish)
+    publish_each = _direct(_api.HttpApi.publish_each)
+    current_cursor = _direct(_api.HttpApi.current_cursor)
+    get = _direct(_api.HttpApi.get)
+    post = _direct(_api.HttpApi.post)
+    purge = _direct(_api.HttpApi.purge)
+    unsubscribe = _direct(_api.HttpApi.unsubscribe)
+    disconnect = _direct(_api.HttpApi.disconnect)
