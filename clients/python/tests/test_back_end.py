@@ -10,6 +10,7 @@ from multibeam import Client, HttpApi, Message, PublishError, blocking, topic_se
 from nodes import Node, proxy_to
 
 
+@pytest.mark.pure
 async def test_publish_with_the_same_key_is_stored_once(node: Node) -> None:
     api = HttpApi(node.api)
     receipts = [await api.publish("open.http.ü", "a", headers={"x": "1:2"}, idempotency_key="k") for _ in range(2)]
@@ -18,6 +19,7 @@ async def test_publish_with_the_same_key_is_stored_once(node: Node) -> None:
     assert (event["text"], event["headers"], event["position"]) == ("a", {"x": "1:2"}, str(receipts[0].position))
 
 
+@pytest.mark.pure
 def test_publish_errors_tell_what_is_stored(node: Node) -> None:
     api = blocking.HttpApi(node.api)
     receipts = api.publish_each("open.each.*", [1, "b"], b"\xff", ttl=60)
@@ -30,10 +32,12 @@ def test_publish_errors_tell_what_is_stored(node: Node) -> None:
     assert 1 in error.value.failed_indexes and not error.value.retryable
 
 
+@pytest.mark.pure
 def test_topic_segment_escapes_what_a_node_escapes() -> None:
     assert topic_segment("$a.b$ *>~\x7f\u2003é") == "~24a~2Eb$~20~2A~3E~7E~7F~E2~80~83é"
 
 
+@pytest.mark.pure
 def test_only_the_client_needs_compiled_code(node: Node) -> None:
     program = f"""
 import sys
@@ -95,16 +99,19 @@ async def test_second_reader_of_a_subscription_gets_an_error(node: Node) -> None
         assert not isinstance(first, Exception) and isinstance(second, RuntimeError)
 
 
+@pytest.mark.pure
 async def test_blocking_api_works_in_a_thread_with_an_event_loop(node: Node) -> None:
     assert blocking.HttpApi(node.api).publish("open.notebook", "a").topic == "open.notebook"
 
 
+@pytest.mark.pure
 def test_publish_to_a_closed_port_is_not_stored() -> None:
     with pytest.raises(PublishError) as error:
         blocking.HttpApi("http://127.0.0.1:1").publish("a", "x")
     assert (error.value.outcome, error.value.retryable) == ("not_stored", True)
 
 
+@pytest.mark.pure
 async def test_api_keeps_its_connection_and_replaces_a_closed_one(node: Node) -> None:
     async with proxy_to(node.api.removeprefix("http://")) as proxy:
         api = HttpApi(f"http://{proxy.address}")
@@ -117,6 +124,7 @@ async def test_api_keeps_its_connection_and_replaces_a_closed_one(node: Node) ->
         assert len(proxy.openings) == 2
 
 
+@pytest.mark.pure
 async def test_api_uses_the_proxy_of_the_environment(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     async with proxy_to(node.api.removeprefix("http://")) as proxy:
         monkeypatch.setenv("http_proxy", f"http://ann:secret@{proxy.address}")
@@ -126,6 +134,7 @@ async def test_api_uses_the_proxy_of_the_environment(node: Node, monkeypatch: py
         assert b"Proxy-Authorization: Basic YW5uOnNlY3JldA==" in proxy.openings[0]
 
 
+@pytest.mark.pure
 @pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 def test_api_shares_no_connection_with_a_forked_process(node: Node) -> None:
     api = blocking.HttpApi(node.api)

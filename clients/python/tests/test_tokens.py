@@ -32,12 +32,14 @@ async def test_signed_token_gives_its_rights_and_names_the_sender(node: Node) ->
         assert (await message(client.subscribe(inbox, start="first"))).sender == "ann@example.org"
 
 
+@pytest.mark.pure
 @pytest.mark.parametrize("secret", ["short", "-----BEGIN PRIVATE KEY-----\n" + "A" * 64])
 def test_unsuitable_secret_is_refused(secret: str) -> None:
     with pytest.raises(ValueError):
         sign_token(secret, "42")
 
 
+@pytest.mark.pure
 @pytest.mark.parametrize("user", [False, 4.2, b"42", {"id": 42}, object()])
 def test_user_of_a_wrong_type_is_refused(user: object) -> None:
     with pytest.raises(TypeError):
@@ -157,6 +159,7 @@ def test_disconnect_closes_the_client_of_a_user(node: Node) -> None:
         assert last.last_error and last.last_error.code == "TOKEN_REVOKED"
 
 
+@pytest.mark.pure
 async def test_api_errors_have_the_status_and_the_reason(node: Node) -> None:
     with pytest.raises(ApiError, match="revoke") as error:
         await HttpApi(node.api, token=sign_token(SECRET, "42")).unsubscribe("43", "room.x")
