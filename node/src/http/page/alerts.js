@@ -81,7 +81,7 @@ export function showNoStatus(error) {
   byId("details").hidden = true;
 }
 
-export function problemItem({ tone, title, remedy, name, detail }) {
+export function problemItem({ tone, title, remedy, name = undefined, detail = undefined }) {
   const text = element("div", "", element("strong", "", title), element("p", "", ...prose(remedy)));
   const source = element("div", "source", name && tag(name), detail && element("span", "note", detail));
   return element("li", tone, text, source);

@@ -143,6 +143,7 @@ class Chart {
       element("figure", "card", element("figcaption", "", definition.title), values, area),
     );
     this.#plot = new uPlot(this.#options(), [[], ...definition.lines.map(() => [])], area);
+    /** @type {ResizeObserverCallback} */
     const resize = ([{ contentRect }]) =>
       contentRect.width && this.#plot.setSize({ width: contentRect.width, height: PLOT_HEIGHT });
     new ResizeObserver(resize).observe(area);
@@ -178,6 +179,7 @@ class Chart {
     if (moment) showMoment(moment, cursor == null);
   }
 
+  /** @returns {uPlot.Options} */
   #options() {
     const { format, floor, lines } = this.#definition;
     const axis = {

@@ -1,5 +1,6 @@
 // Builds elements. Strings always become text, never HTML.
 
+/** @returns {any} The kind of the element depends on the id. */
 export const byId = (id) => document.getElementById(id);
 
 /** Children that are `false`, `null` or `undefined` are left out. */

@@ -63,6 +63,7 @@ function replaceClient() {
   useFeedClient(next);
 }
 
+/** @param {import("/multibeam.min.js").Status} status */
 function showConnection({ state: name, server, failuresInRow, lastError }) {
   if (settings.needs_login) return show("connection", state("neutral", "Live messages need auth.keys"));
   if (name === "closed" && !lastError) return show("connection", state("neutral", "Not connected"));

@@ -11,7 +11,7 @@ const STATUS_PAUSE_MS = 1000;
 const ALERTS_PAUSE_MS = 2500;
 
 /** The last answer of `/alerts`. `error` is set if a later request has failed. */
-let alerts = { alerts: [], silent_nodes: [] };
+let alerts = { alerts: [], silent_nodes: [], error: undefined };
 
 export function watchStatus() {
   poll(STATUS_PAUSE_MS, updateStatus);

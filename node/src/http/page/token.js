@@ -20,7 +20,7 @@ export function onToken(handle) {
     event.target.reset();
     reasons.clear();
     byId("access").hidden = true;
-    document.querySelector("nav a").focus();
+    /** @type {HTMLElement} */ (document.querySelector("nav a")).focus();
     handle();
   });
 }
@@ -31,7 +31,7 @@ export function askForToken(part, reason) {
   show("token-reasons", element("li", "", reasons.get("connection") ?? reason));
   byId("access").hidden = false;
   // The focus stays in a field that the user may be typing in.
-  if (!document.activeElement.value) byId("token").focus();
+  if (!(/** @type {HTMLInputElement} */ (document.activeElement).value)) byId("token").focus();
 }
 
 export const waitsForToken = (part) => reasons.has(part);

@@ -36,7 +36,7 @@ export function startUserSearch() {
   );
   onView("user", showUser);
   addEventListener("keydown", (event) => {
-    if (event.key !== "/" || event.target.matches("input, select")) return;
+    if (event.key !== "/" || /** @type {Element} */ (event.target).matches("input, select")) return;
     event.preventDefault();
     byId("search-form").elements.client.select();
   });

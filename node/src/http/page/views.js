@@ -8,9 +8,12 @@ const openers = new Map();
 /** Whether the overview begins with the form to try things out; undefined until the size of the cluster is known. */
 let isTryingFirst;
 
+/** @returns {HTMLElement[]} */
+const sections = () => Array.from(document.querySelectorAll("[data-view]"));
+
 export function currentView() {
   const [name, query] = location.hash.slice(1).split("?");
-  const exists = [...document.querySelectorAll("[data-view]")].some(({ dataset }) => dataset.view === name);
+  const exists = sections().some(({ dataset }) => dataset.view === name);
   return { name: exists ? name : "overview", parameters: Object.fromEntries(new URLSearchParams(query)) };
 }
 
@@ -39,7 +42,7 @@ export function startViews() {
 export function openView() {
   const { name, parameters } = currentView();
   const current = name === "topic" ? "#topics" : `#${name}`;
-  for (const tab of document.querySelectorAll("nav a"))
+  for (const tab of document.querySelector("nav").querySelectorAll("a"))
     tab.ariaCurrent = tab.hash === current ? "page" : null;
   document.body.dataset.shows = name;
   showSections();
@@ -53,18 +56,19 @@ export function setTryingFirst(value) {
 
 function showSections() {
   const { name } = currentView();
-  for (const section of document.querySelectorAll("[data-view]"))
-    section.hidden = section.dataset.view !== name;
+  for (const section of sections()) section.hidden = section.dataset.view !== name;
   if (name !== "overview") return;
   byId("try-it").hidden = !isTryingFirst;
   // Otherwise the charts would jump when the form appears above them.
-  document.querySelector("[data-view=overview]").hidden = isTryingFirst === undefined;
+  /** @type {HTMLElement} */ (document.querySelector("[data-view=overview]")).hidden =
+    isTryingFirst === undefined;
 }
 
 /** Keeps the fields of a form in the URL, so that a reload and the back button restore them. */
 export function bindForm(name, open) {
   const form = byId(`${name}-form`);
-  const values = () => Object.fromEntries([...new FormData(form)].map(([key, value]) => [key, value.trim()]));
+  const values = () =>
+    Object.fromEntries([...new FormData(form)].map(([key, value]) => [key, String(value).trim()]));
   form.addEventListener("change", ({ target }) => target.matches("select") && form.requestSubmit());
   form.addEventListener("submit", (event) => {
     event.preventDefault();

@@ -1,0 +1,3 @@
+// The types of uplot.min.js, which `tsc` would otherwise infer from the minified code.
+
+export { default } from "uplot";
