@@ -1,17 +1,27 @@
-# Each recipe is one command that also works without `just`. CI runs the same commands.
+# The commands of a recipe also work without `just`. `.ci/nightly` runs the long recipes.
 
 # List the recipes
 default:
     @just --list
+
+# Build the server that the tests in other languages start
+build:
+    cargo build
+
+# Build the server and multibeam-bench with optimised code
+build-release *flags:
+    cargo build --release -p multibeam -p multibeam-bench {{flags}}
 
 # Run the quick tests; the others are `test-slow`, `searches`, `agents`, `replicas`, `sweep`, `cases` and `mutations`
 test:
     cargo test --workspace
 
 # Run the tests that take ten seconds or more each, and those of the simulator
-test-slow:
-    cargo test --workspace --test all --test bench --test corpus -- --ignored --skip search_ --skip record_fixtures
+test-slow: _test-ignored
     cargo test --profile sim -p multibeam-sim --test all
+
+_test-ignored:
+    cargo test --workspace --test all --test bench --test corpus -- --ignored --skip search_ --skip record_fixtures
 
 # Run the long versions of the random tests and models: the ignored tests whose names begin with `search_`
 searches:
@@ -26,19 +36,20 @@ record-fixtures:
     RECORD_FIXTURES=1 cargo test --workspace --test all -- --ignored record_fixtures
     RECORD_FIXTURES=1 cargo test --workspace --lib fixtures_of_
 
-# Check and test the JavaScript SDK, also against real nodes; needs Node.js 26 or later
-test-js:
-    cargo build
-    cd clients/js && npm ci && npm run lint && npm test
+# Test the JavaScript SDK, also against real nodes; needs Node.js 26 or later
+test-js: build
+    cd clients/js && npm ci --ignore-scripts --no-audit --no-fund && npm test
+
+# Build and test the Python SDK and examples/factory; `--pure` runs only the tests that need no compiled part
+test-python *flags: build
+    clients/python/test {{flags}}
 
 # Test the page and the JavaScript SDK in a browser, against real nodes; needs Chromium
-test-browser:
-    cargo build
-    cd clients/js && npm ci && npm run test:browser
+test-browser: build
+    cd clients/js && npm ci --ignore-scripts --no-audit --no-fund && npm run test:browser
 
 # Run Centrifugo's SDKs against real nodes; takes `--newest`, and needs Node.js and Python with venv
-test-centrifuge *flags:
-    cargo build
+test-centrifuge *flags: build
     .ci/centrifuge {{flags}}
 
 # Run the Autobahn cases against the WebSocket layer; needs Python with venv
@@ -47,13 +58,11 @@ autobahn:
     .ci/scan websocket
 
 # Scan the TLS of a node with sslyze; needs Python with venv
-scan-tls:
-    cargo build
+scan-tls: build
     .ci/scan tls
 
 # Fuzz the HTTP API of a node with schemathesis; needs Python with venv
-scan-api:
-    cargo build
+scan-api: build
     .ci/scan api
 
 # Check the files of deploy/ with linters; needs Python with venv
@@ -61,23 +70,19 @@ scan-deploy:
     .ci/scan deploy
 
 # Run the configurations for nginx and HAProxy in front of real nodes
-scan-proxies:
-    cargo build
+scan-proxies: build
     .ci/scan proxies
 
 # Run the chat example in Chromium while its nodes are restarted; needs Python with venv
-test-chat:
-    cargo build
+test-chat: build
     examples/chat/test
 
 # Follow the README and the guide with real nodes and Chromium; needs Python with venv, Node.js and Go
-test-guide *pages:
-    cargo build
+test-guide *pages: build
     examples/test {{pages}}
 
 # Ask a Prometheus each expression of deploy/monitoring
-scan-monitoring:
-    cargo build
+scan-monitoring: build
     .ci/scan monitoring
 
 # Build the eBPF object and compare it with the committed one
@@ -85,19 +90,18 @@ scan-bpf:
     .ci/scan bpf
 
 # Update the cluster of deploy/compose under load; needs root and podman
-rolling-update multibeam="target/dist/multibeam":
-    cargo build --profile dist -p multibeam -p multibeam-bench
-    .ci/rolling-update {{multibeam}} target/dist/multibeam-bench
+rolling-update multibeam="target/release/multibeam": build-release
+    .ci/rolling-update {{multibeam}} target/release/multibeam-bench
 
 # Start a cluster of three nodes on this machine, until Ctrl-C
 cluster:
     cargo run --profile quick -- dev --nodes 3
 
-# Build the binary to install; its debug symbols go to target/dist/multibeam.debug
+# Build the binary to install; its debug symbols go to target/release/multibeam.debug
 dist:
-    cargo build --profile dist
-    objcopy --only-keep-debug target/dist/multibeam target/dist/multibeam.debug
-    objcopy --strip-debug --add-gnu-debuglink=target/dist/multibeam.debug target/dist/multibeam
+    CARGO_PROFILE_RELEASE_DEBUG=line-tables-only cargo build --release
+    objcopy --only-keep-debug target/release/multibeam target/release/multibeam.debug
+    objcopy --strip-debug --add-gnu-debuglink=target/release/multibeam.debug target/release/multibeam
 
 # Build release packages into target/packages: `archive`, `deb`, `image`, `npm`, `wheel`, `crates`, `sbom` or `checksums`
 package *kinds="archive deb image npm wheel crates sbom checksums":
@@ -107,8 +111,9 @@ package *kinds="archive deb image npm wheel crates sbom checksums":
 test-packages *kinds="archive deb image npm wheel":
     packaging/test {{kinds}}
 
-# Check format and lints
+# Check format, lints and types in all languages; needs Node.js and Python with venv
 lint:
+    .ci/lint
     cargo fmt --all --check
     cargo clippy --workspace --all-targets -- -D warnings
 
@@ -116,14 +121,12 @@ lint:
 doc:
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
 
-# Rewrite the generated parts of the documents and the code that they include; needs Node.js and Python
+# Rewrite the generated parts of the documents and the code that they include
 docs $UPDATE_DOCUMENTS="1":
     cargo test -p multibeam --test all -- documents::parts documents::alerts
     cargo test --profile sim -p multibeam-sim --test all excuses::
-    cd clients/js && npm ci && npm run reference
-    python3 clients/python/reference.py
 
-# Build the documents into a site with navigation and search, in target/site; needs mdbook and mdbook-mermaid
+# Build the documents into a site with navigation and search, in target/site; needs mdbook, mdbook-mermaid and Node.js
 site:
     docs/site/build
 
@@ -149,16 +152,16 @@ meta seeds="0..20":
     cargo run --profile sim -p multibeam-sim -- meta --seeds {{seeds}}
 
 # Check that the simulator detects injected bugs
-mutations:
-    cargo run --profile sim -p multibeam-sim -- mutations
+mutations *flags:
+    cargo run --profile sim -p multibeam-sim -- mutations {{flags}}
 
 # Simulate the control plane alone: leases, fencing and takeovers on an unreliable network
 agents histories="5000":
-    AGENTS_SEEDS={{histories}} cargo test -p multibeam-testkit --test all agents:: -- --nocapture
+    AGENTS_SEEDS={{histories}} cargo test --workspace --test all agents:: -- --nocapture
 
 # Simulate the replicas of one partition on an unreliable network
 replicas histories="200000":
-    REPLICAS_SEEDS={{histories}} cargo test -p multibeam-testkit --test all replicas:: -- --nocapture
+    REPLICAS_SEEDS={{histories}} cargo test --workspace --test all replicas:: -- --nocapture
 
 # Model-check the rings with loom
 loom:
@@ -179,13 +182,15 @@ tsan times="3":
         --target x86_64-unknown-linux-gnu --target-dir target/tsan -p multibeam-rings --test stress -- {{times}}
 
 # Run random scripts for a node, without a fuzzer
-scripts count="20000":
-    cargo run --profile sim -p multibeam-fuzz --bin scripts -- --count {{count}}
+scripts count="20000" *flags:
+    cargo run --profile sim -p multibeam-fuzz --bin scripts -- --count {{count}} {{flags}}
 
-# Run a fuzz target (named like its folder in fuzz/corpus); needs cargo-fuzz
-fuzz target seconds="60":
-    CARGO_PROFILE_RELEASE_LTO=off RUSTC_BOOTSTRAP=1 \
-        cargo fuzz run -s none --features libfuzzer {{target}} -- -max_total_time={{seconds}}
+# Only `event_loop` needs the node, which takes long to build. New inputs go to the first of the `corpora`, if any are given.
+[doc("Run a fuzz target (named like its folder in fuzz/corpus); needs cargo-fuzz")]
+fuzz target seconds="60" *corpora:
+    CARGO_PROFILE_RELEASE_LTO=off RUSTC_BOOTSTRAP=1 cargo fuzz run -s none --features libfuzzer \
+        {{ if target == "event_loop" { "" } else { "--no-default-features" } }} \
+        {{target}} {{corpora}} -- -max_total_time={{seconds}}
 
 # Benchmark the rings against others; takes a filter and the options of divan
 bench-rings *flags:
@@ -196,10 +201,10 @@ bench-wire *flags:
     cargo bench -p multibeam-wire --bench codec -- {{flags}}
 
 # Time every interface beside a control, or some parts; needs g++, Node.js, Python, Valkey, mosquitto and nginx with nchan
-bench *parts:
+bench *parts: (build-release "--bin multibeam-bench")
     crates/bench/peer/build
-    PATH="$PWD/target/peer/bin:$PATH" cargo run --profile dist -p multibeam-bench -- table {{parts}}
+    PATH="$PWD/target/peer/bin:$PATH" target/release/multibeam-bench table {{parts}}
 
 # Examine nodes: `fanout`, `unicast`, `pingpong`, `connect`, `idle`, `million`, `failover`, `storm`, `inboxes`, `store` or `instructions`; also `--json`
-bench-node *flags="unicast":
-    cargo run --profile dist -p multibeam-bench -- {{flags}}
+bench-node *flags="unicast": (build-release "--bin multibeam-bench")
+    target/release/multibeam-bench {{flags}}
