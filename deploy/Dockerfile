@@ -3,9 +3,9 @@
 FROM docker.io/library/rust:1.100-bookworm AS build
 WORKDIR /src
 COPY . .
-RUN cargo rustc --locked --profile dist --package multibeam --bin multibeam -- \
+RUN cargo rustc --locked --release --package multibeam --bin multibeam -- \
         -C target-feature=+crt-static -C strip=debuginfo \
-    && install -D target/dist/multibeam /out/root/usr/bin/multibeam \
+    && install -D target/release/multibeam /out/root/usr/bin/multibeam \
     && install -D -m 644 LICENSE /out/root/usr/share/doc/multibeam/LICENSE \
     && mkdir /out/empty
 
