@@ -1,12 +1,12 @@
 """Signatures of the native module; see `src/lib.rs`."""
 
 from collections.abc import Callable
-from typing import Any, TypedDict
+from typing import Any, Self, TypeAlias, TypedDict
 
 from ._tokens import Token
 from ._values import SubscriptionState
 
-_Place = str | float | dict[str, str]
+_Place: TypeAlias = str | float | dict[str, str]
 
 class _Mail(TypedDict):
     keys: set[int]
@@ -43,7 +43,7 @@ class Client:
         ca_pem: bytes | None,
         window_bytes: int,
         token_timeout: float,
-    ) -> Client: ...
+    ) -> Self: ...
     def fileno(self) -> int: ...
     def take_mail(self) -> _Mail: ...
     def publish(
