@@ -22,7 +22,7 @@ jobs:
     outputs:
       version: ${{ steps.check.outputs.version }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: { persist-credentials: false }
       - name: Check that the manifests and the tag agree
         id: check
@@ -42,7 +42,7 @@ jobs:
     container: rust:1.100-bookworm
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: { persist-credentials: false }
       # The checkout belongs to another user than the one in the container.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
@@ -50,7 +50,7 @@ jobs:
       # Both architectures build the pure wheel and the source distributions, and a release needs them only once.
       - if: runner.arch != 'X64'
         run: rm target/packages/multibeam{,_native}-"$(packaging/version)".tar.gz target/packages/*-none-any.whl
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: packages-native-${{ runner.arch }}
           path: target/packages
@@ -61,9 +61,9 @@ jobs:
     runs-on: macos-14
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: { persist-credentials: false }
-      - uses: actions/setup-python@v5
+      - uses: actions/setup-python@v7
         with: { python-version: "3.11" }
       - run: rustup default 1.100 && rustup target add x86_64-apple-darwin aarch64-apple-darwin
       - run: pip install --constraint packaging/requirements.txt maturin
@@ -71,7 +71,7 @@ jobs:
           maturin build --locked --release --target universal2-apple-darwin
           --manifest-path clients/python/native/Cargo.toml --out target/packages
       - run: pip install ./clients/python target/packages/*.whl && python -I -c 'import multibeam, multibeam_native'
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: packages-wheel-macos
           path: target/packages
@@ -84,10 +84,10 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: { persist-credentials: false }
       - run: packaging/build image
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: packages-image-${{ runner.arch }}
           path: target/packages
@@ -98,13 +98,13 @@ jobs:
     container: rust:1.100-bookworm
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: { persist-credentials: false }
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - uses: actions/setup-node@v4
+      - uses: actions/setup-node@v7
         with: { node-version: 26 }
       - run: packaging/build npm crates
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: packages-portable
           path: target/packages
@@ -117,11 +117,11 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 20
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: { persist-credentials: false }
-      - uses: actions/setup-node@v4
+      - uses: actions/setup-node@v7
         with: { node-version: 26 }
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with: { pattern: packages-*, merge-multiple: true, path: target/packages }
       - run: packaging/test archive image npm wheel
       - run: sudo packaging/test deb
@@ -131,12 +131,12 @@ jobs:
     needs: test
     runs-on: ubuntu-24.04
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: { persist-credentials: false }
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with: { pattern: packages-*, merge-multiple: true, path: target/packages }
       - run: packaging/build checksums
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
           name: release
           path: target/packages
@@ -149,7 +149,7 @@ jobs:
     container: rust:1.100-bookworm
     environment: release
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: { persist-credentials: false }
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       # Cargo cannot upload a finished archive, so it packs the same commit again. The job `portable` has compiled it.
@@ -165,9 +165,9 @@ jobs:
     permissions:
       id-token: write # for the provenance statement
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with: { name: release }
-      - uses: actions/setup-node@v4
+      - uses: actions/setup-node@v7
         with: { node-version: 26, registry-url: "https://registry.npmjs.org" }
       - run: npm publish --provenance --access public ./multibeam-*.tgz
         env:
@@ -183,7 +183,7 @@ jobs:
     env:
       VERSION: ${{ needs.version.outputs.version }}
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with: { name: release }
       - run: mkdir dist && mv ./*.whl multibeam{,_native}-"$VERSION".tar.gz dist
       - uses: pypa/gh-action-pypi-publish@release/v1
@@ -199,9 +199,9 @@ jobs:
     env:
       VERSION: ${{ needs.version.outputs.version }}
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with: { name: release }
-      - uses: docker/login-action@v3
+      - uses: docker/login-action@v4
         with:
           registry: ghcr.io
           username: ${{ github.actor }}
@@ -227,9 +227,9 @@ jobs:
       GH_TOKEN: ${{ github.token }}
       VERSION: ${{ needs.version.outputs.version }}
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with: { persist-credentials: false }
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with: { name: release, path: target/packages }
       - run: |
           awk -v version="$VERSION" '/^## / { inside = ($2 == version); next } inside' CHANGELOG.md >notes.txt
