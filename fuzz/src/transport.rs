@@ -1,6 +1,6 @@
 //! Fuzz targets of the transports.
 
-use multibeam_proto::shard::{Routes, Shard, ShardConfig, ShardSetup, StreamRules};
+use multibeam_proto::shard::{Routes, Shard, ShardConfig, ShardSetup, Staging, StreamRules};
 use multibeam_proto::{ConnectionId, Replica, ShardId, Time};
 use multibeam_transport::client::{self, Client, REQUEST};
 use multibeam_transport::tls::{Resumption, Tickets, server_config};
@@ -92,14 +92,19 @@ fn answer_event_request(request: &[u8]) {
     let id = ConnectionId { slot: 0, generation: 1 };
     let now = Time(1);
     let mut response = Vec::new();
+    let mut write = |shard: &mut Shard| {
+        let (bytes, splices) = (&mut response, &mut Vec::new());
+        let staging = Staging { bytes, splices, bytes_max: 1 << 20, splice_bytes: 0, takes_range: false };
+        shard.stage(id, staging, &mut Vec::new(), now);
+    };
     shard.turn_started(now);
     shard.opened(id, now);
     shard.open_stream(id, StreamRules { takes_cookie: true, needs_token: false }, now);
     assert_eq!(shard.received(id, request, now).used, request.len());
     shard.commit_publishes(true, now);
-    shard.stage(id, 1 << 20, false, &mut response, &mut Vec::new(), now);
+    write(&mut shard);
     shard.close(id, CloseCode::Shutdown);
-    shard.stage(id, 1 << 20, false, &mut response, &mut Vec::new(), now);
+    write(&mut shard);
     let response = str::from_utf8(&response).expect("the response is text");
     let (head, body) = response.split_once("\r\n\r\n").expect("the response has a head");
     assert!(head.starts_with("HTTP/1.1 "), "{response}");

@@ -255,7 +255,7 @@ fn sends_of_a_batch_are_independent() {
     let (two, mut client) = fixture.pair(Token::new(2, 0));
     fixture.kernel.shutdown(&one);
     let entry =
-        |token, sock| Send { token, sock, bufs: [IoSlice::new(b"a"), IoSlice::new(b"b")], done: None };
+        |token, sock| Send { token, sock, bufs: [IoSlice::new(b"a"), IoSlice::new(b"b")].into(), done: None };
     let mut batch = [entry(Token::new(1, 0), &one), entry(Token::new(2, 0), &two)];
     fixture.kernel.send(&mut batch);
     assert_eq!(batch.map(|entry| entry.done), [Some(Err(Errno::Pipe)), Some(Ok(2))]);

@@ -559,7 +559,7 @@ fn only_the_mailboxes_of_the_node_push_and_pop_commands_of_any_kind() {
 
 /// The owners in `crates/proto/src/broker`. Each one imports only itself and those that are listed before it,
 /// except those after its name.
-const OWNERS: [(&str, &[&str]); 20] = [
+const OWNERS: [(&str, &[&str]); 21] = [
     ("base", &[]),
     ("trace", &[]),
     ("log", &["trace"]),
@@ -571,6 +571,7 @@ const OWNERS: [(&str, &[&str]); 20] = [
     ("subscription", &[]),
     ("services", &[]),
     ("interface", &[]),
+    ("driver", &["partition", "feed"]),
     ("native", &["partition", "feed", "services"]),
     ("sse", &["partition", "feed", "services", "native"]),
     ("centrifuge", &["partition", "feed", "native", "sse"]),

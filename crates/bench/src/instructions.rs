@@ -11,7 +11,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
 use multibeam_proto::Time;
 use multibeam_proto::class::{ClassSet, catch_all};
-use multibeam_proto::shard::{Routes, Shard, ShardConfig, ShardSetup, Staged};
+use multibeam_proto::shard::{Routes, Shard, ShardConfig, ShardSetup, Staged, Staging};
 use multibeam_proto::{ConnectionId, Replica, ShardId};
 use multibeam_random::Random;
 use multibeam_wire::{
@@ -198,7 +198,10 @@ fn turn(node: &mut Node, clients: &mut [Client]) {
     while let Some(id) = node.writable.pop() {
         let output = &mut clients[id.slot as usize].unread;
         let before = output.len();
-        if let Some(range) = node.shard.stage(id, SEND_BYTES_MAX, true, output, &mut node.staged, now).range {
+        let splices = &mut Vec::new();
+        let staging =
+            Staging { bytes: output, splices, bytes_max: SEND_BYTES_MAX, splice_bytes: 0, takes_range: true };
+        if let Some(range) = node.shard.stage(id, staging, &mut node.staged, now).range {
             output.extend_from_slice(node.shard.range_bytes(&range));
         }
         node.shard.commit(id, output.len() - before, &node.staged, now);

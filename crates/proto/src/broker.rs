@@ -15,6 +15,7 @@
 //! | `subscription` | the start and end of cursors, fan-out, gaps and conflation |
 //! | `services` | consumer groups, the records of MQTT sessions, presence, the readiness probe |
 //! | `interface` | nothing; it is what protocols call |
+//! | `driver` | the life of a connection, in any protocol |
 //! | `native` | the native wire protocol |
 //! | `sse` | server-sent events |
 //! | `mqtt` | MQTT |
@@ -31,6 +32,7 @@ mod api;
 mod base;
 mod centrifuge;
 mod clients;
+mod driver;
 mod feed;
 mod footprint;
 mod interface;
@@ -66,8 +68,10 @@ pub use base::stats::{NodeCounters, Stat, StatKind, Stats};
 pub use base::wake::Wake;
 pub use clients::reported_claims::ReportedClaims;
 pub use clients::{Denial, RESERVE_PART, Stall};
+pub use driver::Needs;
+pub use driver::protocol::{CloseFrame, Received};
+pub use driver::writer::{Boundary, FrameRange, Output, Splice, Staging};
 pub use footprint::{Footprint, footprint};
-pub use interface::socket::{Boundary, CloseFrame, Needs, Received};
 pub use log::budgets::StoredBytes;
 pub use log::loan::loan_capacity;
 pub use log::{Page, PageRequest, TopicLogName, TopicLogState};
@@ -93,7 +97,7 @@ pub use mail::sessions::{SessionList, StoredCursor, StoredSessionRow, StoredSubs
 pub use mail::topics::{TOPICS_LISTED_MAX, TopicList, TopicOrder, TopicRow};
 pub(crate) use mqtt::filters_per_session;
 pub use mqtt::{SESSION_SAVE_DELAY, session_topic};
-pub use native::{FrameRange, Output, Staged};
+pub use native::Staged;
 pub use partition::replication;
 pub use query::LISTED_MAX;
 pub use services::census::UnprotectedBacklogs;

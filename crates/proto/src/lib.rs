@@ -67,8 +67,8 @@ pub mod shard {
     pub use crate::broker::{
         Access, Boundary, CloseFrame, DeliveryNumber, Denial, Footprint, FrameRange, HISTORY_ENTRY_BYTES,
         Loss, Memory, Needs, Output, RESERVE_PART, Received, Routes, SESSION_SAVE_DELAY, SPLIT_ALLOWANCE,
-        Shard, ShardConfig, ShardSetup, Staged, Stall, StoredBytes, StreamRules, UnprotectedBacklogs, Wake,
-        footprint, loan_capacity,
+        Shard, ShardConfig, ShardSetup, Splice, Staged, Staging, Stall, StoredBytes, StreamRules,
+        UnprotectedBacklogs, Wake, footprint, loan_capacity,
     };
 }
 

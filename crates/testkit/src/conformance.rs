@@ -189,7 +189,7 @@ fn read_until<R: Rig>(
 }
 
 fn send_some<R: Rig>(rig: &mut R, token: Token, sock: &Sock<R>, bufs: [&[u8]; 2]) -> Result<usize, Errno> {
-    let mut batch = [Send { token, sock, bufs: bufs.map(IoSlice::new), done: None }];
+    let mut batch = [Send { token, sock, bufs: bufs.map(IoSlice::new).into(), done: None }];
     rig.kernel().send(&mut batch);
     batch[0].done.unwrap_or_else(|| panic!("an entry of a batch was not processed"))
 }
@@ -415,7 +415,7 @@ fn send_batch_is_processed_completely<R: Rig>(rig: &mut R) {
             .map(|at| Send {
                 token: tokens[*at],
                 sock: &pairs[*at].1,
-                bufs: [IoSlice::new(&bodies[*at][sent[*at]..]), IoSlice::new(&[])],
+                bufs: [IoSlice::new(&bodies[*at][sent[*at]..]), IoSlice::new(&[])].into(),
                 done: None,
             })
             .collect();

@@ -32,7 +32,6 @@ pub use listeners::ByListener;
 pub use network::{Network, NetworkError};
 pub use transport::{Decoded, End, HELD_BYTES_MAX, Output, Transport};
 
-use multibeam_wire::mqtt;
 use std::sync::Arc;
 
 /// What the client port accepts.
@@ -58,11 +57,10 @@ pub struct Settings {
 /// What a stream begins with.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Frames of the protocol, or bytes that its decoder will reject.
+    /// Frames of a protocol such as the native one or MQTT, or bytes that its decoder will reject.
     Frames,
     Http,
     Tls,
-    Mqtt,
 }
 
 /// Detects the kind of a stream from its first bytes; `None` if more bytes are needed.
@@ -78,7 +76,7 @@ pub fn sniff(first: &[u8]) -> Option<Kind> {
             return None;
         }
     }
-    Some(if mqtt::is_first_byte(*first.first()?) { Kind::Mqtt } else { Kind::Frames })
+    Some(Kind::Frames)
 }
 
 #[cfg(test)]
@@ -94,7 +92,7 @@ mod tests {
             assert_eq!(sniff(frames), Some(Kind::Frames), "{frames:?}");
         }
         for mqtt in [&b"\x10"[..], b"\xc0\0", b"\x16\x04"] {
-            assert_eq!(sniff(mqtt), Some(Kind::Mqtt), "{mqtt:?}");
+            assert_eq!(sniff(mqtt), Some(Kind::Frames), "{mqtt:?}");
         }
         assert_eq!((sniff(b"GET "), sniff(b"\x16\x03\x01")), (Some(Kind::Http), Some(Kind::Tls)));
     }

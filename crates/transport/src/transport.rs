@@ -133,8 +133,7 @@ impl End {
 }
 
 impl Transport {
-    /// The transport of a connection that begins with anything but [`Kind::Frames`]. For plain MQTT it passes
-    /// all bytes unchanged.
+    /// The transport of a connection of this kind. For [`Kind::Frames`] it passes all bytes unchanged.
     #[must_use]
     pub fn new(kind: Kind, settings: &Settings) -> Self {
         let config = settings.tls.as_ref().filter(|_| kind == Kind::Tls);
@@ -244,7 +243,7 @@ impl Transport {
                             "TLS is not configured on this node; connect without TLS, or add a [tls] section",
                         ));
                     }
-                    Some(Kind::Frames | Kind::Tls | Kind::Mqtt) => self.framing = Framing::Frames,
+                    Some(Kind::Frames | Kind::Tls) => self.framing = Framing::Frames,
                 },
                 Framing::Frames => {
                     done.frames = if is_early { repeatable_frames(plain) } else { plain.len() };
@@ -379,40 +378,39 @@ impl Transport {
         self.pongs = 0;
     }
 
-    /// Encodes frames of the protocol, which `parts` hold one after the other. They are dropped if the
-    /// handshake of the transport is not done: a session sends only BYE then.
-    pub fn encode(&mut self, parts: [&[u8]; 2], out: &mut Output<'_>) {
+    /// Encodes output of the protocol, which `parts` hold one after the other. It is dropped if the handshake
+    /// of the transport is not done: a session sends only BYE then. Unless `ends_message` is set, the next
+    /// output continues the same WebSocket message.
+    pub fn encode(&mut self, parts: [&[u8]; 2], ends_message: bool, out: &mut Output<'_>) {
         out.scratch.clear();
         let plain = if self.tls.is_some() { &mut *out.scratch } else { &mut *out.bytes };
-        match self.framing {
-            Framing::Unknown | Framing::Frames => parts.iter().for_each(|part| plain.extend_from_slice(part)),
-            Framing::WebSocket(_) | Framing::Violated(_) => websocket::encode(Opcode::Binary, &parts, plain),
-            Framing::Upgrading | Framing::WrongSubprotocol(_) | Framing::Closed => {}
+        if self.has_output() {
+            self.encode_header(parts[0].len() + parts[1].len(), ends_message, plain);
+            parts.iter().for_each(|part| plain.extend_from_slice(part));
         }
         self.send_scratch(out);
     }
 
-    /// Encodes output of a protocol whose clients need whole records in each WebSocket message. Unless
-    /// `ends_message` is set, the next call continues the message.
-    pub fn encode_fragment(&mut self, bytes: &[u8], ends_message: bool, out: &mut Output<'_>) {
-        out.scratch.clear();
-        let plain = if self.tls.is_some() { &mut *out.scratch } else { &mut *out.bytes };
+    /// Whether the transport only puts a header before the output, and need not see its bytes.
+    #[must_use]
+    pub const fn is_plain(&self) -> bool {
+        self.tls.is_none() && self.has_output()
+    }
+
+    /// For a [plain](Self::is_plain) transport, this and the `length` bytes of the output are the same as
+    /// [`Self::encode`].
+    pub fn encode_header(&mut self, length: usize, ends_message: bool, out: &mut Vec<u8>) {
         if matches!(self.framing, Framing::WebSocket(_) | Framing::Violated(_)) {
-            websocket::encode_fragment(bytes, !self.is_within_message, ends_message, plain);
+            websocket::encode_binary_header(length, !self.is_within_message, ends_message, out);
             self.is_within_message = !ends_message;
         }
-        self.send_scratch(out);
     }
 
-    /// Encodes `first` so that `following` more bytes of frames can be sent after it without being encoded.
-    /// Returns false, and does nothing, if the transport has to see all bytes.
-    pub fn encode_start(&self, first: &[u8], following: usize, out: &mut Vec<u8>) -> bool {
-        let is_plain = self.tls.is_none() && matches!(self.framing, Framing::WebSocket(_));
-        if is_plain {
-            websocket::encode_header(Opcode::Binary, first.len() + following, out);
-            out.extend_from_slice(first);
+    const fn has_output(&self) -> bool {
+        match self.framing {
+            Framing::Unknown | Framing::Frames | Framing::WebSocket(_) | Framing::Violated(_) => true,
+            Framing::Upgrading | Framing::WrongSubprotocol(_) | Framing::Closed => false,
         }
-        is_plain
     }
 
     /// Encodes what follows the BYE with `code`.

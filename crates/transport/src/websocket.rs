@@ -217,22 +217,16 @@ fn unmask(bytes: &mut [u8], mask: [u8; 4]) {
 
 /// Appends a frame of a server whose payload consists of `parts`.
 pub fn encode(opcode: Opcode, parts: &[&[u8]], out: &mut Vec<u8>) {
-    encode_header(opcode, parts.iter().map(|part| part.len()).sum(), out);
+    out.push(FIN | opcode as u8);
+    encode_length(parts.iter().map(|part| part.len()).sum(), out);
     parts.iter().for_each(|part| out.extend_from_slice(part));
 }
 
-/// Appends the header of a frame of a server whose payload has that length.
-pub(crate) fn encode_header(opcode: Opcode, length: usize, out: &mut Vec<u8>) {
-    out.push(FIN | opcode as u8);
-    encode_length(length, out);
-}
-
-/// Appends a frame with a part of a binary message.
-pub(crate) fn encode_fragment(payload: &[u8], is_first: bool, is_last: bool, out: &mut Vec<u8>) {
+/// Appends the header of a frame of a server with a binary message, or with a part of one.
+pub(crate) fn encode_binary_header(length: usize, is_first: bool, is_last: bool, out: &mut Vec<u8>) {
     let opcode = if is_first { Opcode::Binary as u8 } else { CONTINUATION };
     out.push(if is_last { FIN | opcode } else { opcode });
-    encode_length(payload.len(), out);
-    out.extend_from_slice(payload);
+    encode_length(length, out);
 }
 
 fn encode_length(length: usize, out: &mut Vec<u8>) {

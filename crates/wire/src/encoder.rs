@@ -52,10 +52,35 @@ impl Encoder {
         window: u16,
         out: &mut Vec<u8>,
     ) -> usize {
+        self.encode_with(payload, payload.tail(), (seq, ack_seq, window), out)
+    }
+
+    /// As [`Encoder::encode`], but without the body, which the caller has to send after it.
+    ///
+    /// # Panics
+    /// As [`Encoder::encode`].
+    pub fn encode_head(
+        &mut self,
+        payload: &Payload<'_>,
+        seq: Seq,
+        ack_seq: Seq,
+        window: u16,
+        out: &mut Vec<u8>,
+    ) {
+        self.encode_with(payload, &[], (seq, ack_seq, window), out);
+    }
+
+    /// Appends the frame up to its body, and then `tail`.
+    fn encode_with(
+        &mut self,
+        payload: &Payload<'_>,
+        tail: &[u8],
+        (seq, ack_seq, window): (Seq, Seq, u16),
+        out: &mut Vec<u8>,
+    ) -> usize {
         let mut head = Count::default();
         payload.put_head(&mut head);
-        let tail = payload.tail();
-        let len = head.bytes + tail.len();
+        let len = head.bytes + payload.tail().len();
         let frame_type = payload.frame_type();
         let header = header(frame_type, seq, ack_seq, window, len);
         if self.compact && frame_type.has_compact_form() {
@@ -66,7 +91,7 @@ impl Encoder {
                 payload.put_head(writer);
             });
         } else {
-            out.reserve(HEADER_BYTES + len);
+            out.reserve(HEADER_BYTES + head.bytes + tail.len());
             out.extend_from_slice(&header.to_bytes());
             if len > 0 {
                 append(out, head.bytes, tail, |writer| payload.put_head(writer));

@@ -17,6 +17,7 @@ const MODULES: &[(&str, &[&str])] = &[
         &[
             "multibeam_proto::broker::api",
             "multibeam_proto::broker::clients",
+            "multibeam_proto::broker::driver",
             "multibeam_proto::broker::interface",
             "multibeam_proto::broker::native",
             "multibeam_proto::broker::sse",

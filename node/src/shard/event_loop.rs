@@ -28,6 +28,7 @@ mod partial_frames;
 mod reading;
 mod sending;
 mod socket_buffers;
+mod tail;
 mod timers;
 mod transporting;
 
@@ -48,7 +49,7 @@ use memory::Peaks;
 use multibeam_proto::collections::{CACHE_LINE_BYTES, Scheduler, SheddingQueue};
 use multibeam_proto::commands::{Command, Redirect, ShardCommand};
 use multibeam_proto::mutations::{self, Mutation};
-use multibeam_proto::shard::{FrameRange, Loss, Needs, Shard, Staged, Wake};
+use multibeam_proto::shard::{FrameRange, Loss, Needs, Shard, Splice, Staged, Wake};
 use multibeam_proto::stats::Stat;
 use multibeam_proto::{ShardId, Time};
 use multibeam_transport::HELD_BYTES_MAX;
@@ -96,6 +97,10 @@ struct StagedSend {
     slot: u32,
     /// Range in `staged_bytes`.
     bytes: std::ops::Range<usize>,
+    /// Range in `staged_splices`.
+    splices: std::ops::Range<usize>,
+    /// The length of `bytes`, the splices and `range` together.
+    len: usize,
     /// Frames sent directly from a topic log, after `bytes`.
     range: Option<FrameRange>,
     /// Range in `staged_frames`.
@@ -132,6 +137,8 @@ pub struct Loop<K: Kernel> {
     lease_at: Option<Time>,
     sends: Vec<StagedSend>,
     staged_bytes: Vec<u8>,
+    /// The parts of shared bodies that are sent between those bytes.
+    staged_splices: Vec<Splice>,
     /// The work of staging in this turn that has not led to output, converted to bytes.
     staging_work_bytes: usize,
     staged_frames: Vec<Staged>,
@@ -206,6 +213,7 @@ impl<K: Kernel> Loop<K> {
             lease_at: None,
             sends: Vec::new(),
             staged_bytes: Vec::new(),
+            staged_splices: Vec::new(),
             staging_work_bytes: 0,
             staged_frames: Vec::new(),
             events: Vec::new(),
@@ -472,7 +480,7 @@ impl<K: Kernel> Loop<K> {
         let Some(connection) = self.connections.at_mut(slot) else { return };
         let has_whole_frame = connection.partial().is_some_and(|id| self.partial.is_ready(id));
         let readable = connection.flags.has(Flags::READABLE) && !connection.flags.has(Flags::ENDED);
-        let output = !connection.tail().is_empty() || needs.wants_to_send;
+        let output = !connection.tail.is_empty() || needs.wants_to_send;
         if output && connection.flags.has(Flags::WRITABLE) && !connection.flags.has(Flags::WRITE_QUEUED) {
             let is_broadcast = needs.wants_to_send && self.shard.has_only_broadcasts(id);
             self.writers.push(slot, &mut connection.flags, is_broadcast);

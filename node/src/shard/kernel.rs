@@ -5,6 +5,7 @@
 //! reads the clock between turns.
 
 use multibeam_proto::commands::{Command, ShardCommand};
+use smallvec::SmallVec;
 use std::io::IoSlice;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
@@ -89,8 +90,8 @@ pub struct Read {
 pub struct Send<'a, S> {
     pub token: Token,
     pub sock: &'a S,
-    /// The rest of a half-written frame, then fresh frames. Either may be empty, not both.
-    pub bufs: [IoSlice<'a>; 2],
+    /// The bytes in their order. Some of the buffers may be empty, but not all.
+    pub bufs: SmallVec<IoSlice<'a>, 2>,
     /// Bytes sent; set by the kernel before [`Io::send`] returns.
     pub done: Option<Result<usize, Errno>>,
 }

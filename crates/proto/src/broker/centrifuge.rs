@@ -19,7 +19,7 @@
 //! | `history`, `presence` | what those have read so far |
 //! | `answers` | passes the answers of the broker to what waits for them |
 //! | `replies` | encoded replies that wait for the socket |
-//! | `output`, `deliveries` | write while the socket is writable |
+//! | `output`, `deliveries` | write pings, replies and publications |
 //! | `codes` | our error codes and close codes in the terms of these SDKs |
 //!
 //! The client holds all state for a resume, so a node stores nothing. The client acknowledges nothing either,
@@ -44,13 +44,17 @@ mod tasks;
 use crate::broker::base::columns::Column;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{ClientSlot, work};
-use crate::broker::clients::{Abilities, ClientView, CloseDetail, Phase};
+use crate::broker::clients::{Abilities, ClientView, CloseDetail};
+use crate::broker::driver::encoded::EncodedMessages;
+use crate::broker::driver::protocol::ProtocolState;
+use crate::broker::driver::protocol::close_code_of;
+use crate::broker::driver::protocol::{CloseFrame, Protocol, Received};
 use crate::broker::interface::Broker;
-use crate::broker::interface::encoded::EncodedMessages;
-use crate::broker::interface::socket::{CloseFrame, Received, SocketProtocol};
+use crate::broker::services::topics::ServiceTopics;
+use crate::broker::subscription::outgoing::Departure;
 use crate::ids::ConnectionId;
 use crate::time::Time;
-use connection::{Connection, Leaving, Step};
+use connection::{Connection, Step};
 use multibeam_wire::centrifuge::{Error, Event, Response};
 use multibeam_wire::{CloseCode, ErrorCode};
 use std::ops::Index;
@@ -83,38 +87,32 @@ impl Index<ClientSlot> for CentrifugeState {
     }
 }
 
-impl CentrifugeState {
-    #[inline]
-    pub(crate) fn has_connection(&self, id: ConnectionId) -> bool {
-        self.connections.at(id.slot).is_some()
+impl ProtocolState for CentrifugeState {
+    type Connection = Connection;
+
+    fn new(_topics: &mut ServiceTopics) -> Self {
+        Self::default()
     }
 
-    pub(crate) fn release_memory(&mut self) {
+    #[inline]
+    fn get(&self, slot: ClientSlot) -> Option<&Connection> {
+        self.connections.at(slot)
+    }
+
+    fn slots(&self) -> impl Iterator<Item = ClientSlot> {
+        self.connections.iter().map(|(slot, _)| slot)
+    }
+
+    fn release_memory(&mut self) {
         self.encoded = EncodedMessages::default();
     }
 
-    /// `clients` are those that speak this protocol.
-    pub(crate) fn invariants(&self, clients: impl Iterator<Item = ConnectionId>) {
-        let slots = self.connections.iter().map(|(slot, _)| slot);
-        assert!(slots.eq(clients.map(|id| id.slot)), "connections and clients differ");
+    fn invariants(&self) {
         self.connections.iter().for_each(|(_, connection)| connection.invariants());
     }
 }
 
 impl Centrifuge<'_> {
-    /// See [`crate::shard::Shard::open_centrifuge`].
-    pub(crate) fn open(&mut self, id: ConnectionId, accepted_at: Time) {
-        self.state.connections.put(id.slot, Connection::new(accepted_at));
-        self.broker.set_abilities(id, Abilities::NoAcknowledgements);
-        self.broker.turn().stats.add(Stat::CentrifugeConnections, 1);
-    }
-
-    /// `None` unless the client is closing.
-    pub(crate) fn close_frame(&mut self, id: ConnectionId, now: Time) -> Option<CloseFrame> {
-        let (code, reason) = self.close_reason(id, now)?;
-        Some(CloseFrame { status: codes::close_status(code), reason })
-    }
-
     /// The code of a closing client, and a text with its name and what is wrong.
     fn close_reason(&mut self, id: ConnectionId, now: Time) -> Option<(CloseCode, String)> {
         let out = self.broker.outgoing(id, now);
@@ -174,23 +172,6 @@ impl Centrifuge<'_> {
         }
     }
 
-    /// Handles the deadlines of a client that is open.
-    fn handle_deadlines(&mut self, id: ConnectionId, is_unread: bool, now: Time) {
-        self.broker.expire_requests(id, now);
-        self.expire_tasks(id, now);
-        let connection = self.connection(id);
-        if connection.leaves_at().is_some_and(|at| now >= at) {
-            connection.rare().leaving = Some(Leaving::AfterPublishes);
-            return self.leave_if_ready(id);
-        }
-        match connection.step {
-            _ if now < connection.timer => {}
-            Step::Starting { command } => self.answer_connect(id, command, now),
-            Step::Connected => self.ping(id, is_unread, now),
-            Step::Connecting | Step::Refused | Step::Ended => {}
-        }
-    }
-
     fn leave_if_ready(&mut self, id: ConnectionId) {
         if self.state[id.slot].is_ready_to_leave() {
             self.broker.close(id, CloseCode::Shutdown);
@@ -207,7 +188,25 @@ impl Centrifuge<'_> {
     }
 }
 
-impl SocketProtocol for Centrifuge<'_> {
+impl<'a> Protocol<'a> for Centrifuge<'a> {
+    type Connection = Connection;
+
+    #[inline]
+    fn broker(&mut self) -> &mut Broker<'a> {
+        &mut self.broker
+    }
+
+    #[inline]
+    fn connection_and_client(&mut self, id: ConnectionId) -> (&mut Connection, ClientView<'_>) {
+        (&mut self.state.connections[id.slot], self.broker.client(id))
+    }
+
+    fn open(&mut self, id: ConnectionId, _first: &[u8], accepted_at: Time) {
+        self.state.connections.put(id.slot, Connection::new(accepted_at));
+        self.broker.set_abilities(id, Abilities::NoAcknowledgements);
+        self.broker.turn().stats.add(Stat::CentrifugeConnections, 1);
+    }
+
     fn handle_input(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received {
         self.connection(id).has_input = true;
         let received = self.handle_records(id, bytes, now);
@@ -217,43 +216,50 @@ impl SocketProtocol for Centrifuge<'_> {
     }
 
     /// No SDK waits for replies after it has ended its input.
-    fn handle_end_of_input(&mut self, id: ConnectionId, now: Time) {
-        if self.client(id).accepts_input() {
-            self.connection(id).timer = now;
-            self.broker.end_input(id);
-        }
+    fn handle_end_of_input(&mut self, id: ConnectionId, _now: Time) {
         self.connection(id).end_refusal();
-        self.broker.touch(id);
     }
 
-    fn handle_timeout(&mut self, id: ConnectionId, is_unread: bool, now: Time) -> bool {
-        self.broker.turn().work += work::FRAME / 2;
-        self.broker.touch(id);
-        if self.broker.dismiss_if_expired(id, now).is_err() {
-            return false;
-        }
-        let client = self.client(id);
-        let is_due = now >= self.state[id.slot].own_deadline(client);
-        match client.phase() {
-            Phase::Ending => return is_due,
-            Phase::Connecting if is_due => {
-                let (_, code) = client.handshake_timeout();
-                self.broker.time_out(id, code, now);
-            }
-            Phase::Open => self.handle_deadlines(id, is_unread, now),
-            Phase::Closing(_) if is_due => self.connection(id).end_refusal(),
-            Phase::Connecting | Phase::Closing(_) => {}
+    fn handle_deadline(&mut self, id: ConnectionId, is_unread: bool, now: Time) {
+        self.expire_tasks(id, now);
+        let connection = self.connection(id);
+        match connection.step {
+            _ if now < connection.timer => {}
+            Step::Starting { command } => self.answer_connect(id, command, now),
+            Step::Connected => self.ping(id, is_unread, now),
+            Step::Connecting | Step::Refused | Step::Ended => {}
         }
         self.update_charge(id);
-        false
     }
 
-    fn restart_timeouts(&mut self, id: ConnectionId, now: Time) {
-        let connection = self.connection(id);
-        connection.has_input = true;
-        if connection.step == Step::Connecting {
-            connection.timer = now;
+    fn handle_deadline_while_closing(&mut self, id: ConnectionId, now: Time) {
+        if now >= self.connection(id).timer {
+            self.connection(id).end_refusal();
         }
+    }
+
+    /// These SDKs can't retry a publish safely, so a routine restart must not leave the outcome of one
+    /// unknown. On a draining node, the close therefore waits for their replies.
+    fn leave(&mut self, id: ConnectionId, departure: Departure) {
+        let code = close_code_of(departure);
+        if code != CloseCode::Shutdown {
+            return self.broker.close(id, code);
+        }
+        self.connection(id).rare().is_leaving = true;
+        self.leave_if_ready(id);
+        self.update_charge(id);
+    }
+
+    fn stay(&mut self, id: ConnectionId) {
+        if let Some(rare) = &mut self.connection(id).rare {
+            rare.is_leaving = false;
+            self.resume_unless_paused(id);
+        }
+    }
+
+    fn close_frame(&mut self, id: ConnectionId, now: Time) -> Option<CloseFrame> {
+        let (code, reason) = self.close_reason(id, now)?;
+        Some(CloseFrame { status: codes::close_status(code), reason })
     }
 
     fn remove(&mut self, id: ConnectionId, _now: Time) {

@@ -18,21 +18,18 @@
 //! * **Close.** [`Broker::close`] ends the subscriptions, and [`Broker::remove`] follows when the connection
 //!   is gone.
 //!
-//! A protocol reads a client through a [`ClientView`]. One with sockets also implements the traits in
-//! [`socket`].
+//! A protocol reads a client through a [`ClientView`]. One with sockets is run by the driver.
 //!
 //! The owners below this interface never call a protocol. The shard *touches* a client when there may be
 //! output for it, and the event loop then asks the protocol. All functions but [`Broker::find_client`] panic
 //! if the client is gone.
 
 mod class_change;
-pub(crate) mod encoded;
 mod large_messages;
 mod publish;
 mod publish_order;
 mod rights;
 mod services;
-pub(crate) mod socket;
 mod sweeps;
 
 pub(crate) use crate::broker::clients::ledger::KeptCharge;

@@ -59,17 +59,19 @@ use crate::broker::base::stats::{NodeCounters, Stat};
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{ClientSlot, Turn, work};
 use crate::broker::clients::requests::Answer;
-use crate::broker::clients::{Abilities, ClientView, Phase, Stall};
-use crate::broker::interface::socket::{Received, SocketProtocol};
+use crate::broker::clients::{Abilities, ClientView, Stall};
+use crate::broker::driver::protocol::ProtocolState;
+use crate::broker::driver::protocol::{Protocol, Received};
 use crate::broker::interface::{Broker, Halted};
 use crate::broker::services::topics::ServiceTopics;
 use crate::broker::subscription::merge::Merge;
+use crate::broker::subscription::outgoing::Departure;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use client_ids::ClientIds;
 use connection::{ChargeChange, Connection, Wait};
-use multibeam_wire::mqtt::{Violation, connect_version, reason};
-use multibeam_wire::{CloseClass, CloseCode, ErrorCode, GoAwayReason};
+use multibeam_wire::mqtt::{Violation, connect_version, is_first_byte, reason};
+use multibeam_wire::{CloseClass, CloseCode, ErrorCode};
 use news::News;
 use shared::{Holds, Restarts};
 use smol_str::SmolStr;
@@ -131,20 +133,6 @@ impl MqttState {
         self.connections.at(id.slot).map(|connection| connection.name.clone()).filter(|name| !name.is_empty())
     }
 
-    pub(crate) fn new(topics: &mut ServiceTopics) -> Self {
-        Self {
-            connections: Column::default(),
-            store: SessionStore::new(topics),
-            client_ids: ClientIds::new(topics),
-            restarts: Restarts::new(topics),
-            holds: Holds::new(topics),
-            counters: None,
-            keep_alive_requests: Vec::new(),
-            buffers: Buffers::default(),
-            merge: Merge::default(),
-        }
-    }
-
     pub(crate) fn set_counters(&mut self, counters: Arc<NodeCounters>) {
         self.counters = Some(counters);
     }
@@ -172,24 +160,48 @@ impl MqttState {
         }
     }
 
-    #[inline]
-    pub(crate) fn has_connection(&self, id: ConnectionId) -> bool {
-        self.connections.at(id.slot).is_some()
-    }
-
     /// Whether a CONNECT or SUBSCRIBE is in progress. It may wait for any node, and has a deadline.
     pub(crate) fn has_setup(&self) -> bool {
         self.connections.iter().any(|(_, connection)| connection.setup.is_some())
     }
+}
 
-    pub(crate) fn release_memory(&mut self) {
+impl ProtocolState for MqttState {
+    type Connection = Connection;
+
+    fn new(topics: &mut ServiceTopics) -> Self {
+        Self {
+            connections: Column::default(),
+            store: SessionStore::new(topics),
+            client_ids: ClientIds::new(topics),
+            restarts: Restarts::new(topics),
+            holds: Holds::new(topics),
+            counters: None,
+            keep_alive_requests: Vec::new(),
+            buffers: Buffers::default(),
+            merge: Merge::default(),
+        }
+    }
+
+    fn recognises(first: &[u8]) -> bool {
+        first.first().copied().is_some_and(is_first_byte)
+    }
+
+    #[inline]
+    fn get(&self, slot: ClientSlot) -> Option<&Connection> {
+        self.connections.at(slot).map(Box::as_ref)
+    }
+
+    fn slots(&self) -> impl Iterator<Item = ClientSlot> {
+        self.connections.iter().map(|(slot, _)| slot)
+    }
+
+    fn release_memory(&mut self) {
         self.buffers = Buffers::default();
         self.merge = Merge::default();
     }
 
-    pub(crate) fn invariants(&self, clients: impl Iterator<Item = ConnectionId>) {
-        let slots = self.connections.iter().map(|(slot, _)| slot);
-        assert!(slots.eq(clients.map(|id| id.slot)), "MQTT connections and clients differ");
+    fn invariants(&self) {
         self.connections.iter().for_each(|(_, connection)| connection.session.invariants());
         self.store.invariants();
         self.client_ids.invariants();
@@ -199,17 +211,6 @@ impl MqttState {
 }
 
 impl Mqtt<'_> {
-    /// Adds the MQTT state for a connection whose client exists already. `first` are its first bytes, which
-    /// tell the version of the protocol. The time for its handshake counts from `accepted_at`.
-    pub(crate) fn open(&mut self, id: ConnectionId, first: &[u8], accepted_at: Time) {
-        let version = connect_version(first);
-        let nonce = self.broker.turn().random.next_u64();
-        let connection = Connection::new(version, nonce, accepted_at);
-        self.state.connections.put(id.slot, Box::new(connection));
-        self.broker.set_abilities(id, Abilities::AcknowledgesByQos);
-        self.broker.turn().stats.add(Stat::MqttConnections, 1);
-    }
-
     #[track_caller]
     fn connection(&mut self, id: ConnectionId) -> &mut Connection {
         &mut self.state.connections[id.slot]
@@ -363,21 +364,6 @@ impl Mqtt<'_> {
         }
     }
 
-    /// Clients of MQTT follow no redirect, so they are closed at the time at which a native client would
-    /// leave.
-    fn handle_redirect(&mut self, id: ConnectionId, now: Time) {
-        // The redirect counts as sent once it is taken.
-        let Some(departure) = self.broker.outgoing(id, now).take_departure() else { return };
-        let must_leave = matches!(departure.reason, GoAwayReason::Isolated | GoAwayReason::Drain);
-        let extras = &mut self.state.connections[id.slot].extras;
-        // A redirect that is only advice replaces an earlier order to leave, but is no reason to allocate the
-        // extras.
-        if must_leave || extras.is_some() {
-            // `leaves_at` is one of the deadlines at which the connection is closed.
-            extras.get_or_insert_default().leaves_at = must_leave.then_some(departure.at);
-        }
-    }
-
     /// Lets the sessions take the steps that are due, and passes their news to the connections.
     pub(crate) fn advance(&mut self) {
         let MqttState { store, client_ids, .. } = self.state;
@@ -474,68 +460,60 @@ impl Mqtt<'_> {
     }
 }
 
-impl SocketProtocol for Mqtt<'_> {
+impl<'a> Protocol<'a> for Mqtt<'a> {
+    type Connection = Connection;
+
+    #[inline]
+    fn broker(&mut self) -> &mut Broker<'a> {
+        &mut self.broker
+    }
+
+    #[inline]
+    fn connection_and_client(&mut self, id: ConnectionId) -> (&mut Connection, ClientView<'_>) {
+        (&mut self.state.connections[id.slot], self.broker.client(id))
+    }
+
+    /// The first bytes tell the version of the protocol.
+    fn open(&mut self, id: ConnectionId, first: &[u8], accepted_at: Time) {
+        let nonce = self.broker.turn().random.next_u64();
+        let connection = Connection::new(connect_version(first), nonce, accepted_at);
+        self.state.connections.put(id.slot, Box::new(connection));
+        self.broker.set_abilities(id, Abilities::AcknowledgesByQos);
+        self.broker.turn().stats.add(Stat::MqttConnections, 1);
+    }
+
     fn handle_input(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received {
         self.handle_packets(id, bytes, now)
     }
 
-    /// The client has shut down its sending direction. It is not closed before its requests are answered.
-    fn handle_end_of_input(&mut self, id: ConnectionId, now: Time) {
-        if self.client(id).accepts_input() {
-            // The time for the remaining answers is counted from here, see `Connection::deadlines`.
-            self.connection(id).received_at = now;
-            self.broker.end_input(id);
-        }
-        self.broker.touch(id);
-    }
-
-    /// Handles the deadlines that have passed: of publishes, of the token, and of the connection itself. If
-    /// none of them closes it, it gets the retained messages and the counters that are due. `is_unread` means
-    /// that the socket may have unread input. Returns true if the connection can be dropped without further
-    /// output.
-    fn handle_timeout(&mut self, id: ConnectionId, is_unread: bool, now: Time) -> bool {
-        self.broker.turn().work += work::FRAME / 2;
-        self.broker.expire_requests(id, now);
-        self.broker.touch(id);
-        // A client whose token has expired loses its subscriptions. An error means that it is closed already.
-        if self.broker.dismiss_if_expired(id, now).is_err() {
-            return false;
-        }
-        let connection = &mut self.state.connections[id.slot];
-        let client = self.broker.client(id);
-        let phase = client.phase();
+    /// Unless a deadline closes the connection, it gets the retained messages and the counters that are due.
+    fn handle_deadline(&mut self, id: ConnectionId, is_unread: bool, now: Time) {
+        let (connection, client) = self.connection_and_client(id);
         // A client whose packets this node has not read yet is not silent.
-        if is_unread && phase == Phase::Open {
+        if is_unread {
             connection.postpone_silence(now);
         }
-        let overdue = connection.deadlines(client).into_iter().flatten().find(|(at, _)| *at <= now);
-        match (phase, overdue) {
-            // The client has ended its input, so the connection is dropped when the time for its answers is
-            // over.
-            (Phase::Ending, _) => return overdue.is_some(),
-            (_, Some((_, CloseCode::RequestFailed))) => {
+        match connection.deadlines(client).into_iter().flatten().find(|(at, _)| *at <= now) {
+            Some((_, CloseCode::RequestFailed)) => {
                 _ = self.fail_request(id, "CONNECT or SUBSCRIBE", ErrorCode::Deadline)
             }
-            (_, Some((_, code))) => self.broker.time_out(id, code, now),
-            (Phase::Open, None) => {
+            Some((_, code)) => self.broker.close(id, code),
+            None => {
                 self.replay_retained(id, now);
                 self.send_counters(id, now);
             }
-            (Phase::Connecting | Phase::Closing(_), None) => {}
         }
-        false
     }
 
-    fn restart_timeouts(&mut self, id: ConnectionId, now: Time) {
-        self.connection(id).received_at = now;
-        self.broker.restart_ack_timeout(id, now);
+    /// Its code tells a client of MQTT 5.0 to use another server.
+    fn leave(&mut self, id: ConnectionId, _departure: Departure) {
+        self.broker.close(id, CloseCode::Excluded);
     }
 
-    /// Called before the event loop checks what the connection needs. It takes new answers and redirects, and
-    /// then gives up the session of an ending connection, or resumes the input of an open one if it can.
+    /// Takes new answers, and then gives up the session of an ending connection, or resumes the input of an
+    /// open one if it can.
     fn handle_touched(&mut self, id: ConnectionId, now: Time) {
         self.handle_answers(id);
-        self.handle_redirect(id, now);
         if !self.client(id).accepts_input() {
             return self.close_session(id, now);
         }

@@ -14,14 +14,15 @@ mod input;
 mod output;
 pub(crate) mod session;
 
-pub use output::{FrameRange, Output, Staged};
+pub use output::Staged;
 
+use crate::broker::base::ClientSlot;
 use crate::broker::base::columns::Column;
-use crate::broker::base::config::SPLIT_ALLOWANCE;
-use crate::broker::base::{ClientSlot, work};
-use crate::broker::clients::{ClientView, Phase};
+use crate::broker::clients::ClientView;
+use crate::broker::driver::protocol::ProtocolState;
+use crate::broker::driver::protocol::{Protocol, Received};
 use crate::broker::interface::Broker;
-use crate::broker::interface::socket::{Received, SocketProtocol};
+use crate::broker::services::topics::ServiceTopics;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_wire::{Cursor, Part, Receipt};
@@ -30,10 +31,6 @@ use session::Session;
 use std::collections::BTreeMap;
 use std::ops::Index;
 use std::time::Duration;
-
-/// Time to send the last answers after the deadline for publishes, if the client has closed its sending
-/// direction.
-const LAST_ANSWER_MAX: Duration = Duration::from_secs(1);
 
 /// The state that [`Native`] works on. Indexing by the slot of a client gives its session.
 #[derive(Debug, Default)]
@@ -69,31 +66,24 @@ impl Index<ClientSlot> for NativeState {
     }
 }
 
-impl NativeState {
-    pub(crate) fn open(&mut self, id: ConnectionId, now: Time) {
-        self.sessions.put(id.slot, Session::new(now));
+impl ProtocolState for NativeState {
+    type Connection = Session;
+
+    fn new(_topics: &mut ServiceTopics) -> Self {
+        Self::default()
     }
 
     #[inline]
-    pub(crate) fn has_session(&self, id: ConnectionId) -> bool {
-        self.sessions.at(id.slot).is_some()
+    fn get(&self, slot: ClientSlot) -> Option<&Session> {
+        self.sessions.at(slot)
     }
 
-    pub(crate) fn remove(&mut self, id: ConnectionId) {
-        self.sessions.take(id.slot);
-        self.cursors.remove(&id.slot);
-        self.unsent.remove(&id.slot);
+    fn slots(&self) -> impl Iterator<Item = ClientSlot> {
+        self.sessions.iter().map(|(slot, _)| slot)
     }
 
-    pub(crate) fn release_memory(&mut self) {
+    fn release_memory(&mut self) {
         self.buffers = Buffers::default();
-    }
-
-    pub(crate) fn invariants(&self, clients: impl Iterator<Item = ConnectionId>) {
-        assert!(
-            self.sessions.iter().map(|(slot, _)| slot).eq(clients.map(|id| id.slot)),
-            "sessions and clients differ"
-        );
     }
 }
 
@@ -122,71 +112,55 @@ impl Native<'_> {
     }
 }
 
-impl SocketProtocol for Native<'_> {
+impl<'a> Protocol<'a> for Native<'a> {
+    type Connection = Session;
+
+    #[inline]
+    fn broker(&mut self) -> &mut Broker<'a> {
+        &mut self.broker
+    }
+
+    #[inline]
+    fn connection_and_client(&mut self, id: ConnectionId) -> (&mut Session, ClientView<'_>) {
+        (&mut self.state.sessions[id.slot], self.broker.client(id))
+    }
+
+    fn open(&mut self, id: ConnectionId, _first: &[u8], accepted_at: Time) {
+        self.state.sessions.put(id.slot, Session::new(accepted_at));
+    }
+
     fn handle_input(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received {
         self.handle_frames(id, bytes, now)
     }
 
+    /// The client gets no more heartbeats. Their timer is used as the deadline for the answers to its
+    /// publishes instead.
     fn handle_end_of_input(&mut self, id: ConnectionId, now: Time) {
-        // A client that has shut down its sending direction gets no more heartbeats. Its timer is used as the
-        // deadline for the answers to its publishes instead.
-        let deadline = now + self.broker.turn().config.publish_deadline;
         let (session, client) = self.session(id);
         if client.accepts_input() {
-            session.received_at = now;
-            session.heartbeat_at = deadline;
+            session.heartbeat_at = now + client.config().publish_deadline;
             session.is_heartbeat_owed = false;
-            // This ends its subscriptions. Its other requests are still answered.
-            self.broker.end_input(id);
         }
-        self.broker.touch(id);
     }
 
-    fn handle_timeout(&mut self, id: ConnectionId, is_unread: bool, now: Time) -> bool {
-        self.broker.turn().work += work::FRAME / 2;
-        // This answers the publishes whose deadlines have passed.
-        self.broker.expire_requests(id, now);
+    fn handle_deadline(&mut self, id: ConnectionId, is_unread: bool, now: Time) {
         let (session, client) = self.session(id);
-        let phase = client.phase();
-        // The last answer may have come just now, and the socket may have taken only a part of it. So the
-        // deadline for answers is extended, but only once.
-        let is_extended = session.heartbeat_at > session.received_at + client.config().publish_deadline;
-        if phase == Phase::Ending && now >= session.heartbeat_at && !is_extended {
-            // A publish has a later deadline during a change of the classes.
-            let allowance =
-                if client.request_deadline().is_some() { SPLIT_ALLOWANCE } else { Duration::ZERO };
-            session.heartbeat_at = now + allowance + LAST_ANSWER_MAX;
-        }
         // The shard itself may be late, and the heartbeat of the client may be among the unread input.
-        if is_unread && !matches!(phase, Phase::Connecting | Phase::Ending) {
+        if is_unread {
             session.postpone_silence(client.config(), now);
         }
-        if phase == Phase::Open && now >= session.heartbeat_at {
+        let overdue = session.overdue(client, now);
+        if now >= session.heartbeat_at {
             self.owe_heartbeat(id);
         }
-        // A client that is closed below still has to get its BYE, so its connection must not be dropped yet.
-        if self.broker.dismiss_if_expired(id, now).is_err() {
-            return false;
+        if let Some(code) = overdue {
+            self.broker.close(id, code);
         }
-        let (session, client) = self.session(id);
-        // The handshake, a heartbeat or an acknowledgement of the client is overdue.
-        if let Some(code) = session.overdue(client, now) {
-            self.broker.time_out(id, code, now);
-            return false;
-        }
-        // The result is true only for a client that has ended its input, once the time for its answers is
-        // over.
-        let may_drop_connection = phase == Phase::Ending && now >= session.heartbeat_at;
-        self.broker.touch(id);
-        may_drop_connection
-    }
-
-    fn restart_timeouts(&mut self, id: ConnectionId, now: Time) {
-        self.state.sessions[id.slot].received_at = now;
-        self.broker.restart_ack_timeout(id, now);
     }
 
     fn remove(&mut self, id: ConnectionId, _now: Time) {
-        self.state.remove(id);
+        self.state.sessions.take(id.slot);
+        self.state.cursors.remove(&id.slot);
+        self.state.unsent.remove(&id.slot);
     }
 }

@@ -26,6 +26,25 @@
 //! A connection that closes with a code exists until [`Shard::closed`] is called. The event loop discards its
 //! further input.
 
+/// Borrows the services and all owners below them. This is a macro so that the other fields stay available.
+macro_rules! services {
+    ($shard:ident) => {{
+        let Shard {
+            services: state,
+            turn,
+            trace,
+            logs,
+            outbox,
+            partitions,
+            feeds,
+            clients,
+            subscriptions,
+            ..
+        } = $shard;
+        Services { state, turn, trace, logs, outbox, partitions, feeds, clients, subscriptions }
+    }};
+}
+
 mod commands;
 mod connections;
 mod peer_output;
@@ -40,8 +59,8 @@ use crate::broker::base::config::ShardConfig;
 use crate::broker::base::stats::{Stat, Stats};
 use crate::broker::base::wake::Wake;
 use crate::broker::base::{ShardSetup, Turn, work};
-use crate::broker::centrifuge::{Centrifuge, CentrifugeState};
 use crate::broker::clients::{Clients, ClientsState};
+use crate::broker::driver::DriverState;
 use crate::broker::feed::{Feeds, FeedsState};
 use crate::broker::interface::Broker;
 use crate::broker::internal::{Internal, InternalState};
@@ -49,13 +68,13 @@ use crate::broker::log::Logs;
 use crate::broker::log::budgets::StoredBytes;
 use crate::broker::mail::store::Restored;
 use crate::broker::mail::{Inbox, Outbox};
-use crate::broker::mqtt::{Mqtt, MqttState, list_session, session_cursors};
-use crate::broker::native::{Native, NativeState};
+use crate::broker::mqtt::{Mqtt, list_session, session_cursors};
+use crate::broker::native::Native;
 use crate::broker::partition::replication::{Committed, Replication};
 use crate::broker::partition::{Advance, FurtherCommits, Partitions, PartitionsState};
 use crate::broker::query::{Queries, QueriesState};
 use crate::broker::services::{Services, ServicesState};
-use crate::broker::sse::{Sse, SseState};
+use crate::broker::sse::Sse;
 use crate::broker::subscription::{Subscriptions, SubscriptionsState};
 use crate::broker::trace::Trace;
 use crate::broker::trace::trace_event::TraceEvent;
@@ -64,7 +83,7 @@ use crate::ids::ShardId;
 use crate::time::Time;
 use multibeam_wire::{Offset, Position, ProducerId};
 use peer_output::PeerOutput;
-use protocols::{Protocol, Protocols};
+use protocols::Protocols;
 use tracing::debug;
 use unfinished::{Step, Unfinished};
 
@@ -81,6 +100,7 @@ pub struct Shard {
     clients: ClientsState,
     subscriptions: SubscriptionsState,
     services: ServicesState,
+    driver: DriverState,
     protocols: Protocols,
     internal: InternalState,
     api: ApiState,
@@ -105,25 +125,6 @@ pub struct Memory {
     pub budget: usize,
 }
 
-/// Borrows the services and all owners below them. This is a macro so that the other fields stay available.
-macro_rules! services {
-    ($shard:ident) => {{
-        let Shard {
-            services: state,
-            turn,
-            trace,
-            logs,
-            outbox,
-            partitions,
-            feeds,
-            clients,
-            subscriptions,
-            ..
-        } = $shard;
-        Services { state, turn, trace, logs, outbox, partitions, feeds, clients, subscriptions }
-    }};
-}
-
 impl Shard {
     /// A shard without connections.
     ///
@@ -138,7 +139,7 @@ impl Shard {
         let config = &turn.config;
         let threads = turn.setup.threads();
         let mut services = ServicesState::new(session_cursors);
-        let mqtt = MqttState::new(services.topics_mut());
+        let protocols = Protocols::new(services.topics_mut());
         Self {
             trace: Trace::new(config.history_entries),
             logs: Logs::new(turn.setup.seed, config),
@@ -149,12 +150,8 @@ impl Shard {
             clients: ClientsState::new(threads, turn.setup.seed),
             subscriptions: SubscriptionsState::default(),
             services,
-            protocols: Protocols {
-                native: NativeState::default(),
-                sse: SseState::default(),
-                mqtt,
-                centrifuge: CentrifugeState::default(),
-            },
+            driver: DriverState::default(),
+            protocols,
             internal: InternalState::default(),
             api: ApiState::default(),
             queries: QueriesState::default(),
@@ -436,7 +433,8 @@ impl Shard {
             // It only records what the others do.
             trace: _,
             // The others work only when a client is touched, or when the timer of its connection expires.
-            protocols: Protocols { mqtt, native: _, sse: _, centrifuge: _ },
+            driver: _,
+            protocols: Protocols { mqtt, .. },
         } = self;
         Wake::earliest([
             unfinished.wake(),
@@ -600,11 +598,8 @@ impl Shard {
         self.outbox.release_memory();
         self.partitions.release_memory();
         self.clients.release_memory();
-        let Protocols { native, sse, mqtt, centrifuge } = &mut self.protocols;
-        native.release_memory();
-        sse.release_memory();
-        mqtt.release_memory();
-        centrifuge.release_memory();
+        self.driver.release_memory();
+        self.protocols.release_memory();
         if cfg!(debug_assertions) {
             self.clients.check_wake_ups(&self.outbox);
         }
@@ -624,14 +619,9 @@ impl Shard {
         self.clients.check_wake_ups(&self.outbox);
         self.subscriptions.invariants(&self.clients, &self.logs, &self.turn);
         self.services.invariants(&self.clients, self.internal.publishes());
-        let sockets = |protocol| {
-            self.clients.ids().filter(move |id| id.has_socket() && self.protocols.of(*id) == protocol)
-        };
-        let Protocols { native, sse, mqtt, centrifuge } = &self.protocols;
-        native.invariants(sockets(Protocol::Native));
-        sse.invariants(sockets(Protocol::Sse));
-        mqtt.invariants(sockets(Protocol::Mqtt));
-        centrifuge.invariants(sockets(Protocol::Centrifuge));
+        let sockets: Vec<_> = self.clients.ids().filter(|id| id.has_socket()).map(|id| id.slot).collect();
+        self.protocols.invariants(sockets.iter().copied());
+        self.driver.invariants(|slot| sockets.binary_search(&slot).is_ok());
         self.internal.invariants(&self.clients);
         self.api.invariants(&self.clients);
         self.queries.invariants();
@@ -698,10 +688,6 @@ impl Shard {
 
     fn mqtt(&mut self) -> Mqtt<'_> {
         Mqtt { broker: Broker::new(services!(self)), state: &mut self.protocols.mqtt }
-    }
-
-    fn centrifuge(&mut self) -> Centrifuge<'_> {
-        Centrifuge { broker: Broker::new(services!(self)), state: &mut self.protocols.centrifuge }
     }
 
     fn internal(&mut self) -> Internal<'_> {

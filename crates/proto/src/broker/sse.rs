@@ -12,7 +12,7 @@
 //! | `response` | the head of the response, and the problems that end it |
 //! | `id` | the id of an event, from which a stream resumes |
 //! | `encoded` | a message as an event, which the streams of a shard share |
-//! | `output` | writes events while the socket is writable |
+//! | `output` | writes the response and its events |
 //!
 //! A stream always has a transport, so its output counts as sent once it is staged. Its client acknowledges
 //! nothing. Comments keep data in flight, so TCP notices a dead peer, and a stream is closed if its socket
@@ -30,12 +30,16 @@ use crate::broker::base::columns::Column;
 use crate::broker::base::stats::Stat;
 use crate::broker::base::{ClientSlot, Turn, work};
 use crate::broker::clients::{Abilities, ClientView, Credentials, Phase};
-use crate::broker::interface::encoded::EncodedMessages;
-use crate::broker::interface::socket::{Received, SocketProtocol, SocketState};
+use crate::broker::driver::encoded::EncodedMessages;
+use crate::broker::driver::protocol::ProtocolState;
+use crate::broker::driver::protocol::close_code_of;
+use crate::broker::driver::protocol::{ConnectionState, Protocol, Received};
 use crate::broker::interface::{Broker, Halted};
+use crate::broker::services::topics::ServiceTopics;
+use crate::broker::subscription::outgoing::Departure;
 use crate::ids::ConnectionId;
 use crate::time::Time;
-use encoded::{Encoded, LongBody};
+use encoded::Encoded;
 use multibeam_wire::limits::TOKEN_TOPICS_MAX;
 use multibeam_wire::{
     CloseCode, Cursor, Cursors, ErrorCode, PartitionId, Position, ProducerId, SavedCursor, Start, Subscribe,
@@ -66,7 +70,9 @@ pub struct StreamRules {
 pub(crate) struct SseState {
     streams: Column<Stream>,
     encoded: EncodedMessages<Encoded>,
-    pieces: encoded::Pieces,
+    /// Where the events begin in the output that is being written. `None` as long as its response has no body
+    /// with events.
+    events_at: Option<usize>,
 }
 
 /// What this protocol keeps for one connection, beside the row of its client.
@@ -114,10 +120,6 @@ struct Rare {
     preflight: Option<Box<str>>,
     /// Why the stream ends, if its close code does not say it.
     problem: Option<StreamError>,
-    /// The rest of an event that is written in pieces.
-    long: Option<LongBody>,
-    /// When the stream ends because the node drains.
-    leaves_at: Option<Time>,
 }
 
 /// The event streams of a shard. Its functions panic if the connection is gone.
@@ -135,42 +137,37 @@ impl Index<ClientSlot> for SseState {
     }
 }
 
-impl SseState {
-    /// Bytes that a stream keeps for an event that it has written in part, apart from the shared body.
-    pub(crate) fn held_bytes(&self, slot: ClientSlot) -> usize {
-        let long = self.streams.at(slot).and_then(|stream| stream.rare.as_ref()?.long.as_ref());
-        long.map_or(0, |long| long.last_lines.capacity())
+impl ProtocolState for SseState {
+    type Connection = Stream;
+
+    fn new(_topics: &mut ServiceTopics) -> Self {
+        Self::default()
     }
 
-    pub(crate) fn release_memory(&mut self) {
+    #[inline]
+    fn get(&self, slot: ClientSlot) -> Option<&Stream> {
+        self.streams.at(slot)
+    }
+
+    fn slots(&self) -> impl Iterator<Item = ClientSlot> {
+        self.streams.iter().map(|(slot, _)| slot)
+    }
+
+    fn release_memory(&mut self) {
         self.encoded = EncodedMessages::default();
-    }
-
-    /// `clients` are those without a native session.
-    pub(crate) fn invariants(&self, clients: impl Iterator<Item = ConnectionId>) {
-        assert!(
-            self.streams.iter().map(|(slot, _)| slot).eq(clients.map(|id| id.slot)),
-            "streams and clients differ"
-        );
     }
 }
 
 impl Stream {
-    /// When the present step is overdue, or a heartbeat is.
-    fn own_deadline(&self, client: ClientView<'_>) -> Time {
-        let config = client.config();
+    /// When the start of an open stream is overdue, or a heartbeat is.
+    fn due_at(&self, client: ClientView<'_>) -> Time {
         match self.step {
-            // The client has left, and the event loop gets this long to send the rest of the output.
-            _ if client.phase() == Phase::Ending => self.timer + config.ack_timeout,
-            Step::Requesting(_) => self.timer + client.handshake_timeout().0,
-            Step::Starting { .. } => self.timer + START_MAX,
-            Step::Streaming | Step::Ended if self.is_heartbeat_owed => self.timer + config.ack_timeout,
+            Step::Requesting(_) | Step::Starting { .. } => self.timer + START_MAX,
+            Step::Streaming | Step::Ended if self.is_heartbeat_owed => {
+                self.timer + client.config().ack_timeout
+            }
             Step::Streaming | Step::Ended => self.timer,
         }
-    }
-
-    fn leaves_at(&self) -> Option<Time> {
-        self.rare.as_ref()?.leaves_at
     }
 
     /// The rare state, which is allocated if there is none.
@@ -180,46 +177,30 @@ impl Stream {
 
     /// Frees the rare state if it is empty.
     fn free_unused(&mut self) {
-        self.rare.take_if(|rare| {
-            rare.origin.is_none()
-                && rare.preflight.is_none()
-                && rare.problem.is_none()
-                && rare.long.is_none()
-                && rare.leaves_at.is_none()
-        });
+        self.rare.take_if(|rare| rare.origin.is_none() && rare.preflight.is_none() && rare.problem.is_none());
     }
 }
 
-impl SocketState for Stream {
-    fn wants_to_send(&self, client: ClientView<'_>) -> bool {
-        match client.phase() {
-            Phase::Connecting | Phase::Ending => false,
-            Phase::Open if self.step != Step::Streaming => client.has_answers(),
-            Phase::Open => {
-                client.first_pending().is_some()
-                    || client.has_answers()
-                    || self.is_heartbeat_owed
-                    || client.is_redirect_owed()
-                    || self.rare.as_ref().is_some_and(|rare| rare.long.is_some())
-            }
-            Phase::Closing(_) => !self.is_ended(),
-        }
+impl ConnectionState for Stream {
+    fn phase_began_at(&self) -> Time {
+        self.timer
+    }
+
+    fn begin_phase(&mut self, now: Time) {
+        self.timer = now;
+    }
+
+    fn deadline(&self, client: ClientView<'_>) -> Option<Time> {
+        Some(self.due_at(client))
     }
 
     fn has_control_output(&self, client: ClientView<'_>) -> bool {
-        client.phase() != Phase::Open
-            || client.has_answers()
-            || self.is_heartbeat_owed
-            || client.is_redirect_owed()
+        client.has_answers() || self.is_heartbeat_owed
     }
 
-    fn next_deadline(&self, client: ClientView<'_>) -> Option<Time> {
-        // The event loop has a linger deadline.
-        if client.close_code().is_some() {
-            return None;
-        }
-        let others = Time::earliest(client.token_deadline(), self.leaves_at());
-        Time::earliest(others, Some(self.own_deadline(client)))
+    /// No event can be written before the head of the response, which waits for the answers.
+    fn may_deliver(&self, _client: ClientView<'_>) -> bool {
+        self.step == Step::Streaming
     }
 
     fn is_ended(&self) -> bool {
@@ -229,20 +210,10 @@ impl SocketState for Stream {
 
 impl Sse<'_> {
     /// See [`crate::shard::Shard::open_stream`].
-    pub(crate) fn open(&mut self, id: ConnectionId, rules: StreamRules, now: Time) {
-        let stream = Stream {
-            step: Step::Requesting(rules),
-            is_chunked: false,
-            is_tagged: false,
-            topics: 0,
-            is_heartbeat_owed: false,
-            is_id_owed: false,
-            timer: now,
-            rare: None,
-        };
-        self.state.streams.put(id.slot, stream);
-        self.broker.set_abilities(id, Abilities::FixedStream);
-        self.broker.turn().stats.add(Stat::EventStreams, 1);
+    pub(crate) fn set_rules(&mut self, id: ConnectionId, rules: StreamRules, now: Time) {
+        let stream = &mut self.state.streams[id.slot];
+        stream.step = Step::Requesting(rules);
+        stream.timer = now;
     }
 
     #[track_caller]
@@ -402,7 +373,35 @@ fn is_from_later_classes(positions: &BTreeMap<PartitionId, Position>, turn: &Tur
         || turn.may_have_later_child(positions())
 }
 
-impl SocketProtocol for Sse<'_> {
+impl<'a> Protocol<'a> for Sse<'a> {
+    type Connection = Stream;
+
+    #[inline]
+    fn broker(&mut self) -> &mut Broker<'a> {
+        &mut self.broker
+    }
+
+    #[inline]
+    fn connection_and_client(&mut self, id: ConnectionId) -> (&mut Stream, ClientView<'_>) {
+        (&mut self.state.streams[id.slot], self.broker.client(id))
+    }
+
+    fn open(&mut self, id: ConnectionId, _first: &[u8], accepted_at: Time) {
+        let stream = Stream {
+            step: Step::Requesting(StreamRules::default()),
+            is_chunked: false,
+            is_tagged: false,
+            topics: 0,
+            is_heartbeat_owed: false,
+            is_id_owed: false,
+            timer: accepted_at,
+            rare: None,
+        };
+        self.state.streams.put(id.slot, stream);
+        self.broker.set_abilities(id, Abilities::FixedStream);
+        self.broker.turn().stats.add(Stat::EventStreams, 1);
+    }
+
     /// The first input has the whole request, and all that follows it is discarded.
     fn handle_input(&mut self, id: ConnectionId, bytes: &[u8], now: Time) -> Received {
         let (stream, client) = self.stream(id);
@@ -417,74 +416,31 @@ impl SocketProtocol for Sse<'_> {
         Received { used: if is_stalled { 0 } else { bytes.len() }, needed: 0 }
     }
 
-    /// A client leaves a stream by closing its connection.
-    fn handle_end_of_input(&mut self, id: ConnectionId, now: Time) {
+    fn handle_deadline(&mut self, id: ConnectionId, _is_unread: bool, now: Time) {
         let (stream, client) = self.stream(id);
-        if client.accepts_input() {
-            stream.timer = now;
-            stream.rare = None;
-            self.broker.end_input(id);
+        if now < stream.due_at(client) {
+            return;
         }
-        self.broker.touch(id);
-    }
-
-    fn handle_timeout(&mut self, id: ConnectionId, _is_unread: bool, now: Time) -> bool {
-        self.broker.turn().work += work::FRAME / 2;
-        self.broker.touch(id);
-        // An error means that its token has expired and it is closing now, so it still has to get the end of
-        // its response.
-        if self.broker.dismiss_if_expired(id, now).is_err() {
-            return false;
-        }
-        let (stream, client) = self.stream(id);
-        let is_due = now >= stream.own_deadline(client);
-        match (client.phase(), stream.step) {
-            // Only a client that has left is dropped. All others first get the end of their response.
-            (Phase::Ending, _) => return is_due,
-            (Phase::Open, _) if stream.leaves_at().is_some_and(|at| now >= at) => {
-                self.end(
-                    id,
-                    StreamError::closed(
-                        CloseCode::Shutdown,
-                        "this node is shutting down; connect to another node",
-                    ),
-                );
-            }
-            (Phase::Connecting, _) if is_due => {
-                let (_, code) = client.handshake_timeout();
-                self.broker.time_out(id, code, now);
-            }
-            (Phase::Open, Step::Starting { .. }) if is_due => {
-                self.end(
-                    id,
-                    StreamError::refused(
-                        ErrorCode::Deadline,
-                        "the subscription timed out before it started; retry",
-                    ),
-                );
-            }
+        if stream.step != Step::Streaming {
+            let error = "the subscription timed out before it started; retry";
+            self.end(id, StreamError::refused(ErrorCode::Deadline, error));
+        } else if stream.is_heartbeat_owed {
             // The socket has had no space for the heartbeat during the whole timeout.
-            (Phase::Open, _) if is_due && stream.is_heartbeat_owed => {
-                self.end(
-                    id,
-                    StreamError::closed(CloseCode::AckTimeout, "the client stopped reading the stream"),
-                );
-            }
-            // A heartbeat is due. The timer now measures how long that waits for the socket.
-            (Phase::Open, _) if is_due => {
-                stream.is_heartbeat_owed = true;
-                stream.timer = now;
-            }
-            (Phase::Connecting | Phase::Open | Phase::Closing(_), _) => {}
-        }
-        false
-    }
-
-    fn restart_timeouts(&mut self, id: ConnectionId, now: Time) {
-        let stream = &mut self.state.streams[id.slot];
-        if matches!(stream.step, Step::Requesting(_)) {
+            self.end(id, StreamError::closed(CloseCode::AckTimeout, "the client stopped reading the stream"));
+        } else {
+            // The timer now measures how long the heartbeat waits for the socket.
+            stream.is_heartbeat_owed = true;
             stream.timer = now;
         }
+    }
+
+    fn leave(&mut self, id: ConnectionId, departure: Departure) {
+        let code = close_code_of(departure);
+        let is_cut_off = code == CloseCode::Excluded;
+        let why = if is_cut_off { "is cut off from its cluster" } else { "is shutting down" };
+        let mut problem = StreamError::closed(code, format!("this node {why}; connect to another node"));
+        problem.retry_ms = is_cut_off.then(|| output::RETRY_MS.saturating_add(departure.retry_after_ms));
+        self.end(id, problem);
     }
 
     fn remove(&mut self, id: ConnectionId, _now: Time) {

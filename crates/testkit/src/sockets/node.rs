@@ -116,7 +116,7 @@ impl Sockets {
         }
     }
 
-    fn send_one(&mut self, id: SocketId, bufs: &[std::io::IoSlice<'_>; 2]) -> Result<usize, Errno> {
+    fn send_one(&mut self, id: SocketId, bufs: &[std::io::IoSlice<'_>]) -> Result<usize, Errno> {
         self.counts.calls += 1;
         if self.injects(Fault::Interrupted) {
             return Err(Errno::Interrupted);
@@ -132,7 +132,7 @@ impl Sockets {
             return Err(if reported { Errno::Pipe } else { Errno::Reset });
         }
         assert!(!socket.shut, "{id:?} was written to after its shutdown");
-        let total = bufs[0].len() + bufs[1].len();
+        let total: usize = bufs.iter().map(|buf| buf.len()).sum();
         assert!(total > 0, "an empty send");
         let available = total.min(tx_bytes - socket.tx.len());
         if available == 0 {

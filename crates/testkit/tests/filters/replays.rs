@@ -2,10 +2,15 @@
 //! group.
 
 use super::{Subscriber, World, class};
+use crate::api::{ADMIN, request};
+use multibeam_node::shard::kernel::Mailbox;
 use multibeam_proto::Time;
+use multibeam_proto::calls::{Call, CallMessage, CallSender};
 use multibeam_proto::class::{Class, Overflow};
+use multibeam_proto::commands::ShardCommand;
 use multibeam_proto::shard::{Access, ShardConfig};
 use multibeam_proto::stats::Stat;
+use multibeam_proto::topics::progress_topics;
 use multibeam_random::Random;
 use multibeam_testkit::{example_class_set, shard_config};
 use multibeam_wire::{
@@ -226,6 +231,38 @@ fn group_that_has_got_no_message_yet_gets_a_gap_for_evicted_ones() {
     world.publish(["a.1.1"; 3]);
     let member = read_group(&mut world);
     assert_eq!((member.numbers(), member.gaps), (vec![3], vec![(0, 2, GapReason::Overflow)]));
+}
+
+#[test]
+fn lanes_that_a_group_has_not_stored_get_a_gap_however_late_their_progress_is_read() {
+    let classes = vec![class("a.>", 1, Overflow::Gap, 1)];
+    let mut world = World::new(classes.clone(), 1);
+    let read = |world: &mut World| {
+        let mut member = world.subscribe("a.>", Start::Group("g"));
+        for _ in 0..20 {
+            world.node.advance(Duration::from_millis(100));
+            member.read(&mut world.node);
+        }
+        member.peer.send(&mut world.node, &Payload::bye(CloseCode::Normal));
+        world.node.advance(Duration::from_millis(500));
+        member
+    };
+    read(&mut world);
+    // This is what a power loss leaves if only the first lane of a new group was stored.
+    let lanes = progress_topics(&example_class_set(classes), "g", "a.>").unwrap();
+    let deletions = lanes[1..].iter().map(|topic| CallMessage::deletion(topic.to_string())).collect();
+    let call = Call { sender: CallSender::Node, token: "".into(), request: request("", deletions) };
+    let mut admin = world.node.mailbox_of(ADMIN);
+    admin.send_to_shard(0, ShardCommand::Call(1, Box::new(call)));
+    admin.flush();
+    world.node.run();
+    assert_eq!(world.node.stat(Stat::Values), 1);
+
+    let topics = || (0..200).map(|number| format!("a.{number}"));
+    world.publish(topics().chain(topics()));
+    let member = read(&mut world);
+    assert_eq!(member.messages.len(), 200);
+    assert!(member.gaps.len() >= 24, "each lane has lost messages: {:?}", member.gaps);
 }
 
 #[test]

@@ -4,6 +4,7 @@ use super::{Device, NOTHING, clean, message, node, session};
 use crate::support::{Node, Peer, publish, subscribe};
 use crate::tokens;
 use multibeam_proto::stats::Stat;
+use multibeam_testkit::sockets::Caps;
 use multibeam_token::{Claims, Limits};
 use multibeam_wire::limits::PIECE_BYTES;
 use multibeam_wire::mqtt::{Connect, Packet, Publish, Qos};
@@ -37,6 +38,27 @@ fn message_keeps_its_bytes_and_its_place_among_small_ones() {
         let expected = ["before", &large, "after"].map(|payload| format!("a/b {payload} q0 #0"));
         assert!(reader.receive(node) == expected, "the message of {bytes} bytes differs");
     }
+}
+
+#[test]
+fn readers_that_have_stopped_share_the_body() {
+    let large = text(MIB);
+    let charged_with = |count: usize| {
+        let node = &mut node();
+        let subscribed = |id: usize| Device::subscribed(node, clean(&id.to_string()), "a/#", Qos::AtMostOnce);
+        let mut readers: Vec<_> = (0..count).map(subscribed).collect();
+        let mut native = node.client();
+        upload(node, &mut native, 1, "a.b", &large);
+        node.advance(Duration::from_millis(300));
+        let charged = node.shard.shard().memory().charged;
+        for reader in &mut readers {
+            assert!(reader.receive(node) == [format!("a/b {large} q0 #0")]);
+        }
+        charged
+    };
+    let for_each = (charged_with(9) - charged_with(1)) / 8;
+    // A copy of what the socket has refused would take at least a piece.
+    assert!(for_each < Caps::default().tx_bytes + PIECE_BYTES, "{for_each} bytes for each reader");
 }
 
 #[test]

@@ -276,8 +276,8 @@ fn event(token: Token, flags: epoll::EventFlags) -> Event {
     }
 }
 
-/// Sends both buffers in one system call. Returns how many bytes the socket has accepted.
-fn send_one(sock: &OwnedFd, bufs: &[IoSlice<'_>; 2]) -> Result<usize, Errno> {
+/// Sends the buffers in one system call. Returns how many bytes the socket has accepted.
+fn send_one(sock: &OwnedFd, bufs: &[IoSlice<'_>]) -> Result<usize, Errno> {
     debug_assert!(bufs.iter().any(|buf| !buf.is_empty()), "a send without data");
     // Without NOSIGNAL a broken connection would end the process by SIGPIPE.
     let sent = match bufs {
@@ -290,7 +290,7 @@ fn send_one(sock: &OwnedFd, bufs: &[IoSlice<'_>; 2]) -> Result<usize, Errno> {
             joined[first.len()..len].copy_from_slice(rest);
             rustix::net::send(sock, &joined[..len], SendFlags::NOSIGNAL)
         }
-        both => rustix::net::sendmsg(sock, both, &mut SendAncillaryBuffer::default(), SendFlags::NOSIGNAL),
+        all => rustix::net::sendmsg(sock, all, &mut SendAncillaryBuffer::default(), SendFlags::NOSIGNAL),
     };
     sent.map_err(of_socket)
 }

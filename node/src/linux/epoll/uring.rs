@@ -38,14 +38,16 @@ impl SendRing {
         let mut queue = self.ring.submission();
         for ((entry, header), index) in batch.iter().zip(&mut headers).zip(0..) {
             let socket = types::Fd(entry.sock.as_raw_fd());
-            let request = match &entry.bufs {
-                [only, empty] | [empty, only] if empty.is_empty() => {
-                    opcode::Send::new(socket, only.as_ptr(), only.len() as u32).flags(FLAGS).build()
-                }
-                both => {
+            let send = |only: &[u8]| {
+                opcode::Send::new(socket, only.as_ptr(), only.len() as u32).flags(FLAGS).build()
+            };
+            let request = match &*entry.bufs {
+                [only] => send(only),
+                [only, empty] | [empty, only] if empty.is_empty() => send(only),
+                all => {
                     // An `IoSlice` has the layout of an `iovec`.
-                    header.msg_iov = both.as_ptr().cast_mut().cast();
-                    header.msg_iovlen = both.len() as _;
+                    header.msg_iov = all.as_ptr().cast_mut().cast();
+                    header.msg_iovlen = all.len() as _;
                     opcode::SendMsg::new(socket, header).flags(FLAGS.cast_unsigned()).build()
                 }
             };

@@ -5,6 +5,7 @@
 
 use super::partial_frames::{ENTRY_BYTES, PartialId};
 use super::socket_buffers::Buffered;
+use super::tail::Tail;
 use crate::shard::kernel::Token;
 use multibeam_proto::collections::{Column, Table};
 use multibeam_proto::{ConnectionId, Time};
@@ -83,13 +84,6 @@ pub(super) struct Closing {
     pub(super) discarded: usize,
 }
 
-/// The unsent rest of a half-written frame, or of what a transport has encoded: `bytes` from `at` on.
-#[derive(Debug)]
-struct Tail {
-    bytes: Box<[u8]>,
-    at: u32,
-}
-
 /// State that few connections have at a time.
 #[derive(Debug, Default)]
 struct Rare {
@@ -104,7 +98,7 @@ struct Rare {
 pub(super) struct Connection {
     pub(super) flags: Flags,
     pub(super) buffered: Buffered,
-    tail: Option<Box<Tail>>,
+    pub(super) tail: Tail,
     rare: Option<Box<Rare>>,
 }
 
@@ -135,7 +129,7 @@ pub const fn footprint() -> Footprint {
     Footprint {
         connection: size_of::<Option<(std::num::NonZeroU32, Connection)>>(),
         socket: size_of::<Option<std::os::fd::OwnedFd>>(),
-        tail: size_of::<Tail>(),
+        tail: Tail::ENTRY_BYTES,
         partial: ENTRY_BYTES,
         transport: size_of::<Option<Transport>>(),
         rare: size_of::<Rare>(),
@@ -144,33 +138,6 @@ pub const fn footprint() -> Footprint {
 }
 
 impl Connection {
-    pub(super) fn tail(&self) -> &[u8] {
-        self.tail.as_ref().map_or(&[], |tail| &tail.bytes[tail.at as usize..])
-    }
-
-    /// Removes `count` sent bytes from the tail.
-    pub(super) fn tail_taken(&mut self, count: usize) {
-        if let Some(tail) = &mut self.tail {
-            tail.at += count as u32;
-            if tail.at as usize == tail.bytes.len() {
-                self.tail = None;
-            }
-        }
-    }
-
-    /// Stores the rest of a half-written frame.
-    pub(super) fn keep_tail(&mut self, bytes: Vec<u8>) {
-        assert!(self.tail.is_none(), "two half-written frames");
-        self.tail = Some(Box::new(Tail { bytes: bytes.into_boxed_slice(), at: 0 }));
-    }
-
-    /// Appends bytes that a transport has encoded.
-    pub(super) fn extend_tail(&mut self, bytes: &[u8]) {
-        if !bytes.is_empty() {
-            self.tail = Some(Box::new(Tail { bytes: [self.tail(), bytes].concat().into(), at: 0 }));
-        }
-    }
-
     pub(super) fn partial(&self) -> Option<PartialId> {
         self.rare.as_ref().and_then(|rare| rare.partial)
     }
@@ -287,8 +254,8 @@ impl<S> Connections<S> {
     }
 
     /// The unsent rest of a half-written frame; empty if there is none.
-    pub(super) fn tail(&self, slot: u32) -> &[u8] {
-        self.table.at(slot).map_or(&[], Connection::tail)
+    pub(super) fn tail(&self, slot: u32) -> &Tail {
+        self.table.at(slot).map_or(Tail::EMPTY, |connection| &connection.tail)
     }
 
     pub(super) fn partial(&self, slot: u32) -> Option<PartialId> {

@@ -60,8 +60,8 @@ impl<K: Kernel> Loop<K> {
                 awaits_read_edge: reads && !readable,
                 has_unread: reads && readable,
                 stalled,
-                has_output: !connection.tail().is_empty() || self.shard.wants_to_send(id),
-                unsent_bytes: connection.tail().len(),
+                has_output: !connection.tail.is_empty() || self.shard.wants_to_send(id),
+                unsent_bytes: connection.tail.len(),
                 send_retry: connection.retry_at(),
                 has_deadline: self.timers.is_set(slot),
             })

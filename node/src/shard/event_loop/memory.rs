@@ -96,6 +96,7 @@ impl<K: Kernel> Loop<K> {
         // These buffers only have a meaning within a turn.
         self.sends = Vec::new();
         self.staged_bytes = Vec::new();
+        self.staged_splices = Vec::new();
         self.staged_frames = Vec::new();
         self.shard.release_memory();
         self.peaks.items = left;

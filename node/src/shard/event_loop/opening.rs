@@ -28,7 +28,7 @@ impl<K: Kernel> Loop<K> {
                 None => Ok(Step::Partial(end + 1)),
                 // An HTTP proxy names the client in its request instead.
                 Some(Kind::Http | Kind::Tls) => Ok(Step::Frame(None, 0)),
-                Some(Kind::Frames | Kind::Mqtt) => proxy_header(first),
+                Some(Kind::Frames) => proxy_header(first),
             };
             match step {
                 Ok(Step::Partial(needed)) => return ControlFlow::Break(Received { used: 0, needed }),
@@ -57,14 +57,15 @@ impl<K: Kernel> Loop<K> {
             _ if self.shard.closing(self.connections.id(slot)).is_some() => {}
             // The bytes so far do not tell the protocol.
             None => return ControlFlow::Break(Received { used: header, needed: end - header + 1 }),
-            Some(Kind::Frames) if requires_tls => self.refuse(slot, CloseCode::TlsRequired, now),
-            Some(Kind::Frames) => {}
-            Some(Kind::Mqtt) if requires_tls => {
-                // The session is opened first, so that the refusal is in a form that an MQTT client
-                // understands.
-                self.connections.set_transport(slot, Transport::new(Kind::Mqtt, &self.transports));
-                self.shard.open_mqtt(self.connections.id(slot), &self.scratch[header..end]);
-                self.refuse(slot, CloseCode::TlsRequired, now);
+            Some(Kind::Frames) => {
+                // The protocol is chosen first, so that a refusal is in a form that the client understands.
+                if self.shard.recognise_protocol(self.connections.id(slot), &self.scratch[header..end]) {
+                    let transport = Transport::new(Kind::Frames, &self.transports);
+                    self.connections.set_transport(slot, transport.requiring_tls(requires_tls));
+                }
+                if requires_tls {
+                    self.refuse(slot, CloseCode::TlsRequired, now);
+                }
             }
             Some(kind) => self
                 .connections

@@ -20,7 +20,6 @@ use multibeam_proto::Time;
 use multibeam_proto::identity::ClientAddress;
 use multibeam_proto::shard::Received;
 use multibeam_proto::stats::Stat;
-use multibeam_wire::mqtt;
 use std::ops::{ControlFlow, Range};
 use tracing::debug;
 
@@ -259,12 +258,9 @@ impl<K: Kernel> Loop<K> {
             }
             let id = self.connections.id(slot);
             let input = &self.scratch[..end];
-            // Inside TLS or WebSocket, only the first decoded byte shows that the client speaks MQTT.
-            if has_transport
-                && input.first().copied().is_some_and(mqtt::is_first_byte)
-                && self.shard.awaits_hello(id)
-            {
-                self.shard.open_mqtt(id, input);
+            // Inside TLS or WebSocket, only the first decoded bytes show the protocol.
+            if has_transport && self.shard.awaits_hello(id) {
+                self.shard.recognise_protocol(id, input);
             }
             self.shard.received(id, input, now)
         };

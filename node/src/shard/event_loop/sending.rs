@@ -5,12 +5,14 @@
 //! half-written frame is kept, as the *tail* of the connection.
 
 use super::connections::Flags;
+use super::tail::Part;
 use super::{Loop, StagedSend};
 use crate::config::LoopLimits;
 use crate::shard::kernel::{Errno, Kernel, SEND_BATCH_MAX, Send};
 use multibeam_proto::Time;
 use multibeam_proto::collections::Scheduler;
 use multibeam_proto::mutations::{self, Mutation};
+use multibeam_proto::shard::{Shard, Splice, Staging};
 use multibeam_proto::stats::Stat;
 use smallvec::SmallVec;
 use std::io::IoSlice;
@@ -146,9 +148,10 @@ impl<K: Kernel> Loop<K> {
         self.stage_one(slot, queued, now);
         let work = self.shard.turn_work() - work_before;
         let send = self.sends.get(sends_before);
-        let bytes = send.map_or(0, |send| send.bytes.len() + send.range.map_or(0, |range| range.bytes));
+        let bytes = send.map_or(0, |send| send.len);
         let excess = (work as usize).saturating_sub(bytes) * BYTES_PER_WORK;
-        self.staging_work_bytes += excess;
+        // The kernel takes as long for a splice as for staged bytes.
+        self.staging_work_bytes += excess + send.map_or(0, StagedSend::spliced_bytes);
         bytes + excess
     }
 
@@ -168,7 +171,7 @@ impl<K: Kernel> Loop<K> {
         if !connection.flags.has(Flags::WRITABLE) {
             return;
         }
-        let tail = connection.tail().len();
+        let tail = connection.tail.len();
         let flags = connection.flags;
         // For a client that has timed out before its protocol was known, `mute_if_silent` sets a transport
         // that drops the BYE.
@@ -177,26 +180,34 @@ impl<K: Kernel> Loop<K> {
         }
         let bytes_start = self.staged_bytes.len();
         let frames_start = self.staged_frames.len();
+        let splices_start = self.staged_splices.len();
         let mut range = None;
+        let mut len = 0;
         if tail < self.limits.send_bytes {
             let id = self.connections.id(slot);
             let is_long = flags.has(Flags::KEEPS_UP) && self.shard.needs(id).can_restage;
             let factor = if is_long { LARGE_SEND_FACTOR } else { 1 };
             let bytes_max = factor * self.limits.send_bytes - tail;
-            // A send has two buffers: the tail and copied frames, or copied frames and a range of a topic
-            // log.
-            let direct = tail == 0;
-            let out = &mut self.staged_bytes;
-            let staged = &mut self.staged_frames;
-            range = self.shard.stage(id, bytes_max, direct, out, staged, now).range;
+            let staging = Staging {
+                bytes: &mut self.staged_bytes,
+                splices: &mut self.staged_splices,
+                bytes_max,
+                splice_bytes: bytes_max,
+                // Most sends have two buffers: the tail and copied frames, or copied frames and a range.
+                takes_range: tail == 0,
+            };
+            let output = self.shard.stage(id, staging, &mut self.staged_frames, now);
+            range = output.range;
+            len = output.bytes + range.map_or(0, |range| range.bytes);
             if let Some(short) = range.take_if(|range| range.bytes <= COPIED_BYTES_MAX) {
                 self.staged_bytes.extend_from_slice(self.shard.range_bytes(&short));
             }
         }
-        if tail > 0 || range.is_some() || self.staged_bytes.len() > bytes_start {
+        if tail + len > 0 {
             let bytes = bytes_start..self.staged_bytes.len();
+            let splices = splices_start..self.staged_splices.len();
             let frames = frames_start..self.staged_frames.len();
-            self.sends.push(StagedSend { slot, bytes, range, frames });
+            self.sends.push(StagedSend { slot, bytes, splices, len, range, frames });
         }
     }
 
@@ -210,12 +221,13 @@ impl<K: Kernel> Loop<K> {
                     unreachable!("staged for a closed slot")
                 };
                 let tail = self.connections.tail(send.slot);
-                let fresh = &self.staged_bytes[send.bytes.clone()];
-                let range = send.range.as_ref().map(|range| self.shard.range_bytes(range));
-                debug_assert!(tail.is_empty() || range.is_none());
-                let bufs = match range {
-                    Some(range) => [IoSlice::new(fresh), IoSlice::new(range)],
-                    None => [IoSlice::new(tail), IoSlice::new(fresh)],
+                let bufs = if tail.is_empty() && send.splices.is_empty() {
+                    let range = send.range.as_ref().map_or(&[][..], |range| self.shard.range_bytes(range));
+                    SmallVec::from([&self.staged_bytes[send.bytes.clone()], range].map(IoSlice::new))
+                } else {
+                    let parts = send.parts(&self.staged_bytes, &self.staged_splices, &self.shard);
+                    let slices = tail.slices().into_iter().chain(parts.map(Part::bytes));
+                    slices.filter(|slice| !slice.is_empty()).map(IoSlice::new).collect()
                 };
                 let token = self.connections.token(send.slot);
                 entries.push(Send { token, sock, bufs, done: None });
@@ -242,6 +254,7 @@ impl<K: Kernel> Loop<K> {
         // The last send of a turn may pass the limit, which would double the buffer for good.
         self.staged_bytes
             .shrink_to(self.limits.stage_bytes + (LARGE_SEND_FACTOR + 1) * self.limits.send_bytes);
+        self.staged_splices.clear();
         self.staged_frames.clear();
     }
 
@@ -252,8 +265,7 @@ impl<K: Kernel> Loop<K> {
         let has_transport = connection.flags.has(Flags::TRANSPORT);
         match done {
             Ok(count) => {
-                let range = send.range.map_or(0, |range| range.bytes);
-                let total = connection.tail().len() + send.bytes.len() + range;
+                let total = connection.tail.len() + send.len;
                 assert!((1..=total).contains(&count), "the kernel sent {count} of {total} bytes");
                 connection.flags.clear(Flags::KEEPS_UP);
                 if count == total && total >= self.limits.send_bytes {
@@ -319,27 +331,45 @@ impl<K: Kernel> Loop<K> {
     fn advance(&mut self, send: &StagedSend, count: usize, now: Time) {
         let id = self.connections.id(send.slot);
         let Some(connection) = self.connections.at_mut(send.slot) else { return };
-        let of_tail = count.min(connection.tail().len());
-        connection.tail_taken(of_tail);
+        let taken = connection.tail.advance(count);
         // The socket has accepted nothing of the staged output, which will be staged again.
-        if !connection.tail().is_empty() {
+        if !connection.tail.is_empty() {
             return;
         }
-        let taken = count - of_tail;
         let end = self.shard.commit(id, taken, &self.staged_frames[send.frames.clone()], now);
-        // The frame that was cut counts as sent, so its rest is copied before the staged bytes are reused. It
-        // may lie in the copied frames, in the range of the topic log, or in both.
+        // The frame that was cut counts as sent, so its rest is copied before the staged bytes are reused.
         if end > taken {
-            let fresh = &self.staged_bytes[send.bytes.clone()];
-            let range = send.range.as_ref().map_or(&[][..], |range| self.shard.range_bytes(range));
-            let mut owed = Vec::with_capacity(end - taken);
-            owed.extend_from_slice(fresh.get(taken..end.min(fresh.len())).unwrap_or_default());
-            let from = taken.saturating_sub(fresh.len());
-            let to = end.saturating_sub(fresh.len());
-            owed.extend_from_slice(&range[from..to]);
-            if let Some(connection) = self.connections.at_mut(send.slot) {
-                connection.keep_tail(owed);
+            let parts = send.parts(&self.staged_bytes, &self.staged_splices, &self.shard);
+            let mut at = 0;
+            for bytes in parts.map(Part::bytes) {
+                let within = |index: usize| index.saturating_sub(at).min(bytes.len());
+                connection.tail.extend(&bytes[within(taken)..within(end)]);
+                at += bytes.len();
             }
         }
+    }
+}
+
+impl StagedSend {
+    fn spliced_bytes(&self) -> usize {
+        self.len - self.bytes.len() - self.range.map_or(0, |range| range.bytes)
+    }
+
+    /// Its output in the order in which it is sent, given the buffers of the turn. Some parts may be empty.
+    pub(super) fn parts<'a>(
+        &self,
+        bytes: &'a [u8],
+        splices: &'a [Splice],
+        shard: &'a Shard,
+    ) -> impl Iterator<Item = Part<'a>> + use<'a> {
+        let splices = &splices[self.splices.clone()];
+        let mut start = self.bytes.start;
+        let last = &bytes[splices.last().map_or(start, |splice| splice.at)..self.bytes.end];
+        let range = self.range.as_ref().map_or(&[][..], |range| shard.range_bytes(range));
+        let up_to_last = splices.iter().flat_map(move |splice| {
+            let before = &bytes[std::mem::replace(&mut start, splice.at)..splice.at];
+            [Part::Bytes(before), Part::Spliced(splice)]
+        });
+        up_to_last.chain([last, range].map(Part::Bytes))
     }
 }

@@ -48,7 +48,7 @@ impl<K: Kernel> Loop<K> {
     pub(super) fn measure_buffers(&mut self, slot: u32, now: Time) {
         let Some(sock) = self.connections.sock(slot) else { return };
         let bytes = self.kernel.buffered_bytes(sock)
-            + self.connections.tail(slot).len()
+            + self.connections.tail(slot).charged_bytes()
             + self.shard.held_bytes(slot);
         let is_charged = bytes >= CHARGED_BYTES_MIN;
         let charged_kib =

@@ -7,7 +7,7 @@ use super::connections::Flags;
 use super::{Loop, StagedSend};
 use crate::shard::kernel::Kernel;
 use multibeam_proto::Time;
-use multibeam_proto::shard::{Boundary, CloseFrame, StreamRules};
+use multibeam_proto::shard::{Boundary, CloseFrame, Staging, StreamRules};
 use multibeam_proto::stats::Stat;
 use multibeam_token::CertificateChain;
 use multibeam_transport::tls::ClientCertificate;
@@ -19,6 +19,10 @@ use std::ops::Range;
 
 /// Bytes that are staged for a connection at once: one TLS record, with the header of a WebSocket frame.
 const STAGED_BYTES_MAX: usize = 16 * 1024 - 4;
+
+/// A splice is this many times as long as the sends of plain connections, because it is not copied even if
+/// the socket refuses it.
+const SPLICE_FACTOR: usize = 2;
 
 /// Bytes that are read from a connection in a turn: one full TLS record. If they are a thousand tiny records,
 /// decoding takes about a third of a millisecond, which is a connection's share of a turn.
@@ -42,7 +46,7 @@ impl<K: Kernel> Loop<K> {
         let mut output = Output { bytes: answers, scratch };
         let mut decoded = transport.decode(&mut self.scratch[input], &self.transports, &mut output);
         if let Some(connection) = self.connections.at_mut(slot) {
-            connection.extend_tail(answers);
+            connection.tail.extend(answers);
             if decoded.handshake.is_some() {
                 connection.flags.clear(Flags::HANDSHAKING);
             }
@@ -110,30 +114,40 @@ impl<K: Kernel> Loop<K> {
         let start = self.staged_bytes.len();
         let id = self.connections.id(slot);
         let bytes_max = self.limits.send_bytes.min(STAGED_BYTES_MAX).saturating_sub(tail);
+        let splices_start = self.staged_splices.len();
         let mut uncopied = None;
+        let mut uncopied_bytes = 0;
+        // A tail can refer to only one splice.
         if bytes_max > 0
+            && self.connections.tail(slot).splice().is_none()
             && self.shard.wants_to_send(id)
             && let Some(transport) = self.connections.transport(slot)
         {
             let TransportBuffers { frames, scratch, .. } = &mut self.buffers;
             frames.clear();
             let first = self.staged_frames.len();
-            let allows_range = true;
-            let staged = self.shard.stage(id, bytes_max, allows_range, frames, &mut self.staged_frames, now);
-            let range = staged.range;
-            let stored = range.as_ref().map_or(&[][..], |range| self.shard.range_bytes(range));
-            let bytes = frames.len() + stored.len();
+            let staging = Staging {
+                bytes: frames,
+                splices: &mut self.staged_splices,
+                bytes_max,
+                splice_bytes: if transport.is_plain() { SPLICE_FACTOR * self.limits.send_bytes } else { 0 },
+                takes_range: true,
+            };
+            let staged = self.shard.stage(id, staging, &mut self.staged_frames, now);
+            let stored = staged.range.as_ref().map_or(&[][..], |range| self.shard.range_bytes(range));
+            let bytes = staged.bytes + stored.len();
+            let ends_message = staged.boundary != Boundary::WithinMessage;
             let mut output = Output { bytes: &mut self.staged_bytes, scratch };
             if bytes > 0 {
-                // If the transport only puts a header before the frames, the range is sent without a copy. A
-                // send has two buffers, so that is not possible while a tail takes one.
-                if range.is_some() && tail == 0 && transport.encode_start(frames, stored.len(), output.bytes)
-                {
-                    uncopied = range;
-                } else if staged.boundary == Boundary::Any {
-                    transport.encode([frames, stored], &mut output);
+                if transport.is_plain() {
+                    transport.encode_header(bytes, ends_message, output.bytes);
+                    let frames_at = output.bytes.len();
+                    self.staged_splices[splices_start..].iter_mut().for_each(|splice| splice.at += frames_at);
+                    output.bytes.extend_from_slice(frames);
+                    uncopied = staged.range;
+                    uncopied_bytes = bytes - frames.len();
                 } else {
-                    transport.encode_fragment(frames, staged.boundary == Boundary::EndOfMessage, &mut output);
+                    transport.encode([frames, stored], ends_message, &mut output);
                 }
                 self.shard.commit(id, bytes, &self.staged_frames[first..], now);
             }
@@ -146,10 +160,13 @@ impl<K: Kernel> Loop<K> {
                 }
             }
         }
-        if tail > 0 || self.staged_bytes.len() > start {
+        let len = self.staged_bytes.len() - start + uncopied_bytes;
+        if tail + len > 0 {
             self.sends.push(StagedSend {
                 slot,
                 bytes: start..self.staged_bytes.len(),
+                splices: splices_start..self.staged_splices.len(),
+                len,
                 range: uncopied,
                 // The frames are already committed.
                 frames: 0..0,
@@ -165,14 +182,15 @@ impl<K: Kernel> Loop<K> {
     pub(super) fn advance_encoded(&mut self, send: &StagedSend, count: usize) {
         let Some(connection) = self.connections.at_mut(send.slot) else { return };
         debug_assert!(connection.flags.has(Flags::TRANSPORT));
-        let of_tail = count.min(connection.tail().len());
-        connection.tail_taken(of_tail);
-        let encoded = &self.staged_bytes[send.bytes.clone()];
-        let taken = count - of_tail;
-        let range = send.range.as_ref().map_or(&[][..], |range| self.shard.range_bytes(range));
-        connection.extend_tail(encoded.get(taken..).unwrap_or_default());
-        connection.extend_tail(&range[taken.saturating_sub(encoded.len())..]);
-        if connection.tail().is_empty()
+        let mut taken = connection.tail.advance(count);
+        if taken < send.len {
+            for part in send.parts(&self.staged_bytes, &self.staged_splices, &self.shard) {
+                let skipped = taken.min(part.bytes().len());
+                connection.tail.extend_with(part, skipped);
+                taken -= skipped;
+            }
+        }
+        if connection.tail.is_empty()
             && let Some(transport) = self.connections.transport(send.slot)
         {
             transport.handle_flushed();

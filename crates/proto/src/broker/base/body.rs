@@ -142,6 +142,10 @@ impl UnsentBody {
         &self.body
     }
 
+    pub(crate) const fn written(&self) -> usize {
+        self.written
+    }
+
     /// The bytes that are not written yet.
     pub(crate) fn rest(&self) -> &[u8] {
         &self.body[self.written..]

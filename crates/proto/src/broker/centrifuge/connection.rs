@@ -4,10 +4,9 @@ use super::channels::Channels;
 use super::input::LargeCommand;
 use super::replies::Replies;
 use super::tasks::{Task, Tasks};
-use crate::broker::base::body::UnsentBody;
 use crate::broker::base::numbers::RequestNumber;
-use crate::broker::clients::{ClientView, Phase};
-use crate::broker::interface::socket::SocketState;
+use crate::broker::clients::ClientView;
+use crate::broker::driver::protocol::ConnectionState;
 use crate::time::Time;
 use multibeam_wire::SubscriptionId;
 use std::collections::VecDeque;
@@ -64,19 +63,9 @@ pub(super) struct Rare {
     pub(super) publishes: VecDeque<(RequestNumber, u32)>,
     /// The command that is arriving in pieces.
     pub(super) large: Option<LargeCommand>,
-    /// The rest of a record that is written in pieces.
-    pub(super) unsent: Option<UnsentBody>,
-    /// Set while the node drains.
-    pub(super) leaving: Option<Leaving>,
-}
-
-/// When a connection ends because its node drains.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Leaving {
-    At(Time),
-    /// Once its publishes have their replies. No further command is read meanwhile. These SDKs can't retry a
-    /// publish safely, so a routine restart must not leave the outcome of one unknown.
-    AfterPublishes,
+    /// The node drains, and the connection ends once its publishes have their replies. No further command is
+    /// read meanwhile.
+    pub(super) is_leaving: bool,
 }
 
 /// The client has been silent for too long.
@@ -117,18 +106,9 @@ impl Connection {
         self.rare().tasks.put(subscription, task.into());
     }
 
-    pub(super) fn leaves_at(&self) -> Option<Time> {
-        match self.rare.as_ref()?.leaving? {
-            Leaving::At(at) => Some(at),
-            Leaving::AfterPublishes => None,
-        }
-    }
-
     /// Whether a connection of a draining node is to be closed now.
     pub(super) fn is_ready_to_leave(&self) -> bool {
-        self.rare
-            .as_ref()
-            .is_some_and(|rare| rare.leaving == Some(Leaving::AfterPublishes) && rare.publishes.is_empty())
+        self.rare.as_ref().is_some_and(|rare| rare.is_leaving && rare.publishes.is_empty())
     }
 
     /// Begins the next interval with a ping. A client that sends but does not read counts as silent too.
@@ -158,22 +138,8 @@ impl Connection {
         (before as usize, bytes)
     }
 
-    /// When the present step is overdue, or a ping is due.
-    pub(super) fn own_deadline(&self, client: ClientView<'_>) -> Time {
-        match client.phase() {
-            Phase::Connecting => self.timer + client.handshake_timeout().0,
-            // The client has left, and the event loop gets this long to send the rest of the output.
-            Phase::Ending => self.timer + client.config().ack_timeout,
-            Phase::Open | Phase::Closing(_) => self.timer,
-        }
-    }
-
     fn has_replies(&self) -> bool {
         self.rare.as_ref().is_some_and(|rare| !rare.replies.is_empty())
-    }
-
-    pub(super) fn is_within_record(&self) -> bool {
-        self.rare.as_ref().is_some_and(|rare| rare.unsent.is_some())
     }
 
     pub(super) fn invariants(&self) {
@@ -188,7 +154,7 @@ impl Connection {
 impl Rare {
     /// Whether further commands have to wait in the input.
     pub(super) fn pauses_input(&self) -> bool {
-        self.replies.is_full() || self.leaving == Some(Leaving::AfterPublishes)
+        self.replies.is_full() || self.is_leaving
     }
 
     fn is_empty(&self) -> bool {
@@ -196,54 +162,45 @@ impl Rare {
             && self.replies.is_empty()
             && self.publishes.is_empty()
             && self.large.is_none()
-            && self.unsent.is_none()
-            && self.leaving.is_none()
+            && !self.is_leaving
     }
 
-    /// The broker charges for the bodies in `large` and `unsent`.
+    /// The broker charges for the body in `large`.
     fn bytes(&self) -> usize {
         let publishes = self.publishes.capacity() * size_of::<(RequestNumber, u32)>();
         size_of::<Self>() + self.tasks.bytes() + self.replies.bytes() + publishes
     }
 }
 
-impl SocketState for Connection {
+impl ConnectionState for Connection {
+    fn phase_began_at(&self) -> Time {
+        self.timer
+    }
+
+    fn begin_phase(&mut self, now: Time) {
+        self.timer = now;
+    }
+
     #[inline]
-    fn wants_to_send(&self, client: ClientView<'_>) -> bool {
-        match client.phase() {
-            Phase::Connecting | Phase::Ending => false,
-            Phase::Open => {
-                client.first_pending().is_some() || self.has_control_output(client) || self.is_within_record()
-            }
-            Phase::Closing(_) if self.step == Step::Refused => self.has_replies() || self.is_within_record(),
-            Phase::Closing(_) => !self.is_ended(),
-        }
+    fn deadline(&self, _client: ClientView<'_>) -> Option<Time> {
+        Time::earliest(self.rare.as_ref().and_then(|rare| rare.tasks.next_deadline()), Some(self.timer))
+    }
+
+    fn deadline_while_closing(&self) -> Option<Time> {
+        (self.step == Step::Refused).then_some(self.timer)
+    }
+
+    fn restart_silence(&mut self, _now: Time) {
+        self.has_input = true;
     }
 
     #[inline]
     fn has_control_output(&self, client: ClientView<'_>) -> bool {
-        client.phase() != Phase::Open
-            || self.is_ping_owed
-            || self.has_replies()
-            || client.has_answers()
-            || client.is_redirect_owed()
+        self.is_ping_owed || self.has_replies() || client.has_answers()
     }
 
-    #[inline]
-    fn next_deadline(&self, client: ClientView<'_>) -> Option<Time> {
-        let own = self.own_deadline(client);
-        match client.phase() {
-            Phase::Connecting | Phase::Ending => Some(own),
-            // Otherwise the event loop has a linger deadline.
-            Phase::Closing(_) => (self.step == Step::Refused).then_some(own),
-            Phase::Open => {
-                let of_rare = self.rare.as_ref().and_then(|rare| {
-                    let of_commands = Time::earliest(rare.tasks.next_deadline(), client.request_deadline());
-                    Time::earliest(of_commands, self.leaves_at())
-                });
-                Time::earliest(Time::earliest(of_rare, client.token_deadline()), Some(own))
-            }
-        }
+    fn has_last_output(&self) -> bool {
+        if self.step == Step::Refused { self.has_replies() } else { !self.is_ended() }
     }
 
     fn is_ended(&self) -> bool {

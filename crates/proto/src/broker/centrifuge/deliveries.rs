@@ -2,13 +2,13 @@
 //! subscriptions to their tasks.
 
 use super::connection::Connection;
-use super::output::FrameBuilder;
 use super::presence::count_in;
 use super::queries::{Query, Reading};
 use super::tasks::Task;
-use crate::broker::base::body::UnsentBody;
 use crate::broker::base::work;
-use crate::broker::interface::encoded::{EncodedMessages, is_long};
+use crate::broker::driver::encoded::{EncodedMessages, is_long};
+use crate::broker::driver::long_body::LongBody;
+use crate::broker::driver::writer::Writer;
 use crate::broker::subscription::delivery::{Blocked, Offered, Sink};
 use crate::broker::subscription::lookahead::Gap;
 use crate::broker::subscription::outgoing::{CursorView, Outgoing};
@@ -21,7 +21,7 @@ use std::sync::Arc;
 pub(super) struct Deliveries<'a, 'b> {
     pub(super) connection: &'a mut Connection,
     pub(super) encoded: &'a mut EncodedMessages<Vec<u8>>,
-    pub(super) frame: &'a mut FrameBuilder<'b>,
+    pub(super) out: &'a mut Writer<'b>,
     pub(super) next_action: NextAction,
 }
 
@@ -128,11 +128,11 @@ impl Deliveries<'_, '_> {
         let log = message.log();
         let is_long = is_long(log, message.index());
         let large = if is_long { log.large_body(message.index()) } else { None };
-        if large.is_some() && !self.frame.is_empty() {
+        if large.is_some() && !self.out.is_empty() {
             self.next_action = NextAction::EndFrame;
             return Err(Blocked);
         }
-        let out = &mut *self.frame.out;
+        let out = &mut *self.out.bytes;
         let mut encode = |out: &mut Vec<u8>| {
             encode_publication(message, gap, !is_long, out);
             from.turn_mut().work += work::MESSAGE;
@@ -146,7 +146,7 @@ impl Deliveries<'_, '_> {
             }));
         }
         match large {
-            Some(body) => self.connection.rare().unsent = Some(UnsentBody::new(Arc::clone(body))),
+            Some(body) => self.out.append_long(LongBody::new(Arc::clone(body))),
             None if is_long => out.extend_from_slice(message.decode().1.body),
             None => {}
         }

@@ -7,8 +7,8 @@ use super::Centrifuge;
 use super::codes::final_error;
 use crate::broker::base::work;
 use crate::broker::clients::Phase;
+use crate::broker::driver::protocol::Received;
 use crate::broker::interface::Halted;
-use crate::broker::interface::socket::Received;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_wire::centrifuge::{

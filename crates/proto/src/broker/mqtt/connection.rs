@@ -6,12 +6,11 @@ use super::session::{Place, Session, number_of};
 use super::shared::HOLD_BYTES;
 use super::store::Request;
 use crate::broker::base::SubIndex;
-use crate::broker::base::body::UnsentBody;
 use crate::broker::base::config::ShardConfig;
 use crate::broker::base::numbers::RequestNumber;
-use crate::broker::clients::{ClientView, Phase};
-use crate::broker::interface::socket::SocketState;
-use crate::broker::interface::socket::UNREAD_GRACE;
+use crate::broker::clients::ClientView;
+use crate::broker::driver::protocol::UNREAD_GRACE;
+use crate::broker::driver::protocol::{ConnectionState, Redirects};
 use crate::broker::interface::{Ordered, PublishOrder, Retry};
 use crate::broker::services::groups::Restart;
 use crate::class::ClassSet;
@@ -74,16 +73,12 @@ pub(crate) struct Connection {
 pub(super) struct Extras {
     /// The native topics of the aliases from 1 on.
     pub(super) aliases: Vec<SmolStr>,
-    /// When the connection is closed because the node drains or is cut off.
-    pub(super) leaves_at: Option<Time>,
     /// When to check whether subscriptions can get their retained messages again.
     pub(super) replay_at: Option<Time>,
     /// When it gets the counters under `$SYS/broker` next.
     pub(super) counters_at: Option<Time>,
     /// The publishes at QoS 1 and 2 that have no result yet.
     pub(super) order: Option<PublishOrder>,
-    /// The rest of the payload of a large message. Nothing else can be sent before it.
-    pub(super) unsent: Option<UnsentBody>,
     /// The ends of the uncertain ranges that it was told of. A repeated SUBSCRIBE may resume within one.
     pub(super) ranges: BTreeMap<Place, Position>,
 }
@@ -177,11 +172,9 @@ pub(super) enum SetupStep {
 impl Extras {
     const fn is_empty(&self) -> bool {
         self.aliases.is_empty()
-            && self.leaves_at.is_none()
             && self.replay_at.is_none()
             && self.counters_at.is_none()
             && self.order.is_none()
-            && self.unsent.is_none()
     }
 
     fn bytes(&self) -> usize {
@@ -292,11 +285,6 @@ impl Connection {
         extras.replay_at = Time::earliest(extras.replay_at, Some(at));
     }
 
-    #[inline]
-    pub(super) fn unsent(&self) -> Option<&UnsentBody> {
-        self.extras.as_ref()?.unsent.as_ref()
-    }
-
     pub(super) fn send_counters_at(&mut self, at: Time) {
         self.extras.get_or_insert_default().counters_at = Some(at);
     }
@@ -312,35 +300,18 @@ impl Connection {
         self.received_at = self.received_at + (now + UNREAD_GRACE).since(self.silent_at());
     }
 
-    /// The times at which the connection is closed unless something happens, each with its close code.
-    pub(super) fn deadlines(&self, client: ClientView<'_>) -> [Option<(Time, CloseCode)>; 4] {
-        let only = |(timeout, code)| [Some((self.received_at + timeout, code)), None, None, None];
-        match client.phase() {
-            Phase::Connecting => only(client.handshake_timeout()),
-            Phase::Ending => only((client.config().ack_timeout, CloseCode::AckTimeout)),
-            // The event loop has a linger deadline.
-            Phase::Closing(_) => [None; 4],
-            Phase::Open => {
-                let silence = (self.terms.keep_alive_s > 0).then(|| self.silent_at());
-                let setup = self.setup.as_ref().map(|setup| setup.deadline);
-                let departure = self.extras.as_ref().and_then(|extras| extras.leaves_at);
-                // MQTT sets no time for an acknowledgement. Only a member of a group has one, because the
-                // other members wait for it.
-                let acknowledgement = client.ack_deadline().filter(|_| client.is_in_group());
-                [
-                    silence.map(|at| (at, CloseCode::HeartbeatTimeout)),
-                    setup.map(|at| (at, CloseCode::RequestFailed)),
-                    departure.map(|at| (at, CloseCode::Excluded)),
-                    acknowledgement.map(|at| (at, CloseCode::AckTimeout)),
-                ]
-            }
-        }
-    }
-
-    /// Whether it is worth offering messages. None may overtake the CONNACK or SUBACK of its subscription,
-    /// and the cursors that are blocked would only be refused again.
-    pub(super) fn may_deliver(&self, client: ClientView<'_>) -> bool {
-        client.last_pending() != self.blocked_to && self.setup.is_none() && !self.replies.has_barrier()
+    /// The times at which an open connection is closed unless something happens, each with its close code.
+    pub(super) fn deadlines(&self, client: ClientView<'_>) -> [Option<(Time, CloseCode)>; 3] {
+        let silence = (self.terms.keep_alive_s > 0).then(|| self.silent_at());
+        let setup = self.setup.as_ref().map(|setup| setup.deadline);
+        // MQTT sets no time for an acknowledgement. Only a member of a group has one, because the other
+        // members wait for it.
+        let acknowledgement = client.ack_deadline().filter(|_| client.is_in_group());
+        [
+            silence.map(|at| (at, CloseCode::HeartbeatTimeout)),
+            setup.map(|at| (at, CloseCode::RequestFailed)),
+            acknowledgement.map(|at| (at, CloseCode::AckTimeout)),
+        ]
     }
 
     /// Whether the condition of `wait` holds.
@@ -437,49 +408,54 @@ impl Connection {
     }
 }
 
-impl SocketState for Connection {
-    /// Whether the connection has anything to write: control packets, the rest of a large message, or
-    /// messages.
-    fn wants_to_send(&self, client: ClientView<'_>) -> bool {
-        let has_deliveries = || self.may_deliver(client) && client.first_pending().is_some();
-        self.has_control_output(client)
-            || (client.phase() == Phase::Open && (self.unsent().is_some() || has_deliveries()))
+impl ConnectionState for Connection {
+    /// Its client can't be told when to return, so the closes are spread over time.
+    const REDIRECTS: Redirects = Redirects::Close { waits_on_isolated_node: true };
+
+    fn phase_began_at(&self) -> Time {
+        self.received_at
     }
 
-    /// Whether a packet other than a PUBLISH can be written: a reply, a PUBREL, or the packet that ends the
-    /// connection.
-    fn has_control_output(&self, client: ClientView<'_>) -> bool {
-        let saved = self.ownership.saved();
-        match client.phase() {
-            Phase::Connecting | Phase::Ending => false,
-            Phase::Open => {
-                // The PUBREL of a resumed session must not overtake the CONNACK.
-                self.replies.has_ready(saved)
-                    || (self.is_acknowledged && self.session.in_flight.has_release(saved))
-            }
-            Phase::Closing(_) => !self.is_ended,
-        }
+    fn begin_phase(&mut self, now: Time) {
+        self.received_at = now;
     }
 
-    /// When the connection next needs its timer, for one of its [deadlines](Connection::deadlines), or while
-    /// it is open for its token, a publish, a save, the counters or a replay of retained messages.
-    fn next_deadline(&self, client: ClientView<'_>) -> Option<Time> {
-        // This runs several times for each message, and `flatten` with `min` compiles to much more code.
-        let own = self
-            .deadlines(client)
-            .map(|deadline| deadline.map(|(at, _)| at))
-            .into_iter()
-            .fold(None, Time::earliest);
-        let others = [
-            client.token_deadline(),
-            client.request_deadline(),
+    /// The first of its [deadlines](Connection::deadlines), or the time for a save, the counters or a replay
+    /// of retained messages.
+    fn deadline(&self, client: ClientView<'_>) -> Option<Time> {
+        let [silence, setup, acknowledgement] =
+            self.deadlines(client).map(|deadline| deadline.map(|(at, _)| at));
+        let times = [
+            silence,
+            setup,
+            acknowledgement,
             self.ownership.save_due_at(),
             self.extras.as_ref().and_then(|extras| extras.counters_at),
             // The end of a setup is followed by a check anyway.
             self.extras.as_ref().and_then(|extras| extras.replay_at).filter(|_| self.setup.is_none()),
         ];
-        let others = others.into_iter().fold(None, Time::earliest).filter(|_| client.phase() == Phase::Open);
-        Time::earliest(own, others)
+        // This runs several times for each message, and `flatten` with `min` compiles to much more code.
+        times.into_iter().fold(None, Time::earliest)
+    }
+
+    fn restart_silence(&mut self, now: Time) {
+        self.received_at = now;
+    }
+
+    /// Whether a reply or a PUBREL can be written. The PUBREL of a resumed session must not overtake the
+    /// CONNACK.
+    fn has_control_output(&self, _client: ClientView<'_>) -> bool {
+        let saved = self.ownership.saved();
+        self.replies.has_ready(saved) || (self.is_acknowledged && self.session.in_flight.has_release(saved))
+    }
+
+    /// No message may overtake the CONNACK or SUBACK of its subscription, and the cursors that are blocked
+    /// would only be refused again.
+    fn may_deliver(&self, client: ClientView<'_>) -> bool {
+        self.is_acknowledged
+            && client.last_pending() != self.blocked_to
+            && self.setup.is_none()
+            && !self.replies.has_barrier()
     }
 
     fn is_ended(&self) -> bool {

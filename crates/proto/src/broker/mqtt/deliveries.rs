@@ -6,13 +6,13 @@
 //! packet is written when its subscription comes to its message. After a split, that may be in any [`Heir`].
 
 use super::connection::{Connection, Terms};
-use super::output::Limits;
 use super::session::{
     GAP_FILTER, Heir, Packet, Place, Stage, Subscription, can_overlap, is_parent, number_of,
 };
 use super::{Buffers, message};
-use crate::broker::base::body::UnsentBody;
 use crate::broker::base::{SubIndex, Turn, work};
+use crate::broker::driver::long_body::LongBody;
+use crate::broker::driver::writer::Writer;
 use crate::broker::log::frames::IndexEntry;
 use crate::broker::subscription::delivery::{Blocked, Offered, Sink};
 use crate::broker::subscription::lookahead::Gap;
@@ -29,11 +29,10 @@ use std::time::Duration;
 use tracing::debug;
 
 /// See the module's documentation.
-pub(super) struct Deliveries<'a> {
+pub(super) struct Deliveries<'a, 'b> {
     connection: &'a mut Connection,
     buffers: &'a mut Buffers,
-    out: &'a mut Vec<u8>,
-    limits: Limits,
+    out: &'a mut Writer<'b>,
     source: Source,
     /// Some packets in flight have an id, but are not sent yet.
     has_unsent: bool,
@@ -69,7 +68,7 @@ enum Assigned {
     Delivered,
 }
 
-impl Sink for Deliveries<'_> {
+impl Sink for Deliveries<'_, '_> {
     const STEP_WORK: u64 = work::MATCH;
 
     /// Selects the native subscription and partition that the following messages and gaps belong to.
@@ -125,14 +124,11 @@ impl Sink for Deliveries<'_> {
     }
 
     fn has_capacity(&self, turn: &Turn) -> bool {
-        self.out.len() < self.limits.end
-            && turn.work < self.limits.work_max
-            // No packet can begin inside the payload of a large message.
-            && self.connection.unsent().is_none()
+        self.out.has_capacity(turn)
     }
 }
 
-impl OrderedSink for Deliveries<'_> {
+impl OrderedSink for Deliveries<'_, '_> {
     fn is_member(&self, subscription: SubscriptionId) -> bool {
         names::split_shared(&self.subscription(subscription).filter).0.is_some()
     }
@@ -172,12 +168,11 @@ impl OrderedSink for Deliveries<'_> {
     }
 }
 
-impl<'a> Deliveries<'a> {
+impl<'a, 'b> Deliveries<'a, 'b> {
     pub(super) fn new(
         connection: &'a mut Connection,
         buffers: &'a mut Buffers,
-        out: &'a mut Vec<u8>,
-        limits: Limits,
+        out: &'a mut Writer<'b>,
     ) -> Self {
         let has_unsent = connection.session.in_flight.has_unsent();
         let has_shared = has_unsent && connection.session.in_flight.shared().next().is_some();
@@ -185,7 +180,6 @@ impl<'a> Deliveries<'a> {
             connection,
             buffers,
             out,
-            limits,
             source: Source::default(),
             has_unsent,
             has_shared,
@@ -415,7 +409,7 @@ impl<'a> Deliveries<'a> {
         if qos != Qos::AtMostOnce {
             publish.id = self.add_packet(from, gap.from, qos, Some(gap.to))?.id;
         }
-        publish.encode(self.connection.terms.version, self.out);
+        publish.encode(self.connection.terms.version, self.out.bytes);
         if gap.through > gap.to {
             self.connection.extras.get_or_insert_default().ranges.insert(self.source.place, gap.through);
         }
@@ -475,11 +469,10 @@ impl<'a> Deliveries<'a> {
             let version = self.connection.terms.version;
             if let Some(body) = message.log().large_body(message.index()) {
                 // The payload follows in pieces, so that it is never copied as a whole.
-                packet.encode_head(version, self.out);
-                self.connection.extras.get_or_insert_default().unsent =
-                    Some(UnsentBody::new(Arc::clone(body)));
+                packet.encode_head(version, self.out.bytes);
+                self.out.append_long(LongBody::new(Arc::clone(body)));
             } else {
-                packet.encode(version, self.out);
+                packet.encode(version, self.out.bytes);
             }
         }
         Ok(())

@@ -5,7 +5,7 @@ use super::Mqtt;
 use super::input::PACKET_BYTES_MAX;
 use crate::broker::base::config::ShardConfig;
 use crate::broker::base::work;
-use crate::broker::interface::socket::Received;
+use crate::broker::driver::protocol::Received;
 use crate::ids::ConnectionId;
 use crate::time::Time;
 use multibeam_wire::limits::HEADERS_BYTES_MAX;

@@ -28,10 +28,10 @@ pub use staged::Staged;
 use super::session::{Sending, Session};
 use super::{Buffers, Native};
 use crate::broker::base::stats::Stat;
-use crate::broker::base::{ClientSlot, LogSlot, SubIndex, work};
+use crate::broker::base::{ClientSlot, SubIndex, work};
 use crate::broker::clients::Phase;
-use crate::broker::interface::socket::Boundary;
-use crate::broker::log::Logs;
+use crate::broker::driver::output::close_slow_client;
+use crate::broker::driver::writer::{FrameRange, Output, Staging};
 use crate::broker::log::frames::StoredFrame;
 use crate::broker::log::topic_log::TopicLog;
 use crate::broker::subscription::lookahead::{self, Lookahead, Next};
@@ -40,36 +40,9 @@ use crate::ids::ConnectionId;
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::limits::PAYLOAD_BYTES_MAX;
-use multibeam_wire::{CloseCode, Gap, Payload, Progress, Seq, flow};
+use multibeam_wire::{Gap, Payload, Progress, Seq, flow};
 use staged::{Effect, Framing, OutputBuilder};
 use std::collections::BTreeMap;
-
-/// Result of [`crate::shard::Shard::stage`].
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Output {
-    /// Bytes appended to the caller's buffer.
-    pub bytes: usize,
-    /// Frames of a topic log that follow them, not copied.
-    pub range: Option<FrameRange>,
-    pub boundary: Boundary,
-}
-
-/// A range of frames in a topic log. It is valid until the shard changes.
-#[derive(Clone, Copy, Debug)]
-pub struct FrameRange {
-    log: LogSlot,
-    first: u64,
-    count: u32,
-    pub bytes: usize,
-}
-
-impl FrameRange {
-    pub(crate) fn frames<'a>(&self, logs: &'a Logs) -> &'a [u8] {
-        let log = &logs[self.log];
-        let at = log.relative_index(self.first);
-        log.frames().expect("the log has not changed").slice(at..at + self.count as usize)
-    }
-}
 
 /// Why the staging of one subscription has ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -108,55 +81,46 @@ impl Native<'_> {
         }
     }
 
-    /// Encodes the next output of a session into `out`, up to `bytes_max` and at most one frame beyond that.
-    /// Called when its socket is writable. `staged` gets the effect of each part, for [`Native::commit`].
-    /// With `may_use_range`, a range of stored frames may follow without being copied. A client that turns
-    /// out to be too slow is closed, and gets BYE instead.
+    /// Encodes the next output of a session. Called when its socket is writable. `staged` gets the effect of
+    /// each part, for [`Native::commit`]. A client that turns out to be too slow is closed, and gets BYE
+    /// instead.
     #[inline]
     pub(crate) fn stage(
         &mut self,
         id: ConnectionId,
-        bytes_max: usize,
-        may_use_range: bool,
-        out: &mut Vec<u8>,
+        mut staging: Staging<'_>,
         staged: &mut Vec<Staged>,
         now: Time,
     ) -> Output {
-        let bytes_before = out.len();
+        let bytes_before = staging.bytes.len();
         let parts_before = staged.len();
         // This runs at most twice, because a closing client gets no deliveries.
         loop {
-            if let Ok(output) = self.sender(id, now).stage(bytes_max, may_use_range, out, staged) {
+            if let Ok(output) = self.sender(id, now).stage(&mut staging, staged) {
                 self.broker.turn().work += work::of_output(staged.len() - parts_before, output.bytes);
                 return output;
             }
-            // Staging has moved no cursor, so its output can be discarded. BYE is sent instead.
-            out.truncate(bytes_before);
+            // Staging has moved no cursor, so its output can be discarded. It has no splice, because a large
+            // message would have ended it.
+            staging.bytes.truncate(bytes_before);
             staged.truncate(parts_before);
-            self.broker.turn().stats.add(Stat::TooSlow, 1);
-            self.broker.close(id, CloseCode::TooSlow);
+            close_slow_client(&mut self.broker, id);
         }
     }
 }
 
 impl Sender<'_> {
-    /// Stages the control frames first, and then deliveries up to `bytes_max`. With `may_use_range`, the last
-    /// deliveries may be a range in a topic log instead of a copy.
-    fn stage(
-        &mut self,
-        bytes_max: usize,
-        may_use_range: bool,
-        out: &mut Vec<u8>,
-        staged: &mut Vec<Staged>,
-    ) -> Result<Output, TooSlow> {
+    /// Stages the control frames first, and then deliveries. The last of those may be a range in a topic log
+    /// instead of a copy.
+    fn stage(&mut self, staging: &mut Staging<'_>, staged: &mut Vec<Staged>) -> Result<Output, TooSlow> {
         if self.session.sending == Sending::Nothing {
             return Ok(Output::default());
         }
         self.session.is_blocked_after_send = false;
         let client = self.out.client();
         let mut output = OutputBuilder {
-            start: out.len(),
-            bytes_max,
+            start: staging.bytes.len(),
+            bytes_max: staging.bytes_max,
             compact: self.session.decoder.is_compact(),
             seq: Seq(client.sent().0),
             sent_ack: self.session.sent_ack,
@@ -164,7 +128,9 @@ impl Sender<'_> {
             window: self.session.unit.window(self.out.turn().config.publish_window_bytes),
             in_flight: client.bytes_in_flight(),
             range: None,
-            out,
+            splices: (staging.splice_bytes > 0).then_some(staging.splices),
+            spliced_bytes: 0,
+            out: staging.bytes,
             staged,
         };
         // No other frame may come between the pieces of a large message.
@@ -181,7 +147,7 @@ impl Sender<'_> {
         }
         match self.out.client().phase() {
             Phase::Closing(code) if !output.is_full() => self.stage_close(code, &mut output),
-            Phase::Open => self.stage_deliveries(&mut output, may_use_range)?,
+            Phase::Open => self.stage_deliveries(&mut output, staging.takes_range)?,
             Phase::Connecting | Phase::Ending | Phase::Closing(_) => {}
         }
         // Every frame carries the acknowledgement and counts as a heartbeat, so these two are only sent
@@ -192,7 +158,8 @@ impl Sender<'_> {
         if output.is_empty() && self.session.is_heartbeat_owed {
             output.frame(&Payload::Heartbeat, Effect::Header);
         }
-        Ok(Output { bytes: output.out.len() - output.start, range: output.range, boundary: Boundary::Any })
+        let bytes = output.out.len() - output.start + output.spliced_bytes;
+        Ok(Output { bytes, range: output.range, ..Output::default() })
     }
 
     /// Stages the gaps and messages of the pending cursors in the order of their queue, until the output or

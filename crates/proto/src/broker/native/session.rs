@@ -1,9 +1,9 @@
 //! [`Session`]: what the native protocol keeps for one connection, beside the row of its client.
 
-use crate::broker::base::config::ShardConfig;
+use crate::broker::base::config::{SPLIT_ALLOWANCE, ShardConfig};
 use crate::broker::clients::{ClientView, Phase};
-use crate::broker::interface::socket::SocketState;
-use crate::broker::interface::socket::UNREAD_GRACE;
+use crate::broker::driver::protocol::UNREAD_GRACE;
+use crate::broker::driver::protocol::{ConnectionState, Redirects};
 use crate::mutations::{self, Mutation};
 use crate::time::Time;
 use multibeam_wire::{CloseCode, Decoder, Direction, Seq, WindowUnit};
@@ -15,6 +15,10 @@ const HEARTBEATS_MISSED_MAX: u32 = 3;
 /// The heartbeat interval while the node holds back the input of a client, in which a PING may wait. Clients
 /// wait 3 s for the answer to a PING.
 const STALLED_HEARTBEAT: Duration = Duration::from_secs(1);
+
+/// Time to send the last answers after the deadline for publishes, if the client has closed its sending
+/// direction.
+const LAST_ANSWER_MAX: Duration = Duration::from_secs(1);
 
 /// Its size counts for the memory per connection, see `docs/internals/memory.md`.
 #[derive(Debug)]
@@ -57,10 +61,6 @@ impl Session {
         }
     }
 
-    pub(crate) const fn received_at(&self) -> Time {
-        self.received_at
-    }
-
     /// Whether requests are done that the client has not been told of.
     pub(super) fn is_ack_owed(&self, client: ClientView<'_>) -> bool {
         client.done_up_to().0 != self.sent_ack.0
@@ -73,17 +73,17 @@ impl Session {
         }
     }
 
-    /// The close code if a timeout has expired.
+    /// The close code if a heartbeat or an acknowledgement of an open client is overdue.
     pub(super) fn overdue(&self, client: ClientView<'_>, now: Time) -> Option<CloseCode> {
-        match client.phase() {
-            Phase::Connecting => {
-                let (timeout, code) = client.handshake_timeout();
-                (now >= self.received_at + timeout).then_some(code)
-            }
-            Phase::Open if now >= self.silent_at(client.config()) => Some(CloseCode::HeartbeatTimeout),
-            Phase::Open if client.ack_deadline().is_some_and(|at| now >= at) => Some(CloseCode::AckTimeout),
-            Phase::Open | Phase::Ending | Phase::Closing(_) => None,
+        if now >= self.silent_at(client.config()) {
+            return Some(CloseCode::HeartbeatTimeout);
         }
+        client.ack_deadline().is_some_and(|at| now >= at).then_some(CloseCode::AckTimeout)
+    }
+
+    #[inline]
+    fn has_answer_or_heartbeat(&self, client: ClientView<'_>) -> bool {
+        client.has_answers() || self.is_ack_owed(client) || self.is_heartbeat_owed
     }
 
     /// When the client counts as dead, unless another frame arrives from it.
@@ -107,62 +107,72 @@ impl Session {
     }
 }
 
-impl SocketState for Session {
-    #[inline]
-    fn can_restage(&self) -> bool {
-        self.sending == Sending::LargeMessage
+impl ConnectionState for Session {
+    const REDIRECTS: Redirects = Redirects::Followed;
+    const IS_SENT_WHEN_STAGED: bool = false;
+
+    fn phase_began_at(&self) -> Time {
+        self.received_at
+    }
+
+    fn begin_phase(&mut self, now: Time) {
+        self.received_at = now;
     }
 
     #[inline]
-    fn wants_to_send(&self, client: ClientView<'_>) -> bool {
-        let is_owed = client.has_answers() || self.is_ack_owed(client) || self.is_heartbeat_owed;
-        match client.phase() {
-            // A large message is completed in any phase, because no other frame can come before its end.
-            _ if self.sending == Sending::LargeMessage => true,
-            Phase::Connecting | Phase::Ending => is_owed,
-            Phase::Open => {
-                is_owed
-                    || client.is_redirect_owed()
-                    || (client.first_pending().is_some() && !client.is_blocked())
-            }
-            Phase::Closing(_) => !self.is_ended(),
+    fn deadline(&self, client: ClientView<'_>) -> Option<Time> {
+        let silent = self.silent_at(client.config());
+        // An owed heartbeat waits for the socket. Its time has passed, and would make the timer fire again
+        // and again.
+        let heartbeat = if self.is_heartbeat_owed { silent } else { silent.min(self.heartbeat_at) };
+        Time::earliest(client.ack_deadline(), Some(heartbeat))
+    }
+
+    fn restart_silence(&mut self, now: Time) {
+        self.received_at = now;
+    }
+
+    fn answers_until(&self, _client: ClientView<'_>) -> Time {
+        self.heartbeat_at
+    }
+
+    /// The last answer may have come just now, and the socket may have taken only a part of it. So the time
+    /// is extended, but only once.
+    fn extend_time_for_answers(&mut self, client: ClientView<'_>, now: Time) {
+        let is_extended = self.heartbeat_at > self.received_at + client.config().publish_deadline;
+        if now >= self.heartbeat_at && !is_extended {
+            // A publish has a later deadline during a change of the classes.
+            let allowance =
+                if client.request_deadline().is_some() { SPLIT_ALLOWANCE } else { Duration::ZERO };
+            self.heartbeat_at = now + allowance + LAST_ANSWER_MAX;
         }
+    }
+
+    fn owes_answers(&self, client: ClientView<'_>) -> bool {
+        !client.are_requests_done()
     }
 
     #[inline]
     fn has_control_output(&self, client: ClientView<'_>) -> bool {
-        client.phase() != Phase::Open
-            || client.has_answers()
-            || self.is_ack_owed(client)
-            || self.is_heartbeat_owed
-            || client.is_redirect_owed()
+        self.has_answer_or_heartbeat(client) || client.is_redirect_owed()
     }
 
     #[inline]
-    fn next_deadline(&self, client: ClientView<'_>) -> Option<Time> {
-        match client.phase() {
-            Phase::Connecting => Some(self.received_at + client.handshake_timeout().0),
-            Phase::Open => {
-                let silent = self.silent_at(client.config());
-                // An owed heartbeat waits for the socket. Its time has passed, and would make the timer fire
-                // again and again.
-                let heartbeat = if self.is_heartbeat_owed { silent } else { silent.min(self.heartbeat_at) };
-                Time::earliest(
-                    Time::earliest(client.ack_deadline(), client.request_deadline()),
-                    Time::earliest(client.token_deadline(), Some(heartbeat)),
-                )
-            }
-            Phase::Ending => Time::earliest(Some(self.heartbeat_at), client.request_deadline()),
-            // The event loop has a linger deadline.
-            Phase::Closing(_) => None,
-        }
+    fn may_deliver(&self, client: ClientView<'_>) -> bool {
+        !client.is_blocked()
+    }
+
+    /// A large message is completed in any phase, because no other frame can come before its end.
+    fn has_output_while_not_open(&self, client: ClientView<'_>) -> bool {
+        self.has_answer_or_heartbeat(client) || self.sending == Sending::LargeMessage
     }
 
     fn is_ended(&self) -> bool {
         self.sending == Sending::Nothing
     }
 
-    fn owes_answers(&self, client: ClientView<'_>) -> bool {
-        !client.are_requests_done()
+    #[inline]
+    fn can_restage(&self) -> bool {
+        self.sending == Sending::LargeMessage
     }
 }

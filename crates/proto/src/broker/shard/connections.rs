@@ -4,14 +4,18 @@
 //! A connection begins with the native protocol, and may change to another one with its first bytes.
 
 use super::Shard;
-use super::protocols::{Protocol, Protocols, with_protocol, with_state};
+use super::protocols::Stage;
+use super::protocols::{Kind, Protocols, with_connection, with_driver};
 use crate::broker::base::fair_queue::UserKey;
 use crate::broker::base::identity::ClientAddress;
 use crate::broker::clients::{Client, ClientView, Denial, Phase, Stall};
-use crate::broker::interface::socket::{CloseFrame, Needs, Received, SocketProtocol, SocketState};
+use crate::broker::driver::Needs;
+use crate::broker::driver::protocol::{CloseFrame, ConnectionState, Protocol, ProtocolState, Received};
+use crate::broker::driver::writer::{FrameRange, Output, Staging};
 use crate::broker::mail::login::Login;
 use crate::broker::mail::query::SocketId;
-use crate::broker::native::{FrameRange, Output, Staged};
+use crate::broker::native::Staged;
+use crate::broker::services::Services;
 use crate::broker::services::census::UnprotectedBacklogs;
 use crate::broker::sse::StreamRules;
 use crate::broker::subscription::{Loss, SubscriptionsState};
@@ -35,39 +39,43 @@ impl Shard {
     /// A connection was accepted.
     pub fn opened(&mut self, id: ConnectionId, now: Time) {
         self.clients().open(id, now);
-        self.protocols.native.open(id, now);
+        self.native().open(id, &[], now);
     }
 
     /// The connection asks for server-sent events. Its next input begins with the whole HTTP request. All its
     /// output has to be sent once it is staged. `rules` say whether its token may come from a cookie, and
     /// whether it needs one.
     pub fn open_stream(&mut self, id: ConnectionId, rules: StreamRules, now: Time) {
-        if self.exists(id) {
-            self.protocols.native.remove(id);
-            self.sse().open(id, rules, now);
+        // The time for the request counts from here.
+        if self.change_protocol(id, Kind::Sse, &[]) {
+            self.sse().set_rules(id, rules, now);
         }
     }
 
-    /// The connection speaks MQTT, and begins with the bytes `first`. All its output has to be sent once it
-    /// is staged. This does nothing if the connection is gone, or has already left the native protocol.
-    pub fn open_mqtt(&mut self, id: ConnectionId, first: &[u8]) {
-        if self.protocol(id) == Some(Protocol::Native) {
-            // The time limit for the handshake counts from when the connection was accepted, and must not
-            // begin anew.
-            let accepted_at = self.protocols.native[id.slot].received_at();
-            self.protocols.native.remove(id);
-            self.mqtt().open(id, first, accepted_at);
-        }
+    /// Returns true if the `first` bytes of a connection are those of another protocol than the native one,
+    /// such as MQTT. All its output then has to be sent once it is staged. This does nothing if the
+    /// connection is gone, or has already left the native protocol.
+    pub fn recognise_protocol(&mut self, id: ConnectionId, first: &[u8]) -> bool {
+        Protocols::recognising(first).is_some_and(|kind| self.change_protocol(id, kind, first))
     }
 
     /// The connection is a WebSocket of one of Centrifugo's SDKs. All its output has to be sent once it is
     /// staged.
     pub fn open_centrifuge(&mut self, id: ConnectionId) {
-        if self.protocol(id) == Some(Protocol::Native) {
-            let accepted_at = self.protocols.native[id.slot].received_at();
-            self.protocols.native.remove(id);
-            self.centrifuge().open(id, accepted_at);
+        self.change_protocol(id, Kind::Centrifuge, &[]);
+    }
+
+    /// Returns false unless the connection had the native protocol.
+    fn change_protocol(&mut self, id: ConnectionId, kind: Kind, first: &[u8]) -> bool {
+        let is_native = self.protocol(id) == Some(Kind::Native);
+        if is_native {
+            // The time limit for the handshake counts from when the connection was accepted, and must not
+            // begin anew.
+            let accepted_at = self.protocols.native[id.slot].phase_began_at();
+            self.native().remove(id, accepted_at);
+            with_driver!(self, kind, |driver| driver.protocol.open(id, first, accepted_at));
         }
+        is_native
     }
 
     /// The client is only admitted with a token that it presents itself, because of its origin.
@@ -118,8 +126,7 @@ impl Shard {
     /// connection.
     #[must_use]
     pub fn held_bytes(&self, slot: u32) -> usize {
-        let Protocols { sse, native: _, mqtt: _, centrifuge: _ } = &self.protocols;
-        sse.held_bytes(slot)
+        self.driver.held_bytes(slot)
     }
 
     /// Changes the charge for the buffers that the event loop and the kernel hold for a connection. If they
@@ -189,13 +196,13 @@ impl Shard {
         if !self.exists(id) {
             return Received { used: bytes.len(), needed: 0 };
         }
-        with_protocol!(self, id, |protocol| protocol.handle_input(id, bytes, now))
+        with_driver!(self, self.protocols.of(id.slot), |driver| driver.protocol.handle_input(id, bytes, now))
     }
 
     /// The client has shut down its sending direction. Its requests are still answered.
     pub fn peer_ended(&mut self, id: ConnectionId, now: Time) {
         if self.exists(id) {
-            with_protocol!(self, id, |protocol| protocol.handle_end_of_input(id, now));
+            with_driver!(self, self.protocols.of(id.slot), |driver| driver.handle_end_of_input(id, now));
         }
     }
 
@@ -208,7 +215,8 @@ impl Shard {
         if unread && self.is_handshake_being_read(id, now) {
             return false;
         }
-        self.exists(id) && with_protocol!(self, id, |protocol| protocol.handle_timeout(id, unread, now))
+        self.exists(id)
+            && with_driver!(self, self.protocols.of(id.slot), |driver| driver.handle_timeout(id, unread, now))
     }
 
     /// Whether a connection with unread input gets a moment longer for its handshake, because the shard
@@ -225,7 +233,7 @@ impl Shard {
     /// that.
     pub fn restart_timeouts(&mut self, id: ConnectionId, now: Time) {
         if self.exists(id) {
-            with_protocol!(self, id, |protocol| protocol.restart_timeouts(id, now));
+            with_driver!(self, self.protocols.of(id.slot), |driver| driver.restart_timeouts(id, now));
         }
     }
 
@@ -247,8 +255,7 @@ impl Shard {
     pub fn closed(&mut self, id: ConnectionId) {
         if self.exists(id) {
             let now = self.turn.now;
-            with_protocol!(self, id, |protocol| protocol.remove(id, now));
-            self.broker().remove(id);
+            with_driver!(self, self.protocols.of(id.slot), |driver| driver.remove(id, now));
             self.queries.remove_socket(id.slot);
         }
     }
@@ -262,7 +269,7 @@ impl Shard {
             if id.has_socket() {
                 self.subscriptions().check_if_due(id);
                 let now = self.turn.now;
-                with_protocol!(self, id, |protocol| protocol.handle_touched(id, now));
+                with_driver!(self, self.protocols.of(id.slot), |driver| driver.handle_touched(id, now));
                 return Some(id);
             } else if id.is_internal() {
                 self.internal.handle_touched();
@@ -302,35 +309,22 @@ impl Shard {
         Some(Loss { mqtt_id, ..loss })
     }
 
-    /// Appends up to `bytes_max` bytes of output to `out`, and at most one frame beyond that. There is at
-    /// least one frame if there is any output. With `direct`, a range of stored frames may follow, see
-    /// [`Shard::range_bytes`]. With the native protocol, nothing counts as sent yet: `staged` gets the
-    /// effects of the frames, and has to be passed to [`Shard::commit`]. The output of all other protocols
-    /// counts as sent at once, and never has a range. After a change of the classes, a connection may get no
-    /// output here and be touched instead.
+    /// Appends the next output of a connection to the buffers of `staging`. There is at least one frame if
+    /// there is any output. With the native protocol, nothing counts as sent yet: `staged` gets the effects
+    /// of the frames, and has to be passed to [`Shard::commit`]. The output of all other protocols counts as
+    /// sent at once, and never has a range. After a change of the classes, a connection may get no output
+    /// here and be touched instead.
     pub fn stage(
         &mut self,
         id: ConnectionId,
-        bytes_max: usize,
-        direct: bool,
-        out: &mut Vec<u8>,
+        staging: Staging<'_>,
         staged: &mut Vec<Staged>,
         now: Time,
     ) -> Output {
-        match self.protocol(id).filter(|_| !self.subscriptions().must_wait_for_check(id)) {
-            Some(Protocol::Native) => self.native().stage(id, bytes_max, direct, out, staged, now),
-            Some(Protocol::Sse) => {
-                Output { bytes: self.sse().stage(id, bytes_max, out, now), ..Output::default() }
-            }
-            Some(Protocol::Mqtt) => {
-                Output { bytes: self.mqtt().stage(id, bytes_max, out, now), ..Output::default() }
-            }
-            Some(Protocol::Centrifuge) => {
-                let (bytes, boundary) = self.centrifuge().stage(id, bytes_max, out, now);
-                Output { bytes, range: None, boundary }
-            }
-            None => Output::default(),
-        }
+        let Some(kind) = self.protocol(id).filter(|_| !self.subscriptions().must_wait_for_check(id)) else {
+            return Output::default();
+        };
+        with_driver!(self, kind, |driver| driver.stage(id, staging, staged, now))
     }
 
     /// The frames of a range.
@@ -342,10 +336,11 @@ impl Shard {
     /// The socket has accepted the first `taken` bytes of the staged output. Returns the end of the last
     /// frame that was accepted at least in part. The event loop has to send the rest of that frame.
     pub fn commit(&mut self, id: ConnectionId, taken: usize, staged: &[Staged], now: Time) -> usize {
-        match self.protocol(id) {
-            Some(Protocol::Native) => self.native().commit(id, taken, staged, now),
-            // Their output has counted as sent since it was staged, so nothing is left to apply.
-            Some(Protocol::Sse | Protocol::Mqtt | Protocol::Centrifuge) | None => taken,
+        // The output of the others has counted as sent since it was staged, so nothing is left to apply.
+        if self.protocol(id) == Some(Kind::Native) {
+            self.native().commit(id, taken, staged, now)
+        } else {
+            taken
         }
     }
 
@@ -354,13 +349,14 @@ impl Shard {
     #[inline]
     pub fn needs(&self, id: ConnectionId) -> Needs {
         let Some(client) = self.view(id) else { return Needs::default() };
-        with_state!(self, id, |state| state.needs(client))
+        with_connection!(self, id.slot, |connection| self.driver.needs(id.slot, connection, client))
     }
 
     /// Whether [`Shard::stage`] would produce output.
     #[must_use]
     pub fn wants_to_send(&self, id: ConnectionId) -> bool {
-        self.view(id).is_some_and(|client| with_state!(self, id, |state| state.wants_to_send(client)))
+        let Some(client) = self.view(id) else { return false };
+        with_connection!(self, id.slot, |connection| self.driver.wants_to_send(id.slot, connection, client))
     }
 
     /// Whether a connection that [`Shard::wants_to_send`] has nothing but messages of broadcasts to send.
@@ -369,7 +365,8 @@ impl Shard {
     #[inline]
     pub fn has_only_broadcasts(&self, id: ConnectionId) -> bool {
         let client = self.view(id).expect("the connection exists");
-        !with_state!(self, id, |state| state.has_control_output(client))
+        client.phase() == Phase::Open
+            && !with_connection!(self, id.slot, |connection| connection.has_control_output(client))
             && SubscriptionsState::has_only_broadcasts(&self.clients[id.slot], &self.logs, &self.turn)
     }
 
@@ -388,15 +385,12 @@ impl Shard {
     /// Whether the socket has accepted BYE, at least in part. Nothing follows it.
     #[must_use]
     pub fn bye_sent(&self, id: ConnectionId) -> bool {
-        self.view(id).is_some() && with_state!(self, id, |state| state.is_ended())
+        self.view(id).is_some() && with_connection!(self, id.slot, |connection| connection.is_ended())
     }
 
     /// The close frame for the WebSocket of a closing connection, if its protocol chooses that.
     pub fn close_frame(&mut self, id: ConnectionId, now: Time) -> Option<CloseFrame> {
-        match self.protocol(id)? {
-            Protocol::Centrifuge => self.centrifuge().close_frame(id, now),
-            Protocol::Native | Protocol::Sse | Protocol::Mqtt => None,
-        }
+        with_driver!(self, self.protocol(id)?, |driver| driver.protocol.close_frame(id, now))
     }
 
     /// Whether the client has ended its input, and has got the answers to all its requests.
@@ -405,7 +399,8 @@ impl Shard {
         let Some(client) = self.view(id).filter(|client| client.phase() == Phase::Ending) else {
             return false;
         };
-        with_state!(self, id, |state| !state.owes_answers(client) && !state.wants_to_send(client))
+        !with_connection!(self, id.slot, |connection| connection.owes_answers(client))
+            && !self.wants_to_send(id)
     }
 
     /// Why the input of the session must not be read, if it is stalled.
@@ -427,8 +422,8 @@ impl Shard {
 
     /// `None` if the connection is gone.
     #[inline]
-    fn protocol(&self, id: ConnectionId) -> Option<Protocol> {
-        self.exists(id).then(|| self.protocols.of(id))
+    fn protocol(&self, id: ConnectionId) -> Option<Kind> {
+        self.exists(id).then(|| self.protocols.of(id.slot))
     }
 
     /// Whether the id is that of a present client. An id has a generation, so it never matches a later client

@@ -1,162 +1,118 @@
 //! Output: writes the response and its events, and moves the cursors at once.
 
-use super::encoded::{Encoded, Pieces};
+use super::encoded::Encoded;
 use super::id::{self, Moved};
 use super::response::{LAST_CHUNK, StreamError, make_chunk, write_preflight, write_stream_head};
 use super::{Sse, Step, Stream};
-use crate::broker::base::stats::Stat;
-use crate::broker::base::work;
 use crate::broker::clients::requests::Answer;
 use crate::broker::clients::{CloseDetail, Phase};
-use crate::broker::interface::encoded::EncodedMessages;
-use crate::broker::interface::socket::SocketState;
+use crate::broker::driver::encoded::EncodedMessages;
+use crate::broker::driver::protocol::{ConnectionState, Control, Encode};
+use crate::broker::driver::writer::Writer;
 use crate::broker::subscription::delivery::{Blocked, Offered, Sink, Stop};
 use crate::broker::subscription::lookahead::Gap;
-use crate::broker::subscription::outgoing::{CursorView, Departure, Outgoing};
+use crate::broker::subscription::outgoing::{CursorView, Outgoing};
 use crate::http::{Event, put};
 use crate::ids::ConnectionId;
-use crate::time::Time;
-use multibeam_wire::{CloseCode, GoAwayReason, Position, SubscriptionId};
+use multibeam_wire::{CloseCode, Position, SubscriptionId};
 
 /// A client whose stream has ended returns after this time, and a random part of the spread.
-const RETRY_MS: u32 = 1000;
+pub(super) const RETRY_MS: u32 = 1000;
 const RETRY_SPREAD_MS: u64 = 4000;
 
-/// A stream whose output is being written.
-struct Writer<'a> {
+/// A stream that gets anything but deliveries.
+struct Response<'a> {
     stream: &'a mut Stream,
-    encoded: &'a mut EncodedMessages<Encoded>,
-    pieces: &'a mut Pieces,
     from: Outgoing<'a>,
     out: &'a mut Vec<u8>,
-    /// Where the events in `out` begin. `None` as long as the response has no body with events.
     events_at: &'a mut Option<usize>,
 }
 
-impl Sse<'_> {
-    /// Appends the next output of a stream to `out`, and returns its length. Called when the socket is
-    /// writable. All of it counts as sent at once. It exceeds `bytes_max` by at most one step: the start of
-    /// the stream, a short message with its gaps, or one piece of a long message.
-    pub(crate) fn stage(
-        &mut self,
-        id: ConnectionId,
-        bytes_max: usize,
-        out: &mut Vec<u8>,
-        now: Time,
-    ) -> usize {
-        let start = out.len();
-        let work_max = self.broker.turn().end_of_share();
-        let mut events_at = (self.state[id.slot].step == Step::Streaming).then_some(start);
-        loop {
-            let mut writer = Writer {
-                stream: &mut self.state.streams[id.slot],
-                encoded: &mut self.state.encoded,
-                pieces: &mut self.state.pieces,
-                from: self.broker.outgoing(id, now),
-                out,
-                events_at: &mut events_at,
-            };
-            // After a problem the stream is closing, and the next iteration writes the end of its response.
-            match writer.write(start + bytes_max, work_max) {
-                Ok(()) => break,
-                Err(problem) => self.end(id, problem),
-            }
+impl<'a> Encode<'a> for Sse<'a> {
+    fn begin_output(&mut self, id: ConnectionId, out: &mut Writer<'_>) {
+        self.state.events_at = (self.state[id.slot].step == Step::Streaming).then_some(out.start());
+    }
+
+    fn write_control(&mut self, id: ConnectionId, out: &mut Writer<'_>) -> Control {
+        let client = self.broker.client(id);
+        if client.phase() != Phase::Open || !client.has_answers() {
+            return Control::Empty;
         }
-        if let Some(events_at) = events_at.filter(|_| self.state[id.slot].is_chunked) {
-            make_chunk(events_at, out);
-            if self.state[id.slot].is_ended() {
-                out.extend_from_slice(LAST_CHUNK);
-            }
+        let mut response = self.response(id, out);
+        let answer = response.from.take_answer().expect("it has answers");
+        if let Err(problem) = response.handle_answer(answer) {
+            self.end(id, problem);
         }
-        let turn = self.broker.turn();
-        let bytes = out.len() - start;
-        turn.work += work::of_bytes(bytes);
-        // The jitter keeps the receivers of a broadcast from having their heartbeats at the same time.
-        let interval = turn.config.heartbeat_interval;
-        let heartbeat_at = now + (interval - interval / 4 * turn.random.below(256) as u32 / 256);
+        Control::Wrote
+    }
+
+    fn write_deliveries(&mut self, id: ConnectionId, out: &mut Writer<'_>) -> Stop {
+        let mut from = self.broker.outgoing(id, out.now);
+        from.deliver(&mut Events {
+            stream: &mut self.state.streams[id.slot],
+            encoded: &mut self.state.encoded,
+            out,
+        })
+    }
+
+    fn write_close(&mut self, id: ConnectionId, code: CloseCode, out: &mut Writer<'_>) {
+        self.response(id, out).write_end(code);
+    }
+
+    /// Writes an owed heartbeat if there was nothing else, and makes a chunk of the events.
+    fn end_output(&mut self, id: ConnectionId, out: &mut Writer<'_>) {
+        if out.is_empty() && !out.is_within_body() && self.broker.client(id).phase() == Phase::Open {
+            let is_leaving = out.is_leaving;
+            self.response(id, out).write_heartbeat(is_leaving);
+        }
         let stream = &mut self.state.streams[id.slot];
-        // Any output counts as a heartbeat.
-        if bytes > 0 {
+        if let Some(events_at) = self.state.events_at.filter(|_| stream.is_chunked) {
+            make_chunk(events_at, out);
+            if stream.is_ended() {
+                out.bytes.extend_from_slice(LAST_CHUNK);
+            }
+        }
+        // Any output counts as a heartbeat. The jitter keeps the receivers of a broadcast from having theirs
+        // at the same time.
+        if !out.is_empty() {
+            let turn = self.broker.turn();
+            let interval = turn.config.heartbeat_interval;
             stream.is_heartbeat_owed = false;
-            stream.timer = heartbeat_at;
+            stream.timer = out.now + (interval - interval / 4 * turn.random.below(256) as u32 / 256);
         }
         stream.free_unused();
-        let long = stream.rare.as_ref().and_then(|rare| rare.long.as_ref());
-        // A long body stays charged to the user while the stream holds it. That may close the client.
-        self.broker.set_unsent_body(id, long.map(|long| long.body.whole()));
-        // The client sends no acknowledgements, so all that was written counts as acknowledged.
-        self.broker.acknowledge_all(id, now);
-        self.broker.end_output(id, now);
-        bytes
     }
 }
 
-impl Writer<'_> {
-    /// Writes until the output has reached `end`, or the work `work_max`. An error closes the stream. If
-    /// there was nothing to write and a heartbeat is owed, it writes that.
-    fn write(&mut self, end: usize, work_max: u64) -> Result<(), StreamError> {
-        let start = self.out.len();
-        while self.write_next()? {
-            self.from.turn_mut().work += work::FRAME;
-            if self.out.len() >= end || self.from.turn().work >= work_max {
-                break;
-            }
+impl Sse<'_> {
+    fn response<'a>(&'a mut self, id: ConnectionId, out: &'a mut Writer<'_>) -> Response<'a> {
+        Response {
+            stream: &mut self.state.streams[id.slot],
+            from: self.broker.outgoing(id, out.now),
+            out: out.bytes,
+            events_at: &mut self.state.events_at,
         }
-        let is_between_events = self.stream.rare.as_ref().is_none_or(|rare| rare.long.is_none());
-        let is_quiet = self.out.len() == start && self.from.client().phase() == Phase::Open;
-        // A stream that has to leave may end before its next heartbeat.
-        let is_id_due = self.stream.is_id_owed && self.stream.leaves_at().is_some();
-        if (self.stream.is_heartbeat_owed || is_id_due) && is_quiet && is_between_events {
-            // Some libraries report each blank line as an event, so one follows only data. The cursor has
-            // moved without an event. A new id saves the client from reading that range again when it
-            // resumes.
-            if self.stream.is_id_owed {
-                self.out.extend_from_slice(b"event: progress\ndata: {\"type\":\"progress\"}\n");
-                self.write_id();
-                self.out.push(b'\n');
-            } else {
-                self.out.extend_from_slice(b":\n");
-            }
+    }
+}
+
+impl Response<'_> {
+    /// A stream that `is_leaving` may end before its next heartbeat, so it gets an owed id at once.
+    fn write_heartbeat(&mut self, is_leaving: bool) {
+        // Some libraries report each blank line as an event, so one follows only data. The cursor has moved
+        // without an event. A new id saves the client from reading that range again when it resumes.
+        if self.stream.is_id_owed && (self.stream.is_heartbeat_owed || is_leaving) {
+            self.out.extend_from_slice(b"event: progress\ndata: {\"type\":\"progress\"}\n");
+            self.write_id();
+            self.out.push(b'\n');
+        } else if self.stream.is_heartbeat_owed {
+            self.out.extend_from_slice(b":\n");
         }
-        Ok(())
     }
 
     /// Writes the id of an event that moves no cursor.
     fn write_id(&mut self) {
         let moved = None;
         id::write(self.stream, &mut self.from, moved, self.out);
-    }
-
-    /// Takes one step. Returns false if there is nothing to do.
-    fn write_next(&mut self) -> Result<bool, StreamError> {
-        // An event with a long body is completed before anything else, even before the end of the stream.
-        if let Some(rare) = &mut self.stream.rare
-            && let Some(long) = &mut rare.long
-        {
-            if long.write_piece(self.pieces, self.out, self.from.turn_mut()) {
-                rare.long = None;
-            }
-            return Ok(true);
-        }
-        match self.from.client().phase() {
-            Phase::Open => {}
-            Phase::Closing(code) if !self.stream.is_ended() => {
-                self.write_end(code);
-                return Ok(true);
-            }
-            Phase::Connecting | Phase::Ending | Phase::Closing(_) => return Ok(false),
-        }
-        if let Some(answer) = self.from.take_answer() {
-            self.handle_answer(answer)?;
-        } else if self.stream.step != Step::Streaming {
-            // No event can be written before the head of the response, which waits for further answers.
-            return Ok(false);
-        } else if let Some(departure) = self.from.take_departure() {
-            self.handle_redirect(&departure)?;
-        } else {
-            return self.write_delivery();
-        }
-        Ok(true)
     }
 
     /// Handles an answer of the broker. A refused subscription ends the whole stream. The first answer of
@@ -226,44 +182,6 @@ impl Writer<'_> {
         }
     }
 
-    /// Handles the node's request that its clients move elsewhere, for which a native client gets GOAWAY. An
-    /// isolated node ends the stream at once, by the error. A draining node sets `leaves_at`, at which the
-    /// timer of the stream ends it.
-    fn handle_redirect(&mut self, departure: &Departure) -> Result<(), StreamError> {
-        match departure.reason {
-            GoAwayReason::Isolated => {
-                let mut problem = StreamError::closed(
-                    CloseCode::Excluded,
-                    "this node is cut off from its cluster; connect to another node",
-                );
-                problem.retry_ms = Some(RETRY_MS.saturating_add(departure.retry_after_ms));
-                return Err(problem);
-            }
-            // The node still delivers, so the stream stays until the time at which a native client would
-            // leave.
-            GoAwayReason::Drain => self.stream.rare().leaves_at = Some(departure.at),
-            // A stream can't choose its node, so it does not move for the sake of balance. `Withdrawn`
-            // cancels an earlier redirect. `Balance` is only sent while the node is neither draining nor
-            // isolated, so it cancels one too.
-            GoAwayReason::Withdrawn | GoAwayReason::Balance => self.stream.rare().leaves_at = None,
-        }
-        Ok(())
-    }
-
-    /// Writes the next gaps and message of a pending subscription. Returns false if there is none.
-    fn write_delivery(&mut self) -> Result<bool, StreamError> {
-        let mut events = Events { stream: self.stream, encoded: self.encoded, out: self.out };
-        match self.from.deliver(&mut events) {
-            // `Full` only means that one step was taken, and that more may follow.
-            Stop::Full => Ok(true),
-            Stop::Exhausted | Stop::Blocked => Ok(false),
-            Stop::TooSlow => {
-                self.from.count(Stat::TooSlow, 1);
-                Err(StreamError::closed(CloseCode::TooSlow, CloseCode::TooSlow.sentence()))
-            }
-        }
-    }
-
     /// Completes the response of a client that is closing. That is the answer to a preflight request, the
     /// event `end`, or a response with an error status. `code` is only reported if the stream has no problem
     /// of its own.
@@ -305,13 +223,13 @@ impl Writer<'_> {
 }
 
 /// Writes the deliveries of a stream as events.
-struct Events<'a> {
+struct Events<'a, 'b> {
     stream: &'a mut Stream,
     encoded: &'a mut EncodedMessages<Encoded>,
-    out: &'a mut Vec<u8>,
+    out: &'a mut Writer<'b>,
 }
 
-impl Sink for Events<'_> {
+impl Sink for Events<'_, '_> {
     fn gap(&mut self, from: &mut Outgoing<'_>, source: &CursorView<'_>, gap: Gap) -> Result<(), Blocked> {
         let event = Event::Gap {
             topic: &source.log.text,
@@ -320,9 +238,9 @@ impl Sink for Events<'_> {
             to: gap.through,
             reason: gap.reason.label(),
         };
-        write_event(event, self.out);
-        id::write(self.stream, from, Some(Moved { sub: source.sub, to: gap.to }), self.out);
-        self.out.push(b'\n');
+        write_event(event, self.out.bytes);
+        id::write(self.stream, from, Some(Moved { sub: source.sub, to: gap.to }), self.out.bytes);
+        self.out.bytes.push(b'\n');
         Ok(())
     }
 
@@ -335,14 +253,14 @@ impl Sink for Events<'_> {
         let log = message.log();
         let index = message.index();
         let encoded = self.encoded.get(log, index, |encoded| encoded.set(log, index, from.turn_mut()));
-        self.out.extend_from_slice(&encoded.lines);
+        self.out.bytes.extend_from_slice(&encoded.lines);
         let mut long = encoded.long_body(log, index);
         // The id follows the data, because some clients use it before the event is complete.
-        let out = long.as_mut().map_or(&mut *self.out, |long| &mut long.last_lines);
+        let out = long.as_mut().map_or(&mut *self.out.bytes, |long| &mut long.suffix);
         id::write(self.stream, from, Some(Moved { sub: source.sub, to: message.position() }), out);
         out.push(b'\n');
-        if long.is_some() {
-            self.stream.rare().long = long;
+        if let Some(long) = long {
+            self.out.append_long(long);
         }
         Ok(())
     }

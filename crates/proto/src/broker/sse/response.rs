@@ -3,6 +3,7 @@
 //! `EventSource` gives up after any status but 200. So only a problem that a retry would meet again gets a
 //! status. A temporary one gets a stream whose only event is `end`.
 
+use crate::broker::driver::writer::Writer;
 use crate::http::{put, put_string, status_of_close, status_of_refusal};
 use multibeam_wire::{CloseCode, ErrorCode};
 
@@ -103,14 +104,14 @@ pub(super) fn write_stream_head(origin: Option<&str>, is_chunked: bool, out: &mu
 }
 
 /// Makes one chunk (RFC 9112, section 7.1) of the bytes from `start` on, if there are any.
-pub(super) fn make_chunk(start: usize, out: &mut Vec<u8>) {
-    let end = out.len();
-    if end > start {
-        // The size has to come first, but is only known now. It is appended, and then rotated to the front.
-        put(out, format_args!("{:x}\r\n", end - start));
-        let size_bytes = out.len() - end;
-        out[start..].rotate_right(size_bytes);
-        out.extend_from_slice(b"\r\n");
+pub(super) fn make_chunk(start: usize, out: &mut Writer<'_>) {
+    let size = out.len_from(start);
+    if size > 0 {
+        // The size has to come first, but is only known now.
+        let end = out.bytes.len();
+        put(out.bytes, format_args!("{size:x}\r\n"));
+        out.move_back(out.bytes.len() - end, start);
+        out.bytes.extend_from_slice(b"\r\n");
     }
 }
 

@@ -110,6 +110,7 @@ pub(crate) struct CursorView<'a> {
 }
 
 /// A redirect for a client that can't choose its node, and so can only be disconnected.
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct Departure {
     pub(crate) reason: GoAwayReason,
     /// The client should not connect again any earlier.

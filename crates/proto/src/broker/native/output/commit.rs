@@ -8,6 +8,7 @@ use super::staged::{Effect, Staged};
 use crate::broker::base::SubIndex;
 use crate::broker::base::stats::Stat;
 use crate::broker::clients::Phase;
+use crate::broker::driver::output::end_output;
 use crate::broker::native::Native;
 use crate::broker::native::session::Sending;
 use crate::broker::subscription::lookahead::Batch;
@@ -26,15 +27,8 @@ impl Native<'_> {
         let was_large = sender.session.sending == Sending::LargeMessage;
         let end = sender.commit(taken, staged, jittered_interval);
         let is_large = sender.session.sending == Sending::LargeMessage;
-        self.broker.end_output(id, now);
-        // A client can't acknowledge a large message before its end, so a piece may restart the timeout for
-        // that.
-        if was_large || is_large {
-            self.broker.note_piece_sent(id, now);
-            // The body is charged for as long as a session holds it.
-            let body = self.state.unsent.get(&id.slot).map(|message| message.body.whole());
-            self.broker.set_unsent_body(id, body);
-        }
+        let body = is_large.then(|| self.state.unsent[&id.slot].body.whole());
+        end_output(&mut self.broker, id, was_large, body, now);
         end
     }
 }

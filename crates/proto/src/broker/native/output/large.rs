@@ -7,13 +7,13 @@
 use super::Sender;
 use super::staged::{Effect, Framing, OutputBuilder, Staged};
 use crate::broker::base::SubIndex;
-use crate::broker::base::body::UnsentBody;
+use crate::broker::base::body::{SharedBody, UnsentBody};
 use crate::broker::log::frames::StoredFrame;
 use crate::broker::log::topic_log::TopicLog;
 use crate::broker::native::session::Sending;
 use crate::broker::subscription::lookahead::Batch;
 use multibeam_wire::limits::PIECE_BYTES;
-use multibeam_wire::{ChannelId, Payload, Seq};
+use multibeam_wire::{ChannelId, Seq};
 use std::sync::Arc;
 
 /// The rest of a large message. It does not depend on the subscription, which may end meanwhile.
@@ -33,19 +33,20 @@ pub(super) fn credit_of(log: &TopicLog, index: u64, framing: Framing) -> u32 {
     credit + body_bytes as u32
 }
 
-/// Stages the rest of a body as far as it fits, and after it the stored frame of its message.
+/// Stages a body from the index `start` on as far as it fits, and after it the stored frame of its message.
 fn stage_pieces(
-    rest: &[u8],
+    body: &SharedBody,
+    start: usize,
     stored: &[u8],
     channel: ChannelId,
     is_conflated: bool,
     output: &mut OutputBuilder<'_>,
 ) {
-    for piece in rest.chunks(PIECE_BYTES) {
+    for start in (start..body.len()).step_by(PIECE_BYTES) {
         if output.is_full() {
             return;
         }
-        output.frame(&Payload::Body(piece), Effect::Piece);
+        output.piece(body, start..body.len().min(start + PIECE_BYTES), Effect::Piece);
     }
     let before = output.out.len();
     output.copy(&StoredFrame::of(stored), channel, is_conflated);
@@ -64,10 +65,11 @@ impl Sender<'_> {
     ) {
         let frames = log.frames().expect("the log has a message");
         let at = log.relative_index(batch.first);
-        let (first, rest) = frames.large_body(at).expect("the message is large").split_at(PIECE_BYTES);
-        output.frame(&Payload::Body(first), Effect::FirstPiece { sub, batch });
+        let body = frames.large_body(at).expect("the message is large");
+        output.piece(body, 0..PIECE_BYTES, Effect::FirstPiece { sub, batch });
         stage_pieces(
-            rest,
+            body,
+            PIECE_BYTES,
             frames.slice(at..at + 1),
             self.out.client().channel(sub),
             batch.is_conflated,
@@ -104,7 +106,8 @@ impl Sender<'_> {
         // A new acknowledgement would overtake the receipts and answers that wait for the end of this
         // message.
         output.ack = output.sent_ack;
-        stage_pieces(message.body.rest(), &message.stored, message.channel, message.is_conflated, output);
+        let UnsentMessage { body, stored, channel, is_conflated } = message;
+        stage_pieces(body.whole(), body.written(), stored, *channel, *is_conflated, output);
     }
 
     pub(super) fn commit_piece(&mut self) {

@@ -3,13 +3,16 @@
 //! An *effect* is the change of state that follows once the socket has accepted a frame. A *compact* header
 //! leaves out the fields that have not changed since the previous frame.
 
-use super::FrameRange;
 use crate::broker::base::SubIndex;
+use crate::broker::base::body::SharedBody;
+use crate::broker::driver::writer::{FrameRange, Splice};
 use crate::broker::log::frames::{StoredFrame, payload_bytes};
 use crate::broker::subscription::lookahead::Batch;
 use multibeam_wire::{
     ChannelId, Encoder, FrameType, GapReason, HEADER_BYTES, Header, Payload, Position, Seq, flow,
 };
+use std::ops::Range;
+use std::sync::Arc;
 
 /// A part of the staged output with its effect.
 #[derive(Clone, Copy, Debug)]
@@ -127,11 +130,14 @@ pub(super) struct OutputBuilder<'a> {
     /// Credit of all deliveries in flight, including staged ones.
     pub(super) in_flight: u32,
     pub(super) range: Option<FrameRange>,
+    /// `None` if bodies have to be copied.
+    pub(super) splices: Option<&'a mut Vec<Splice>>,
+    pub(super) spliced_bytes: usize,
 }
 
 impl OutputBuilder<'_> {
     pub(super) fn bytes(&self) -> usize {
-        self.out.len() - self.start + self.range.map_or(0, |range| range.bytes)
+        self.out.len() - self.start + self.spliced_bytes + self.range.map_or(0, |range| range.bytes)
     }
 
     pub(super) fn is_full(&self) -> bool {
@@ -144,15 +150,38 @@ impl OutputBuilder<'_> {
 
     /// Encodes a frame, and records its effect.
     pub(super) fn frame(&mut self, payload: &Payload<'_>, effect: Effect) {
-        let mut encoder =
+        let before = self.out.len();
+        self.encoder_for(payload).encode(payload, self.seq, self.ack, self.window, self.out);
+        self.record(self.out.len() - before, effect);
+    }
+
+    /// As [`Self::frame`], for a BODY frame with this range of a body.
+    pub(super) fn piece(&mut self, body: &SharedBody, range: Range<usize>, effect: Effect) {
+        let payload = Payload::Body(&body[range.clone()]);
+        let Some(splices) = self.splices.take() else { return self.frame(&payload, effect) };
+        let before = self.out.len();
+        self.encoder_for(&payload).encode_head(&payload, self.seq, self.ack, self.window, self.out);
+        self.spliced_bytes += range.len();
+        self.record(self.out.len() - before + range.len(), effect);
+        splices.push(Splice::new(self.out.len(), Arc::clone(body), range));
+        self.splices = Some(splices);
+    }
+
+    /// The encoder for the next frame, which gets its sequence number here.
+    #[inline]
+    fn encoder_for(&mut self, payload: &Payload<'_>) -> Encoder {
+        let encoder =
             if self.compact { Encoder::resume(self.seq, self.sent_ack, self.window) } else { Encoder::new() };
         if payload.frame_type().sequenced() {
             self.seq = self.seq.next();
         }
-        let before = self.out.len();
-        encoder.encode(payload, self.seq, self.ack, self.window, self.out);
+        encoder
+    }
+
+    #[inline]
+    fn record(&mut self, bytes: usize, effect: Effect) {
         self.sent_ack = self.ack;
-        self.staged.push(Staged { bytes: self.out.len() - before, ack: self.ack, effect, is_last: false });
+        self.staged.push(Staged { bytes, ack: self.ack, effect, is_last: false });
     }
 
     /// Stages an ACK if the latest acknowledgement was not sent yet, because stored frames imply it.
