@@ -42,3 +42,12 @@ impl Replica {
         format!("{:016x}-{}", self.node.0, self.incarnation.0)
     }
 }
+
+/// Slot of a topic log in its shard. A [`crate::TopicLogId`] also tells whether the log still exists.
+pub(crate) type LogSlot = u32;
+
+/// Slot of a client in its shard. A [`crate::ConnectionId`] also tells whether the client still exists.
+pub(crate) type ClientSlot = u32;
+
+/// Index of a cursor among those of its client.
+pub(crate) type SubIndex = u32;

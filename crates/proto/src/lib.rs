@@ -12,6 +12,8 @@ pub mod class;
 pub mod cluster;
 pub mod http;
 mod ids;
+mod limits;
+mod page;
 pub mod monitoring;
 pub mod mutations;
 mod time;

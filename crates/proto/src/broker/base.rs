@@ -25,6 +25,7 @@ pub(crate) mod version_mark;
 pub(crate) mod wake;
 pub(crate) mod work;
 
+pub(crate) use crate::ids::{ClientSlot, LogSlot, SubIndex};
 use crate::class::{ClassId, PartitionId};
 use crate::ids::{ConnectionId, ShardId};
 use crate::mutations::{self, Mutation};
@@ -43,15 +44,6 @@ const CHECK_TURNS_MIN: usize = 32;
 
 /// If the wall clock differs by more from the time that the voters agree on, messages get that time instead.
 const CLOCK_ERROR_MAX_MS: u64 = 5000;
-
-/// Slot of a topic log in its shard. A [`crate::TopicLogId`] also tells whether the log still exists.
-pub(crate) type LogSlot = u32;
-
-/// Slot of a client in its shard. A [`crate::ConnectionId`] also tells whether the client still exists.
-pub(crate) type ClientSlot = u32;
-
-/// Index of a cursor among those of its client.
-pub(crate) type SubIndex = u32;
 
 /// Properties of one shard.
 #[derive(Clone, Debug)]

@@ -48,7 +48,6 @@ mod subscribe;
 mod will_mark;
 
 pub use ownership::SESSION_SAVE_DELAY;
-pub(crate) use session::filters_per_session;
 pub use store::session_topic;
 pub(crate) use store::{list_session, session_cursors};
 

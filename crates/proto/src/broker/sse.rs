@@ -24,7 +24,6 @@ mod output;
 mod request;
 mod response;
 
-pub(crate) use id::ID_PARTITIONS_MAX;
 
 use crate::broker::base::columns::Column;
 use crate::broker::base::stats::Stat;

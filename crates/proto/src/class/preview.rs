@@ -10,7 +10,7 @@ use super::{
     Amounts, Assessment, Class, ClassError, ClassId, ClassSet, EstimateRequest, Layout, Loss, LossCause,
     Move, NodeEstimate, PartitionId, PartitionSet, Pattern, Plan, PlanId, SetOrigin, Storage,
 };
-use crate::broker::{ID_PARTITIONS_MAX, SUBSCRIPTIONS_MAX, filters_per_session};
+use crate::limits::{ID_PARTITIONS_MAX, SUBSCRIPTIONS_MAX, filters_per_session};
 use multibeam_wire::TopicFilter;
 use smol_str::SmolStr;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,5 +1,6 @@
 //! Settings of a shard. All limits can be changed at run time; the simulator uses values down to 2.
 
+pub(crate) use crate::limits::{SPLIT_ALLOWANCE, SUBSCRIPTIONS_MAX};
 use super::budget::Budget;
 use crate::class::ClassSet;
 use crate::time::Time;
@@ -7,9 +8,6 @@ use multibeam_token::Policy;
 use smol_str::SmolStr;
 use std::sync::Arc;
 use std::time::Duration;
-
-/// The subscriptions that one connection may have. No setting of a node changes it.
-pub(crate) const SUBSCRIPTIONS_MAX: usize = 4096;
 
 /// A publish rate of this value or more cannot be reached, so publishes are not counted for it.
 pub(crate) const RATE_UNLIMITED: u32 = 1_000_000_000;
@@ -104,10 +102,6 @@ pub struct ShardConfig {
     /// Whether each connect and disconnect of a client is published.
     pub connection_events: bool,
 }
-
-/// A publish may take this much longer while a change of the classes is pending, so that it outlasts the
-/// longest pause for a seal.
-pub const SPLIT_ALLOWANCE: Duration = Duration::from_secs(4);
 
 impl ShardConfig {
     /// The time that is added to the limits of a publish which comes now.

@@ -87,9 +87,8 @@ impl PartitionInfo {
     }
 }
 
-#[cfg(test)]
 impl PartitionInfo {
-    /// A partition with two replicas, both in sync and required. The first one leads.
+    /// A partition with two replicas, both in sync and required. The first one leads. For tests.
     pub(crate) fn of_two(in_sync: [Replica; 2]) -> Self {
         Self {
             generation: Generation(1),

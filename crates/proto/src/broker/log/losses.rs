@@ -4,7 +4,6 @@
 //! part of a subscription that reads what was stored before it began. It only counts what was evicted after
 //! its [`Baseline`] as lost.
 
-use crate::broker::log::topic_log::TopicLog;
 use crate::class::Lane;
 use multibeam_wire::{Offset, Position};
 use serde::{Deserialize, Serialize};
@@ -47,29 +46,6 @@ pub struct Losses {
 }
 
 impl Losses {
-    /// What a topic has lost before its first message. Only the topics of a filter together have uncertain
-    /// losses.
-    pub(super) fn of_topic(topic: &TopicLog) -> Self {
-        Self { uncertain_to: Offset(0), ..Self::of_topic_after(topic, topic.position(Offset(0))) }
-    }
-
-    /// What a topic has lost before its first message after a position.
-    pub(crate) fn of_topic_after(topic: &TopicLog, after: Position) -> Self {
-        // The next message names the one before it. If there is no next message, all up to the log start
-        // offset are gone.
-        let prev_of_next = topic.prev(topic.index_after(after));
-        let to = prev_of_next.unwrap_or_else(|| topic.first_prev().offset);
-        Self {
-            to,
-            unreplaced_to: if prev_of_next.is_none() { to } else { Offset(0) },
-            uncertain_to: topic.lost().offset.min(to),
-            overflow_to: topic.overflow_to().min(to),
-            // After the uncertain range, `to` is the offset of a message that the topic really had.
-            known_to: if to > topic.lost().offset { to } else { Offset(0) },
-            messages_max: if to > Offset(0) { topic.evicted().max(1) } else { 0 },
-        }
-    }
-
     /// An unknown number of messages of a matching topic were evicted up to an offset. `is_replaced` says
     /// whether the topic has a later message.
     pub(crate) const fn known(to: Offset, is_replaced: bool) -> Self {

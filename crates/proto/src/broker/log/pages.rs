@@ -10,6 +10,7 @@
 //! Otherwise the filter is *wide*, and the index of blocks lists the topics that have messages after the
 //! cursor.
 
+pub(crate) use crate::page::{PAGE_BYTES_PER_STEP, Page, PageRequest, Replay, ReplayKind};
 use super::Logs;
 use super::blocks::{Block, BlockIndex};
 use super::losses::{Baseline, DONE_MAX, Done, LossTracker, Losses};
@@ -33,157 +34,11 @@ use std::num::NonZeroU32;
 use std::sync::Arc;
 use tracing::debug;
 
-/// Bytes of messages in a page, for each unit of the step. A message of another lane counts as one unit.
-pub(crate) const PAGE_BYTES_PER_STEP: usize = 16;
-
-/// Asks for the messages of a filter after a position.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct PageRequest {
-    pub(crate) name: TopicLogName,
-    pub(crate) after: Position,
-    pub(crate) replay: Option<Replay>,
-    /// The messages that do not count as lost. There are none, except for a lane after a split (G7).
-    pub(crate) done: Vec<Done>,
-    /// The page may end after this many messages. That only saves work, so other nodes are not told.
-    #[serde(skip)]
-    pub(crate) enough: Option<NonZeroU32>,
-}
-
-impl PageRequest {
-    pub(crate) const fn new(name: TopicLogName, after: Position, replay: Option<Replay>) -> Self {
-        Self { name, after, replay, done: Vec::new(), enough: None }
-    }
-
-    pub(crate) fn messages_max(&self) -> usize {
-        self.enough.map_or(usize::MAX, |count| count.get() as usize)
-    }
-
-    /// Whether the requester needs none of the messages of a topic up to an offset.
-    pub(crate) fn has_done(&self, topic: &str, to: Offset) -> bool {
-        self.valid_done().any(|done| to <= done.to.offset && done.lane.of_topic(topic) == Some(done.lane))
-    }
-
-    /// The request may come from another node, which must not decide how much work it takes.
-    fn valid_done(&self) -> impl Iterator<Item = Done> {
-        self.done.iter().copied().take(DONE_MAX).filter(|done| done.to.generation == self.after.generation)
-    }
-}
-
-/// The part of a subscription that comes before its start: what the topics retained at that time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(crate) struct Replay {
-    /// The last offset of the replay.
-    pub(crate) to: Offset,
-    pub(crate) kind: ReplayKind,
-    /// Set until the subscription has got its *opening gap*, which tells that earlier messages are gone, or
-    /// is known to need none.
-    pub(crate) wants_opening_gap: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(crate) enum ReplayKind {
-    /// The last message of each topic. Nothing counts as lost.
-    Last,
-    /// All messages. Only those that are evicted after the first page count as lost, so later requests have
-    /// the baseline of that page.
-    All(Option<Baseline>),
-    /// The last value of each topic.
-    Values,
-    /// The start of the subscription is still being sought, at or before the end of the replay.
-    Seek(Seek),
-    /// The search is over, and the subscription skips all messages up to the end of the replay.
-    Skip,
-    /// The last values up to the end of the partition, wherever that is by the time of each page. Unlike
-    /// [`ReplayKind::Values`], it misses no topic whose value is replaced meanwhile. The last page has no
-    /// replay.
-    AllValues,
-}
-
-impl Replay {
-    pub(crate) const fn new(kind: ReplayKind, to: Offset) -> Self {
-        Self { to, kind, wants_opening_gap: false }
-    }
-
-    /// All messages up to an offset, after a gap if earlier ones are known to be gone.
-    pub(crate) const fn from_beginning(to: Offset) -> Self {
-        Self { to, kind: ReplayKind::All(None), wants_opening_gap: true }
-    }
-
-    /// The replay that a client has asked for, up to an offset.
-    pub(crate) const fn requested(replay: multibeam_wire::Replay, to: Offset) -> Self {
-        let kind = match replay {
-            multibeam_wire::Replay::Values => ReplayKind::Values,
-            multibeam_wire::Replay::Since(time_ms) => ReplayKind::Seek(Seek::Since(time_ms)),
-            multibeam_wire::Replay::Recent(count) => ReplayKind::Seek(Seek::Recent { count, start: to }),
-        };
-        Self::new(kind, to)
-    }
-
-    /// Whether it reads last values, which are always in memory.
-    pub(crate) const fn is_of_values(self) -> bool {
-        matches!(self.kind, ReplayKind::Values | ReplayKind::AllValues)
-    }
-
-    /// Whether it passes over retained messages without a gap.
-    pub(crate) const fn omits_messages(self) -> bool {
-        !matches!(self.kind, ReplayKind::All(_))
-    }
-}
-
-/// The answer to a [`PageRequest`].
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct Page<E = Arc<Entry>> {
-    /// The page has all retained messages up to here. It is the requested offset if the request has to be
-    /// repeated.
-    pub(crate) to: Offset,
-    pub(crate) messages: Vec<(Offset, E)>,
-    pub(crate) losses: Losses,
-    /// The replay for the next request.
-    pub(crate) replay: Option<Replay>,
-}
-
 /// A page, and the cost of reading it.
 pub(crate) struct PageRead<E = Arc<Entry>> {
     pub(crate) page: Page<E>,
     /// The number of topics, entries and messages that were examined.
     pub(crate) examined: usize,
-}
-
-impl<E> Page<E> {
-    /// The same page with its messages in another form.
-    pub(crate) fn with_entries<F>(self, mut entry: impl FnMut(E) -> F) -> Page<F> {
-        let messages = self.messages.into_iter().map(|(offset, message)| (offset, entry(message))).collect();
-        Page { to: self.to, messages, losses: self.losses, replay: self.replay }
-    }
-
-    /// Lets the page end with the opening gap if its replay wants one, and if `gone` has messages that are
-    /// known to have existed. The gap takes the first offsets without a message. It is left for a later page
-    /// if this one has no such offsets.
-    pub(crate) fn end_with_opening_gap(&mut self, after: Offset, gone: Losses) {
-        let Some(replay) = self.replay.as_mut().filter(|replay| replay.wants_opening_gap) else { return };
-        if gone.known_to == Offset(0) {
-            return;
-        }
-        // A gap needs at least one offset of its own, so the messages that directly follow the cursor come
-        // before it.
-        let expected_offsets = (after.0 + 1..).map(Offset);
-        let before_gap = self
-            .messages
-            .iter()
-            .zip(expected_offsets)
-            .take_while(|((offset, _), expected)| offset == expected)
-            .count();
-        let gap_after = Offset(after.0 + before_gap as u64);
-        let end = self.messages.get(before_gap).map_or(self.to, |(offset, _)| Offset(offset.0 - 1));
-        if end > gap_after {
-            // The page ends with the gap, because its losses would otherwise apply to the later offsets too.
-            // The next page has the messages that are cut off here.
-            replay.wants_opening_gap = false;
-            self.messages.truncate(before_gap);
-            self.to = end;
-            self.losses = self.losses.including(gone.into_opening_gap(end));
-        }
-    }
 }
 
 /// The indexes of the topics of a replica that have had a message.
@@ -293,6 +148,31 @@ impl Collector<'_> {
     }
 }
 
+impl TopicLog {
+    /// What a topic has lost before its first message. Only the topics of a filter together have uncertain
+    /// losses.
+    pub(super) fn losses(&self) -> Losses {
+        Losses { uncertain_to: Offset(0), ..self.losses_after(self.position(Offset(0))) }
+    }
+
+    /// What a topic has lost before its first message after a position.
+    pub(crate) fn losses_after(&self, after: Position) -> Losses {
+        // The next message names the one before it. If there is no next message, all up to the log start
+        // offset are gone.
+        let prev_of_next = self.prev(self.index_after(after));
+        let to = prev_of_next.unwrap_or_else(|| self.first_prev().offset);
+        Losses {
+            to,
+            unreplaced_to: if prev_of_next.is_none() { to } else { Offset(0) },
+            uncertain_to: self.lost().offset.min(to),
+            overflow_to: self.overflow_to().min(to),
+            // After the uncertain range, `to` is the offset of a message that the topic really had.
+            known_to: if to > self.lost().offset { to } else { Offset(0) },
+            messages_max: if to > Offset(0) { self.evicted().max(1) } else { 0 },
+        }
+    }
+}
+
 impl Logs {
     /// Reads a page from this node's replica, whose last message is at `end`. It examines about `step` topics
     /// at most, and the page has about 16 bytes for each of them. It may begin to track the losses of the
@@ -346,7 +226,7 @@ impl Logs {
             // is a new one.
             Some(ReplayKind::All(_)) if has_one_topic => {
                 let gone = match only_topic {
-                    Some(slot) => Losses::of_topic(&self[slot]),
+                    Some(slot) => self[slot].losses(),
                     None => {
                         Losses::uncertain(self.evicted_to_for(name.partition, &name.text, after.generation))
                     }
@@ -423,7 +303,7 @@ impl Logs {
         let evicted_to = self.evicted_to_for(name.partition, &name.text, after.generation);
         if name.has_one_topic() {
             return TopicLosses::Found(match only_topic {
-                Some(slot) => Losses::of_topic_after(&self[slot], *after),
+                Some(slot) => self[slot].losses_after(*after),
                 // The topic may be one of those that were evicted as a whole.
                 None => Losses::uncertain(evicted_to),
             });
@@ -434,7 +314,7 @@ impl Logs {
         if let Some(topics) = topics {
             let of_topics = topics.iter().filter_map(|slot| {
                 let log = &self[*slot];
-                Some(Losses::of_topic(log)).filter(|losses| !request.has_done(&log.text, losses.to))
+                Some(log.losses()).filter(|losses| !request.has_done(&log.text, losses.to))
             });
             return TopicLosses::Found(of_topics.fold(uncertain, Losses::including));
         }
@@ -581,7 +461,7 @@ impl Logs {
             let selected = candidates.by_ref().take(step).filter(|(topic, _)| name.selects(topic));
             let topics = selected.map(|(_, slot)| &self[*slot]).filter(|topic| !self.has_moved(topic));
             for topic in topics {
-                let losses = Losses::of_topic(topic);
+                let losses = topic.losses();
                 tracker.all = tracker.all.including(losses);
                 tracker.record_by_lane(&topic.text, losses);
             }
@@ -602,7 +482,7 @@ impl Logs {
             if let Some(tracker) = self.trackers.get_mut(&filter)
                 && self.table.at(filter).is_some_and(|log| log.lane.has_topic(&topic.text))
             {
-                let losses = Losses::of_topic(topic);
+                let losses = topic.losses();
                 tracker.record(losses);
                 tracker.record_by_lane(&topic.text, losses);
             }

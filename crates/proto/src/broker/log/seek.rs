@@ -4,6 +4,7 @@
 //! The search goes backwards through the messages of the matching topics. It takes a limited amount of work
 //! for each page, and its state is the [`Replay`] of the next request.
 
+pub(crate) use crate::page::Seek;
 use super::Logs;
 use super::blocks::Block;
 use super::pages::{PageRequest, Replay, ReplayKind};
@@ -13,24 +14,6 @@ use crate::time::Time;
 use multibeam_wire::Offset;
 use serde::{Deserialize, Serialize};
 use std::collections::BinaryHeap;
-
-/// What a search looks for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub(crate) enum Seek {
-    /// The last message before this time, in milliseconds since 1970.
-    Since(u64),
-    /// `count` more messages that have not expired. The oldest one that was found so far comes after `start`.
-    Recent { count: u32, start: Offset },
-}
-
-impl Replay {
-    /// How a replay goes on once the search for recent messages is over. The oldest one comes after `start`,
-    /// and `missing` more were asked for. In that case the subscription begins with the oldest retained
-    /// message, and has to learn whether earlier ones are gone.
-    pub(crate) const fn after_recent(missing: u32, start: Offset) -> Self {
-        if missing > 0 { Self::from_beginning(start) } else { Self::new(ReplayKind::Skip, start) }
-    }
-}
 
 /// The result of one step of a search.
 pub(super) struct Sought {

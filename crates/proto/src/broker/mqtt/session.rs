@@ -17,6 +17,7 @@ pub(super) use overlaps::can_overlap;
 pub(super) use received::Received;
 pub(super) use splits::Heir;
 
+pub(crate) use crate::limits::{SESSION_WEIGHT_MAX, weight_of};
 use super::news::Resumed;
 use crate::broker::base::numbers::RequestNumber;
 use crate::broker::base::{patch, work};
@@ -33,13 +34,6 @@ use smol_str::SmolStr;
 /// The subscription that is told of the gaps in the others.
 pub(super) const GAP_FILTER: &str = "$gap";
 
-/// The size up to which a persistent session may add subscriptions, see [`Subscription::weight`]. Its record
-/// then fits into one frame, with two wills and the packets in flight. A split may make it larger (G9).
-pub(super) const WEIGHT_MAX: usize = 32 * 1024;
-
-/// An encoded subscription without its filter, and one of its cursors.
-const SUBSCRIPTION_WEIGHT: usize = 12;
-const CURSOR_WEIGHT: usize = 28;
 
 /// The number of a subscription gives two native ids, so it stays below this.
 const NUMBER_LIMIT: u32 = 1 << 30;
@@ -148,17 +142,6 @@ pub(super) const fn source_ids(number: u32) -> [SubscriptionId; 2] {
 /// Whether a native subscription is the one for the parent level of a `#`.
 pub(super) const fn is_parent(source: SubscriptionId) -> bool {
     source.0 % 2 == 1
-}
-
-/// The weight of a subscription with this many cursors.
-pub(super) const fn weight_of(filter: &str, cursors: usize) -> usize {
-    SUBSCRIPTION_WEIGHT + filter.len() + cursors * CURSOR_WEIGHT
-}
-
-/// How many tracked filters of a typical length fit into a persistent session, if each has this many cursors.
-pub(crate) const fn filters_per_session(cursors: usize) -> usize {
-    const FILTER_BYTES: usize = 30;
-    WEIGHT_MAX / (weight_of("", cursors) + FILTER_BYTES)
 }
 
 impl Subscription {

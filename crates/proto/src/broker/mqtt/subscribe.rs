@@ -10,7 +10,7 @@
 use super::connection::{ChargeChange, Connection, FilterResult, Setup, SetupStep, Wait};
 use super::replies::Content;
 use super::session::{
-    Cursor, GAP_FILTER, Place, ResumePoint, SEARCHED_MAX, Subscription, WEIGHT_MAX, is_parent, number_of,
+    Cursor, GAP_FILTER, Place, ResumePoint, SEARCHED_MAX, Subscription, SESSION_WEIGHT_MAX, is_parent, number_of,
     source_ids, weight_of,
 };
 use super::shared::{AT_ONCE, member_kind};
@@ -159,10 +159,10 @@ impl Mqtt<'_> {
         let session_weight = session.weight() - subscription.weight as usize + weight;
         // A split may have taken the session beyond the limit, which must end none of its subscriptions (G9).
         let is_growing = connection.is_acknowledged && weight > subscription.weight as usize;
-        if is_persistent && is_growing && session_weight > WEIGHT_MAX {
+        if is_persistent && is_growing && session_weight > SESSION_WEIGHT_MAX {
             self.broker.report_refusal_with(id, ErrorCode::SubscriptionsMax, || {
                 format!(
-                    "The subscriptions of a persistent MQTT session may take {WEIGHT_MAX} bytes, and would \
+                    "The subscriptions of a persistent MQTT session may take {SESSION_WEIGHT_MAX} bytes, and would \
                      take {session_weight}. This filter needs {weight} bytes, because it covers {cursors} \
                      partitions. Use fewer filters, put the key in place of the wildcard, subscribe with QoS \
                      0, or use a clean session."

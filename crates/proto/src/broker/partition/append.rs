@@ -8,6 +8,7 @@
 //! A *trim* is a statement in the log of a partition on disk of which old messages are no longer retained. A
 //! *last value* is a message that is also kept as the present value of its topic.
 
+pub(crate) use crate::limits::LEADER_WAIT_MAX;
 use super::conditions::{ConditionMet, NO_VALUE};
 use super::dedup::Verdict;
 use super::replication::{Entry, Writability};
@@ -25,12 +26,6 @@ use multibeam_wire::{ErrorCode, Offset};
 use std::sync::Arc;
 use std::time::Duration;
 use tracing::debug;
-
-/// A publish waits this long for a leader that can take it, and is then refused.
-///
-/// That covers a hand-over with the slowest supported disks. By default, a node that is cut off has also sent
-/// its waiting clients away by then, and they repeat their publishes at a node that can take them.
-pub(super) const LEADER_WAIT_MAX: Duration = Duration::from_secs(4);
 
 /// What [`Partitions::advance`] has done with the next waiting publish.
 pub(crate) enum Advance {

@@ -87,7 +87,7 @@ impl CatchUp {
 }
 
 impl PartitionsState {
-    #[cfg(test)]
+    /// For tests.
     pub(crate) fn is_catching_up(&self) -> bool {
         self.catch_up.wake() != Wake::Idle
     }
@@ -315,7 +315,7 @@ impl Partitions<'_> {
         let mut emptied = Vec::new();
         for (listed_at, slot) in found.iter().copied().take_while(|(listed_at, _)| *listed_at <= to) {
             let log = &self.logs[slot];
-            let losses = Losses::of_topic_after(log, log.position(Offset(0)));
+            let losses = log.losses_after(log.position(Offset(0)));
             starts.push(TopicStart { topic: log.text.clone(), listed_at, losses });
             if log.len() == 0 {
                 emptied.push((log.text.to_string(), listed_at));

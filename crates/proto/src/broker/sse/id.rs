@@ -5,6 +5,7 @@
 //! out, so they resume with their oldest messages: the client may then get messages twice, but loses none
 //! without a gap.
 
+use crate::limits::EVENT_ID_BYTES_MAX;
 use super::Stream;
 use super::response::StreamError;
 use crate::broker::base::{SubIndex, work};
@@ -14,10 +15,6 @@ use crate::http::put;
 use multibeam_wire::limits::TOKEN_TOPICS_MAX;
 use multibeam_wire::{PartitionId, Position, SavedCursor, ShortCursor, SubscriptionId};
 
-/// Half of what nginx and Apache allow for a line of a request. It holds a class of 1,024 partitions whose
-/// offsets differ by 10,000, however high they are.
-const ID_BYTES_MAX: usize = 4096;
-
 /// A stream with more cursors uses the relative variant of the short form.
 const ABSOLUTE_CURSORS_MAX: usize = 128;
 
@@ -25,10 +22,7 @@ const ABSOLUTE_CURSORS_MAX: usize = 128;
 const TOPIC_BYTES: usize = 1 + 13 + 41;
 
 const _: () = assert!(ShortCursor::ENTRY_BYTES_MAX <= 41);
-const _: () = assert!(TOKEN_TOPICS_MAX * TOPIC_BYTES < ID_BYTES_MAX / 2);
-
-/// About how many partitions fit into an id, at four bytes for each.
-pub(crate) const ID_PARTITIONS_MAX: usize = ID_BYTES_MAX / 4;
+const _: () = assert!(TOKEN_TOPICS_MAX * TOPIC_BYTES < EVENT_ID_BYTES_MAX / 2);
 
 /// A hash of 48 bits, which is written as 12 hexadecimal digits.
 fn tag(topic: &str) -> u64 {
@@ -127,7 +121,7 @@ fn write_entries<'a>(
     for (cursor, position) in entries {
         let later_topics = usize::from(stream.topics) - 1 - cursor.subscription.0 as usize;
         let is_full =
-            out.len() - start + ShortCursor::ENTRY_BYTES_MAX + later_topics * TOPIC_BYTES > ID_BYTES_MAX;
+            out.len() - start + ShortCursor::ENTRY_BYTES_MAX + later_topics * TOPIC_BYTES > EVENT_ID_BYTES_MAX;
         let log = cursor.log;
         // The first cursor of each topic is always written, because space was kept for it.
         if current != Some(cursor.subscription) {
@@ -198,7 +192,7 @@ mod tests {
         let mut children: Vec<_> = grown.partitions_of_filter("device.*.t").collect();
         assert_eq!(children.len(), 1024);
         children.sort_by_key(|child| rank(*child, &grown));
-        for (spread, bytes_max) in [(1, 1500), (10_000, ID_BYTES_MAX - ShortCursor::ENTRY_BYTES_MAX)] {
+        for (spread, bytes_max) in [(1, 1500), (10_000, EVENT_ID_BYTES_MAX - ShortCursor::ENTRY_BYTES_MAX)] {
             let entries = children.iter().map(|child| {
                 let seal = grown.parent_of(*child).unwrap().seal;
                 let added = stable_hash(&child.index.to_le_bytes()) % spread;
