@@ -1,7 +1,10 @@
 //! Fuzz targets of the transports.
 
-use multibeam_proto::shard::{Routes, Shard, ShardConfig, ShardSetup, Staging, StreamRules};
-use multibeam_proto::{ConnectionId, Replica, ShardId, Time};
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::turn::ShardSetup;
+use multibeam_model::routes::Routes;
+use multibeam_model::{ConnectionId, Replica, ShardId, Time};
+use multibeam_shard::{Shard, Staging, StreamRules};
 use multibeam_transport::client::{self, Client, REQUEST};
 use multibeam_transport::tls::{Resumption, Tickets, server_config};
 use multibeam_transport::{HELD_BYTES_MAX, Kind, Output, Settings, Transport};
@@ -44,8 +47,11 @@ impl Server {
     }
 
     fn send(&mut self, frames: &[u8]) {
-        self.transport
-            .encode([frames, &[]], &mut Output { bytes: &mut self.output, scratch: &mut Vec::new() });
+        self.transport.encode(
+            [frames, &[]],
+            true,
+            &mut Output { bytes: &mut self.output, scratch: &mut Vec::new() },
+        );
     }
 
     fn close(&mut self) {

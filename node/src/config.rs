@@ -51,9 +51,9 @@ pub use self_signed::{SelfSignedError, self_signed};
 pub use transports::{CertificateSource, TlsError, TlsSettings};
 pub use users::{UserFileError, UserFiles};
 
-use multibeam_proto::class::ClassFile;
-use multibeam_proto::monitoring::WatchdogSettings;
-use multibeam_proto::shard::ShardConfig;
+use crate::monitoring::WatchdogSettings;
+use multibeam_broker::config::ShardConfig;
+use multibeam_model::class::ClassFile;
 use multibeam_store::StoreSettings;
 use multibeam_transport::websocket::Origins;
 use multibeam_wire::limits::BODY_BYTES_MAX;
@@ -396,7 +396,7 @@ mod tests {
             overrides.set("--set", "limits.messages_bytes_max", "17179869184").unwrap();
             let config = NodeConfig::load(None, overrides, with(&[])).unwrap();
             let quota = config.ring_commands + config.shard.ring_replies;
-            (multibeam_proto::shard::ShardSetup::threads_for(shards) * quota).next_power_of_two()
+            (multibeam_broker::turn::ShardSetup::threads_for(shards) * quota).next_power_of_two()
         };
         assert_eq!([16, 64, 128].map(slots), [slots(8); 3]);
         assert_eq!(slots(*SHARDS.end()), 2 * slots(8));

@@ -1,4 +1,4 @@
-//! Control plane of a node: the tasks that drive [`multibeam_proto::cluster::Agent`] and the consensus.
+//! Control plane of a node: the tasks that drive [`multibeam_cluster::Agent`] and the consensus.
 //!
 //! ```text
 //!  links (a task each) ─┐                       ┌─► lease cell ─► shards
@@ -85,10 +85,10 @@ use logins::Logins;
 use logs::StoredLogs;
 use membership::{Membership, Parts};
 use monitoring::Monitoring;
+use multibeam_cluster::metadata::ClusterMetadata;
+use multibeam_cluster::{Agent, FenceTarget, NodeIdentity};
 use multibeam_consensus::{Consensus, Rpc, Settings, Setup, Store};
-use multibeam_proto::cluster::metadata::ClusterMetadata;
-use multibeam_proto::cluster::{Agent, FenceTarget, NodeIdentity};
-use multibeam_proto::{Replica, Time};
+use multibeam_model::{Replica, Time};
 use multibeam_store::MessageStore;
 use multibeam_wire::link::{DiskId, StoreId};
 use operator::ClassFollower;

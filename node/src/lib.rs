@@ -19,6 +19,7 @@ pub mod config;
 pub mod control;
 pub mod http;
 pub mod linux;
+pub mod monitoring;
 pub mod operator_secret;
 pub mod peer;
 pub mod platform;

@@ -6,11 +6,11 @@
 
 use crate::config::{Backend, BackendError, BackendResponse};
 use crate::linux::monitor::{Monitor, MonitorSetup, Usage};
+use crate::monitoring::ThreadTime;
 use crate::operator_secret::OperatorSecret;
 use crate::shard::event_loop::Loop;
 use crate::shard::kernel::{Kernel, Mailbox};
-use multibeam_proto::Time;
-use multibeam_proto::monitoring::ThreadTime;
+use multibeam_model::Time;
 use multibeam_store::Disk;
 use rustls::time_provider::TimeProvider;
 use std::io;

@@ -22,10 +22,13 @@ use crate::shard::lease::LeaseCell;
 use crate::shard::metrics::ShardMetrics;
 use crate::storage::{self, FilesError, JOURNAL_FILE, MESSAGES_FILE, Storage};
 use axum::serve::Listener;
-use multibeam_proto::class::PlanId;
-use multibeam_proto::shard::{Access, Routes, Shard, ShardSetup};
-use multibeam_proto::store::Restored;
-use multibeam_proto::{Replica, ShardId};
+use multibeam_broker::config::Access;
+use multibeam_broker::turn::ShardSetup;
+use multibeam_model::class::PlanId;
+use multibeam_model::routes::Routes;
+use multibeam_model::store::Restored;
+use multibeam_model::{Replica, ShardId};
+use multibeam_shard::Shard;
 use multibeam_store::{StorageError, StoreSettings};
 use std::collections::BTreeMap;
 use std::io;
@@ -39,7 +42,7 @@ use tokio::sync::oneshot;
 /// Time for a shard to end after `stop_deadline`, before the node exits without it.
 const STOP_GRACE: Duration = Duration::from_secs(5);
 
-pub use multibeam_proto::cluster::metadata::NO_LINKS;
+pub use multibeam_cluster::metadata::NO_LINKS;
 
 /// Time for which a drained node still answers, so that a command that asks this node sees the result.
 const DRAINED_LINGER: Duration = Duration::from_secs(2);

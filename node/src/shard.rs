@@ -1,5 +1,5 @@
 //! Thread of a shard: the event loop that moves bytes between client sockets and
-//! [`multibeam_proto::shard::Shard`], and the values that it shares with other threads.
+//! [`multibeam_shard::Shard`], and the values that it shares with other threads.
 
 pub mod close;
 pub mod event_loop;

@@ -20,13 +20,14 @@ pub use files::{DAMAGE_FILE, JOURNAL_FILE, MESSAGES_FILE};
 pub(crate) use files::{check_files, stop_reason};
 
 use crate::platform::{LinkThread, Platform, RuntimeMailbox};
-use multibeam_proto::Time;
-use multibeam_proto::commands::{ShardCommand, StoreCommand};
-use multibeam_proto::store::{
-    CommitWait, DiskState, ProgressWatch, ReadResult, Restored, StoreReply, StoreRequest, StoreStatus, Write,
-    WriteFault, WriteHealth,
+use multibeam_broker::commands::command::{ShardCommand, StoreCommand};
+use multibeam_broker::trace::latency::Histogram;
+use multibeam_model::Time;
+use multibeam_model::store::{
+    DiskState, ProgressWatch, ReadResult, Restored, StoreReply, StoreRequest, StoreStatus, Write, WriteFault,
+    WriteHealth,
 };
-use multibeam_proto::trace::latency::Histogram;
+use multibeam_store::replica::CommitWait;
 use multibeam_store::{
     Disk, DiskJob, Entropy, MessageStore, StorageError, StoreMetrics, StoreSettings, Written,
 };

@@ -4,10 +4,10 @@
 //! allocations of the loops.
 
 use crate::wires::{Client, Node};
-use multibeam_proto::ShardId;
-use multibeam_proto::class::{Class, Overflow, Pattern, Retention};
-use multibeam_proto::shard::ShardConfig;
-use multibeam_proto::stats::Stat;
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
+use multibeam_model::ShardId;
+use multibeam_model::class::{Class, Overflow, Pattern, Retention};
 use multibeam_testkit::{example_class_set, shard_config};
 use multibeam_wire::Features;
 use std::sync::Arc;
@@ -78,7 +78,7 @@ fn config(case: &Case) -> ShardConfig {
         on_connect: false,
         clients_publish: true,
         hide_sender: false,
-        storage: multibeam_proto::class::Storage::Memory,
+        storage: multibeam_model::class::Storage::Memory,
         replicas: 1,
         min_in_sync: 1,
         when_full: Default::default(),

@@ -1,10 +1,10 @@
 //! Compares the balance of partition placement with the tables of `docs/internals/memory.md`.
 
-use multibeam_proto::NodeId;
-use multibeam_proto::class::{ClassId, PartitionId};
-use multibeam_proto::cluster::Placement;
+use multibeam_cluster::Placement;
+use multibeam_model::class::{ClassId, PartitionId};
 use multibeam_random::mix;
 use multibeam_testkit::example_classes;
+use multibeam_wire::link::NodeId;
 use std::collections::BTreeMap;
 
 const REPLICAS: usize = 3;

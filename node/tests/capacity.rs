@@ -2,11 +2,11 @@
 //! allocations.
 
 use crate::wires::Node;
+use multibeam_broker::stats::Stat;
 use multibeam_node::config::NodeConfig;
 use multibeam_node::config::capacity::{BUDGET_BYTES, TLS_BYTES, TOKEN_BYTES, choose_sizes};
 use multibeam_node::shard::event_loop;
-use multibeam_proto::shard::footprint;
-use multibeam_proto::stats::Stat;
+use multibeam_shard::footprint;
 use multibeam_testkit::{example_class_set, example_classes, shard_config};
 use multibeam_wire::Features;
 use multibeam_wire::limits::DEDUP_WINDOW;
@@ -31,7 +31,7 @@ fn idle_connection() -> Vec<Term> {
         ("descriptor", event_loop.socket, "`connections_max`"),
         (
             "number of its socket in the kernel",
-            size_of::<Option<multibeam_proto::query::SocketId>>(),
+            size_of::<Option<multibeam_broker::commands::query::SocketId>>(),
             "`connections_max`",
         ),
         ("timer", 4, "`connections_max`"),
@@ -158,7 +158,7 @@ fn default_sizes_match_the_document() {
 fn reserved(messages: u64, body: usize) -> (u64, u64) {
     let mut config = shard_config();
     let mut classes = example_classes();
-    classes.last_mut().unwrap().retain = multibeam_proto::class::Retention {
+    classes.last_mut().unwrap().retain = multibeam_model::class::Retention {
         messages: messages as u32,
         bytes: 64 << 20,
         age: None,

@@ -1,9 +1,9 @@
 //! Tests the epoll kernel with real sockets: behaviour that the event loop relies on.
 
+use multibeam_broker::commands::command::Command;
 use multibeam_node::linux::clock::Clock;
 use multibeam_node::linux::epoll::{EpollIo, EpollKernel, ShardSockets, defer_accept, listen_shards};
 use multibeam_node::shard::kernel::{self, Errno, Event, Io, Mailbox, Send, Token};
-use multibeam_proto::commands::Command;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::io::{ErrorKind, IoSlice, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
@@ -115,7 +115,7 @@ impl Fixture {
     }
 
     fn send(&mut self, sock: &OwnedFd, first: &[u8], rest: &[u8]) -> Result<usize, Errno> {
-        let bufs = [IoSlice::new(first), IoSlice::new(rest)];
+        let bufs = [IoSlice::new(first), IoSlice::new(rest)].into();
         let mut batch = [Send { token: SENDER, sock, bufs, done: None }];
         self.kernel.send(&mut batch);
         batch[0].done.expect("set by the kernel")

@@ -9,12 +9,12 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize().unwrap()
 }
 
-/// Names of the dependencies of `package` down to `depth`, without those of its tests. Cargo may have to
+/// Names of all dependencies of `package`, without those of its tests. Cargo may have to
 /// download some of them, if only a part of the workspace has been built.
-fn dependencies(package: &str, depth: &str) -> BTreeSet<String> {
+fn all(package: &str) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
         .args(["tree", "--package", package, "--edges", "normal,build", "--prefix", "none"])
-        .args(["--format", "{p}", "--depth", depth, "--locked"])
+        .args(["--format", "{p}", "--locked"])
         .current_dir(root())
         .output()
         .unwrap();
@@ -23,25 +23,21 @@ fn dependencies(package: &str, depth: &str) -> BTreeSet<String> {
     tree.lines().skip(1).filter_map(|line| line.split(' ').next()).map(str::to_owned).collect()
 }
 
-fn all(package: &str) -> BTreeSet<String> {
-    dependencies(package, "100")
-}
-
-fn direct(package: &str) -> BTreeSet<String> {
-    dependencies(package, "1")
-}
-
 /// Packages that users run or link; the others are for tests and measurements.
-const SHIPPED: [&str; 13] = [
+const SHIPPED: [&str; 17] = [
     "multibeam",
+    "multibeam-broker",
     "multibeam-client",
+    "multibeam-cluster",
     "multibeam-consensus",
     "multibeam-convert",
+    "multibeam-linux-node",
+    "multibeam-model",
     "multibeam-node",
-    "multibeam-proto",
     "multibeam-random",
+    "multibeam-replication",
     "multibeam-rings",
-    "multibeam-server",
+    "multibeam-shard",
     "multibeam-store",
     "multibeam-token",
     "multibeam-transport",
@@ -50,14 +46,14 @@ const SHIPPED: [&str; 13] = [
 
 #[test]
 fn serving_code_does_not_use_the_readers_of_early_formats() {
-    assert!(!all("multibeam-server").contains("multibeam-convert"));
+    assert!(!all("multibeam-linux-node").contains("multibeam-convert"));
 }
 
 #[test]
 fn lower_layers_use_no_async_runtime_and_no_system_calls() {
     for package in [
         "multibeam-wire",
-        "multibeam-proto",
+        "multibeam-shard",
         "multibeam-rings",
         "multibeam-store",
         "multibeam-token",
@@ -71,52 +67,24 @@ fn lower_layers_use_no_async_runtime_and_no_system_calls() {
     }
 }
 
-#[test]
-fn proto_and_consensus_have_only_the_listed_dependencies() {
-    let proto = [
-        "base64",
-        "consistent_hash_ring",
-        "foldhash",
-        "form_urlencoded",
-        "httparse",
-        "prefetch-index",
-        "hashbrown",
-        "multibeam-random",
-        "multibeam-token",
-        "multibeam-wire",
-        "postcard",
-        "serde",
-        "serde_bytes",
-        "serde_json",
-        "smallvec",
-        "smol_str",
-        "thiserror",
-        "time",
-        "tracing",
-        "triomphe",
-    ];
-    assert_eq!(direct("multibeam-proto"), proto.map(str::to_owned).into());
-    // futures-util: openraft passes entries to the state machine as a stream.
-    let consensus = [
-        "futures-util",
-        "multibeam-proto",
-        "multibeam-store",
-        "multibeam-wire",
-        "openraft",
-        "postcard",
-        "redb",
-        "serde",
-        "thiserror",
-        "tokio",
-    ];
-    assert_eq!(direct("multibeam-consensus"), consensus.map(str::to_owned).into());
-}
+/// The crates of the core, each with those of them that it may use.
+const CORE: [(&str, &[&str]); 6] = [
+    ("model", &[]),
+    ("cluster", &["model"]),
+    ("replication", &["model"]),
+    ("store", &["model", "cluster"]),
+    ("broker", &["model", "replication"]),
+    ("shard", &["model", "replication", "broker"]),
+];
 
 #[test]
-fn client_and_simulator_do_not_depend_on_the_layers_below_the_node() {
-    assert!(!all("multibeam-client").contains("multibeam-proto"), "the client depends on multibeam-proto");
-    for package in ["multibeam-proto", "multibeam-rings"] {
-        assert!(!direct("multibeam-sim").contains(package), "the simulator depends on {package}");
+fn crates_of_the_core_use_only_what_their_first_pages_say() {
+    for (name, allowed) in CORE.into_iter().chain([("client", &[][..])]) {
+        let dependencies = all(&format!("multibeam-{name}"));
+        let used = CORE.map(|(other, _)| other).into_iter();
+        let used: Vec<_> =
+            used.filter(|other| dependencies.contains(&format!("multibeam-{other}"))).collect();
+        assert_eq!(used, allowed, "{name}");
     }
 }
 
@@ -208,7 +176,11 @@ fn unsafe_code_is_only_in_the_listed_files() {
     }
     for krate in [
         "crates/wire",
-        "crates/proto",
+        "crates/model",
+        "crates/cluster",
+        "crates/replication",
+        "crates/broker",
+        "crates/shard",
         "crates/client",
         "crates/consensus",
         "crates/convert",
@@ -276,7 +248,7 @@ fn socket_layer_does_not_know_the_protocol() {
     for file in files {
         let code = code(&file);
         let file = file.display();
-        for word in ["multibeam_wire", "multibeam_proto", "Command", "Payload"] {
+        for word in ["multibeam_wire", "multibeam_broker", "multibeam_shard", "Command", "Payload"] {
             assert!(!code.contains(word), "{file} uses {word}");
         }
     }
@@ -352,9 +324,17 @@ fn consensus_and_store_use_no_sockets_files_threads_or_clocks() {
 }
 
 #[test]
-fn proto_and_wire_use_no_clocks_threads_sockets_or_files() {
-    for folder in ["crates/proto/src", "crates/wire/src"] {
-        for path in sources(folder) {
+fn core_and_wire_use_no_clocks_threads_sockets_or_files() {
+    for folder in [
+        "model/src",
+        "cluster/src",
+        "replication/src",
+        "store/src/replica",
+        "broker/src",
+        "shard/src",
+        "wire/src",
+    ] {
+        for path in sources(&format!("crates/{folder}")) {
             let code = code(&path);
             let name = path.strip_prefix(root()).unwrap().display().to_string();
             for word in
@@ -367,8 +347,9 @@ fn proto_and_wire_use_no_clocks_threads_sockets_or_files() {
 }
 
 /// The modules of `node/src`. Each one imports only itself and those that are listed before it.
-const NODE_MODULES: [&str; 15] = [
+const NODE_MODULES: [&str; 16] = [
     "text",
+    "monitoring",
     "operator_secret",
     "config",
     "shard",
@@ -557,101 +538,69 @@ fn only_the_mailboxes_of_the_node_push_and_pop_commands_of_any_kind() {
     }
 }
 
-/// The owners in `crates/proto/src/broker`. Each one imports only itself and those that are listed before it,
-/// except those after its name.
-const OWNERS: [(&str, &[&str]); 21] = [
-    ("base", &[]),
-    ("trace", &[]),
-    ("log", &["trace"]),
-    ("mail", &[]),
-    ("store", &[]),
-    ("partition", &["store"]),
-    ("feed", &[]),
-    ("clients", &["feed"]),
-    ("subscription", &[]),
-    ("services", &[]),
-    ("interface", &[]),
-    ("driver", &["partition", "feed"]),
-    ("native", &["partition", "feed", "services"]),
-    ("sse", &["partition", "feed", "services", "native"]),
-    ("centrifuge", &["partition", "feed", "native", "sse"]),
-    ("mqtt", &["partition", "feed", "native", "sse", "centrifuge"]),
-    ("internal", &["partition", "feed", "native", "sse", "centrifuge", "mqtt"]),
-    ("api", &["partition", "feed", "services", "native", "sse", "centrifuge", "mqtt", "internal"]),
-    ("query", &["native", "sse", "centrifuge", "mqtt", "internal", "api"]),
-    ("shard", &[]),
-    ("footprint", &[]),
+/// The owners in `crates/broker`, in the order of its first page. Each imports only its own row and earlier ones.
+const OWNERS: [&[&str]; 11] = [
+    &["collections", "numbers", "console", "stats", "config", "turn", "http"],
+    &["trace"],
+    &["log"],
+    &["commands"],
+    &["partition"],
+    &["feed"],
+    &["clients"],
+    &["subscription"],
+    &["services", "groups", "presence", "records", "backlog_scan", "probe", "connection_events"],
+    &["interface"],
+    &["internal", "query"],
 ];
 
-/// The files of the broker without their tests, each with its name and its index in [`OWNERS`].
-fn broker_sources() -> impl Iterator<Item = (String, usize, String)> {
-    sources("crates/proto/src/broker").into_iter().filter_map(|path| {
-        let name = path.strip_prefix(root().join("crates/proto/src/broker")).unwrap().display().to_string();
-        let owner = OWNERS.iter().position(|(owner, _)| name.split(['/', '.']).next() == Some(owner));
-        let owner = owner.unwrap_or_else(|| panic!("{name} belongs to no listed owner"));
+/// The files of a folder without their tests, each with its name in the folder.
+fn code_in(folder: &str) -> impl Iterator<Item = (String, String)> {
+    sources(folder).into_iter().filter_map(move |path| {
+        let name = path.strip_prefix(root().join(folder)).unwrap().display().to_string();
         let code = code(&path).split("#[cfg(test)]\nmod tests {").next().unwrap().to_owned();
-        (!name.contains("tests")).then_some((name, owner, code))
+        (!name.contains("tests") && name != "lib.rs").then_some((name, code))
     })
 }
 
+fn words(code: &str) -> impl Iterator<Item = &str> {
+    code.split(|c: char| !c.is_alphanumeric() && c != '_')
+}
+
 #[test]
-fn owners_of_a_shard_import_in_one_direction() {
-    for (name, owner, code) in broker_sources() {
+fn owners_of_the_broker_import_in_one_direction() {
+    let rank = |path: &str| OWNERS.iter().position(|row| row.contains(&words(path).next().unwrap()));
+    for (name, code) in code_in("crates/broker/src") {
+        let own = rank(&name).unwrap_or_else(|| panic!("{name} belongs to no listed owner"));
         assert!(
             !code.contains(&"super::".repeat(name.split('/').count())),
             "{name} leaves its folder by super"
         );
         for import in code.split("crate::").skip(1) {
-            let mut path =
-                import.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty());
-            let is_allowed = match (path.next().unwrap(), path.next().unwrap()) {
-                ("broker", other) => {
-                    OWNERS[..=owner].iter().any(|(known, _)| *known == other)
-                        && !OWNERS[owner].1.contains(&other)
-                }
-                // The root of the crate exports items of all owners.
-                (module, _) => ["class", "http", "ids", "mutations", "time"].contains(&module),
-            };
-            assert!(is_allowed, "{name} imports crate::{}", import.lines().next().unwrap());
-        }
-    }
-}
-
-#[test]
-fn only_the_native_protocol_and_the_stored_format_know_frames() {
-    for (name, _, code) in
-        broker_sources().filter(|(name, ..)| !name.starts_with("native") && !name.starts_with("log/"))
-    {
-        let words: BTreeSet<&str> = code.split(|c: char| !c.is_alphanumeric() && c != '_').collect();
-        // These protocols have codecs of their own, whose result is also called a frame.
-        let frame =
-            if name.starts_with("mqtt") || name.starts_with("centrifuge") { "Decoder" } else { "Frame" };
-        for word in ["Decoder", "Encoder", frame, "Header", "Payload", "Seq"] {
-            assert!(!words.contains(word), "{name} uses {word}");
+            let line = import.lines().next().unwrap();
+            assert!(rank(import).is_some_and(|other| other <= own), "{name} imports crate::{line}");
         }
     }
 }
 
 /// They read a client through `ClientView`, and change it through `Broker` and `Outgoing`.
 #[test]
-fn protocols_use_neither_the_rows_of_clients_nor_the_ledger() {
-    let index_of = |name| OWNERS.iter().position(|(owner, _)| *owner == name).unwrap();
-    let is_protocol = |owner: usize| index_of("interface") < owner && owner < index_of("query");
-    for (name, _, code) in broker_sources().filter(|(_, owner, _)| is_protocol(*owner)) {
-        let words: BTreeSet<&str> = code.split(|c: char| !c.is_alphanumeric() && c != '_').collect();
-        for word in ["Client", "Clients", "ledger"] {
-            assert!(!words.contains(word), "{name} uses {word}");
+fn protocols_use_neither_each_other_nor_the_state_below_the_interface() {
+    for (name, code) in code_in("crates/shard/src/protocols") {
+        let own = words(&name).next().unwrap();
+        for import in code.split("crate::protocols::").skip(1) {
+            assert!(import.starts_with(own), "{name} imports another protocol");
         }
-        assert!(
-            name.starts_with("native") || !words.contains("Lookahead"),
-            "{name} has a delivery loop of its own"
-        );
+        for word in ["Client", "Clients", "ledger", "Partitions", "Feeds", "Lookahead"] {
+            let is_allowed = own == "native" && word == "Lookahead";
+            assert!(is_allowed || !words(&code).any(|used| used == word), "{name} uses {word}");
+        }
     }
 }
 
 #[test]
 fn shard_stays_small() {
-    let files: Vec<_> = broker_sources().filter(|(.., code)| code.contains("impl Shard {")).collect();
+    let files: Vec<_> =
+        code_in("crates/shard/src").filter(|(.., code)| code.contains("impl Shard {")).collect();
     let lines: usize =
         files.iter().map(|(.., code)| code.lines().filter(|line| !line.trim().is_empty()).count()).sum();
     assert!(files.len() <= 4, "Shard has {lines} lines of code in {} files", files.len());
@@ -660,19 +609,6 @@ fn shard_stays_small() {
         files.iter().find_map(|(.., code)| code.split("pub struct Shard {").nth(1)?.split('}').next());
     let fields = declaration.unwrap().matches(',').count();
     assert!(fields <= 16, "Shard has {fields} fields; give new state to an owner");
-}
-
-#[test]
-fn broker_and_cluster_do_not_import_each_other() {
-    for (part, other) in [("broker", "cluster"), ("cluster", "broker")] {
-        let mut files = sources(&format!("crates/proto/src/{part}"));
-        files.push(root().join(format!("crates/proto/src/{part}.rs")));
-        for path in files {
-            let code = code(&path);
-            let name = path.strip_prefix(root()).unwrap().display().to_string();
-            assert!(!code.contains(&format!("crate::{other}")), "{name} uses crate::{other}");
-        }
-    }
 }
 
 /// The `max_width` of `rustfmt.toml`.

@@ -1,6 +1,8 @@
 //! Link threads of two nodes with real mailboxes between them and their shards. The connections are in
 //! memory.
 
+use multibeam_broker::commands::command::{Command, LinksCommand, PeerMessages, ShardCommand};
+use multibeam_model::{Replica, Time};
 use multibeam_node::linux::clock::Clock;
 use multibeam_node::linux::epoll::Doorbell;
 use multibeam_node::linux::os::{Mailboxes, RingMailbox};
@@ -8,13 +10,10 @@ use multibeam_node::peer::link_thread::{DataLinks, LinkEnd, LinkSetup, data_link
 use multibeam_node::peer::link_tls::MaybeTls;
 use multibeam_node::platform::LinkThread;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::commands::{Command, LinksCommand, PeerMessages, ShardCommand};
-use multibeam_proto::{NodeId, Replica, Time};
-use multibeam_wire::link::Incarnation;
-use std::assert_matches;
-use std::io;
+use multibeam_wire::link::{Incarnation, NodeId};
 use std::sync::Arc;
 use std::time::Duration;
+use std::{assert_matches, io};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
 use tokio::time::{sleep, timeout};

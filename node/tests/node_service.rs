@@ -5,8 +5,8 @@ use multibeam_client::{
 };
 use multibeam_node::config::{NodeConfig, Reload};
 use multibeam_node::linux::os::{OsPlatform, StopHandle};
+use multibeam_node::monitoring::WatchdogSettings;
 use multibeam_node::{Ready, RunError, run};
-use multibeam_proto::monitoring::WatchdogSettings;
 use multibeam_wire::CloseCode;
 use std::assert_matches;
 use std::io::{Read, Write};

@@ -109,7 +109,7 @@ async fn planted_delays_and_a_leaked_descriptor_are_found() {
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
         let config = NodeConfig::load(Some(&file), Overrides::default(), |_| None).unwrap();
         let config = NodeConfig { listen: any, admin: any, ..config };
-        multibeam_server::serve(config, Box::new(move |node| drop(started.send(node.clone()))))
+        multibeam_linux_node::serve(config, Box::new(move |node| drop(started.send(node.clone()))))
     });
     let node = ready.recv().unwrap();
     let client = Client::connect(Config::new(node.listening.to_string()), TcpConnector);

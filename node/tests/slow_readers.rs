@@ -1,8 +1,8 @@
 //! Shows that a client that stops reading costs a cursor and no queue: 10,000 clients miss 10,000 messages.
 
 use crate::wires::{Client, Node};
-use multibeam_proto::shard::ShardConfig;
-use multibeam_proto::stats::Stat;
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
 use multibeam_testkit::shard_config;
 use multibeam_wire::Features;
 

@@ -1,9 +1,9 @@
 //! What one turn of the event loop does, and in which order.
 
 use crate::wires::Node;
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
 use multibeam_node::shard::event_loop::Next;
-use multibeam_proto::shard::ShardConfig;
-use multibeam_proto::stats::Stat;
 use multibeam_testkit::shard_config;
 use multibeam_wire::Features;
 use std::cell::Cell;

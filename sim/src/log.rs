@@ -223,7 +223,7 @@ mod tests {
             tracing::debug!(target: "multibeam_node", "not at this level");
             tracing::info!(target: "openraft", "not ours");
             tracing::debug!(
-                target: "multibeam_proto::broker::mqtt::store",
+                target: "multibeam_shard::protocols::mqtt::store",
                 at_ms = 3_000_u64,
                 node = %"b",
                 "saved"

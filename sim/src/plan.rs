@@ -22,8 +22,8 @@ mod store;
 pub(crate) mod tokens;
 mod transports;
 
+use multibeam_model::Time;
 use multibeam_testkit::Fault;
-use multibeam_testkit::core::Time;
 
 use serde::{Deserialize, Serialize};
 

@@ -36,6 +36,7 @@ pub use world::{Phase, World};
 use crate::heap::Account;
 use crate::random::Random;
 
+use multibeam_model::Time;
 use multibeam_node::config::{Backend, BackendError, BackendResponse};
 use multibeam_node::linux::monitor::Usage;
 use multibeam_node::operator_secret::OperatorSecret;
@@ -45,7 +46,6 @@ use multibeam_node::platform::{
 use multibeam_node::shard::event_loop::Loop;
 use multibeam_node::shard::lease::LeaseCell;
 use multibeam_store::OpenMemoryDisk;
-use multibeam_testkit::core::Time;
 use multibeam_testkit::mailboxes::{Mailboxes, ModelMailbox};
 use multibeam_testkit::sockets::{Caps, Sockets};
 use multibeam_testkit::{Fault, ModelIo, ModelKernel, Seeded};
@@ -413,7 +413,7 @@ impl Platform for SimPlatform {
         let listener = turmoil::net::TcpListener::bind(setup.listen).await?;
         let listening = listener.local_addr()?;
         let chooser = Rc::clone(&self.incarnation.chooser);
-        let threads = multibeam_testkit::core::ShardSetup::threads_for(setup.shards);
+        let threads = multibeam_broker::turn::ShardSetup::threads_for(setup.shards);
         let mailboxes = Mailboxes::new(threads, setup.ring_commands, setup.ring_replies, chooser);
         *self.incarnation.mailboxes.borrow_mut() = Some(Rc::clone(&mailboxes));
         let knobs = &self.world.plan.host;

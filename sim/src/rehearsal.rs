@@ -31,8 +31,8 @@ pub use results::{EventRun, Report, Row};
 use crate::plan::Plan;
 use crate::run::{Options, run_plan};
 use anyhow::{Result, bail};
+use multibeam_model::class::Class;
 use multibeam_node::config::NodeConfig;
-use multibeam_testkit::core::Class;
 
 /// A cluster that can be put through events.
 #[derive(Debug)]

@@ -27,8 +27,8 @@ use crate::monitors::{ClusterMonitor, Monitors, retention};
 use crate::oracles::{self, r13_generations};
 use crate::plan::{CLIENT_HOSTS, GOOD_HOSTS, HOSTILE_HOST, Plan};
 use crate::platform::World;
+use multibeam_model::mutations::{self, Mutation};
 use multibeam_node::config::LogFilter;
-use multibeam_testkit::core::mutations::{self, Mutation};
 use rehearsed_event::RehearsedEvent;
 
 use schedule::Schedule;

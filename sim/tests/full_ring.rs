@@ -6,14 +6,13 @@
 //! latency shows how many commands are ahead of its messages.
 
 use crate::single_node::{add_node, client};
+use multibeam_broker::stats::Stat;
 use multibeam_client::{Client, Event, Start, Subscription};
 use multibeam_sim::draw::plain_plan;
 use multibeam_sim::monitors::Monitors;
-use multibeam_sim::plan::ClusterPlan;
-use multibeam_sim::plan::Plan;
+use multibeam_sim::plan::{ClusterPlan, Plan};
 use multibeam_sim::platform::World;
 use multibeam_sim::random::Random;
-use multibeam_testkit::core::Stat;
 use std::assert_matches;
 use std::cell::Cell;
 use std::rc::Rc;

@@ -1,13 +1,10 @@
 //! A short sweep passes, and its runs differ.
 
-use multibeam_sim::commands::Summary;
-use multibeam_sim::commands::in_parallel;
-use multibeam_sim::commands::run_seed;
+use multibeam_model::mutations::Mutation;
+use multibeam_sim::commands::{Summary, in_parallel, run_seed};
 use multibeam_sim::draw::plain_plan;
-use multibeam_sim::plan::ClusterPlan;
-use multibeam_sim::plan::FaultEvent;
+use multibeam_sim::plan::{ClusterPlan, FaultEvent};
 use multibeam_sim::run::{Options, run_plan};
-use multibeam_testkit::core::mutations::Mutation;
 use std::collections::BTreeSet;
 
 /// Plans of both kinds. `.ci/run` has a longer sweep.

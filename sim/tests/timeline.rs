@@ -4,10 +4,9 @@
 use multibeam_sim::commands::run_seed;
 use multibeam_sim::history::Failure;
 
-use multibeam_sim::run::Options;
-use multibeam_sim::run::Outcome;
+use multibeam_model::mutations::Mutation;
 use multibeam_sim::run::timeline::{SPANS_MAX, Span, State, Timeline, Track};
-use multibeam_testkit::core::mutations::Mutation;
+use multibeam_sim::run::{Options, Outcome};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Output};

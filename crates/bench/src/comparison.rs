@@ -15,7 +15,7 @@ use crate::statistics::Summary;
 use crate::web::Credentials;
 use anyhow::{Context as _, Result, bail};
 use multibeam::load::{Amount, Latencies, Pattern, Plan, RunReport};
-use multibeam_proto::shard::ShardConfig;
+use multibeam_broker::config::ShardConfig;
 
 /// Before each turn, one eighth of its rounds is run without being measured.
 const WARM_UP_SHARE: usize = 8;

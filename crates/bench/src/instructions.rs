@@ -9,11 +9,13 @@ use crate::processes::{new_folder, this_program};
 use crate::report::print;
 use anyhow::{Context as _, Result, anyhow, bail};
 use clap::Args;
-use multibeam_proto::Time;
-use multibeam_proto::class::{ClassSet, catch_all};
-use multibeam_proto::shard::{Routes, Shard, ShardConfig, ShardSetup, Staged, Staging};
-use multibeam_proto::{ConnectionId, Replica, ShardId};
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::turn::ShardSetup;
+use multibeam_model::class::{ClassSet, catch_all};
+use multibeam_model::routes::Routes;
+use multibeam_model::{ConnectionId, Replica, ShardId, Time};
 use multibeam_random::Random;
+use multibeam_shard::{Shard, Staged, Staging};
 use multibeam_wire::{
     Decoder, Direction, Encoder, Features, Generation, Hello, Payload, ProducerId, Publish, Seq, Start, Step,
     Subscribe, SubscriptionId, SystemStart, WindowUnit,
@@ -133,8 +135,8 @@ struct Node {
 
 impl Node {
     fn new() -> Self {
-        let inboxes = multibeam_proto::class::Class {
-            pattern: multibeam_proto::class::Pattern::new("user.{id}.msg").expect("the pattern is valid"),
+        let inboxes = multibeam_model::class::Class {
+            pattern: multibeam_model::class::Pattern::new("user.{id}.msg").expect("the pattern is valid"),
             partitions: 128,
             ..catch_all()
         };

@@ -11,12 +11,12 @@ use super::values::topic;
 use crate::terminal::print;
 use anyhow::Result;
 use clap::{Args, Subcommand};
+use multibeam_model::class::{Class, Storage};
 use multibeam_node::config::{NodeConfig, Overrides};
 use multibeam_node::http::types::{
     ClassesRequest, PartitionSetInfo, PartitionSetState, PartitionSetsRequest, TopicLocation,
     TopicLocationRequest,
 };
-use multibeam_proto::class::{Class, Storage};
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! Formats the events of a subscription as lines of text or JSON, without the newline.
 //!
-//! The JSON is written by [`multibeam_proto::http`], so it is the same as that of the HTTP API.
+//! The JSON is written by [`multibeam_broker::http`], so it is the same as that of the HTTP API.
 
+use multibeam_broker::http;
 use multibeam_client::{GapReason, Message, Part, PartitionId, Position};
-use multibeam_proto::http;
 use multibeam_wire::{GapReason as Reported, Headers, Metadata};
 use std::time::UNIX_EPOCH;
 
@@ -114,8 +114,8 @@ pub(super) fn unreachable(json: bool, name: &str, partitions: &[PartitionId]) ->
     format!("can't reach the nodes that store {what} of {name}; delivery continues when one of them is back")
 }
 
-pub(super) fn partition(partition: PartitionId) -> multibeam_proto::class::PartitionId {
-    multibeam_proto::class::PartitionId::from_number(partition.0)
+pub(super) fn partition(partition: PartitionId) -> multibeam_model::class::PartitionId {
+    multibeam_model::class::PartitionId::from_number(partition.0)
 }
 
 fn json_line(event: http::Event<'_>) -> String {

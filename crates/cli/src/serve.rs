@@ -5,6 +5,7 @@ use super::values;
 use crate::terminal::print;
 use anyhow::{Context as _, Result};
 use clap::Args;
+use multibeam_model::class::Pattern;
 use multibeam_node::Ready;
 use multibeam_node::config::{
     CertificateSource, LISTEN_DEFAULT, LoadError, NodeConfig, Overrides, Reload, SHARDS, TlsSettings,
@@ -12,7 +13,6 @@ use multibeam_node::config::{
 };
 use multibeam_node::linux::os::is_shard;
 use multibeam_node::run::reachable;
-use multibeam_proto::class::Pattern;
 use rustix::process::{Signal, set_parent_process_death_signal};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -153,7 +153,7 @@ pub(super) fn serve(args: ServeArgs) -> Result<()> {
         // Ignore the error if standard output is closed.
         print(&announcement(ready, &announced));
     };
-    Ok(multibeam_server::serve(config, Box::new(announce))?)
+    Ok(multibeam_linux_node::serve(config, Box::new(announce))?)
 }
 
 /// Makes a panic end the process. Tokio would end only the task, and a node without its heartbeat or lease

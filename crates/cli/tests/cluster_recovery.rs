@@ -9,7 +9,7 @@ use crate::disk::command;
 use crate::node_process::NodeProcess;
 use crate::ports::free_addresses;
 use crate::processes::{agree, all_ready, begin, cluster, config, http, start, status};
-use multibeam_proto::cluster::metadata::Backup;
+use multibeam_cluster::metadata::Backup;
 use serde_json::Value;
 use std::fs::{self, File};
 use std::net::SocketAddr;

@@ -4,7 +4,7 @@ use crate::command_line::{PROGRAM, multibeam, output, scratch, wait_until};
 use crate::node_process::NodeProcess;
 use crate::ports::free_addresses;
 use crate::processes::{agree, all_ready, begin, cluster, config, start, status};
-use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Op};
+use multibeam_cluster::metadata::{Batch, ClusterMetadata, Op};
 use multibeam_wire::link::{
     ClusterId, DiskId, Epoch, Identity, Incarnation, KnownPeer, LinkDecoder, LinkDirection, LinkHeartbeat,
     LinkHello, LinkPayload, LinkPurpose, LinkWelcome, NodeId, Part, State,

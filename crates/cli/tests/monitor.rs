@@ -4,7 +4,7 @@
 use crate::command_line::{PROGRAM, multibeam, output, wait_until};
 use crate::node_process::NodeProcess;
 use crate::wire_client::hello_and_subscribe;
-use multibeam_proto::identity::{ClientId, bound_producer};
+use multibeam_model::identity::{ClientId, bound_producer};
 use multibeam_wire::ProducerId;
 use rustix::thread::CapabilitySet;
 use serde_json::Value;

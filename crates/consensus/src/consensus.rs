@@ -11,7 +11,7 @@ use crate::settings::Settings;
 use crate::status::{Role, Status};
 use crate::store::{Log, Store, StoreError};
 use crate::types::{Applied, LogId, Proposal, Raft, Types, Vote};
-use multibeam_proto::cluster::metadata::{BATCH_BYTES_MAX, Batch, ClusterMetadata, Outcome};
+use multibeam_cluster::metadata::{BATCH_BYTES_MAX, Batch, ClusterMetadata, Outcome};
 use multibeam_wire::limits::VOTERS_MAX;
 use multibeam_wire::link::DiskId;
 use openraft::EmptyNode;

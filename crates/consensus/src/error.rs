@@ -2,7 +2,7 @@
 
 use crate::network::NODES_MAX;
 use crate::settings::SettingsError;
-use multibeam_proto::cluster::metadata::BATCH_BYTES_MAX;
+use multibeam_cluster::metadata::BATCH_BYTES_MAX;
 use multibeam_wire::limits::VOTERS_MAX;
 use multibeam_wire::link::DiskId;
 

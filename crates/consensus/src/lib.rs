@@ -1,5 +1,5 @@
 //! Consensus of the voters of a cluster: one Raft log, from which every node builds the same
-//! [`ClusterMetadata`](multibeam_proto::cluster::metadata::ClusterMetadata).
+//! [`ClusterMetadata`](multibeam_cluster::metadata::ClusterMetadata).
 //!
 //! [`Consensus`] is one voter or learner: it proposes batches, applies committed entries and reports its
 //! status. It opens no sockets: RPCs to other nodes leave as [`Rpc`]s, and theirs arrive in

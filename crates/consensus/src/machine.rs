@@ -7,7 +7,7 @@
 use crate::store::{Store, StoreError, StoredSnapshot, lock};
 use crate::types::{Applied, Entry, LogId, Snapshot, SnapshotMeta, StoredMembership, Types};
 use futures_util::{Stream, TryStreamExt};
-use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Outcome, RecentChanges, Undecodable};
+use multibeam_cluster::metadata::{Batch, ClusterMetadata, Outcome, RecentChanges, Undecodable};
 use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, RaftSnapshotBuilder};
 use std::io;

@@ -32,7 +32,7 @@ pub struct Settings {
 impl Default for Settings {
     fn default() -> Self {
         Self {
-            timeout: multibeam_proto::cluster::ClusterConfig::default().consensus_timeout,
+            timeout: multibeam_cluster::ClusterConfig::default().consensus_timeout,
             // With entries of 64 KiB the log stays below 40 MB. With the usual few hundred bytes each, a
             // snapshot of 35 KB is small compared to the entries it replaces.
             snapshot_entries: 500,

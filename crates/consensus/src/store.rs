@@ -25,8 +25,8 @@ pub(crate) use log::Log;
 pub(crate) use snapshot::StoredSnapshot;
 
 use crate::types::{Instant, Types};
-use multibeam_proto::cluster::metadata::Undecodable;
-use multibeam_proto::mutations::{self, Mutation};
+use multibeam_cluster::metadata::Undecodable;
+use multibeam_model::mutations::{self, Mutation};
 use multibeam_store::{Backend, Disk};
 use openraft::Instant as _;
 use openraft::type_config::TypeConfigExt;

@@ -2,7 +2,7 @@
 //! links only.
 
 use crate::machine::Machine;
-use multibeam_proto::cluster::metadata::{Batch, Outcome};
+use multibeam_cluster::metadata::{Batch, Outcome};
 use multibeam_wire::link::DiskId;
 use openraft::EmptyNode;
 use openraft::type_config::alias;

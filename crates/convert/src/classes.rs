@@ -2,8 +2,8 @@
 
 use crate::encoding::Added;
 use anyhow::{Context as _, Result};
-use multibeam_proto::class::{self, ClassId, ClassSet, Overflow, Pattern, Storage, WhenFull};
-use multibeam_proto::cluster::metadata::Backup;
+use multibeam_cluster::metadata::Backup;
+use multibeam_model::class::{self, ClassId, ClassSet, Overflow, Pattern, Storage, WhenFull};
 use multibeam_token::Revocation;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;

@@ -5,8 +5,8 @@
 use crate::classes::{Class, Classes, Metadata, Revocations};
 use crate::encoding::{Added, decode};
 use anyhow::{Context as _, Result, bail, ensure};
-use multibeam_proto::class::PartitionId;
-use multibeam_proto::cluster::metadata::Departure;
+use multibeam_cluster::metadata::Departure;
+use multibeam_model::class::PartitionId;
 use redb::{ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition};
 use serde::Deserialize;
 use smol_str::SmolStr;

@@ -3,7 +3,7 @@
 use crate::encoding::{checked, decode};
 use crate::messages::{Chunk, Entry};
 use anyhow::{Context as _, Result, ensure};
-use multibeam_proto::class::PartitionId;
+use multibeam_model::class::PartitionId;
 use multibeam_wire::{Generation, Offset};
 use redb::{ReadableDatabase, ReadableTable, TableDefinition};
 use serde::Deserialize;

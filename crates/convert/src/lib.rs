@@ -26,8 +26,9 @@ pub use backup::{is_old_backup, read_metadata_backup};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use classes::Metadata;
-use multibeam_proto::class::PartitionId;
-use multibeam_proto::replication::{Entry, Retained, SnapshotChunk};
+use multibeam_model::class::PartitionId;
+use multibeam_model::entry::Entry;
+use multibeam_model::replica_message::{Retained, SnapshotChunk};
 use multibeam_store::backup::{Cursor, Manifest, Page, frame};
 use multibeam_wire::{Generation, Offset, Position};
 use std::collections::BTreeMap;

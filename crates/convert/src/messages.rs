@@ -1,8 +1,8 @@
 //! Messages as journals, summaries and backups have them.
 
 use crate::encoding::Added;
-use multibeam_proto::replication::{self, Retained, SnapshotChunk};
-use multibeam_proto::topics::Properties;
+use multibeam_model::entry::Properties;
+use multibeam_model::replica_message::{Retained, SnapshotChunk};
 use multibeam_wire::{Headers, Offset, ProducerId};
 use serde::Deserialize;
 use smol_str::SmolStr;
@@ -29,10 +29,10 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    pub(crate) fn converted(self) -> Arc<replication::Entry> {
+    pub(crate) fn converted(self) -> Arc<multibeam_model::entry::Entry> {
         let Self { producer, number, topic, time_ms, properties, body, .. } = self;
         let body = body.into();
-        Arc::new(replication::Entry {
+        Arc::new(multibeam_model::entry::Entry {
             producer,
             number,
             topic,
@@ -81,7 +81,7 @@ impl<const F: u8> Chunk<F> {
     }
 }
 
-pub(crate) fn is_value_with_header(entry: &replication::Entry, header: &str) -> bool {
+pub(crate) fn is_value_with_header(entry: &multibeam_model::entry::Entry, header: &str) -> bool {
     let mut headers = Headers::from_encoded(&entry.properties.headers).iter();
     entry.properties.is_last_value && headers.any(|(name, _)| name == header)
 }
@@ -126,7 +126,7 @@ mod tests {
     #[test]
     fn moved_value_is_kept_without_its_message_and_leaves_no_hole() {
         let message = |offset, prev, headers: &[(&str, &str)]| {
-            let mut entry = replication::Entry::default();
+            let mut entry = multibeam_model::entry::Entry::default();
             entry.properties.is_last_value = !headers.is_empty();
             Headers::encode(headers.iter().copied(), &mut entry.properties.headers);
             Retained { offset: Offset(offset), prev: Offset(prev), entry: Arc::new(entry) }

@@ -3,9 +3,8 @@
 
 use crate::encoding::decode;
 use anyhow::{Context as _, Result};
-use multibeam_proto::class::{ClassSet, GroupOrder, PartitionId};
-use multibeam_proto::replication::Entry;
-use multibeam_proto::topics::Properties;
+use multibeam_model::class::{ClassSet, GroupOrder, PartitionId};
+use multibeam_model::entry::{Entry, Properties};
 use multibeam_wire::Position;
 use serde::{Deserialize, Serialize};
 use smol_str::format_smolstr;

@@ -5,9 +5,10 @@
 //! admin server returns one frame for each request.
 
 use crate::tables::{self, Key};
-use multibeam_proto::class::{ClassSet, PartitionId};
-use multibeam_proto::cluster::metadata::{Backup, BadBackup};
-use multibeam_proto::replication::{Ancestors, SnapshotChunk};
+use multibeam_cluster::metadata::{Backup, BadBackup};
+use multibeam_model::ancestors::Ancestors;
+use multibeam_model::class::{ClassSet, PartitionId};
+use multibeam_model::replica_message::SnapshotChunk;
 use multibeam_wire::{Generation, Offset, Position};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

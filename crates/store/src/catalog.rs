@@ -8,9 +8,10 @@
 use crate::error::StorageError;
 use crate::journal::{Mark, Ring};
 use crate::message_store::StoredHorizon;
+use crate::replica::{FileUse, HeadBlockId, Summary};
 use crate::tables::{self, BLOCKS, Document, Key};
-use multibeam_proto::class::{ClassSet, PartitionId};
-use multibeam_proto::store::{CellKey, FileUse, HeadBlockId, Summary};
+use multibeam_model::class::{ClassSet, PartitionId};
+use multibeam_model::store::CellKey;
 use multibeam_wire::Generation;
 use multibeam_wire::link::Incarnation;
 use redb::{ReadTransaction, ReadableTable, WriteTransaction};
@@ -220,7 +221,7 @@ mod tests {
     fn fixtures_of_the_store_keep_their_meaning() {
         multibeam_fixtures::check_samples::<Catalog>("store-catalog");
         multibeam_fixtures::check_samples::<Summary>("store-summary");
-        multibeam_fixtures::check_samples::<multibeam_proto::store::Block>("store-block");
+        multibeam_fixtures::check_samples::<crate::replica::Block>("store-block");
         multibeam_fixtures::check_samples::<crate::journal::Batch>("store-journal-batch");
     }
 }

@@ -2,7 +2,7 @@
 //! the simulator.
 
 use crate::sorted_writes::SortedWrites;
-use multibeam_proto::class::stable_hash;
+use multibeam_model::class::stable_hash;
 use redb::{BackendError, StorageBackend};
 use std::sync::Arc;
 use std::{fmt, io};

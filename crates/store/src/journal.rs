@@ -19,8 +19,8 @@ pub(crate) use scan::Ending;
 
 use crate::disk::{Disk, PAGE_BYTES, SECTOR_BYTES};
 use crate::error::StorageError;
-use multibeam_proto::class::PartitionId;
-use multibeam_proto::store::Change;
+use multibeam_model::class::PartitionId;
+use multibeam_model::store::Change;
 use scan::Scan;
 use sector::{Label, PAYLOAD_BYTES};
 use serde::{Deserialize, Serialize};

@@ -1,14 +1,18 @@
 //! The files of a node: the [`Disk`] interface, and the [`MessageStore`] for the partitions of classes on
 //! disk.
 //!
+//! **Owns** the messages on disk. **May use** `model`, and `cluster` for the metadata in a backup. **Begin with**
+//! [`MessageStore`] for the files and locks, or with [`replica`] for the decisions: what is retained, flushed,
+//! compacted and repaired, and when a disk is full.
+//!
 //! ```text
 //!  write ──► journal ── sync ──► memory ── flush ──► messages ◄── sweeps, checkpoints, repairs
 //!                                  └───────► read ◄──────┘
 //! ```
 //!
 //! The store has two files. The *journal* takes each batch of changes with one sync. The redb file of
-//! *messages* gets many batches at once, sorted by partition. What the changes and reads mean is decided in
-//! [`multibeam_proto::store`]. All calls block, and the caller provides the threads.
+//! *messages* gets many batches at once, sorted by partition.
+//! All calls block, and the caller provides the threads.
 //! `docs/internals/storage.md` explains the design and its rules.
 
 #![forbid(unsafe_code)]
@@ -22,6 +26,7 @@ mod memory_disk;
 mod message_store;
 mod paced_disk;
 mod read_only_disk;
+pub mod replica;
 mod settings;
 mod sorted_writes;
 mod tables;

@@ -34,13 +34,14 @@ use crate::disk::Disk;
 use crate::error::StorageError;
 use crate::journal::Journal;
 use crate::paced_disk::PacedDisk;
+use crate::replica;
 use crate::settings::{BACKLOG_JOURNALS_MAX, StoreSettings};
 use heads::Pressure;
-use multibeam_proto::Time;
-use multibeam_proto::class::ClassId;
-use multibeam_proto::replication::SnapshotChunk;
-use multibeam_proto::store::{
-    self, Damage, DiskProgress, LogExtents, Read, ReadKind, ReadResult, Space, StoreStatus, Write,
+use multibeam_model::Time;
+use multibeam_model::class::ClassId;
+use multibeam_model::replica_message::SnapshotChunk;
+use multibeam_model::store::{
+    Damage, DiskProgress, LogExtents, Read, ReadKind, ReadResult, Space, StoreStatus, Write,
 };
 use multibeam_wire::link::StoreId;
 use redb::Database;
@@ -92,7 +93,7 @@ impl MessageStore {
         &self.settings
     }
 
-    /// The cluster that its messages are from, see [`multibeam_proto::shard::Routes::origin`]. `None` if it
+    /// The cluster that its messages are from, see [`multibeam_model::routes::Routes::origin`]. `None` if it
     /// has no message.
     #[must_use]
     pub fn origin(&self) -> Option<u64> {
@@ -135,7 +136,7 @@ impl MessageStore {
         source.uses_cache = matches!(read.kind, ReadKind::Page(_));
         // Ages are measured by the wall clock, but only as far as the store believes it.
         let horizon_ms = lock(&self.state).horizon.at(read.context.clock.now, read.context.clock.wall_ms);
-        match store::read(&mut source, read, horizon_ms) {
+        match replica::read(&mut source, read, horizon_ms) {
             Ok(result) => Ok(result),
             // The status now lists the block, so that its shard asks other replicas for it.
             Err(Unreadable::NeedsRepair(damage)) => self.answer_damaged_read(damage, read),

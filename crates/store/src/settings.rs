@@ -1,6 +1,6 @@
 //! Settings of the message store.
 
-use multibeam_proto::store::SweepLimits;
+use crate::replica::SweepLimits;
 use std::time::Duration;
 
 /// Writes wait while the journal has this many times the bytes at which it is flushed.

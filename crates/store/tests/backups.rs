@@ -1,8 +1,8 @@
 //! Backups of a replica that keeps changing.
 
 use super::{GENERATION, KEEP_ALL, Node, PARTITION};
-use multibeam_proto::class::Retention;
-use multibeam_proto::store::Change;
+use multibeam_model::class::Retention;
+use multibeam_model::store::Change;
 use multibeam_store::backup::{Cursor, Section};
 use multibeam_wire::{Offset, Position};
 use std::collections::BTreeSet;

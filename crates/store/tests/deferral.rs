@@ -1,8 +1,8 @@
 //! A standalone node defers syncs, and a crash takes only messages that nobody has acknowledged (S1 to S5).
 
 use super::{GENERATION, JOURNAL, KEEP_ALL, MESSAGES, Node, PARTITION};
-use multibeam_proto::replication::Entry;
-use multibeam_proto::store::Change;
+use multibeam_model::entry::Entry;
+use multibeam_model::store::Change;
 use multibeam_random::Random;
 use multibeam_store::{Disk, Entropy, MemoryDisk, MessageStore, OpenMemoryDisk, StorageError, salvage};
 use multibeam_wire::link::{Incarnation, StoreId};

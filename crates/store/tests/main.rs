@@ -12,16 +12,15 @@ mod salvaging;
 mod shortening;
 mod splits;
 
-use multibeam_proto::Time;
-use multibeam_proto::class::{Class, ClassSet, PartitionId, Retention, Storage, built_in};
-use multibeam_proto::identity::UserId;
-use multibeam_proto::replication::{Entry, Retained, SnapshotChunk};
-use multibeam_proto::store::{
-    Change, Clock, Context, Damage, Limits, Read, ReadKind, ReadResult, Restored, Space, SweepLimits, Trim,
-    Write,
-};
-use multibeam_proto::topics::Properties;
+use multibeam_model::Time;
+use multibeam_model::class::{Class, ClassSet, PartitionId, Retention, Storage, built_in};
+use multibeam_model::entry::{Clock, Entry, Properties};
+use multibeam_model::identity::UserId;
+use multibeam_model::replica_message::{Retained, SnapshotChunk};
+use multibeam_model::store::{Change, Context, Damage, Read, ReadKind, ReadResult, Restored, Space, Write};
+use multibeam_model::trim::{Limits, Trim};
 use multibeam_random::Random;
+use multibeam_store::replica::SweepLimits;
 use multibeam_store::{Disk, Entropy, MemoryDisk, MessageStore, StorageError, StoreSettings, stored_blocks};
 use multibeam_wire::link::{Incarnation, StoreId};
 use multibeam_wire::{Generation, Headers, Offset};

@@ -1,7 +1,7 @@
 //! Salvage of a store with damaged pages.
 
 use super::*;
-use multibeam_proto::replication::Retained;
+use multibeam_model::replica_message::Retained;
 use multibeam_store::backup::{Cursor, Section};
 use multibeam_store::{Salvage, salvage};
 use std::assert_matches;

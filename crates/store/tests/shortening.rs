@@ -1,11 +1,12 @@
 //! A disk that fills shortens the largest topics down to their floors (F1 to F5).
 
 use super::{KEEP_ALL, MESSAGES, Node, PARTITION};
-use multibeam_proto::class::{
+use multibeam_model::class::{
     ALL_MESSAGES, ALL_MESSAGES_BYTES, Class, ClassSet, FLOOR_AGE, Retention, Storage, WhenFull, catch_all,
 };
-use multibeam_proto::replication::Entry;
-use multibeam_proto::store::{Shortened, Space};
+use multibeam_model::entry::Entry;
+use multibeam_model::store::Space;
+use multibeam_model::trim::Shortened;
 use multibeam_store::StoreSettings;
 use multibeam_wire::Headers;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! A parent on disk before and after a change of the classes has moved some of its topics to a child.
 
 use super::{GENERATION, KEEP_ALL, Node, PARTITION};
-use multibeam_proto::class::{Class, ClassSet, Pattern};
-use multibeam_proto::store::{Change, ReadKind, ReadResult};
+use multibeam_model::class::{Class, ClassSet, Pattern};
+use multibeam_model::store::{Change, ReadKind, ReadResult};
 use multibeam_wire::{Offset, Position};
 use std::sync::Arc;
 

@@ -5,8 +5,8 @@
 //! notice a lost wake-up, because a later edge repairs most of them.
 
 use crate::ModelKernel;
+use multibeam_model::Time;
 use multibeam_node::shard::event_loop::{Asleep, Loop};
-use multibeam_proto::Time;
 use std::fmt;
 
 /// An event that a sleeping loop will never get, or a wrong number of sockets.

@@ -22,31 +22,15 @@ pub mod sockets;
 
 pub use chooser::{Chooser, Fault, NoFaults, Seeded};
 pub use kernel::{ModelIo, ModelKernel};
-pub use multibeam_proto::mutations::detects;
+pub use multibeam_model::mutations::detects;
 
-/// Types of `multibeam-proto` that the simulator needs, which does not depend on that crate.
-pub mod core {
-    pub use multibeam_proto::class::PartitionId;
-    pub use multibeam_proto::class::{Assessment, LIVE_PATTERN, Layout, Parent, Storage, WhenFull};
-    pub use multibeam_proto::class::{
-        Class, ClassSet, OWN_PATTERN, Overflow, Pattern, Retention, built_in, built_in_with, catch_all,
-    };
-    pub use multibeam_proto::commands::Command;
-    pub use multibeam_proto::shard::footprint;
-    pub use multibeam_proto::shard::{SPLIT_ALLOWANCE, Shard, ShardConfig};
-    pub use multibeam_proto::shard::{ShardSetup, StoredBytes};
-    pub use multibeam_proto::stats::{Stat, StatKind};
-    pub use multibeam_proto::topics::session_topic;
-    pub use multibeam_proto::{NodeId, cluster::NotRecoverable, cluster::metadata, replication};
-    pub use multibeam_proto::{Replica, Time};
-    pub use multibeam_proto::{monitoring, mutations, store};
-}
+use multibeam_model::class::{Class, ClassSet};
 
 /// The classes that most tests run with, all in memory. They have each kind of class: one partition and many,
 /// with and without a key, and one that conflates.
 #[must_use]
-pub fn example_classes() -> Vec<core::Class> {
-    use core::{Class, LIVE_PATTERN, OWN_PATTERN, Overflow, Pattern, Retention};
+pub fn example_classes() -> Vec<Class> {
+    use multibeam_model::class::{LIVE_PATTERN, OWN_PATTERN, Overflow, Pattern, Retention};
     let class = |pattern: &str, partitions, overflow, messages, age_s: Option<u64>| Class {
         pattern: Pattern::new(pattern).unwrap_or_else(|error| unreachable!("{pattern}: {error}")),
         partitions,
@@ -55,9 +39,9 @@ pub fn example_classes() -> Vec<core::Class> {
             messages,
             bytes: 4 << 20,
             age: age_s.map(std::time::Duration::from_secs),
-            burst: multibeam_proto::class::default_burst(pattern, overflow),
+            burst: multibeam_model::class::default_burst(pattern, overflow),
         },
-        ..multibeam_proto::class::catch_all()
+        ..multibeam_model::class::catch_all()
     };
     vec![
         class("alarm.*", 1, Overflow::Gap, 1024, Some(600)),
@@ -75,14 +59,14 @@ pub fn example_classes() -> Vec<core::Class> {
 /// # Panics
 /// If they are not valid together.
 #[must_use]
-pub fn example_class_set(configured: Vec<core::Class>) -> core::ClassSet {
-    core::ClassSet::with_defaults(configured, example_classes()).unwrap_or_else(|error| panic!("{error}"))
+pub fn example_class_set(configured: Vec<Class>) -> ClassSet {
+    ClassSet::with_defaults(configured, example_classes()).unwrap_or_else(|error| panic!("{error}"))
 }
 
 /// The default settings of a shard, with [`example_classes`].
 #[must_use]
-pub fn shard_config() -> multibeam_proto::shard::ShardConfig {
-    multibeam_proto::shard::ShardConfig {
+pub fn shard_config() -> multibeam_broker::config::ShardConfig {
+    multibeam_broker::config::ShardConfig {
         classes: example_class_set(Vec::new()).into(),
         ..Default::default()
     }
@@ -93,13 +77,13 @@ pub fn shard_config() -> multibeam_proto::shard::ShardConfig {
 /// # Panics
 /// If `messages` is out of range.
 #[must_use]
-pub fn classes_keeping(messages: u32) -> std::sync::Arc<multibeam_proto::class::ClassSet> {
+pub fn classes_keeping(messages: u32) -> std::sync::Arc<multibeam_model::class::ClassSet> {
     let classes = example_classes().into_iter().map(|mut class| {
         class.retain.messages = messages;
         class.retain.burst = std::time::Duration::ZERO;
         class
     });
-    match multibeam_proto::class::ClassSet::complete(classes.collect()) {
+    match multibeam_model::class::ClassSet::complete(classes.collect()) {
         Ok(classes) => std::sync::Arc::new(classes),
         Err(error) => panic!("{error}"),
     }

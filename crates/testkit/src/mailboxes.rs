@@ -4,8 +4,8 @@
 //! call of another thread. As in the real ring, claimed and unpublished slots hide everything after them.
 
 use crate::chooser::{Chooser, Fault};
-use multibeam_proto::ConnectionId;
-use multibeam_proto::commands::{Command, ShardCommand};
+use multibeam_broker::commands::command::{Command, ShardCommand};
+use multibeam_model::ConnectionId;
 use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};

@@ -11,7 +11,7 @@ mod history;
 mod node;
 mod world;
 
-use multibeam_proto::stats::Stats;
+use multibeam_broker::stats::Stats;
 use multibeam_random::Random;
 
 /// Counts of a script's run.

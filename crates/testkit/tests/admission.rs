@@ -1,9 +1,12 @@
 //! Admission of new clients: the queue of the surge control, slots, and the limit for an address.
 
 use crate::support::{Node, Peer, hello};
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::turn::ShardSetup;
+use multibeam_model::routes::Routes;
+use multibeam_model::{ConnectionId, Replica, ShardId, Time};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::shard::{Routes, Shard, ShardConfig, ShardSetup};
-use multibeam_proto::{ConnectionId, Replica, ShardId, Time};
+use multibeam_shard::Shard;
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{raw_client, shard_config};
 use multibeam_wire::{CloseCode, Features, Generation, Hello, Payload, Seq};

@@ -14,7 +14,7 @@ mod wires;
 mod world;
 
 use faults::run;
-use multibeam_proto::mutations::{Mutation, activate};
+use multibeam_model::mutations::{Mutation, activate};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use world::Reached;
 

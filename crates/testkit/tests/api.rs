@@ -2,15 +2,15 @@
 
 use crate::support::Node;
 use crate::tokens::{SECRET, START_S, access, claims, sign};
-use multibeam_node::config::LoopLimits;
-use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::calls::{
+use multibeam_broker::commands::call::{
     Call, CallMessage, CallRequest, CallResult, CallSender, HISTORY_BYTES_MAX, HistoryRange, HistoryRequest,
 };
-use multibeam_proto::class::ClassSet;
-use multibeam_proto::commands::{AdminCommand, ShardCommand};
-use multibeam_proto::shard::ShardConfig;
-use multibeam_proto::stats::Stat;
+use multibeam_broker::commands::command::{AdminCommand, ShardCommand};
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
+use multibeam_model::class::ClassSet;
+use multibeam_node::config::LoopLimits;
+use multibeam_node::shard::kernel::Mailbox;
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{example_classes, shard_config};
 use multibeam_token::Claims;
@@ -168,9 +168,9 @@ fn rest_of_a_batch_does_not_overtake_a_message_whose_topic_has_moved() {
     let mut node = node(ShardConfig { requests_in_flight_max: 1, ..shard_config() });
     let batch = vec![message("alarm.fire", "1"), message("alarm.fire", "2")];
     // Without a lease, the first message is not committed, and the second waits for it.
-    node.lease.set(multibeam_proto::Time(0));
+    node.lease.set(multibeam_model::Time(0));
     send(&mut node, Caller::Host(1), request("key", batch.clone()));
-    node.lease.set(multibeam_proto::Time(u64::MAX));
+    node.lease.set(multibeam_model::Time(u64::MAX));
     node.set_classes(ClassSet::complete(vec![example_classes().pop().unwrap()]).unwrap(), 4);
     let Some(CallResult::Published(results)) = result(&node) else { panic!("no result") };
     assert!(results.iter().all(Result::is_err), "{results:?}");
@@ -184,10 +184,10 @@ fn batch_is_completed_in_order_through_a_change_of_the_classes() {
     classes.last_mut().unwrap().retain.messages += 1;
     let changed = config.classes.replaced_by(classes, &[]).unwrap();
     let mut node = node(config);
-    node.lease.set(multibeam_proto::Time(0));
+    node.lease.set(multibeam_model::Time(0));
     send(&mut node, Caller::Host(1), request("key", vec![message("alarm.fire", ""); 3]));
     node.set_classes(changed, 3);
-    node.lease.set(multibeam_proto::Time(u64::MAX));
+    node.lease.set(multibeam_model::Time(u64::MAX));
     node.run();
     let Some(CallResult::Published(results)) = result(&node) else { panic!("no result") };
     let offsets: Vec<_> = results.iter().map(|it| it.map(|stored| stored.position.offset.0)).collect();
@@ -247,7 +247,7 @@ fn idle_client_is_removed_and_a_call_without_a_lease_ends() {
     node.advance(Duration::from_secs(11));
     assert_eq!([Stat::Connections, Stat::UsersBytes].map(|stat| node.stat(stat)), [0, 0]);
 
-    node.lease.set(multibeam_proto::Time(0));
+    node.lease.set(multibeam_model::Time(0));
     send(&mut node, Caller::Host(1), request("", vec![message("a", "")]));
     assert_eq!(result(&node), None);
     node.advance(Duration::from_secs(6));

@@ -4,10 +4,10 @@ mod random_commands;
 
 use crate::support::{Node, Peer, publish};
 use crate::tokens::{self, START_S, claims, sign};
+use multibeam_broker::commands::command::{Redirect, ShardCommand};
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::commands::{Redirect, ShardCommand};
-use multibeam_proto::shard::ShardConfig;
-use multibeam_proto::stats::Stat;
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{classes_keeping, shard_config};
 use multibeam_token::Claims;

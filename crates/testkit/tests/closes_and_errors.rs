@@ -1,11 +1,11 @@
 //! Causes each close code and each error code once.
 
 use crate::support::{Node, Peer, hello, publish, subscribe};
+use multibeam_broker::config::{Access, ShardConfig};
+use multibeam_broker::stats::Stat;
+use multibeam_model::Time;
+use multibeam_model::class::{ClassSet, Overflow};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::Time;
-use multibeam_proto::class::{ClassSet, Overflow};
-use multibeam_proto::shard::{Access, ShardConfig};
-use multibeam_proto::stats::Stat;
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{example_class_set, example_classes, raw_client, shard_config};
 use multibeam_token::Policy;
@@ -167,8 +167,8 @@ const CLOSES: &[(CloseCode, Action)] = &[
     }),
     (CloseCode::Excluded, |node| {
         let peer = node.client();
-        node.command(multibeam_proto::commands::ShardCommand::Redirect(
-            multibeam_proto::commands::Redirect::Closed,
+        node.command(multibeam_broker::commands::command::ShardCommand::Redirect(
+            multibeam_broker::commands::command::Redirect::Closed,
         ));
         peer
     }),

@@ -1,10 +1,10 @@
 //! One client floods the node; its neighbours notice nothing.
 
 use crate::support::{Node, Peer, hello, publish, subscribe};
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
+use multibeam_model::ConnectionId;
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::ConnectionId;
-use multibeam_proto::shard::ShardConfig;
-use multibeam_proto::stats::Stat;
 use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_transport::Settings;

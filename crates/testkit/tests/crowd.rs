@@ -1,12 +1,12 @@
 //! Many sessions wait for capacity in one ring: they continue in order, without useless wake-ups.
 
 use crate::support::{Node, Peer, publish};
+use multibeam_broker::commands::command::{ShardCommand, Stored};
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
+use multibeam_model::class::PartitionId;
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::class::PartitionId;
-use multibeam_proto::commands::{ShardCommand, Stored};
-use multibeam_proto::shard::ShardConfig;
-use multibeam_proto::stats::Stat;
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{example_class_set, example_classes, shard_config};
 use multibeam_wire::Position;

@@ -1,13 +1,13 @@
 //! Deliveries to a subscriber: start positions, gaps, and windows.
 
 use crate::support::{Node, Peer, publish, subscribe};
+use multibeam_broker::commands::command::ShardCommand;
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
+use multibeam_model::TopicLogId;
+use multibeam_model::log_name::TopicLogName;
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::TopicLogId;
-use multibeam_proto::commands::ShardCommand;
-use multibeam_proto::shard::ShardConfig;
-use multibeam_proto::stats::Stat;
-use multibeam_proto::topics::TopicLogName;
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{classes_keeping, example_class_set, shard_config};
 use multibeam_wire::{Payload, Position, Seq, Start, SubscriptionId};
@@ -17,7 +17,7 @@ use std::time::Duration;
 fn node(retain: u32) -> Node {
     let config = ShardConfig {
         classes: classes_keeping(retain),
-        topics_bytes_max: 4 * multibeam_proto::shard::footprint().idle_topic,
+        topics_bytes_max: 4 * multibeam_shard::footprint().idle_topic,
         ..shard_config()
     };
     Node::new(config, LoopLimits::default(), Caps { tx_bytes: 1 << 20, ..Caps::default() })
@@ -165,7 +165,7 @@ fn channels_of_a_session_are_distinct() {
 fn eviction_makes_gap_certain_for_followers() {
     let config = ShardConfig {
         classes: classes_keeping(2),
-        topics_bytes_max: 4 * multibeam_proto::shard::footprint().idle_topic,
+        topics_bytes_max: 4 * multibeam_shard::footprint().idle_topic,
         ..shard_config()
     };
     let mut node = Node::with_idle_shards(1, config, LoopLimits::default(), Caps::default());
@@ -191,7 +191,7 @@ fn eviction_makes_gap_certain_for_followers() {
             ShardCommand::Follow {
                 topic_log: TopicLogId { slot: 0, generation: 0 },
                 name,
-                share: multibeam_proto::identity::UserKey::NONE,
+                share: multibeam_broker::collections::fair_queue::UserKey::NONE,
                 user_bytes: 0,
             },
         );

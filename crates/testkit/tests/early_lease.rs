@@ -1,9 +1,9 @@
 //! A node was removed and is a member again, and a partition that it led has begun a new generation
 //! elsewhere. Its shards have not heard of that when the lease comes.
 
-use multibeam_proto::Time;
-use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Op};
-use multibeam_proto::cluster::{Agent, ClusterConfig, NodeIdentity, RaftState};
+use multibeam_cluster::metadata::{Batch, ClusterMetadata, Op};
+use multibeam_cluster::{Agent, ClusterConfig, NodeIdentity, RaftState};
+use multibeam_model::Time;
 use multibeam_wire::link::{ClusterId, DiskId, Epoch, Incarnation, NodeId, VoterSet, Voters};
 use std::sync::Arc;
 

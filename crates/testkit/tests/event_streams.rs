@@ -2,12 +2,12 @@
 
 use crate::support::{Node, Peer, publish};
 use crate::{presence, tokens, why};
+use multibeam_broker::commands::command::{Redirect, ShardCommand};
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
+use multibeam_broker::trace::why::Verdict;
+use multibeam_model::class::{Class, ClassSet, Overflow};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::class::{Class, ClassSet, Overflow};
-use multibeam_proto::commands::{Redirect, ShardCommand};
-use multibeam_proto::shard::ShardConfig;
-use multibeam_proto::stats::Stat;
-use multibeam_proto::trace::why::Verdict;
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{classes_keeping, example_class_set, example_classes, shard_config};
 use multibeam_transport::Settings;

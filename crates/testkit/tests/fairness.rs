@@ -1,12 +1,12 @@
 //! P11: one client cannot harm another.
 
 use crate::support::{Node, publish, subscribe};
+use multibeam_broker::commands::command::ShardCommand;
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
+use multibeam_model::mutations::{Mutation, activate};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::commands::ShardCommand;
-use multibeam_proto::mutations::{Mutation, activate};
-use multibeam_proto::shard::ShardConfig;
-use multibeam_proto::stats::Stat;
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{example_class_set, example_classes, shard_config};
 use multibeam_wire::{CloseCode, Payload, Start};
@@ -219,7 +219,7 @@ fn request_to_follow_names_a_large_user() {
         if let ShardCommand::Follow { name, share, .. } = command
             && !name.filter
         {
-            is_named.push(share != multibeam_proto::identity::UserKey::NONE);
+            is_named.push(share != multibeam_broker::collections::fair_queue::UserKey::NONE);
         }
     }
     assert_eq!(is_named, [false, true]);

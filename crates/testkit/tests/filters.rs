@@ -10,10 +10,10 @@ mod replays;
 mod splits;
 
 use crate::support::{Node, Peer, publish, subscribe};
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
+use multibeam_model::class::{Class, Overflow, Pattern, Retention};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::class::{Class, Overflow, Pattern, Retention};
-use multibeam_proto::shard::ShardConfig;
-use multibeam_proto::stats::Stat;
 use multibeam_random::Random;
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{example_class_set, example_classes, shard_config};

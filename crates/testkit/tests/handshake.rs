@@ -1,7 +1,7 @@
 //! Handshake between two nodes: which peers are accepted.
 
-use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Op};
-use multibeam_proto::cluster::{HandshakeVerdict, RefusedPeer, check_peer};
+use multibeam_cluster::metadata::{Batch, ClusterMetadata, Op};
+use multibeam_cluster::{HandshakeVerdict, RefusedPeer, check_peer};
 use multibeam_wire::link::{ClusterId, DiskId, Epoch, Identity, Incarnation, NodeId};
 
 fn node(cluster: u128, id: u64, incarnation: u64) -> Identity {

@@ -1,11 +1,12 @@
 //! Subscriptions whose cursors are ahead of what their home shard has answered.
 
 use crate::support::{Node, subscribe};
+use multibeam_broker::commands::command::ShardCommand;
+use multibeam_broker::log::TopicLogState;
+use multibeam_broker::stats::Stat;
+use multibeam_model::log_name::TopicLogName;
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::commands::ShardCommand;
-use multibeam_proto::stats::Stat;
-use multibeam_proto::topics::{TopicLogName, TopicLogState};
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{example_class_set, raw_client, shard_config};
 use multibeam_wire::{Generation, Hello, Offset, Payload, Position, Start, SystemStart};

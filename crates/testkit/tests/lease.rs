@@ -2,10 +2,11 @@
 
 use crate::support;
 use crate::support::{Node, Peer, publish, subscribe};
+use multibeam_broker::commands::command::{Redirect, ShardCommand};
+use multibeam_broker::config::ShardConfig;
+use multibeam_model::routes::Routes;
+use multibeam_model::{Replica, Time};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::commands::{Redirect, ShardCommand};
-use multibeam_proto::shard::{Routes, ShardConfig};
-use multibeam_proto::{Replica, Time};
 use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{Generation, Start};

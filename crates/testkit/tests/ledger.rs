@@ -2,10 +2,11 @@
 //! P11).
 
 use crate::support::{Node, Peer, hello, publish, subscribe};
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
+use multibeam_model::mutations::{Mutation, detects};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::mutations::{Mutation, detects};
-use multibeam_proto::shard::{ShardConfig, footprint};
-use multibeam_proto::stats::Stat;
+use multibeam_shard::footprint;
 use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{CloseCode, Cursor, Cursors, ErrorCode, Payload, Position, Start, SubscriptionId};

@@ -3,22 +3,22 @@
 
 use crate::support::{Node, Peer, publish, subscribe};
 use crate::tokens::{SECRET, START_S, access, claims, sign};
+use multibeam_broker::commands::call::{Call, CallMessage, CallSender};
+use multibeam_broker::commands::command::{Command, LinksCommand, Redirect, RuntimeCommand, ShardCommand};
+use multibeam_broker::commands::query::{ConnectionFilter, Query};
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
+use multibeam_model::Replica;
+use multibeam_model::class::PartitionId;
+use multibeam_model::routes::{PartitionInfo, Routes};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::event_loop::Next;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::calls::{Call, CallMessage, CallSender};
-use multibeam_proto::class::PartitionId;
-use multibeam_proto::commands::{Command, LinksCommand, Redirect, RuntimeCommand, ShardCommand};
-use multibeam_proto::query::{ConnectionFilter, Query};
-use multibeam_proto::replication::PartitionInfo;
-use multibeam_proto::shard::{Routes, ShardConfig};
-use multibeam_proto::stats::Stat;
-use multibeam_proto::{NodeId, Replica};
 use multibeam_testkit::raw_client::{self, RawClient};
 use multibeam_testkit::sockets::{Caps, SocketId};
 use multibeam_testkit::{example_classes, shard_config};
 use multibeam_token::{Claims, Key, Policy, Revocation, Revocations};
-use multibeam_wire::link::Incarnation;
+use multibeam_wire::link::{Incarnation, NodeId};
 use multibeam_wire::{CloseCode, Features, Generation, Hello, Payload, Position, Start, SystemStart};
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,7 +50,7 @@ struct World {
     published: u64,
 }
 
-fn keys(with_crowd: bool) -> multibeam_proto::shard::Access {
+fn keys(with_crowd: bool) -> multibeam_broker::config::Access {
     let mut access = access(SECRET, START_S);
     let mut keys = Key::parse("neighbour", OTHER_SECRET).unwrap();
     keys.extend(access.policy.keys.iter().filter(|_| with_crowd).cloned());

@@ -10,10 +10,10 @@ mod splits;
 mod why;
 
 use crate::support::{Node, Peer, publish, subscribe};
+use multibeam_broker::config::{Access, ShardConfig};
+use multibeam_broker::stats::Stat;
+use multibeam_model::mutations::Mutation;
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::mutations::Mutation;
-use multibeam_proto::shard::{Access, ShardConfig};
-use multibeam_proto::stats::Stat;
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{detects, example_class_set, shard_config};
 use multibeam_token::Policy;
@@ -212,7 +212,7 @@ fn publishes_of_a_session_at_qos_2_share_one_producer() {
         publisher.acknowledge(node, AckKind::PubRel, id);
     }
     let bytes = node.stat(Stat::DedupBytes) as usize;
-    assert!(bytes < 100 * multibeam_proto::shard::footprint().producer, "{bytes}");
+    assert!(bytes < 100 * multibeam_shard::footprint().producer, "{bytes}");
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Some check injects each mutation.
 
-use multibeam_proto::mutations::Mutation;
+use multibeam_model::mutations::Mutation;
 use std::fs;
 use std::path::Path;
 

@@ -1,15 +1,14 @@
 //! Subscriptions to partitions whose nodes cannot be reached.
 
 use crate::support::{Node, publish, subscribe};
+use multibeam_broker::commands::command::ShardCommand;
+use multibeam_model::Replica;
+use multibeam_model::class::{Class, ClassSet, PartitionId, Pattern, catch_all};
+use multibeam_model::routes::{PartitionInfo, Routes};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::class::{Class, ClassSet, PartitionId, Pattern, catch_all};
-use multibeam_proto::commands::ShardCommand;
-use multibeam_proto::replication::PartitionInfo;
-use multibeam_proto::shard::Routes;
-use multibeam_proto::{NodeId, Replica};
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{example_class_set, shard_config};
-use multibeam_wire::link::Incarnation;
+use multibeam_wire::link::{Incarnation, NodeId};
 use multibeam_wire::{CloseCode, Cursor, Cursors, Generation, Position, Start};
 use std::collections::BTreeMap;
 use std::sync::Arc;

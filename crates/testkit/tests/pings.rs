@@ -1,10 +1,10 @@
 //! PING: a node shows at once that it is alive, whatever else it can't do.
 
 use crate::support::{Node, publish};
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
+use multibeam_model::Time;
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::Time;
-use multibeam_proto::shard::ShardConfig;
-use multibeam_proto::stats::Stat;
 use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{Payload, Seq};

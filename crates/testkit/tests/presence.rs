@@ -2,12 +2,12 @@
 
 use crate::support::{Node, Peer, publish, subscribe};
 use crate::tokens::{SECRET, START_S, access, claims, client, sign};
+use multibeam_broker::commands::command::{RuntimeCommand, ShardCommand};
+use multibeam_broker::commands::query::{Query, QueryResult};
+use multibeam_broker::config::ShardConfig;
+use multibeam_model::class::{Class, Pattern, catch_all};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::class::{Class, Pattern, catch_all};
-use multibeam_proto::commands::{RuntimeCommand, ShardCommand};
-use multibeam_proto::query::{Query, QueryResult};
-use multibeam_proto::shard::ShardConfig;
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{example_class_set, shard_config};
 use multibeam_token::Claims;

@@ -19,7 +19,7 @@ mod restarts;
 mod scripts;
 mod world;
 
-use multibeam_proto::mutations::{Mutation, activate};
+use multibeam_model::mutations::{Mutation, activate};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use world::{Reached, World};
 

@@ -2,10 +2,10 @@
 
 use crate::support::{Node, Peer, publish, subscribe};
 use crate::tokens::{SECRET, START_S, access, claims, client, ended, node, revoke_for, sign};
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
+use multibeam_model::class::Class;
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::class::Class;
-use multibeam_proto::shard::ShardConfig;
-use multibeam_proto::stats::Stat;
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{example_class_set, example_classes, shard_config};
 use multibeam_token::{Claims, Manage};

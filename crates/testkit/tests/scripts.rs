@@ -1,7 +1,7 @@
 //! Random scripts: guarantees hold, all rare states are reached, and mutations are detected.
 
-use multibeam_proto::mutations::{Mutation, activate};
-use multibeam_proto::stats::{Stat, StatKind};
+use multibeam_broker::stats::{Stat, StatKind};
+use multibeam_model::mutations::{Mutation, activate};
 use multibeam_testkit::script::{self, Outcome};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

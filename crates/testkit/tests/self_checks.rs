@@ -2,11 +2,12 @@
 //! the truth.
 
 use crate::support::{Node, Peer};
+use multibeam_broker::commands::command::{RuntimeCommand, ShardCommand};
+use multibeam_broker::commands::self_checks::{PendingCheck, SelfChecks};
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::commands::{PendingCheck, RuntimeCommand, SelfChecks, ShardCommand};
-use multibeam_proto::shard::ShardConfig;
-use multibeam_proto::stats::Stat;
 use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::mqtt::{Connect, Packet, Publish, Version};

@@ -1,13 +1,15 @@
 //! Tokens on one shard: rights, renewal, expiry and revocation, and the cost of many of them.
 
 use crate::support::{Node, Peer, publish, subscribe};
+use multibeam_broker::commands::command::ShardCommand;
+use multibeam_broker::config::{Access, ShardConfig};
+use multibeam_broker::console::CONSOLE_PREFIX;
+use multibeam_broker::groups::progress_topics;
+use multibeam_broker::stats::Stat;
+use multibeam_model::class::Class;
+use multibeam_model::routes::Routes;
+use multibeam_model::{Replica, Time};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::class::Class;
-use multibeam_proto::commands::ShardCommand;
-use multibeam_proto::shard::{Access, Routes, ShardConfig};
-use multibeam_proto::stats::Stat;
-use multibeam_proto::topics::{CONSOLE_PREFIX, progress_topics};
-use multibeam_proto::{Replica, Time};
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{example_class_set, example_classes, raw_client, shard_config};
 use multibeam_token::{Claims, Key, Limits, Manage, Policy, Revocation, Revocations, SigningKey};

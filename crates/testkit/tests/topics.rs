@@ -1,13 +1,14 @@
 //! The queries of the console for the largest topics and for the subscriptions of a client.
 
 use crate::support::{Node, publish, subscribe};
+use multibeam_broker::commands::command::{RuntimeCommand, ShardCommand};
+use multibeam_broker::commands::query::{Query, QueryResult};
+use multibeam_broker::commands::topics::{TOPICS_LISTED_MAX, TopicList, TopicOrder};
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
+use multibeam_model::identity::ClientName;
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::commands::{RuntimeCommand, ShardCommand};
-use multibeam_proto::identity::ClientName;
-use multibeam_proto::query::{Query, QueryResult, TOPICS_LISTED_MAX, TopicList, TopicOrder};
-use multibeam_proto::shard::ShardConfig;
-use multibeam_proto::stats::Stat;
 use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::Start;

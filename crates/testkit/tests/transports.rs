@@ -1,9 +1,9 @@
 //! TLS and WebSocket in the event loop.
 
 use crate::support::{Node, Peer, hello, publish, subscribe};
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::shard::ShardConfig;
-use multibeam_proto::stats::Stat;
 use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_transport::Settings;

@@ -2,13 +2,13 @@
 //! has the others.
 
 use crate::support::{Node, Peer, publish, subscribe};
+use multibeam_broker::commands::command::{RuntimeCommand, ShardCommand};
+use multibeam_broker::commands::query::{Query, QueryResult};
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::trace::why::Verdict::{self, Acknowledged, InFlight, NotSubscribed, Unknown};
+use multibeam_model::identity::ClientName;
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::commands::{RuntimeCommand, ShardCommand};
-use multibeam_proto::identity::ClientName;
-use multibeam_proto::query::{Query, QueryResult};
-use multibeam_proto::shard::ShardConfig;
-use multibeam_proto::trace::why::Verdict::{self, Acknowledged, InFlight, NotSubscribed, Unknown};
 use multibeam_testkit::shard_config;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::{Payload, Seq, Start, SubscriptionId};

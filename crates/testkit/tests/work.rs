@@ -2,12 +2,12 @@
 //! addresses.
 
 use crate::support::{Node, Peer, publish, subscribe};
+use multibeam_broker::commands::command::{ShardCommand, Stored};
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
+use multibeam_model::class::PartitionId;
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::class::PartitionId;
-use multibeam_proto::commands::{ShardCommand, Stored};
-use multibeam_proto::shard::ShardConfig;
-use multibeam_proto::stats::Stat;
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{example_class_set, example_classes, raw_client, shard_config};
 use multibeam_wire::{ErrorCode, Generation, Keys, Payload, Position, Publish, Start};

@@ -36,7 +36,11 @@ impl Server {
     }
 
     fn encode(&mut self, transport: &mut Transport, frames: &[u8]) {
-        transport.encode([frames, &[]], &mut Output { bytes: &mut self.bytes, scratch: &mut self.scratch });
+        transport.encode(
+            [frames, &[]],
+            true,
+            &mut Output { bytes: &mut self.bytes, scratch: &mut self.scratch },
+        );
     }
 
     /// Moves bytes until both sides are silent.

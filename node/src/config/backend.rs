@@ -4,7 +4,7 @@
 use super::CaError;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use multibeam_proto::commands::{Login, LoginResult};
+use multibeam_broker::commands::login::{Login, LoginResult};
 use serde_json::{Map, Value};
 use std::io;
 use std::path::PathBuf;

@@ -2,8 +2,12 @@
 //! `multibeam doctor`.
 
 use crate::config::{LimitsFile, NodeConfig};
-use multibeam_proto::collections::Budget;
-use multibeam_proto::shard::{RESERVE_PART, ShardConfig, ShardSetup, StoredBytes, footprint};
+use multibeam_broker::clients::RESERVE_PART;
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::log::budgets::StoredBytes;
+use multibeam_broker::turn::ShardSetup;
+use multibeam_model::budget::Budget;
+use multibeam_shard::footprint;
 use multibeam_store::StoreSettings;
 use multibeam_transport::Transport;
 use std::ops::RangeInclusive;
@@ -197,7 +201,7 @@ fn other_bytes(config: &NodeConfig, memory_bytes: usize) -> usize {
     // The topics that other nodes follow have a budget of the same size.
     let topics = config.topics_bytes_max * if config.cluster.is_configured() { 2 } else { 1 }
         + config.topics_bytes_max / HEADS_PART;
-    let record = config.shard.history_entries * multibeam_proto::shard::HISTORY_ENTRY_BYTES;
+    let record = config.shard.history_entries * multibeam_broker::trace::history::HISTORY_ENTRY_BYTES;
     let messages = config.messages_bytes_max / config.shards;
     let shard = SHARD_BYTES
         + record

@@ -12,7 +12,7 @@ pub use help::class_settings;
 use super::ConfigError;
 use super::layers::Source;
 use super::limits::Setting;
-use multibeam_proto::class::{
+use multibeam_model::class::{
     ALL_MESSAGES, ALL_MESSAGES_BYTES, CLASSES_MAX, Class, ClassError, ClassFile, ClassSet, Heir,
     NOTICE_PATTERN, Overflow, Pattern, Retention, Storage, USER_PATTERN, WhenFull, built_in_with, catch_all,
     default_burst, default_partitions,

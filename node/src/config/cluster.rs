@@ -1,14 +1,12 @@
 //! The section `[cluster]` of the configuration: addresses, first voters, TLS, and the times of the cluster.
 
-use super::Pem;
 use super::layers::Source;
 use super::limits::Setting;
-use super::{ConfigError, KeyHelp};
+use super::{ConfigError, KeyHelp, Pem};
+use multibeam_broker::config::ShardConfig;
+use multibeam_cluster::{ClusterConfig, WEIGHT_MAX};
 use multibeam_consensus::Settings;
-use multibeam_proto::class::{ClassFile, Pattern};
-use multibeam_proto::cluster::ClusterConfig;
-use multibeam_proto::cluster::WEIGHT_MAX;
-use multibeam_proto::shard::ShardConfig;
+use multibeam_model::class::{ClassFile, Pattern};
 use multibeam_wire::limits::{CLUSTER_NAME_BYTES_MAX, VOTERS_MAX, ZONE_BYTES_MAX};
 use serde::{Deserialize, Deserializer};
 use std::net::SocketAddr;

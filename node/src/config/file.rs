@@ -7,7 +7,7 @@ use super::layers::{Layers, Source};
 use super::limits::LimitsFile;
 use super::transports::{TlsFile, WebSocketFile};
 use super::{ConfigError, Network, NodeConfig, SHARDS, TRUSTED_PROXIES_MAX};
-use multibeam_proto::class::Storage;
+use multibeam_model::class::Storage;
 use multibeam_wire::TopicFilter;
 use serde::{Deserialize, Deserializer};
 use smol_str::SmolStr;

@@ -15,29 +15,42 @@ const MODULES: &[(&str, &[&str])] = &[
     (
         "clients",
         &[
-            "multibeam_proto::broker::api",
-            "multibeam_proto::broker::clients",
-            "multibeam_proto::broker::driver",
-            "multibeam_proto::broker::interface",
-            "multibeam_proto::broker::native",
-            "multibeam_proto::broker::sse",
+            "multibeam_broker::clients",
+            "multibeam_broker::interface",
+            "multibeam_shard::driver",
+            "multibeam_shard::protocols::http",
+            "multibeam_shard::protocols::native",
+            "multibeam_shard::protocols::sse",
             "multibeam_node::shard",
         ],
     ),
-    ("delivery", &["multibeam_proto::broker::subscription", "multibeam_proto::broker::feed"]),
-    ("retention", &["multibeam_proto::broker::log"]),
+    ("delivery", &["multibeam_broker::subscription", "multibeam_broker::feed"]),
+    ("retention", &["multibeam_broker::log"]),
     (
         "replication",
         &[
-            "multibeam_proto::broker::mail",
-            "multibeam_proto::broker::partition",
-            "multibeam_proto::broker::shard",
+            "multibeam_broker::commands",
+            "multibeam_broker::partition",
+            "multibeam_replication",
+            "multibeam_shard::shard",
         ],
     ),
-    ("store", &["multibeam_proto::broker::store", "multibeam_store", "multibeam_node::storage"]),
-    ("mqtt", &["multibeam_proto::broker::mqtt"]),
-    ("services", &["multibeam_proto::broker::services", "multibeam_proto::broker::internal"]),
-    ("cluster", &["multibeam_proto::cluster", "multibeam_node::control"]),
+    ("store", &["multibeam_store", "multibeam_node::storage"]),
+    ("mqtt", &["multibeam_shard::protocols::mqtt"]),
+    (
+        "services",
+        &[
+            "multibeam_broker::backlog_scan",
+            "multibeam_broker::connection_events",
+            "multibeam_broker::groups",
+            "multibeam_broker::internal",
+            "multibeam_broker::presence",
+            "multibeam_broker::probe",
+            "multibeam_broker::records",
+            "multibeam_broker::services",
+        ],
+    ),
+    ("cluster", &["multibeam_cluster", "multibeam_node::control"]),
     ("links", &["multibeam_node::peer"]),
     ("raft", &["openraft"]),
 ];
@@ -182,9 +195,9 @@ mod tests {
     #[test]
     fn module_stands_for_its_targets() {
         let expected =
-            [("multibeam", LevelFilter::INFO), ("multibeam_proto::broker::mqtt", LevelFilter::DEBUG)];
+            [("multibeam", LevelFilter::INFO), ("multibeam_shard::protocols::mqtt", LevelFilter::DEBUG)];
         assert_eq!(parse("mqtt=debug").targets(), expected);
-        assert_eq!(parse("multibeam_proto::broker::mqtt=debug").targets(), expected);
+        assert_eq!(parse("multibeam_shard::protocols::mqtt=debug").targets(), expected);
     }
 
     #[test]

@@ -4,11 +4,12 @@
 use crate::control::base::Base;
 use crate::control::queries::Queries;
 use crate::control::requests;
+use crate::monitoring::TroubledClasses;
 use crate::platform::Platform;
-use multibeam_proto::class::{Class, ClassFile, Pattern, Storage, catch_all, differences};
-use multibeam_proto::cluster::metadata::{ClusterMetadata, ConfiguredClasses};
-use multibeam_proto::monitoring::TroubledClasses;
-use multibeam_proto::store::Shortened;
+use multibeam_cluster::metadata::hash_of_file;
+use multibeam_cluster::metadata::{ClusterMetadata, ConfiguredClasses};
+use multibeam_model::class::{Class, ClassFile, Pattern, Storage, catch_all, differences};
+use multibeam_model::trim::Shortened;
 use multibeam_store::MessageStore;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -78,7 +79,11 @@ impl<P: Platform> ClassStates<P> {
             retain_seconds: step.present.retention.age.map(|age| age.as_secs()),
             is_severe: step.is_severe(),
         }));
-        Some(ClassReport { file_hash: self.file.hash(), uncrowded_bytes: store.uncrowded_bytes(), shortened })
+        Some(ClassReport {
+            file_hash: hash_of_file(&self.file),
+            uncrowded_bytes: store.uncrowded_bytes(),
+            shortened,
+        })
     }
 
     /// The report of each member, or `None` for one that has not answered.

@@ -2,7 +2,7 @@
 
 use crate::control::base::Base;
 use crate::platform::Platform;
-use multibeam_proto::cluster::CLOCK_DIFFERENCE_MAX_MS;
+use multibeam_cluster::CLOCK_DIFFERENCE_MAX_MS;
 use std::cell::Cell;
 use std::rc::Rc;
 

@@ -4,10 +4,10 @@
 use crate::control::base::Base;
 use crate::control::proposals::Proposer;
 use crate::platform::Platform;
-use multibeam_proto::Time;
-use multibeam_proto::cluster::metadata::Op;
-use multibeam_proto::replication::PROPOSAL_RETRY;
-use multibeam_proto::store::DiskState;
+use multibeam_cluster::metadata::Op;
+use multibeam_model::Time;
+use multibeam_model::store::DiskState;
+use multibeam_replication::PROPOSAL_RETRY;
 use std::cell::Cell;
 use std::rc::Rc;
 

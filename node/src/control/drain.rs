@@ -12,11 +12,12 @@
 use crate::control::base::Base;
 use crate::control::proposals::Proposer;
 use crate::platform::Platform;
-use multibeam_proto::cluster::metadata::{Departure, MemberState, Op};
-use multibeam_proto::cluster::{Contact, Isolation};
-use multibeam_proto::commands::Redirect;
-use multibeam_proto::stats::Stat;
-use multibeam_proto::{NodeId, Time};
+use multibeam_broker::commands::command::Redirect;
+use multibeam_broker::stats::Stat;
+use multibeam_cluster::metadata::{Departure, MemberState, Op};
+use multibeam_cluster::{Contact, Isolation};
+use multibeam_model::Time;
+use multibeam_wire::link::NodeId;
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;

@@ -3,9 +3,9 @@
 use crate::config::ClusterSettings;
 use crate::platform::Platform;
 use crate::storage::CONSENSUS_FILE;
+use multibeam_cluster::metadata::ClusterMetadata;
 use multibeam_consensus::{Store, StoreError};
-use multibeam_proto::class::stable_hash;
-use multibeam_proto::cluster::metadata::ClusterMetadata;
+use multibeam_model::class::stable_hash;
 use multibeam_wire::link::{ClusterId, DiskId, Incarnation, NodeId};
 use std::io;
 

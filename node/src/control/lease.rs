@@ -6,7 +6,7 @@
 use crate::control::base::{Base, millis};
 use crate::platform::Platform;
 use crate::shard::lease::LeaseCell;
-use multibeam_proto::Time;
+use multibeam_model::Time;
 use multibeam_wire::link::Epoch;
 use std::cell::Cell;
 use std::rc::Rc;

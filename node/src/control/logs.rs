@@ -4,9 +4,9 @@
 use crate::control::queries::Queries;
 use crate::control::requests;
 use crate::platform::Platform;
-use multibeam_proto::cluster::MemberLogs;
-use multibeam_proto::query::{Query, QueryResult};
-use multibeam_proto::store::{LogExtent, LogExtents};
+use multibeam_broker::commands::query::{Query, QueryResult};
+use multibeam_cluster::MemberLogs;
+use multibeam_model::store::{LogExtent, LogExtents};
 use multibeam_store::MessageStore;
 use multibeam_wire::Position;
 use std::rc::Rc;

@@ -10,8 +10,8 @@ pub use recording::Recordings;
 use crate::control::base::Base;
 use crate::control::queries::Queries;
 use crate::linux::monitor::Monitor;
+use crate::monitoring::Recorder;
 use crate::platform::Platform;
-use multibeam_proto::monitoring::Recorder;
 use std::cell::RefCell;
 use std::rc::Rc;
 

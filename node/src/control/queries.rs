@@ -3,8 +3,8 @@
 use crate::control::base::Base;
 use crate::control::requests;
 use crate::platform::Platform;
-use multibeam_proto::NodeId;
-use multibeam_proto::query::{Query, QueryResult};
+use multibeam_broker::commands::query::{Query, QueryResult};
+use multibeam_wire::link::NodeId;
 use serde::de::DeserializeOwned;
 use std::rc::Rc;
 use std::time::Duration;

@@ -11,7 +11,7 @@ use crate::config::{Change, Current, CurrentPublisher, NodeConfig, ReloadError};
 use crate::control::base::Base;
 use crate::control::certificates::Certificates;
 use crate::platform::Platform;
-use multibeam_proto::shard::Access;
+use multibeam_broker::config::Access;
 use multibeam_store::MessageStore;
 use multibeam_token::Policy;
 use std::cell::{Cell, Ref, RefCell};

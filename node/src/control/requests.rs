@@ -1,7 +1,7 @@
 //! Requests between nodes other than the RPCs of the consensus: their kinds and their encoding.
 
-use multibeam_proto::cluster::{FenceTarget, FenceVote};
-use multibeam_proto::commands::SpareCapacity;
+use multibeam_broker::commands::command::SpareCapacity;
+use multibeam_cluster::{FenceTarget, FenceVote};
 use multibeam_wire::link::{Incarnation, NodeId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -23,18 +23,18 @@ pub(super) const CHANGES: u16 = OWN_KINDS + 2;
 /// is a [`LoadAnswer`], or empty if the receiver is not the controller.
 pub(super) const LOAD: u16 = OWN_KINDS + 3;
 
-/// A node queries another one about its clients with a [`multibeam_proto::query::Query`]. The answer is a
-/// [`multibeam_proto::query::QueryResult`], or empty.
+/// A node queries another one about its clients with a [`multibeam_broker::commands::query::Query`]. The answer is a
+/// [`multibeam_broker::commands::query::QueryResult`], or empty.
 pub(super) const QUERY: u16 = OWN_KINDS + 4;
 
 /// A node asks another one for its `Overview`, with no bytes. The answer is that, or nothing.
 pub(super) const OVERVIEW: u16 = OWN_KINDS + 5;
 
 /// A node asks another one for what it has recorded during the last `Duration`. The answer is a
-/// [`multibeam_proto::monitoring::Recording`].
+/// [`crate::monitoring::Recording`].
 pub(super) const RECORDING: u16 = OWN_KINDS + 6;
 
-/// A node tells a voter about its broken links: [`multibeam_proto::cluster::LinkReport`], with an empty
+/// A node tells a voter about its broken links: [`multibeam_cluster::LinkReport`], with an empty
 /// answer.
 pub(super) const LINK_REPORT: u16 = OWN_KINDS + 10;
 
@@ -43,7 +43,7 @@ pub(super) const LINK_REPORT: u16 = OWN_KINDS + 10;
 pub(super) const ABANDON: u16 = OWN_KINDS + 11;
 
 /// A node asks another one how far its logs on disk go, with no bytes. The answer is
-/// [`multibeam_proto::store::LogExtents`], or empty.
+/// [`multibeam_model::store::LogExtents`], or empty.
 pub(super) const LOGS: u16 = OWN_KINDS + 12;
 
 /// A node asks another one for the page of a backup at a [`multibeam_store::backup::Cursor`]. The answer is
@@ -51,7 +51,7 @@ pub(super) const LOGS: u16 = OWN_KINDS + 12;
 pub(super) const BACKUP_PAGE: u16 = OWN_KINDS + 13;
 
 /// A node asks another one what a change to a list of classes would move there. The answer is a
-/// [`multibeam_proto::class::NodeEstimate`], or empty.
+/// [`multibeam_model::class::NodeEstimate`], or empty.
 pub(super) const ESTIMATE: u16 = OWN_KINDS + 14;
 
 /// From feature level 2 on, a node asks another one for its `ClassReport`, with no bytes. The answer is that,
@@ -89,12 +89,12 @@ pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
 mod tests {
     use super::*;
     use crate::control::Overview;
+    use crate::monitoring::Recording;
+    use multibeam_broker::commands::query::{Query, QueryResult};
+    use multibeam_cluster::metadata::Op;
+    use multibeam_cluster::{FenceRequest, LinkReport, Witness};
     use multibeam_fixtures::check_samples;
-    use multibeam_proto::cluster::metadata::Op;
-    use multibeam_proto::cluster::{FenceRequest, LinkReport, Witness};
-    use multibeam_proto::monitoring::Recording;
-    use multibeam_proto::query::{Query, QueryResult};
-    use multibeam_proto::store::LogExtents;
+    use multibeam_model::store::LogExtents;
     use std::fmt::Debug;
     use std::time::Duration;
 
@@ -120,8 +120,8 @@ mod tests {
         check::<Option<usize>>("response", ABANDON);
         check::<LogExtents>("response", LOGS);
         check::<multibeam_store::backup::Cursor>("request", BACKUP_PAGE);
-        check::<Vec<multibeam_proto::class::Class>>("request", ESTIMATE);
-        check::<multibeam_proto::class::NodeEstimate>("response", ESTIMATE);
+        check::<Vec<multibeam_model::class::Class>>("request", ESTIMATE);
+        check::<multibeam_model::class::NodeEstimate>("response", ESTIMATE);
         check_samples::<Witness>("stored-witness");
     }
 }

@@ -7,11 +7,11 @@ pub use states::{PartitionCounts, PartitionStatus};
 use crate::control::base::Base;
 use crate::platform::Platform;
 use crate::storage::{JOURNAL_FILE, MESSAGES_FILE};
-use multibeam_proto::Replica;
-use multibeam_proto::class::{Class, ClassSet};
-use multibeam_proto::cluster::Readiness;
-use multibeam_proto::cluster::metadata::{Member, MemberState};
-use multibeam_proto::shard::Routes;
+use multibeam_cluster::Readiness;
+use multibeam_cluster::metadata::{Member, MemberState};
+use multibeam_model::Replica;
+use multibeam_model::class::{Class, ClassSet};
+use multibeam_model::routes::Routes;
 use multibeam_store::MessageStore;
 use multibeam_wire::link::NodeId;
 use smol_str::SmolStr;
@@ -146,7 +146,7 @@ fn client_addresses(members: &BTreeMap<NodeId, Member>, own: NodeId) -> impl Ite
 #[cfg(test)]
 mod tests {
     use super::*;
-    use multibeam_proto::cluster::metadata::MemberState;
+    use multibeam_cluster::metadata::MemberState;
     use multibeam_wire::link::{DiskId, Incarnation};
 
     #[test]

@@ -12,15 +12,15 @@ mod queries;
 
 use crate::platform::{Platform, RuntimeMailbox};
 use crate::shard::kernel::Mailbox;
-use multibeam_proto::class::{ClassSet, DropReason, PartitionId, PlanId};
-use multibeam_proto::cluster::Surplus;
-use multibeam_proto::commands::{
-    Login, LoginResult, Redirect, RuntimeCommand, SelfChecks, ShardCommand, SpareCapacity,
-};
-use multibeam_proto::replication::{PROBATION_MAX, Proposal};
-use multibeam_proto::shard::Routes;
-use multibeam_proto::stats::NodeCounters;
-use multibeam_proto::{ConnectionId, Replica, Time};
+use multibeam_broker::commands::command::{Redirect, RuntimeCommand, ShardCommand, SpareCapacity};
+use multibeam_broker::commands::login::{Login, LoginResult};
+use multibeam_broker::commands::self_checks::SelfChecks;
+use multibeam_broker::stats::NodeCounters;
+use multibeam_cluster::Surplus;
+use multibeam_model::class::{ClassSet, DropReason, PartitionId, PlanId};
+use multibeam_model::routes::{Proposal, Routes};
+use multibeam_model::{ConnectionId, Replica, Time};
+use multibeam_replication::PROBATION_MAX;
 use queries::PendingQuery;
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::discriminant;
@@ -560,7 +560,7 @@ impl<M: Mailbox> MailboxTask<M> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use multibeam_proto::commands::Command;
+    use multibeam_broker::commands::command::Command;
 
     /// A mailbox with one slot per ring, which is freed only by the test.
     #[derive(Default)]

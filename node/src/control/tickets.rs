@@ -6,7 +6,7 @@ use crate::control::base::Base;
 use crate::control::proposals::Proposer;
 use crate::control::reload::Reloader;
 use crate::platform::Platform;
-use multibeam_proto::cluster::metadata::{ClusterMetadata, Op, TicketKey};
+use multibeam_cluster::metadata::{ClusterMetadata, Op, TicketKey};
 use multibeam_transport::tls::Tickets;
 use std::cell::RefCell;
 use std::rc::Rc;

@@ -5,11 +5,11 @@ use super::types::{ActiveAlert, AlertList, AlertState};
 use super::why::hex;
 use super::{Admin, ok};
 use crate::control::{Recordings, Request};
+use crate::monitoring::Alert;
 use axum::extract::State;
 use axum::response::Response;
-use multibeam_proto::class::{PartitionId, Suggestion};
-use multibeam_proto::monitoring::Alert;
-use multibeam_proto::query::{Query, QueryResult};
+use multibeam_broker::commands::query::{Query, QueryResult};
+use multibeam_model::class::{PartitionId, Suggestion};
 use std::time::Duration;
 
 /// The busy partitions for which one answer suggests classes. Each takes a query of all nodes.

@@ -15,7 +15,7 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use multibeam_proto::class::{CLASSES_MAX, Class, ClassError, ClassSet};
+use multibeam_model::class::{CLASSES_MAX, Class, ClassError, ClassSet};
 use multibeam_wire::TopicName;
 use serde::Deserialize;
 use std::convert::identity;

@@ -9,8 +9,9 @@ use crate::linux::monitor::{Tracked, Trouble};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query as UrlQuery, State};
 use axum::response::Response;
-use multibeam_proto::identity::ClientName;
-use multibeam_proto::query::{ConnectionFilter, LISTED_MAX, Query, QueryResult, SocketId};
+use multibeam_broker::commands::query::{ConnectionFilter, Query, QueryResult, SocketId};
+use multibeam_broker::query::LISTED_MAX;
+use multibeam_model::identity::ClientName;
 use std::sync::Arc;
 
 const LISTED_DEFAULT: usize = 100;

@@ -11,12 +11,12 @@ use super::{Admin, lock, ok};
 use crate::control::{Overview, Overviews, Request};
 use axum::extract::State;
 use axum::response::Response;
-use multibeam_proto::NodeId;
-use multibeam_proto::calls::CallMessage;
-use multibeam_proto::stats::Stat;
-use multibeam_proto::topics::CONSOLE_PREFIX;
-use multibeam_proto::trace::latency::Stage;
+use multibeam_broker::commands::call::CallMessage;
+use multibeam_broker::console::CONSOLE_PREFIX;
+use multibeam_broker::stats::Stat;
+use multibeam_broker::trace::latency::Stage;
 use multibeam_wire::limits::BODY_BYTES_MAX;
+use multibeam_wire::link::NodeId;
 use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -172,8 +172,8 @@ fn of_node(now: &Overview, base: &Overview) -> NodeSummary {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use multibeam_proto::Time;
-    use multibeam_proto::cluster::MEMBERS_MAX;
+    use multibeam_cluster::MEMBERS_MAX;
+    use multibeam_model::Time;
     use serde_json::json;
 
     fn overviews(seconds: u64) -> Overviews {

@@ -6,15 +6,15 @@
 use crate::control::certificates::{Certificates, Expiry};
 use crate::control::{ClusterMetric, ClusterMetrics};
 use crate::linux::monitor::{Source, Tracker, Trouble};
+use crate::monitoring::ThreadTime;
 use crate::shard::close::CloseReason;
 use crate::shard::metrics::ShardMetrics;
 use crate::storage::StorageWatch;
-use multibeam_proto::class::{ClassSet, GroupOrder};
-use multibeam_proto::monitoring::ThreadTime;
-use multibeam_proto::query::{GroupList, GroupName};
-use multibeam_proto::stats::{Stat, StatKind};
-use multibeam_proto::store::Space;
-use multibeam_proto::trace::latency::{LatencyReport, Stage};
+use multibeam_broker::commands::groups::{GroupList, GroupName};
+use multibeam_broker::stats::{Stat, StatKind};
+use multibeam_broker::trace::latency::{LatencyReport, Stage};
+use multibeam_model::class::{ClassSet, GroupOrder};
+use multibeam_model::store::Space;
 use std::fmt::Display;
 use std::sync::Arc;
 
@@ -405,7 +405,7 @@ fn write_cluster(out: &mut Writer, metrics: &ClusterMetrics) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use multibeam_proto::stats::Stats;
+    use multibeam_broker::stats::Stats;
 
     #[test]
     fn each_shard_has_a_series_of_each_metric() {

@@ -12,12 +12,13 @@ use crate::control::{ClusterAnswer, Request};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::response::Response;
-use multibeam_proto::NodeId;
-use multibeam_proto::calls::CallMessage;
-use multibeam_proto::class::GroupOrder;
-use multibeam_proto::query::{GroupList, GroupName, GroupRow, MemberRow, QueryResult};
-use multibeam_proto::topics::progress_topics;
+use multibeam_broker::commands::call::CallMessage;
+use multibeam_broker::commands::groups::{GroupList, GroupName, GroupRow, MemberRow};
+use multibeam_broker::commands::query::QueryResult;
+use multibeam_broker::groups::progress_topics;
+use multibeam_model::class::GroupOrder;
 use multibeam_wire::limits::DEDUP_WINDOW;
+use multibeam_wire::link::NodeId;
 use smol_str::SmolStr;
 use std::time::Duration;
 
@@ -106,7 +107,7 @@ pub(super) async fn for_metrics(admin: &Admin) -> Option<GroupList> {
 async fn ask(admin: &Admin, name: Option<SmolStr>) -> Result<(GroupList, Vec<NodeId>), Problem> {
     let answer = admin
         .cluster
-        .ask(|reply| Request::Query(multibeam_proto::query::Query::Groups { name }, reply))
+        .ask(|reply| Request::Query(multibeam_broker::commands::query::Query::Groups { name }, reply))
         .await;
     let ClusterAnswer { result: Some(QueryResult::Groups(list)), silent } =
         answer.map_err(Problem::unavailable)?

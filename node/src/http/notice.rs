@@ -8,8 +8,8 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::Response;
-use multibeam_proto::calls::CallMessage;
-use multibeam_proto::class::ClassSet;
+use multibeam_broker::commands::call::CallMessage;
+use multibeam_model::class::ClassSet;
 use multibeam_wire::limits::BODY_BYTES_MAX;
 use multibeam_wire::{TopicError, TopicName};
 
@@ -71,7 +71,7 @@ fn check_topic(classes: &ClassSet, topic: &str) -> Result<(), NoticeTopicError> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use multibeam_proto::class::{Class, built_in};
+    use multibeam_model::class::{Class, built_in};
 
     #[test]
     fn notices_go_to_the_class_of_all_clients_only() {

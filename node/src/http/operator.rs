@@ -3,9 +3,9 @@
 use super::Admin;
 use super::api::NotConfirmed;
 use super::caller::Caller;
-use multibeam_proto::calls::CallMessage;
-use multibeam_proto::commands::Stored;
-use multibeam_proto::http::Receipt;
+use multibeam_broker::commands::call::CallMessage;
+use multibeam_broker::commands::command::Stored;
+use multibeam_broker::http::Receipt;
 
 /// Publishes one message, as [`publish_all`] does.
 pub(super) async fn publish(

@@ -3,7 +3,7 @@
 use super::json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use multibeam_proto::http::{ErrorBody, status_of_close, status_of_refusal};
+use multibeam_broker::http::{ErrorBody, status_of_close, status_of_refusal};
 use multibeam_token::TokenError;
 use multibeam_wire::{CloseCode, ErrorCode, Outcome};
 

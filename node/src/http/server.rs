@@ -29,7 +29,7 @@ use hyper::server::conn::http1;
 use hyper::service::{Service, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
-use multibeam_proto::identity::User;
+use multibeam_model::identity::User;
 use multibeam_transport::forwarded_for;
 use multibeam_wire::{Step, proxy_header};
 use rustls::ServerConfig;

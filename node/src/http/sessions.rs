@@ -14,9 +14,11 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use multibeam_proto::NodeId;
-use multibeam_proto::class::ClassSet;
-use multibeam_proto::query::{Lag, PartLag, QueryResult, SessionList, StoredSessionRow, StoredSubscription};
+use multibeam_broker::commands::lag::{Lag, PartLag};
+use multibeam_broker::commands::query::QueryResult;
+use multibeam_broker::commands::sessions::{SessionList, StoredSessionRow, StoredSubscription};
+use multibeam_model::class::ClassSet;
+use multibeam_wire::link::NodeId;
 use smol_str::SmolStr;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -80,13 +82,16 @@ pub(super) async fn find(
     prefix: SmolStr,
     after: SmolStr,
 ) -> Result<(SessionList, Vec<NodeId>), Problem> {
-    match ask(admin, multibeam_proto::query::Query::StoredSessions { prefix, after }).await? {
+    match ask(admin, multibeam_broker::commands::query::Query::StoredSessions { prefix, after }).await? {
         ClusterAnswer { result: Some(QueryResult::StoredSessions(list)), silent } => Ok((list, silent)),
         ClusterAnswer { .. } => Err(Problem::no_node_answered()),
     }
 }
 
-async fn ask(admin: &Admin, query: multibeam_proto::query::Query) -> Result<ClusterAnswer, Problem> {
+async fn ask(
+    admin: &Admin,
+    query: multibeam_broker::commands::query::Query,
+) -> Result<ClusterAnswer, Problem> {
     admin.cluster.ask(|reply| Request::Query(query, reply)).await.map_err(Problem::unavailable)
 }
 
@@ -131,7 +136,7 @@ impl Unread {
     async fn count(admin: &Admin, list: &SessionList) -> Result<Self, Problem> {
         let subscriptions = list.rows.iter().flat_map(|row| &row.subscriptions);
         let cursors = subscriptions.flat_map(|subscription| subscription.cursors.iter().cloned()).collect();
-        match ask(admin, multibeam_proto::query::Query::Unread { cursors }).await?.result {
+        match ask(admin, multibeam_broker::commands::query::Query::Unread { cursors }).await?.result {
             Some(QueryResult::Unread(by_cursor)) => {
                 Ok(Self { by_cursor, classes: admin.control.classes(), next: 0 })
             }

@@ -18,8 +18,8 @@
 use super::lock;
 use super::problem::Problem;
 use axum::http::StatusCode;
-use multibeam_proto::collections::{Budget, Usage};
-use multibeam_proto::identity::User;
+use multibeam_model::budget::{Budget, Usage};
+use multibeam_model::identity::User;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};

@@ -8,9 +8,9 @@ use super::{Admin, no_answer, ok};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query as UrlQuery, State};
 use axum::response::Response;
-use multibeam_proto::identity::ClientName;
-use multibeam_proto::query::{Query, QueryResult, SubscriptionsRow};
-use multibeam_proto::trace::why::SESSIONS_MAX;
+use multibeam_broker::commands::query::{Query, QueryResult, SubscriptionsRow};
+use multibeam_broker::trace::why::SESSIONS_MAX;
+use multibeam_model::identity::ClientName;
 use multibeam_token::SUBJECT_BYTES_MAX;
 
 /// Answers with a [`SubscriptionList`].

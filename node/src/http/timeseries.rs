@@ -9,11 +9,11 @@ use super::types::{
 use super::why::hex;
 use super::{Admin, ok};
 use crate::control::{Recordings, Request};
+use crate::monitoring::{Point, SAMPLE_INTERVAL, SERIES_SPAN, Sample};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::response::Response;
-use multibeam_proto::monitoring::{Point, SAMPLE_INTERVAL, SERIES_SPAN, Sample};
-use multibeam_proto::trace::latency::{Histogram, Stage};
+use multibeam_broker::trace::latency::{Histogram, Stage};
 use std::time::Duration;
 
 /// Asks all nodes for their samples, and answers with a [`Timeseries`].

@@ -7,8 +7,8 @@ use super::{Admin, ok};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query as UrlQuery, State};
 use axum::response::Response;
-use multibeam_proto::identity::User;
-use multibeam_proto::query::{Query, QueryResult, UserRow};
+use multibeam_broker::commands::query::{Query, QueryResult, UserRow};
+use multibeam_model::identity::User;
 use std::cmp::Reverse;
 
 const LISTED_DEFAULT: usize = 10;

@@ -8,8 +8,9 @@ use super::{Admin, no_answer, ok};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query as UrlQuery, State};
 use axum::response::Response;
-use multibeam_proto::class::ClassSet;
-use multibeam_proto::query::{Query, QueryResult, TopicRow};
+use multibeam_broker::commands::query::{Query, QueryResult};
+use multibeam_broker::commands::topics::TopicRow;
+use multibeam_model::class::ClassSet;
 use multibeam_wire::TopicFilter;
 use multibeam_wire::limits::TOPIC_BYTES_MAX;
 

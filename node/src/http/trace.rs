@@ -11,9 +11,9 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query as UrlQuery, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use multibeam_proto::class::{ClassId, PartitionId};
-use multibeam_proto::query::{Query, QueryResult};
-use multibeam_proto::trace::trace_event::{MessageReport, TimelineEntry, TraceEvent};
+use multibeam_broker::commands::query::{Query, QueryResult};
+use multibeam_broker::trace::trace_event::{MessageReport, TimelineEntry, TraceEvent};
+use multibeam_model::class::{ClassId, PartitionId};
 use multibeam_wire::Position;
 
 impl TraceRequest {

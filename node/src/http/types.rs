@@ -28,9 +28,9 @@ pub use messages::*;
 use crate::control::{
     ClassChange, ClusterStatus, DrainProgress, MayStop, RecoverOptions, RecoveryReport, RestoreReport,
 };
-use multibeam_proto::class::{Assessment, Class};
-use multibeam_proto::cluster::metadata::Backup;
-use multibeam_proto::http::Receipt;
+use multibeam_broker::http::Receipt;
+use multibeam_cluster::metadata::Backup;
+use multibeam_model::class::{Assessment, Class};
 use multibeam_store::backup::Cursor;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -58,7 +58,7 @@ pub enum Method {
 pub enum Binary {}
 
 /// The body of a failed response. Errors that have a code of the protocol add the other fields of
-/// [`multibeam_proto::http::ErrorBody`].
+/// [`multibeam_broker::http::ErrorBody`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ErrorResponse {
     /// What has happened and what to do, for people.

@@ -4,7 +4,7 @@
 //! publish. Only what can change is checked again: the expiry and the revocations. A new policy, which may
 //! lack a key, empties the table.
 
-use multibeam_proto::identity::ReportedClaims;
+use multibeam_broker::clients::reported_claims::ReportedClaims;
 use multibeam_token::{Authorization, Policy, Revocations, Token, TokenError, digest};
 use smol_str::SmolStr;
 use std::collections::BTreeMap;

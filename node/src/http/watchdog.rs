@@ -5,9 +5,9 @@
 
 use super::{Admin, lock};
 use crate::control::runtime::{Health, PROBE_TIMEOUT};
+use crate::monitoring::{Watchdog, WatchdogSettings};
 use crate::platform::{Liveness, Supervisor};
-use multibeam_proto::commands::{PendingCheck, SelfChecks};
-use multibeam_proto::monitoring::{Watchdog, WatchdogSettings};
+use multibeam_broker::commands::self_checks::{PendingCheck, SelfChecks};
 use std::sync::Arc;
 use std::time::Duration;
 

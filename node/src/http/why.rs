@@ -8,11 +8,12 @@ use crate::control::{ClusterAnswer, Request};
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query as UrlQuery, State};
 use axum::response::Response;
-use multibeam_proto::NodeId;
-use multibeam_proto::identity::ClientName;
-use multibeam_proto::query::{Query, QueryResult, StoredSessionRow};
-use multibeam_proto::trace::why::{Line, MESSAGES_MAX, Report, SessionReport, Verdict};
+use multibeam_broker::commands::query::{Query, QueryResult};
+use multibeam_broker::commands::sessions::StoredSessionRow;
+use multibeam_broker::trace::why::{Line, MESSAGES_MAX, Report, SessionReport, Verdict};
+use multibeam_model::identity::ClientName;
 use multibeam_token::SUBJECT_BYTES_MAX;
+use multibeam_wire::link::NodeId;
 use multibeam_wire::mqtt::names;
 use multibeam_wire::{ErrorCode, GapReason, TopicName, topic_segment};
 

@@ -1,6 +1,6 @@
 //! Monotonic clock of the node.
 
-use multibeam_proto::Time;
+use multibeam_model::Time;
 use rustix::time::{ClockId, clock_gettime};
 
 /// The clock starts at the seconds of the wall clock. A minute is a multiple of the intervals of periodic

@@ -25,7 +25,7 @@ pub(crate) use timer::Timer;
 
 use super::clock::Clock;
 use crate::shard::kernel::Joined;
-use multibeam_proto::Time;
+use multibeam_model::Time;
 use std::time::Duration;
 
 /// Epoll sockets and mailbox of one shard.

@@ -25,7 +25,7 @@ pub use usage::{Usage, thread_times};
 
 use crate::config::CurrentReaders;
 use crate::shard::metrics::ShardMetrics;
-use multibeam_proto::query::{Query, QueryResult};
+use multibeam_broker::commands::query::{Query, QueryResult};
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -28,14 +28,14 @@ use crate::config::{Backend, BackendError, BackendResponse, NodeConfig};
 use crate::linux::clock::Clock;
 use crate::linux::epoll::{EpollKernel, Timer, set_connection_options};
 use crate::linux::monitor::{Monitor, MonitorSetup, Profile, Tracker, Usage, thread_times};
+use crate::monitoring::ThreadTime;
 use crate::operator_secret::{OPERATOR_FILE, OperatorSecret};
 use crate::platform::{Background, HttpListener, MonotonicClock, Platform, ShardsSetup, Started, Supervisor};
 use crate::run::RunError;
 use crate::shard::event_loop::Loop;
 use input_pause::InputPause;
-use multibeam_proto::Time;
-use multibeam_proto::cluster::metadata::FEATURE_LEVEL;
-use multibeam_proto::monitoring::ThreadTime;
+use multibeam_cluster::metadata::FEATURE_LEVEL;
+use multibeam_model::Time;
 use rustls::time_provider::{DefaultTimeProvider, TimeProvider};
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -89,7 +89,7 @@ impl StopHandle {
 /// SIGINT ask the node to stop. Raises the limit of open files, and reserves some for everything but clients.
 /// If the node needs another disk id or incarnation, the process is executed again.
 ///
-/// The crate `multibeam-server` passes [`crate::run()`] here. This crate does not, so that the simulator does
+/// The crate `multibeam-linux-node` passes [`crate::run()`] here. This crate does not, so that the simulator does
 /// not have to wait for a Linux build of the node that it would discard.
 ///
 /// # Errors

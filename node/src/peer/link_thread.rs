@@ -22,8 +22,8 @@ pub use counters::{LinkCounters, LinkTraffic};
 use crate::peer::link_tls::MaybeTls;
 use crate::platform::{LinkThread, RuntimeMailbox};
 use connection::Connection;
-use multibeam_proto::Replica;
-use multibeam_proto::commands::{PEER_MESSAGE_BYTES_MAX, PeerMessages};
+use multibeam_broker::commands::command::{PEER_MESSAGE_BYTES_MAX, PeerMessages};
+use multibeam_model::Replica;
 use port::{ChangedPorts, Port};
 use router::Router;
 use std::cell::{Cell, RefCell};
@@ -35,7 +35,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinSet, yield_now};
 
 /// Established connections on their way to the link thread: one from each member, if all nodes start at once.
-const HANDED_OVER_MAX: usize = multibeam_proto::cluster::MEMBERS_MAX;
+const HANDED_OVER_MAX: usize = multibeam_cluster::MEMBERS_MAX;
 
 /// Bytes that are read from a connection at once. More would not save system calls, and would delay the
 /// others.

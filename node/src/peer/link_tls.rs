@@ -20,9 +20,8 @@ pub use maybe_tls::MaybeTls;
 
 use crate::config::{LinkTlsFiles, Pem};
 use material::Material;
-use multibeam_proto::cluster::MEMBERS_MAX;
-use multibeam_transport::tls::Validity;
-use multibeam_transport::tls::crypto_provider;
+use multibeam_cluster::MEMBERS_MAX;
+use multibeam_transport::tls::{Validity, crypto_provider};
 use rustls::client::Resumption;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::pki_types::ServerName;

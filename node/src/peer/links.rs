@@ -18,9 +18,9 @@ use super::link_tls::{self, LinkTls};
 use crate::config::ClusterSettings;
 use crate::platform::Platform;
 use connection::Established;
+use multibeam_cluster::{Agent, Witness};
 use multibeam_consensus::{StoreError, Unreachable};
-use multibeam_proto::Time;
-use multibeam_proto::cluster::{Agent, Witness};
+use multibeam_model::Time;
 use multibeam_wire::link::{ClusterId, DiskId, Identity, LinkPayload, LinkPurpose, LinkWelcome, NodeId};
 use names::{Name, Names};
 use outbox::Outbox;
@@ -34,7 +34,7 @@ use tokio::sync::{Notify, oneshot};
 
 /// Accepted connections: two from each of a hundred members, and as many again while connections are
 /// replaced.
-const ACCEPTED_MAX: usize = 4 * multibeam_proto::cluster::MEMBERS_MAX;
+const ACCEPTED_MAX: usize = 4 * multibeam_cluster::MEMBERS_MAX;
 
 /// Pending inbound handshakes. A member completes its handshake within a few round trips, but any host can
 /// open a connection, so beyond this number the oldest handshake is dropped. Each may take 64 KiB.
@@ -50,7 +50,7 @@ const REJECTION_INTERVAL: Duration = Duration::from_secs(600);
 const REJECTIONS_MAX: usize = 256;
 
 /// Addresses that are dialled at the same time.
-const DIALS_MAX: usize = 2 * multibeam_proto::cluster::MEMBERS_MAX;
+const DIALS_MAX: usize = 2 * multibeam_cluster::MEMBERS_MAX;
 
 /// What the tasks of links need from the control plane.
 pub(crate) trait ControlPlane: Clone + 'static {

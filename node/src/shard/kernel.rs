@@ -4,7 +4,7 @@
 //! blocks and has no policy, timer or retry. Each kernel comes with a driver, a small function that waits and
 //! reads the clock between turns.
 
-use multibeam_proto::commands::{Command, ShardCommand};
+use multibeam_broker::commands::command::{Command, ShardCommand};
 use smallvec::SmallVec;
 use std::io::IoSlice;
 use std::net::{IpAddr, SocketAddr};

@@ -1,9 +1,9 @@
 //! Lease cell: until when this node may act as leader. The cluster task writes it, every shard reads it.
 //!
 //! A shard reads it once per turn, before it commits ([`crate::shard::event_loop::Loop::release`]); a change
-//! wakes no shard. [`multibeam_proto::cluster::Agent`] decides about leases.
+//! wakes no shard. [`multibeam_cluster::Agent`] decides about leases.
 
-use multibeam_proto::Time;
+use multibeam_model::Time;
 use multibeam_rings::Counter;
 use std::sync::Arc;
 

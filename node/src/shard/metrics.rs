@@ -4,7 +4,7 @@
 //! that are read together may come from different turns.
 
 use crate::shard::close::CloseReason;
-use multibeam_proto::stats::{Stat, Stats};
+use multibeam_broker::stats::{Stat, Stats};
 use multibeam_rings::Counter;
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
 //! Limits the lines about refused clients, or about lost messages, in the log.
 
-use multibeam_proto::Time;
+use multibeam_model::Time;
 use std::time::Duration;
 
 /// Refused clients that a thread logs in [`LOG_INTERVAL`]: enough to diagnose a setting, too few to fill a

@@ -5,6 +5,11 @@
 
 #![allow(dead_code, reason = "each test uses a part of it")]
 
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
+use multibeam_broker::turn::ShardSetup;
+use multibeam_model::routes::Routes;
+use multibeam_model::{Replica, ShardId, Time};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::linux::epoll::Doorbell;
 use multibeam_node::linux::os::{Mailboxes, RingMailbox};
@@ -12,9 +17,7 @@ use multibeam_node::shard::event_loop::{Loop, Next};
 use multibeam_node::shard::kernel::{Errno, Event, Io, Joined, Read, Send, Token};
 use multibeam_node::shard::lease::LeaseCell;
 use multibeam_node::shard::metrics::ShardMetrics;
-use multibeam_proto::shard::{Routes, Shard, ShardConfig, ShardSetup};
-use multibeam_proto::stats::Stat;
-use multibeam_proto::{Replica, ShardId, Time};
+use multibeam_shard::Shard;
 use multibeam_testkit::raw_client::{RawClient, hello, publish, subscribe};
 use multibeam_wire::{Features, Frame, Generation, Hello, Payload, Start};
 use std::cell::RefCell;

@@ -9,7 +9,7 @@ use crate::history::Failure;
 use crate::plan::Plan;
 use crate::run::Outcome;
 use anyhow::{Context as _, Result};
-use multibeam_testkit::core::mutations::Mutation;
+use multibeam_model::mutations::Mutation;
 use std::io::Write as _;
 use std::process::{Command, Output, Stdio};
 

@@ -12,7 +12,7 @@ use crate::plan::{
 };
 use crate::run::TESTS_TOO_LITTLE;
 use anyhow::{Context as _, Result, bail};
-use multibeam_testkit::core::mutations::Mutation;
+use multibeam_model::mutations::Mutation;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::path::PathBuf;

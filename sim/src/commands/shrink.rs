@@ -4,8 +4,8 @@ use super::{child, picture, print};
 use crate::plan::Plan;
 use crate::run::{Options, run_plan};
 use anyhow::{Result, bail};
+use multibeam_model::mutations::Mutation;
 use multibeam_node::config::LogFilter;
-use multibeam_testkit::core::mutations::Mutation;
 use std::path::Path;
 
 /// Prints the smallest plan that violates the same guarantee, and draws its run.

@@ -4,7 +4,7 @@ use super::{child, to_json};
 use crate::commands::Summary;
 use anyhow::Result;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
-use multibeam_testkit::core::mutations::Mutation;
+use multibeam_model::mutations::Mutation;
 use std::io::IsTerminal;
 use std::ops::Range;
 use std::sync::{Mutex, PoisonError, mpsc};

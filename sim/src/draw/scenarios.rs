@@ -10,7 +10,7 @@ use crate::plan::{
     StoreKnobs, Story, TokenKnobs, USERS_BYTES_SCARCE,
 };
 use crate::random::Random;
-use multibeam_testkit::core::{LIVE_PATTERN, OWN_PATTERN};
+use multibeam_model::class::{LIVE_PATTERN, OWN_PATTERN};
 
 /// The share of the stress plans that have a scenario.
 const PERCENT: u64 = 10;

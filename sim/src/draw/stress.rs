@@ -10,7 +10,7 @@ use crate::plan::{
     SubscriberPlan, Target, USERS_BYTES_SCARCE, class_of,
 };
 use crate::random::Random;
-use multibeam_testkit::core::{LIVE_PATTERN, OWN_PATTERN};
+use multibeam_model::class::{LIVE_PATTERN, OWN_PATTERN};
 
 /// Connections that the operator has at one node at the same time, with those that are just closing.
 const OPERATOR_CONNECTIONS: usize = 22;

@@ -1,7 +1,7 @@
 //! Records in the history what a change of the classes has done.
 
 use super::{Fact, History, Parent, Period, Split};
-use multibeam_testkit::core::{ClassSet, PartitionId};
+use multibeam_model::class::{ClassSet, PartitionId};
 
 impl History {
     /// Records what the change from the classes `old` to the `new` ones has done during a period. `topics`

@@ -3,7 +3,7 @@
 //! A plan only says which faults are tried. Whether a fault destroys a partition or fills a budget depends on
 //! the course of the run, so the oracles judge by these facts and never by the faults of the plan.
 
-use multibeam_testkit::core::Replica;
+use multibeam_model::Replica;
 use multibeam_wire::link::{DiskId, Incarnation};
 use multibeam_wire::{Generation, Position};
 use std::cell::RefCell;

@@ -6,7 +6,7 @@
 
 use super::{DeviceEvent, Entry, MqttEvent, Places, PublishId, What};
 use crate::plan::Target;
-use multibeam_testkit::core::Layout;
+use multibeam_model::class::Layout;
 use multibeam_wire::Position;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};

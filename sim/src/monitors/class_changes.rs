@@ -1,7 +1,7 @@
 //! Names what a change of the classes has done, so that a sweep can show that it has reached each kind.
 
 use crate::history::{Fact, Facts, Period};
-use multibeam_testkit::core::{ClassSet, OWN_PATTERN, Storage};
+use multibeam_model::class::{ClassSet, OWN_PATTERN, Storage};
 
 /// A budget or a fault of this long ago still counts as present at a switch. It is about the time of a copy.
 const RECENT_US: u64 = 1_000_000;

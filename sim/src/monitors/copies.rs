@@ -4,9 +4,10 @@
 use crate::history::{Fact, Period};
 use crate::oracles::Excuse;
 use crate::platform::World;
-use multibeam_testkit::core::Shard;
-use multibeam_testkit::core::metadata::ClusterMetadata;
-use multibeam_testkit::core::{PartitionId, Replica};
+use multibeam_cluster::metadata::ClusterMetadata;
+use multibeam_model::Replica;
+use multibeam_model::class::PartitionId;
+use multibeam_shard::Shard;
 use multibeam_wire::{Generation, Offset};
 use std::collections::BTreeMap;
 

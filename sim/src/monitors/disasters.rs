@@ -5,7 +5,7 @@ use crate::history::Fact;
 use crate::plan::START_S;
 use crate::plan::tokens::revoked_subject;
 use crate::platform::World;
-use multibeam_testkit::core::metadata::ClusterMetadata;
+use multibeam_cluster::metadata::ClusterMetadata;
 use multibeam_token::Policy;
 
 /// How far the agreed time may be off: clocks that count as equal, and those of nodes that are down, which

@@ -3,8 +3,9 @@
 use super::ClusterMonitor;
 use crate::history::{Fact, Period};
 use crate::oracles::Excuse;
-use multibeam_testkit::core::metadata::{ClusterMetadata, MemberState, PartitionRecord};
-use multibeam_testkit::core::{NodeId, Replica};
+use multibeam_cluster::metadata::{ClusterMetadata, MemberState, PartitionRecord};
+use multibeam_model::Replica;
+use multibeam_wire::link::NodeId;
 
 impl ClusterMonitor {
     /// P10: nothing keeps a node from giving its partitions to others, except another fault or too few nodes.

@@ -7,8 +7,9 @@
 use crate::history::{Fact, Period};
 use crate::oracles::Excuse;
 use crate::platform::World;
-use multibeam_testkit::core::metadata::{ClusterMetadata, Departure, PartitionRecord};
-use multibeam_testkit::core::{PartitionId, Replica};
+use multibeam_cluster::metadata::{ClusterMetadata, Departure, PartitionRecord};
+use multibeam_model::Replica;
+use multibeam_model::class::PartitionId;
 use std::collections::BTreeMap;
 
 const ORACLE: &str = "P1";

@@ -4,7 +4,8 @@
 //! expired, which takes longer than a run, but only if the node is going to delete it then.
 
 use crate::plan::{Flood, HostileKind, Plan};
-use multibeam_testkit::core::{Shard, Stat};
+use multibeam_broker::stats::Stat;
+use multibeam_shard::Shard;
 
 /// The names of the groups that only shared subscriptions use begin like this. Such a group ends with its
 /// last session.

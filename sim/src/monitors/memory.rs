@@ -8,9 +8,11 @@
 
 use crate::history::Fact;
 use crate::oracles::p7_credit::ORACLE;
-use crate::platform::Incarnation;
-use crate::platform::World;
-use multibeam_testkit::core::{Shard, ShardConfig, Stat, StoredBytes};
+use crate::platform::{Incarnation, World};
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::log::budgets::StoredBytes;
+use multibeam_broker::stats::Stat;
+use multibeam_shard::Shard;
 
 use std::collections::BTreeMap;
 

@@ -5,11 +5,10 @@
 //! suspended process.
 
 use crate::frames::{FrameReader, kind};
-use crate::history::publish_of;
-use crate::history::{Failure, PublishId};
+use crate::history::{Failure, PublishId, publish_of};
 use crate::oracles::p8_dead_peers::{self, Liveness};
 use crate::plan::NodeKnobs;
-use multibeam_testkit::core::SPLIT_ALLOWANCE;
+use multibeam_model::limits::SPLIT_ALLOWANCE;
 use multibeam_testkit::sockets::{SocketId, Sockets};
 use std::cell::RefCell;
 use std::collections::BTreeMap;

@@ -5,8 +5,8 @@
 use super::generations::child_of_later_generation;
 use crate::history::{Fact, Period};
 use crate::platform::World;
-use multibeam_testkit::core::PartitionId;
-use multibeam_testkit::core::metadata::{ClusterMetadata, PartitionRecord};
+use multibeam_cluster::metadata::{ClusterMetadata, PartitionRecord};
+use multibeam_model::class::PartitionId;
 use multibeam_wire::Position;
 
 pub(super) fn note_changes(world: &World, before: &ClusterMetadata, metadata: &ClusterMetadata) {

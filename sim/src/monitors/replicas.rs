@@ -9,10 +9,11 @@
 //!
 //! The state of a replica changes only in turns of its home shard, after each of which it is read.
 
-use multibeam_testkit::core::Parent;
-use multibeam_testkit::core::metadata::ClusterMetadata;
-use multibeam_testkit::core::replication::Replication;
-use multibeam_testkit::core::{ClassSet, PartitionId, Replica, Shard};
+use multibeam_cluster::metadata::ClusterMetadata;
+use multibeam_model::Replica;
+use multibeam_model::class::{ClassSet, Parent, PartitionId};
+use multibeam_replication::Replication;
+use multibeam_shard::Shard;
 use multibeam_wire::{Generation, Offset, ProducerId};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -3,12 +3,13 @@
 //! It runs once, after the recovery, and reads copies of the files so that it does not disturb the nodes.
 
 use crate::platform::{Node, World};
+use multibeam_cluster::metadata::ClusterMetadata;
+use multibeam_model::Time;
+use multibeam_model::class::PartitionId;
+use multibeam_model::entry::{Clock, Entry};
+use multibeam_model::store::{Context, Read, ReadKind, ReadResult};
 use multibeam_node::storage::{JOURNAL_FILE, MESSAGES_FILE};
 use multibeam_store::{Disk, Entropy, MemoryDisk, MessageStore, StorageError};
-use multibeam_testkit::core::metadata::ClusterMetadata;
-use multibeam_testkit::core::replication::Entry;
-use multibeam_testkit::core::store::{Clock, Context, Read, ReadKind, ReadResult};
-use multibeam_testkit::core::{PartitionId, Time};
 use multibeam_wire::link::StoreId;
 use multibeam_wire::{Offset, Position};
 use std::collections::{BTreeMap, BTreeSet};

@@ -6,9 +6,8 @@
 //! would explain any delay in other plans.
 
 use crate::plan::{Flood, HostileKind, HostilePlan};
-use crate::platform::Incarnation;
-use crate::platform::World;
-use multibeam_testkit::core::Stat;
+use crate::platform::{Incarnation, World};
+use multibeam_broker::stats::Stat;
 
 pub(crate) const ORACLE: &str = "P11";
 

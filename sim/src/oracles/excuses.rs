@@ -8,7 +8,7 @@
 //! to `sim/known-failures`.
 
 use crate::history::{Fact, Facts, Period};
-use multibeam_testkit::core::Replica;
+use multibeam_model::Replica;
 use multibeam_wire::Generation;
 
 /// The time within which the guarantees promise service after a fault (P12), and a move of a busy client

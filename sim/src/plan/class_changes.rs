@@ -3,8 +3,7 @@
 //! None of them changes the retention of a topic, so the oracles can go by the classes with which a run
 //! begins.
 
-use multibeam_testkit::core::OWN_PATTERN;
-use multibeam_testkit::core::{Class, Pattern, Storage};
+use multibeam_model::class::{Class, OWN_PATTERN, Pattern, Storage};
 use serde::{Deserialize, Serialize};
 
 /// Partitions of a class that gets a key.

@@ -1,7 +1,6 @@
 //! Topic classes of a plan, with a matcher of their own: oracles must not use the code that they check.
 
-use multibeam_testkit::core::{Class, ClassSet, Overflow, Pattern, Retention};
-use multibeam_testkit::core::{Storage, WhenFull};
+use multibeam_model::class::{Class, ClassSet, Overflow, Pattern, Retention, Storage, WhenFull};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,9 +2,9 @@
 
 use super::classes::{ClassPlan, OverflowPlan, class_set};
 use super::{ADMIN_PORT, CLIENT_PORT, NodeFault, Plan, TlsKnobs, TokenKnobs, at_port, tokens};
+use multibeam_model::class::{Class, ClassSet};
 use multibeam_node::config::NodeConfig;
-use multibeam_testkit::core::monitoring::WatchdogSettings;
-use multibeam_testkit::core::{Class, ClassSet};
+use multibeam_node::monitoring::WatchdogSettings;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -80,7 +80,7 @@ impl NodeKnobs {
             quiet_delivery_interval_ms: None,
             connection_work_max: shard.connection_work_max,
             turn_work_max: shard.turn_work_max,
-            topics_max: shard.topics_bytes_max / multibeam_testkit::core::footprint().idle_topic,
+            topics_max: shard.topics_bytes_max / multibeam_shard::footprint().idle_topic,
             messages_bytes_max: shard.messages_bytes_max,
             users_bytes_max: shard.users_bytes_max,
             classes: shard.classes.iter().map(|(_, class)| ClassPlan::of(class)).collect(),
@@ -145,7 +145,7 @@ impl NodeKnobs {
             self.quiet_delivery_interval_ms.map_or(shard.quiet_delivery_interval, Duration::from_millis);
         shard.connection_work_max = self.connection_work_max;
         shard.turn_work_max = self.turn_work_max;
-        shard.topics_bytes_max = self.topics_max * multibeam_testkit::core::footprint().idle_topic;
+        shard.topics_bytes_max = self.topics_max * multibeam_shard::footprint().idle_topic;
         shard.messages_bytes_max = self.messages_bytes_max;
         shard.users_bytes_max = self.users_bytes_max;
         shard.classes = class_set(&self.classes);

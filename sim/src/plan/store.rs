@@ -3,7 +3,7 @@
 use super::{FaultEvent, NodeFault, Plan};
 use multibeam_store::StoreSettings;
 
-use multibeam_testkit::core::store::SweepLimits;
+use multibeam_store::replica::SweepLimits;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 

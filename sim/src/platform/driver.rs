@@ -5,9 +5,10 @@ use super::SimPlatform;
 
 use crate::platform::Phase;
 use crate::random::Random;
+use multibeam_broker::stats::Stat;
+use multibeam_model::Time;
 use multibeam_node::platform::Platform;
 use multibeam_node::shard::event_loop::{Loop, Next};
-use multibeam_testkit::core::{Stat, Time};
 use multibeam_testkit::mailboxes::Mailboxes;
 use multibeam_testkit::{ModelKernel, invariants};
 use std::cell::RefCell;

@@ -1,9 +1,9 @@
 //! Mailbox of the node's runtime, link thread or admin thread: the model's mailbox with a doorbell that a
 //! task can await.
 
+use multibeam_broker::commands::command::Command;
 use multibeam_node::platform::RuntimeMailbox;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_testkit::core::Command;
 use multibeam_testkit::mailboxes::{Mailboxes, ModelMailbox};
 use std::cell::RefCell;
 use std::rc::Rc;

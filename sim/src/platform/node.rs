@@ -3,10 +3,10 @@
 use super::{Incarnation, Resolver, SimDisk, SimPlatform};
 use crate::plan::{ClassChange, HostKnobs, Plan};
 use crate::random::{self, Random};
+use multibeam_model::Replica;
 use multibeam_node::control::Cluster;
 use multibeam_node::storage::{JOURNAL_FILE, MESSAGES_FILE};
 use multibeam_store::Usage;
-use multibeam_testkit::core::Replica;
 use multibeam_token::Revoker;
 use multibeam_wire::link::{DiskId, Voters};
 use std::cell::{Cell, RefCell};

@@ -1,7 +1,7 @@
 //! The seam through which the monitors watch a node between two steps of the simulation.
 
 use super::{Incarnation, World};
-use multibeam_testkit::core::Shard;
+use multibeam_shard::Shard;
 use multibeam_testkit::sockets::{SocketId, Sockets};
 use std::cell::RefCell;
 use std::rc::Rc;

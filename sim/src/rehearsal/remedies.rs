@@ -1,7 +1,7 @@
 //! Remedies: the settings that would change a bad result.
 
 use super::{Effect, Ending, Event, EventRecord, Rehearsal};
-use multibeam_testkit::core::{Class, Storage};
+use multibeam_model::class::{Class, Storage};
 use serde::Serialize;
 
 /// A longer pause gets an explanation. A failover with the default settings takes less.

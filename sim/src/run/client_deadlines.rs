@@ -10,7 +10,7 @@ use crate::oracles::excuses::SERVED_WITHIN_MS;
 use crate::platform::{Phase, World};
 use crate::run::Schedule;
 use multibeam_client::{ConnectionError, State, Status};
-use multibeam_testkit::core::PartitionId;
+use multibeam_model::class::PartitionId;
 use multibeam_wire::GoAwayReason;
 use std::rc::Rc;
 

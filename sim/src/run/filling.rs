@@ -1,7 +1,7 @@
 //! The beginning of an aged plan: its faults wait until the clients have filled each budget.
 
 use crate::clients::Shared;
-use multibeam_testkit::core::Stat;
+use multibeam_broker::stats::Stat;
 
 /// The gauge of each budget, and the percentage from which it is full. A budget that evicts nothing refuses
 /// its largest user at seven eighths, and old keys are evicted from three quarters on.

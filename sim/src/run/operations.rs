@@ -5,8 +5,9 @@ use crate::history::{Fact, Period};
 use crate::monitors::Monitors;
 use crate::plan::ClassChange;
 use crate::platform::{Phase, SimPlatform, World};
+use multibeam_cluster::NotRecoverable;
+use multibeam_model::class::{Class, Overflow, Storage};
 use multibeam_node::control::{Cluster, RecoverError, RecoverOptions};
-use multibeam_testkit::core::{Class, NotRecoverable, Overflow, Storage};
 use std::rc::Rc;
 use std::time::Duration;
 

@@ -7,7 +7,7 @@ use crate::platform::Incarnation;
 use crate::run::timeline::Timeline;
 
 use crate::platform::World;
-use multibeam_testkit::core::{Stat, StatKind};
+use multibeam_broker::stats::{Stat, StatKind};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;

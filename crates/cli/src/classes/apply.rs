@@ -8,12 +8,12 @@ use crate::terminal::{print, print_aside};
 use crate::values;
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
+use multibeam_model::class::{Assessment, Class, ClassFile, Move, Pattern};
 use multibeam_node::control::ClassesError;
 use multibeam_node::http::types::{
     AppliedClasses, ApplyClassesRequest, AssessClassesRequest, ClassesRequest, PartitionSetInfo,
     PartitionSetsRequest, StatusRequest, sorted_json,
 };
-use multibeam_proto::class::{Assessment, Class, ClassFile, Move, Pattern};
 use serde::Serialize;
 use std::io::{BufRead, IsTerminal};
 use std::path::PathBuf;
@@ -232,7 +232,7 @@ fn partitions_change(before: &Class, after: &Class, sets: &[PartitionSetInfo], m
 #[cfg(test)]
 mod tests {
     use super::*;
-    use multibeam_proto::class::built_in;
+    use multibeam_model::class::built_in;
 
     #[test]
     fn changes_name_added_changed_removed_and_reordered_classes() {

@@ -10,9 +10,9 @@ use crate::terminal::note;
 use anyhow::{Result, anyhow, bail};
 use clap::Args;
 use indicatif::HumanBytes;
+use multibeam_model::class::PlanId;
 use multibeam_node::control::{ClassChange, ClassChangeState, ClassesError};
 use multibeam_node::http::types::{CancelClassChangeRequest, ClassChangeRequest};
-use multibeam_proto::class::PlanId;
 use std::time::Duration;
 
 const EXAMPLES: &str = "No message is lost, because the former classes apply until a change is complete.

@@ -2,11 +2,11 @@
 
 use super::machine::{Disk, Machine, Port};
 use super::{Finding, Level};
+use multibeam_model::class::Storage;
 use multibeam_node::config::NodeConfig;
 use multibeam_node::config::capacity::{Ceilings, ceilings};
 use multibeam_node::linux::epoll::{BACKLOG, LINUX_MIN};
 use multibeam_node::linux::os::Volatile;
-use multibeam_proto::class::Storage;
 use std::io::ErrorKind;
 use std::time::Duration;
 

@@ -2,9 +2,9 @@
 
 use super::machine::{Disk, Machine, Port, Table, port_ranges};
 use super::{Level, Report, judge};
+use multibeam_model::class::ClassSet;
 use multibeam_node::config::capacity::{TOKEN_BYTES, connection_bytes, reserved_bytes};
 use multibeam_node::config::{Cgroup, NodeConfig, Origin};
-use multibeam_proto::class::ClassSet;
 use std::io::ErrorKind;
 use std::time::Duration;
 

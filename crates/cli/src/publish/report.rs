@@ -6,8 +6,8 @@ use crate::progress::ProgressBar;
 use crate::stop::Stop;
 use crate::terminal::{print, try_print};
 use anyhow::{Result, anyhow, bail};
+use multibeam_broker::http::{self, ErrorBody, PublishResult};
 use multibeam_client::{ErrorCode, Outcome, PublishError, Published, Receipt, RefusalError};
-use multibeam_proto::http::{self, ErrorBody, PublishResult};
 use serde::Serialize;
 
 /// Errors that are printed individually; further ones are only counted.

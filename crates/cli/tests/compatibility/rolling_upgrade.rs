@@ -9,7 +9,7 @@ use crate::node_process::NodeProcess;
 use crate::ports::free_addresses;
 use crate::processes::{all_ready, begin, cluster, config, status};
 use multibeam_client::{Client, Config, Event, Start, TcpConnector};
-use multibeam_proto::cluster::metadata::FEATURE_LEVEL;
+use multibeam_cluster::metadata::FEATURE_LEVEL;
 use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::path::PathBuf;

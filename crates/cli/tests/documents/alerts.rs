@@ -1,7 +1,7 @@
 //! Generates the alert rules for Prometheus from those of the node.
 
 use super::markdown::root;
-use multibeam_proto::monitoring::{RULES, Rule};
+use multibeam_node::monitoring::{RULES, Rule};
 
 const PATH: &str = "deploy/monitoring/alerts.yml";
 

@@ -2,9 +2,9 @@
 //! code.
 
 use super::markdown::{escape, table, yes_or_no};
+use multibeam_broker::http::status_of_refusal;
 use multibeam_client::{ConnectionError, RefusalError};
 use multibeam_node::shard::close::CloseReason;
-use multibeam_proto::http::status_of_refusal;
 use multibeam_wire::{CloseCode, ErrorCode, GapReason, Outcome};
 
 pub(super) fn error_codes() -> String {

@@ -58,6 +58,6 @@ fn serve() {
         exit(1);
     }));
     let announce = |ready: &Ready| println!("\nclients {}\nadmin {}", ready.listening, ready.admin);
-    multibeam_server::serve(config, Box::new(announce)).unwrap();
+    multibeam_linux_node::serve(config, Box::new(announce)).unwrap();
     exit(0);
 }

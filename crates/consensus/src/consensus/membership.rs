@@ -5,7 +5,7 @@ use crate::error::ProposeError;
 use crate::network::NODES_MAX;
 use crate::status::{Role, Status};
 use crate::types::{Payload, Raft};
-use multibeam_proto::cluster::PROMOTE_LAG_MAX;
+use multibeam_cluster::PROMOTE_LAG_MAX;
 use multibeam_wire::limits::VOTERS_MAX;
 use multibeam_wire::link::{DiskId, Voters};
 use openraft::async_runtime::WatchReceiver;

@@ -10,7 +10,7 @@ use crate::error::ConsensusError;
 use crate::machine::{Machine, Published};
 use crate::store::{Log, StoredSnapshot};
 use crate::types::{LeaderId, LogId, SnapshotMeta, StoredMembership, Vote};
-use multibeam_proto::cluster::metadata::ClusterMetadata;
+use multibeam_cluster::metadata::ClusterMetadata;
 use multibeam_wire::limits::VOTERS_MAX;
 use multibeam_wire::link::DiskId;
 use openraft::storage::RaftStateMachine;

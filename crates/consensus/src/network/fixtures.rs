@@ -3,8 +3,8 @@
 use super::{AppendResponse, Request};
 use crate::store::StoredSnapshot;
 use crate::types::{Entry, LogId, Types, Vote};
+use multibeam_cluster::metadata::{Batch, ClusterMetadata};
 use multibeam_fixtures::{Conversation, Side, check_samples, read, versions};
-use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata};
 use multibeam_wire::Step;
 use multibeam_wire::link::{LinkDecoder, LinkDirection, LinkPayload};
 use openraft::EntryPayload;

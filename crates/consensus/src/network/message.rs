@@ -6,7 +6,7 @@
 use super::RPC_BYTES_MAX;
 use crate::store::StoredSnapshot;
 use crate::types::{Entry, LogId, Payload, Types, Vote};
-use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Undecodable};
+use multibeam_cluster::metadata::{Batch, ClusterMetadata, Undecodable};
 use multibeam_wire::limits::VOTERS_MAX;
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult};
 use openraft::{EmptyNode, EntryPayload, Membership};

@@ -2,7 +2,7 @@
 
 use super::{ENTRIES, STATE, Store, StoreError, encode, lock, synced};
 use crate::types::{Entry, LogId, Types, Vote};
-use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata};
+use multibeam_cluster::metadata::{Batch, ClusterMetadata};
 use multibeam_wire::link::{DiskId, EntryId};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogState, RaftLogReader};

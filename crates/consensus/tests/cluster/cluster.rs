@@ -1,12 +1,11 @@
 //! A cluster of consensus nodes. Checks in every test that all nodes have the same metadata at an epoch (P6).
 
 use crate::network::Network;
+use multibeam_cluster::metadata::{Batch, Op, Outcome};
 use multibeam_consensus::{Consensus, ConsensusError, ProposeError, Role, Settings, Setup, Store};
-use multibeam_proto::NodeId;
-use multibeam_proto::cluster::metadata::{Batch, Op, Outcome};
 use multibeam_random::Random;
 use multibeam_store::MemoryDisk;
-use multibeam_wire::link::{DiskId, Incarnation};
+use multibeam_wire::link::{DiskId, Incarnation, NodeId};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -2,7 +2,7 @@
 
 use crate::cluster::{Cluster, attempt, batch, number, run};
 use multibeam_consensus::Store;
-use multibeam_proto::mutations::{Mutation, activate};
+use multibeam_model::mutations::{Mutation, activate};
 use multibeam_store::MemoryDisk;
 use std::time::Duration;
 use tokio::time::sleep;

@@ -1,10 +1,9 @@
 //! Proposals that are rejected or not committed.
 
 use crate::cluster::{Cluster, WITHIN, batch, run};
+use multibeam_cluster::metadata::{BATCH_BYTES_MAX, Batch, Departure, Op, Refusal};
 use multibeam_consensus::{PROPOSALS_MAX, ProposeError, UNDECIDED_MAX};
-use multibeam_proto::NodeId;
-use multibeam_proto::cluster::metadata::{BATCH_BYTES_MAX, Batch, Departure, Op, Refusal};
-use multibeam_wire::link::{DiskId, Incarnation};
+use multibeam_wire::link::{DiskId, Incarnation, NodeId};
 use std::time::Duration;
 
 #[test]

@@ -1,8 +1,8 @@
 //! Learners and changes of the voter set.
 
 use crate::cluster::{Cluster, WITHIN, batch, disk_ids, run};
+use multibeam_cluster::PROMOTE_LAG_MAX;
 use multibeam_consensus::{NODES_MAX, ProposeError, Role};
-use multibeam_proto::cluster::PROMOTE_LAG_MAX;
 use multibeam_wire::link::DiskId;
 use std::time::Duration;
 use tokio::time::sleep;

@@ -3,7 +3,7 @@
 //! A page meets a block once for each of its topics, and the lanes of a group read the same blocks. A flush
 //! may replace blocks, so its end empties the cache. Sweeps, repairs and copies always read the file.
 
-use multibeam_proto::store::Block;
+use crate::replica::Block;
 use multibeam_wire::Offset;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -2,8 +2,8 @@
 //! space for their copies.
 
 use super::{MessageStore, StoreMetrics, lock};
-use multibeam_proto::class::{Estimate, EstimateRequest};
-use multibeam_proto::store::HeadScan;
+use crate::replica::HeadScan;
+use multibeam_model::class::{Estimate, EstimateRequest};
 
 impl MessageStore {
     /// Continues a scan by one short step, which does not wait for the disk. Returns the result after the

@@ -8,12 +8,12 @@ use super::source::ReplicaSource;
 use super::{MessageStore, lock};
 use crate::backup::{Cursor, Page, Section};
 use crate::error::StorageError;
-use multibeam_proto::Time;
-use multibeam_proto::class::{PartitionId, Residence};
-use multibeam_proto::replication::{Entry, SnapshotChunk};
-use multibeam_proto::store::{
-    Change, Clock, Context, Damage, Read, ReadKind, ReadResult, Source, StoredLog, Summary, Write,
-};
+use crate::replica::{Source, StoredLog, Summary};
+use multibeam_model::Time;
+use multibeam_model::class::{PartitionId, Residence};
+use multibeam_model::entry::{Clock, Entry};
+use multibeam_model::replica_message::SnapshotChunk;
+use multibeam_model::store::{Change, Context, Damage, Read, ReadKind, ReadResult, Write};
 use multibeam_wire::{Generation, Offset, Position};
 use redb::ReadableDatabase;
 use std::sync::Arc;

@@ -9,9 +9,9 @@ use super::{MessageStore, lock};
 use crate::catalog::{Catalog, Listed, head_block_key};
 use crate::disk::Disk;
 use crate::error::{StorageError, catch_damage};
+use crate::replica::{Flush, Rewrite, Summary};
 use crate::tables::{self, BLOCKS, begin_write};
-use multibeam_proto::class::PartitionId;
-use multibeam_proto::store::{Flush, Rewrite, Summary};
+use multibeam_model::class::PartitionId;
 use redb::WriteTransaction;
 use std::sync::Arc;
 

@@ -9,9 +9,10 @@ use super::{MessageStore, lock};
 use crate::catalog::head_block_key;
 use crate::error::StorageError;
 use crate::journal::Batch;
+use crate::replica::{self, FetchedHeads, HeadBlock, MissingHeads, Source};
 use crate::tables::Key;
-use multibeam_proto::class::PartitionId;
-use multibeam_proto::store::{self, Context, FetchedHeads, HeadBlock, MissingHeads, Source};
+use multibeam_model::class::PartitionId;
+use multibeam_model::store::Context;
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard};
 
@@ -137,7 +138,8 @@ impl MessageStore {
             // A write may have deleted the replica since it was chosen.
             let Some(mut source) = ReplicaSource::new(self, partition) else { continue };
             let retention = context.classes.class(partition.class).retain;
-            match store::archive_heads(&mut source, retention, horizon_ms, self.settings.sweeps.block_bytes) {
+            match replica::archive_heads(&mut source, retention, horizon_ms, self.settings.sweeps.block_bytes)
+            {
                 Ok(written) => bytes += written,
                 Err(error) => error.fail_if_fatal()?,
             }

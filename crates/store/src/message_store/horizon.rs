@@ -3,7 +3,7 @@
 //! Deleting can't be undone, so the horizon follows a wall clock that jumps ahead only slowly. That leaves a
 //! day to correct the clock. At a start, such a jump looks like downtime, so it is believed sooner.
 
-use multibeam_proto::Time;
+use multibeam_model::Time;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ impl Horizon {
         StoredHorizon { ms: self.ms, jumped_from_ms: self.jumped_from_ms }
     }
 
-    /// See [`StoreStatus::trusted_ms`](multibeam_proto::store::StoreStatus::trusted_ms).
+    /// See [`StoreStatus::trusted_ms`](multibeam_model::store::StoreStatus::trusted_ms).
     pub(super) fn trusted_ms(&self) -> Option<u64> {
         (self.ms > 0).then(|| self.ms - self.ms % ANNOUNCED_STEP_MS)
     }

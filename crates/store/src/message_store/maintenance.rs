@@ -11,10 +11,11 @@ use super::source::{ReplicaSource, Unreadable};
 use super::{MessageStore, SPACE_INTERVAL, lock};
 use crate::catalog::Catalog;
 use crate::error::StorageError;
+use crate::replica::{self, Rewrite, Source, SweepLimits};
 use crate::settings::{SWEPT_PER_FLUSHED, StoreSettings};
-use multibeam_proto::Time;
-use multibeam_proto::class::PartitionId;
-use multibeam_proto::store::{self, Context, Damage, Rewrite, Source, Space, SweepLimits};
+use multibeam_model::Time;
+use multibeam_model::class::PartitionId;
+use multibeam_model::store::{Context, Damage, Space};
 use multibeam_wire::Offset;
 use multibeam_wire::link::{Incarnation, StoreId};
 use redb::{ReadableDatabase, WriteTransaction};
@@ -245,7 +246,7 @@ impl MessageStore {
                 log_ignored("the block is no longer damaged");
                 continue;
             }
-            match store::repair(&mut source, &chunk, wall_ms) {
+            match replica::repair(&mut source, &chunk, wall_ms) {
                 Ok(rewrite) => repairs.rewrites.push((source.number, rewrite)),
                 Err(error) => {
                     error.fail_if_fatal()?;
@@ -325,7 +326,7 @@ impl MessageStore {
                 continue;
             }
             let mut rewrite = Rewrite::default();
-            let result = store::sweep(&mut source, horizon_ms, wall_ms, &limits, &mut rewrite);
+            let result = replica::sweep(&mut source, horizon_ms, wall_ms, &limits, &mut rewrite);
             let kept_bytes: usize = rewrite.blocks.iter().map(|block| block.bytes()).sum();
             match result {
                 // The blocks before one that needs a repair are swept, and their heads already say so.

@@ -5,10 +5,11 @@
 
 use super::state::State;
 use crate::disk::Usage;
+use crate::replica::{Fill, plan_shortening};
 use crate::settings::StoreSettings;
-use multibeam_proto::Time;
-use multibeam_proto::class::PartitionId;
-use multibeam_proto::store::{Context, Fill, RefusedUsers, Space, plan_shortening};
+use multibeam_model::Time;
+use multibeam_model::class::PartitionId;
+use multibeam_model::store::{Context, RefusedUsers, Space};
 use std::sync::Arc;
 use tracing::debug;
 

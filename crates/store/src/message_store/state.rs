@@ -9,13 +9,12 @@ use crate::catalog::Catalog;
 use crate::disk::Usage;
 use crate::error::StorageError;
 use crate::journal::{Batch, Mark};
+use crate::replica::{Deferral, FileUse, FlushPace, Headroom, StoredLog};
 use crate::settings::StoreSettings;
-use multibeam_proto::Time;
-use multibeam_proto::class::{ClassSet, PartitionId};
-use multibeam_proto::replication::SnapshotChunk;
-use multibeam_proto::store::{
-    Change, Context, Damage, Deferral, FileUse, FlushPace, Headroom, Space, StoreStatus, StoredLog,
-};
+use multibeam_model::Time;
+use multibeam_model::class::{ClassSet, PartitionId};
+use multibeam_model::replica_message::SnapshotChunk;
+use multibeam_model::store::{Change, Context, Damage, Space, StoreStatus};
 use multibeam_wire::Offset;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

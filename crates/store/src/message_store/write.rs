@@ -1,15 +1,16 @@
 //! The write of a batch: it is synced in the journal, and then applied in memory.
 //!
-//! A standalone node *defers* the sync of some batches, see [`Deferral`](multibeam_proto::store::Deferral).
+//! A standalone node *defers* the sync of some batches, see [`Deferral`](crate::replica::Deferral).
 //! The next synced batch *carries* their changes.
 
 use super::state::State;
 use super::{MessageStore, lock};
 use crate::error::StorageError;
 use crate::journal::{Batch, Journal};
+use crate::replica::HeadBlock;
 use crate::tables::Key;
-use multibeam_proto::Time;
-use multibeam_proto::store::{Change, HeadBlock, Space, Write};
+use multibeam_model::Time;
+use multibeam_model::store::{Change, Space, Write};
 use std::sync::Mutex;
 use tracing::debug;
 

@@ -7,7 +7,7 @@ use self::connection::{Connection, SentPublish, UNIT};
 use super::history::{History, MessageId};
 use crate::raw_client::{self, RawClient};
 use crate::sockets::SocketId;
-use multibeam_proto::Time;
+use multibeam_model::Time;
 use multibeam_wire::{
     Bye, CloseCode, ErrorCode, Features, Frame, FrameType, Gap, Generation, GoAwayReason, Hello, Offset,
     Outcome, Payload, Position, Progress, Publish, Receipt, Reject, Seq, Start, Subscribe, Subscribed,

@@ -9,10 +9,10 @@ use crate::chooser::Chooser;
 use crate::invariants::check_sleep;
 use crate::sockets::Caps;
 use crate::{classes_keeping, shard_config};
+use multibeam_broker::config::ShardConfig;
+use multibeam_model::{ConnectionId, Time};
 use multibeam_node::config::LoopLimits;
 use multibeam_node::shard::event_loop::Next;
-use multibeam_proto::shard::ShardConfig;
-use multibeam_proto::{ConnectionId, Time};
 use multibeam_wire::Start;
 use std::cell::RefCell;
 use std::net::{IpAddr, Ipv4Addr};
@@ -60,7 +60,7 @@ impl World {
             descriptors: [64, 2, 3][pick(3)],
         };
         let config = ShardConfig {
-            access: multibeam_proto::shard::Access::default(),
+            access: multibeam_broker::config::Access::default(),
             heartbeat_interval: [Duration::from_secs(100_000), Duration::from_secs(5)][pick(2)],
             ack_timeout: Duration::from_secs(100_000),
             hello_timeout: Duration::from_secs(100_000),
@@ -68,7 +68,7 @@ impl World {
             goaway_spread: Duration::from_secs(1),
             publish_window_bytes: [64 * 1024, 16, 64][pick(3)],
             requests_in_flight_max: [256, 1, 2][pick(3)],
-            topics_bytes_max: [1024, 2][pick(2)] * multibeam_proto::shard::footprint().idle_topic,
+            topics_bytes_max: [1024, 2][pick(2)] * multibeam_shard::footprint().idle_topic,
             classes: classes_keeping([64, 1, 2][pick(3)]),
             messages_bytes_max: [1 << 20, 40_000][pick(2)],
             dedup_bytes_max: 20_000,
@@ -456,7 +456,7 @@ impl World {
         let connected = self.clients.iter().filter(|client| client.connection.is_some()).count();
         if connected >= self.connections_max()
             || self.node.setup.config.topics_bytes_max
-                < TOPICS.len() * multibeam_proto::shard::footprint().idle_topic
+                < TOPICS.len() * multibeam_shard::footprint().idle_topic
         {
             return Ok(());
         }

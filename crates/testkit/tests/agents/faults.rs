@@ -4,8 +4,7 @@ use super::log::Disk;
 use super::oracle::{Oracle, SETTLED_AFTER, STILL_FOR};
 use super::wires::Message;
 use super::world::{Event, MS, Reached, World, tell};
-use multibeam_proto::NodeId;
-use multibeam_wire::link::{DiskId, Voters};
+use multibeam_wire::link::{DiskId, NodeId, Voters};
 
 /// Result of a history.
 pub(crate) struct Run {

@@ -1,6 +1,6 @@
 //! Log of the Raft model, and the disk that it is stored on.
 
-use multibeam_proto::cluster::metadata::Batch;
+use multibeam_cluster::metadata::Batch;
 use multibeam_wire::link::{DiskId, VoterSet, Voters};
 use std::rc::Rc;
 

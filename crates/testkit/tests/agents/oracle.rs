@@ -2,11 +2,10 @@
 
 use super::log::{Entry, LogEntry};
 use super::world::{MS, Machine, Reached, World};
-use multibeam_proto::NodeId;
-use multibeam_proto::class::PartitionId;
-use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Op, Outcome};
-use multibeam_proto::cluster::{FenceRequest, FenceTarget};
-use multibeam_wire::link::{Incarnation, Lease, Voters};
+use multibeam_cluster::metadata::{Batch, ClusterMetadata, Op, Outcome};
+use multibeam_cluster::{FenceRequest, FenceTarget};
+use multibeam_model::class::PartitionId;
+use multibeam_wire::link::{Incarnation, Lease, NodeId, Voters};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) struct Oracle {

@@ -7,10 +7,10 @@
 use super::log::{Disk, Entry, Log, Membership};
 use super::wires::Message;
 use super::world::{Event, MS, Machine, Process, World, tell};
-use multibeam_proto::cluster::metadata::{Batch, Op};
-use multibeam_proto::cluster::{Action, Contact, RaftState};
-use multibeam_proto::{NodeId, Replica, Time};
-use multibeam_wire::link::{DiskId, EntryId, VoterSet, Voters};
+use multibeam_cluster::metadata::{Batch, Op};
+use multibeam_cluster::{Action, Contact, RaftState};
+use multibeam_model::{Replica, Time};
+use multibeam_wire::link::{DiskId, EntryId, NodeId, VoterSet, Voters};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;

@@ -2,12 +2,12 @@
 
 use super::log::Log;
 use super::world::{CLUSTER, Event, MS, World, tell};
-use multibeam_proto::cluster::metadata::ClusterMetadata;
-use multibeam_proto::cluster::{
+use multibeam_cluster::metadata::ClusterMetadata;
+use multibeam_cluster::{
     Agent, Contact, FenceRequest, FenceTarget, FenceVote, HandshakeVerdict, LinkCheck, LinkReport, PeerLink,
     PeerStatus,
 };
-use multibeam_proto::{Replica, Time};
+use multibeam_model::{Replica, Time};
 use multibeam_wire::link::{DiskId, Identity, Lease, LinkHeartbeat, LinkHello, LinkPurpose};
 use std::collections::VecDeque;
 use std::sync::Arc;

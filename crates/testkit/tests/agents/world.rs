@@ -8,14 +8,14 @@ use super::oracle::Oracle;
 use super::replication::Leader;
 use super::rng::Rng;
 use super::wires::{Connection, Message, Side};
-use multibeam_proto::class::Class;
-use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Outcome};
-use multibeam_proto::cluster::{
+use multibeam_cluster::metadata::{Batch, ClusterMetadata, Outcome};
+use multibeam_cluster::{
     Action, Agent, ClusterConfig, FenceRequest, FenceTarget, FenceVote, Isolation, NodeIdentity, Output,
 };
-use multibeam_proto::{NodeId, Time};
+use multibeam_model::Time;
+use multibeam_model::class::Class;
 use multibeam_testkit::example_classes;
-use multibeam_wire::link::{ClusterId, DiskId, Incarnation, VoterSet};
+use multibeam_wire::link::{ClusterId, DiskId, Incarnation, NodeId, VoterSet};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -169,7 +169,7 @@ impl World {
         let replicas = rng.between(1, 3) as u8;
         let everything = example_classes().pop().unwrap();
         let config = ClusterConfig {
-            classes: multibeam_proto::class::ClassFile::stating(vec![Class {
+            classes: multibeam_model::class::ClassFile::stating(vec![Class {
                 partitions: 4,
                 replicas,
                 min_in_sync: replicas.min(2),

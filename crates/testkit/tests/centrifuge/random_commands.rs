@@ -3,8 +3,8 @@
 use super::{Phone, connect, publish_to, subscribe};
 use crate::support::Node;
 use crate::tokens::{SECRET, START_S, access, claims, sign};
+use multibeam_broker::config::ShardConfig;
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::shard::ShardConfig;
 use multibeam_random::Random;
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{classes_keeping, shard_config};

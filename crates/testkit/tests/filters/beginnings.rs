@@ -2,8 +2,8 @@
 //! subscribers miss.
 
 use super::{World, class};
-use multibeam_proto::class::Overflow;
-use multibeam_proto::stats::Stat;
+use multibeam_broker::stats::Stat;
+use multibeam_model::class::Overflow;
 use multibeam_wire::{Cursors, GapReason, Position, Replay, Start};
 
 /// A node whose topics `t.>` share a partition and retain two messages each. With a small `scan_step`,

@@ -2,10 +2,10 @@
 //! afterwards.
 
 use super::{World, class};
-use multibeam_proto::class::{Class, Overflow, Retention};
-use multibeam_proto::mutations::Mutation;
-use multibeam_proto::shard::ShardConfig;
-use multibeam_proto::stats::Stat;
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
+use multibeam_model::class::{Class, Overflow, Retention};
+use multibeam_model::mutations::Mutation;
 use multibeam_testkit::{detects, example_class_set, shard_config};
 use multibeam_wire::{GapReason, Position, Start};
 use std::sync::Arc;

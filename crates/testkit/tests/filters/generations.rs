@@ -1,7 +1,7 @@
 //! D21: subscriptions go on from their cursors in a generation that has kept the log.
 
 use super::{Subscriber, World, class};
-use multibeam_proto::class::Overflow;
+use multibeam_model::class::Overflow;
 use multibeam_testkit::example_class_set;
 use multibeam_wire::{Cursor, Cursors, GapReason, Generation, Offset, Position, Start};
 use std::sync::Arc;

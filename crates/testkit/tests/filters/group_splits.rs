@@ -2,9 +2,9 @@
 
 use super::{Subscriber, World, class};
 use crate::support::subscribe;
-use multibeam_proto::class::{ClassSet, Overflow};
-use multibeam_proto::shard::ShardConfig;
-use multibeam_proto::stats::Stat;
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
+use multibeam_model::class::{ClassSet, Overflow};
 use multibeam_testkit::{example_class_set, shard_config};
 use multibeam_wire::Start;
 use std::sync::Arc;

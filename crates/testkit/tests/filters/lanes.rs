@@ -2,7 +2,7 @@
 
 use super::{Subscriber, World, class};
 use crate::support::subscribe;
-use multibeam_proto::class::Overflow;
+use multibeam_model::class::Overflow;
 use multibeam_wire::Start;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -116,5 +116,5 @@ fn lane_that_has_caught_up_gets_no_gap_when_the_messages_of_other_lanes_are_gone
     read(&mut world, &mut members);
     assert_eq!((members[0].messages.len(), members[1].cursors.len()), (6, 12));
     assert!(members.iter().all(|member| member.gaps.is_empty()), "{:?}", members[1].gaps);
-    assert_eq!(world.node.stat(multibeam_proto::stats::Stat::MessagesLost), 0);
+    assert_eq!(world.node.stat(multibeam_broker::stats::Stat::MessagesLost), 0);
 }

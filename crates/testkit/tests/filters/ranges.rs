@@ -2,11 +2,11 @@
 
 use super::{Subscriber, World, class};
 use crate::support::{hello, subscribe};
-use multibeam_proto::class::Overflow;
-use multibeam_proto::commands::ShardCommand;
-use multibeam_proto::mutations::Mutation;
-use multibeam_proto::shard::ShardConfig;
-use multibeam_proto::stats::Stat;
+use multibeam_broker::commands::command::ShardCommand;
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
+use multibeam_model::class::Overflow;
+use multibeam_model::mutations::Mutation;
 use multibeam_testkit::{detects, example_class_set, shard_config};
 use multibeam_wire::{CloseCode, Cursors, Features, GapReason, Hello, Payload, Start};
 use std::sync::Arc;

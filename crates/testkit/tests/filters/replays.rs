@@ -3,14 +3,14 @@
 
 use super::{Subscriber, World, class};
 use crate::api::{ADMIN, request};
+use multibeam_broker::commands::call::{Call, CallMessage, CallSender};
+use multibeam_broker::commands::command::ShardCommand;
+use multibeam_broker::config::{Access, ShardConfig};
+use multibeam_broker::groups::progress_topics;
+use multibeam_broker::stats::Stat;
+use multibeam_model::Time;
+use multibeam_model::class::{Class, Overflow};
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::Time;
-use multibeam_proto::calls::{Call, CallMessage, CallSender};
-use multibeam_proto::class::{Class, Overflow};
-use multibeam_proto::commands::ShardCommand;
-use multibeam_proto::shard::{Access, ShardConfig};
-use multibeam_proto::stats::Stat;
-use multibeam_proto::topics::progress_topics;
 use multibeam_random::Random;
 use multibeam_testkit::{example_class_set, shard_config};
 use multibeam_wire::{

@@ -2,11 +2,12 @@
 
 use super::{Subscriber, World, class};
 use crate::support::subscribe;
-use multibeam_proto::Replica;
-use multibeam_proto::class::{ClassSet, Overflow};
-use multibeam_proto::commands::ShardCommand;
-use multibeam_proto::shard::{Routes, ShardConfig};
-use multibeam_proto::stats::Stat;
+use multibeam_broker::commands::command::ShardCommand;
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
+use multibeam_model::Replica;
+use multibeam_model::class::{ClassSet, Overflow};
+use multibeam_model::routes::Routes;
 use multibeam_testkit::{example_class_set, shard_config};
 use multibeam_wire::{CloseCode, Cursor, Cursors, GapReason, Position, Start};
 use std::collections::BTreeMap;

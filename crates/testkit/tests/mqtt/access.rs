@@ -1,8 +1,9 @@
 //! Passwords and access lists: reloads, and the wait after wrong passwords.
 
 use super::*;
+use multibeam_broker::commands::command::{RuntimeCommand, ShardCommand};
+use multibeam_broker::commands::login::LoginResult;
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::commands::{LoginResult, RuntimeCommand, ShardCommand};
 use multibeam_token::Users;
 use std::sync::Arc;
 

@@ -1,11 +1,11 @@
 //! A node whose budgets are full keeps what a session or a group still waits for (K2, K7).
 
 use super::{Device, NOTHING, Node, clean, message, session};
+use multibeam_broker::commands::command::{Redirect, ShardCommand};
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
+use multibeam_model::mutations::Mutation;
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::commands::{Redirect, ShardCommand};
-use multibeam_proto::mutations::Mutation;
-use multibeam_proto::shard::ShardConfig;
-use multibeam_proto::stats::Stat;
 use multibeam_testkit::detects;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::mqtt::{AckKind, Packet, Qos, Version};

@@ -3,7 +3,7 @@
 use super::{Device, NOTHING, clean, message, node, session};
 use crate::support::{Node, Peer, publish, subscribe};
 use crate::tokens;
-use multibeam_proto::stats::Stat;
+use multibeam_broker::stats::Stat;
 use multibeam_testkit::sockets::Caps;
 use multibeam_token::{Claims, Limits};
 use multibeam_wire::limits::PIECE_BYTES;

@@ -1,7 +1,7 @@
 //! Behaviour that the standards leave open, and that programs written for mosquitto rely on.
 
 use super::{Device, NOTHING, clean, message, node, session};
-use multibeam_proto::stats::Stat;
+use multibeam_broker::stats::Stat;
 use multibeam_wire::mqtt::{
     Ack, AckKind, Connect, Filters, Options, Packet, Properties, Property, Publish, Qos, Value, Version,
 };

@@ -1,10 +1,10 @@
 //! A connection gets the messages of a partition in one order, across its subscriptions.
 
 use super::{Device, Node, clean, message, session};
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
+use multibeam_model::mutations::Mutation;
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::mutations::Mutation;
-use multibeam_proto::shard::ShardConfig;
-use multibeam_proto::stats::Stat;
 use multibeam_testkit::detects;
 use multibeam_testkit::sockets::Caps;
 use multibeam_wire::mqtt::{Ack, AckKind, Packet, Publish, Qos};

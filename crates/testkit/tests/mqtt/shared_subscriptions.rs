@@ -1,10 +1,10 @@
 //! A shared subscription lasts as long as a session has it.
 
 use super::{Device, NOTHING, Node, clean, message, node, session, subscribe};
-use multibeam_proto::class::{ClassSet, catch_all};
-use multibeam_proto::mutations::Mutation;
-use multibeam_proto::shard::ShardConfig;
-use multibeam_proto::stats::Stat;
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
+use multibeam_model::class::{ClassSet, catch_all};
+use multibeam_model::mutations::Mutation;
 use multibeam_testkit::detects;
 use multibeam_wire::Start;
 use multibeam_wire::mqtt::{Connect, Filters, Options, Packet, Properties, Property, Qos, Value};

@@ -1,10 +1,10 @@
 //! P16: sessions keep all that they have when their partitions are split.
 
 use super::{Device, NOTHING, Node, clean, message, session};
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
+use multibeam_model::class::{Class, ClassSet, OWN_PATTERN, Pattern};
 use multibeam_node::config::LoopLimits;
-use multibeam_proto::class::{Class, ClassSet, OWN_PATTERN, Pattern};
-use multibeam_proto::shard::ShardConfig;
-use multibeam_proto::stats::Stat;
 use multibeam_testkit::sockets::Caps;
 use multibeam_testkit::{example_class_set, example_classes, shard_config};
 use multibeam_wire::mqtt::{AckKind, Connect, Qos};

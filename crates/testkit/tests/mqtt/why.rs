@@ -3,7 +3,7 @@
 use super::{Device, clean, message, node};
 use crate::support::Node;
 use crate::why::verdicts;
-use multibeam_proto::trace::why::Verdict::{Acknowledged, Gap, NotSubscribed};
+use multibeam_broker::trace::why::Verdict::{Acknowledged, Gap, NotSubscribed};
 use multibeam_wire::GapReason;
 use multibeam_wire::mqtt::{
     AckKind, Connect, Filters, Options, Packet, Properties, Property, Publish, Qos, Value, Version,

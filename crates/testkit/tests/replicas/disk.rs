@@ -1,9 +1,10 @@
 //! [`Disk`]: what the store of one node has synced of a partition.
 
 use super::network::Process;
-use multibeam_proto::Time;
-use multibeam_proto::replication::{Entry, SnapshotChunk};
-use multibeam_proto::store::{Change, Clock, LogExtent, RestoredReplica};
+use multibeam_model::Time;
+use multibeam_model::entry::{Clock, Entry};
+use multibeam_model::replica_message::SnapshotChunk;
+use multibeam_model::store::{Change, LogExtent, RestoredReplica};
 use multibeam_wire::link::Incarnation;
 use multibeam_wire::{Generation, Offset};
 use std::sync::Arc;

@@ -4,11 +4,13 @@
 //! Every commit goes to the [`Oracle`].
 
 use super::oracle::Oracle;
-use multibeam_proto::replication::{Committed, Entry, ReplicaMessage, Replication, Retained, SnapshotChunk};
-use multibeam_proto::store::Trims;
-use multibeam_proto::{NodeId, Replica, Time};
+use multibeam_model::entry::Entry;
+use multibeam_model::replica_message::{ReplicaMessage, Retained, SnapshotChunk};
+use multibeam_model::trim::Trims;
+use multibeam_model::{Replica, Time};
+use multibeam_replication::{Committed, Replication};
 use multibeam_wire::Offset;
-use multibeam_wire::link::Incarnation;
+use multibeam_wire::link::{Incarnation, NodeId};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;

@@ -2,10 +2,12 @@
 
 use super::disk::Disk;
 use super::network::{Network, index, node};
-use multibeam_proto::Time;
-use multibeam_proto::mutations::Mutation;
-use multibeam_proto::replication::{Entry, PROBE_STEP, PartitionInfo, SlowReplicas};
-use multibeam_proto::store::{Space, StoreStatus, WriteFault};
+use multibeam_model::Time;
+use multibeam_model::entry::Entry;
+use multibeam_model::mutations::Mutation;
+use multibeam_model::routes::PartitionInfo;
+use multibeam_model::store::{Space, StoreStatus, WriteFault};
+use multibeam_replication::{PROBE_STEP, SlowReplicas};
 use multibeam_testkit::detects;
 use multibeam_wire::{Generation, Offset};
 use std::sync::Arc;

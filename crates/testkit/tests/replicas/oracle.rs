@@ -1,7 +1,8 @@
 //! What was committed and acknowledged, by any replica.
 
-use multibeam_proto::replication::{Ancestors, Entry};
-use multibeam_proto::store::Trim;
+use multibeam_model::ancestors::Ancestors;
+use multibeam_model::entry::Entry;
+use multibeam_model::trim::Trim;
 use multibeam_wire::{Generation, Offset, Position};
 use std::collections::BTreeMap;
 use std::sync::Arc;

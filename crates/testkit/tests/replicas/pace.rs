@@ -1,8 +1,9 @@
 //! Slow replicas, with the state machines of three replicas and a publish every 10 ms.
 
 use super::network::{Network, node};
-use multibeam_proto::Replica;
-use multibeam_proto::replication::{PROBE_STEP, PartitionInfo, SlowReplicas};
+use multibeam_model::Replica;
+use multibeam_model::routes::PartitionInfo;
+use multibeam_replication::{PROBE_STEP, SlowReplicas};
 use multibeam_wire::Generation;
 use multibeam_wire::link::Incarnation;
 use std::collections::VecDeque;

@@ -1,12 +1,12 @@
 //! Rules of the partition records. Without one of them, acknowledged messages are lost or a partition stops
 //! for ever. Each test has the history in its documentation.
 
-use multibeam_proto::class::{ClassId, PartitionId};
-use multibeam_proto::cluster::metadata::{
+use multibeam_cluster::metadata::{
     Batch, ClusterMetadata, Departure, Op, PartitionRecord, Refusal, RenewReason,
 };
-use multibeam_proto::{NodeId, Replica};
-use multibeam_wire::link::{DiskId, Incarnation};
+use multibeam_model::Replica;
+use multibeam_model::class::{ClassId, PartitionId};
+use multibeam_wire::link::{DiskId, Incarnation, NodeId};
 
 const P: PartitionId = PartitionId { class: ClassId(0), index: 0 };
 

@@ -6,16 +6,16 @@
 
 use super::disk::Disk;
 use super::network::{Network, index, node, tell};
-use multibeam_proto::class::{Class, PartitionId, Storage, catch_all};
-use multibeam_proto::cluster::metadata::{
-    Batch, ClusterMetadata, Departure, Op, PartitionRecord, RenewReason,
-};
-use multibeam_proto::cluster::{MemberLogs, best_copy};
-use multibeam_proto::replication::{Entry, SlowReplicas};
-use multibeam_proto::store::{Change, Space, StoreStatus, Trim};
-use multibeam_proto::{NodeId, Replica};
+use multibeam_cluster::metadata::{Batch, ClusterMetadata, Departure, Op, PartitionRecord, RenewReason};
+use multibeam_cluster::{MemberLogs, best_copy};
+use multibeam_model::Replica;
+use multibeam_model::class::{Class, PartitionId, Storage, catch_all};
+use multibeam_model::entry::Entry;
+use multibeam_model::store::{Change, Space, StoreStatus};
+use multibeam_model::trim::Trim;
 use multibeam_random::Random;
-use multibeam_wire::link::DiskId;
+use multibeam_replication::SlowReplicas;
+use multibeam_wire::link::{DiskId, NodeId};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;

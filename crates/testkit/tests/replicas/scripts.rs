@@ -1,7 +1,7 @@
 //! Histories that random events rarely find. Each would lose a message without the rule that its test names.
 
 use super::world::World;
-use multibeam_proto::replication::{PROPOSAL_RETRY, REPLICA_STALL_MAX};
+use multibeam_replication::{PROPOSAL_RETRY, REPLICA_STALL_MAX};
 
 const A: usize = 0;
 const B: usize = 1;

@@ -6,12 +6,14 @@
 mod seals;
 
 use super::network::{Counts, Network, Process, index, node, tell};
-use multibeam_proto::class::{ClassId, PartitionId};
-use multibeam_proto::cluster::metadata::{Batch, ClusterMetadata, Departure, Op, RenewReason};
-use multibeam_proto::replication::{Entry, PartitionInfo, Proposal, SlowReplicas};
-use multibeam_proto::{NodeId, Replica};
+use multibeam_cluster::metadata::{Batch, ClusterMetadata, Departure, Op, RenewReason};
+use multibeam_model::Replica;
+use multibeam_model::class::{ClassId, PartitionId};
+use multibeam_model::entry::Entry;
+use multibeam_model::routes::{PartitionInfo, Proposal};
 use multibeam_random::Random;
-use multibeam_wire::link::DiskId;
+use multibeam_replication::SlowReplicas;
+use multibeam_wire::link::{DiskId, NodeId};
 use multibeam_wire::{Generation, Offset, ProducerId};
 use seals::Seals;
 use std::collections::BTreeSet;
@@ -302,7 +304,7 @@ impl World {
         };
         self.views[at].seen = seen;
         let Some(record) = metadata.records().get(&PARTITION) else { return Ok(()) };
-        let current = |(node, member): (&NodeId, &multibeam_proto::cluster::metadata::Member)| Replica {
+        let current = |(node, member): (&NodeId, &multibeam_cluster::metadata::Member)| Replica {
             node: *node,
             incarnation: member.incarnation,
         };

@@ -2,16 +2,19 @@
 
 mod split;
 
+use multibeam_broker::commands::command::ShardCommand;
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::stats::Stat;
+use multibeam_broker::turn::ShardSetup;
+use multibeam_model::class::ClassSet;
+use multibeam_model::routes::Routes;
+use multibeam_model::{Replica, ShardId, Time};
 use multibeam_node::config::{Current, CurrentPublisher, LoopLimits, NodeConfig};
 use multibeam_node::shard::event_loop::{Loop, Next};
 use multibeam_node::shard::kernel::Mailbox;
 use multibeam_node::shard::lease::LeaseCell;
 use multibeam_node::shard::metrics::ShardMetrics;
-use multibeam_proto::class::ClassSet;
-use multibeam_proto::commands::ShardCommand;
-use multibeam_proto::shard::{Routes, Shard, ShardConfig, ShardSetup};
-use multibeam_proto::stats::Stat;
-use multibeam_proto::{Replica, ShardId, Time};
+use multibeam_shard::Shard;
 use multibeam_testkit::invariants::check_sleep;
 use multibeam_testkit::mailboxes::{Mailboxes, ModelMailbox};
 use multibeam_testkit::raw_client::{self, RawClient};
@@ -87,13 +90,13 @@ impl Node {
     }
 
     /// Replaces the keys for tokens and the wall clock, as a reload does.
-    pub(crate) fn set_access(&mut self, access: multibeam_proto::shard::Access) {
+    pub(crate) fn set_access(&mut self, access: multibeam_broker::config::Access) {
         self.reload(access);
         self.run();
     }
 
     /// As [`Node::set_access`], without running the shard.
-    pub(crate) fn reload(&mut self, access: multibeam_proto::shard::Access) {
+    pub(crate) fn reload(&mut self, access: multibeam_broker::config::Access) {
         let mut next = Current::clone(self.settings.current());
         next.config.shard.access = access;
         self.settings.publish(Arc::new(next)).unwrap();
@@ -198,7 +201,8 @@ impl Node {
     /// Lets the partition of a topic begin a generation that keeps its messages up to an offset, as after a
     /// recovery.
     pub(crate) fn keep_log(&mut self, classes: Arc<ClassSet>, topic: &str, offset: u64) {
-        use multibeam_proto::replication::{Ancestors, PartitionInfo};
+        use multibeam_model::ancestors::Ancestors;
+        use multibeam_model::routes::PartitionInfo;
         let before = Routes::alone(Replica::default(), Generation(3));
         let kept = multibeam_wire::Position::new(3, offset);
         let mut records: std::collections::BTreeMap<_, _> =

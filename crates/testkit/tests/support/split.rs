@@ -1,12 +1,11 @@
 //! Takes a [`Node`] through a change of the classes, in place of the control plane.
 
 use super::Node;
+use multibeam_broker::commands::command::{Command, RuntimeCommand, ShardCommand};
+use multibeam_model::Replica;
+use multibeam_model::class::{Class, ClassSet, PartitionId};
+use multibeam_model::routes::{PartitionInfo, Routes, SplitInfo, SplitStage};
 use multibeam_node::shard::kernel::Mailbox;
-use multibeam_proto::Replica;
-use multibeam_proto::class::{Class, ClassSet, PartitionId};
-use multibeam_proto::commands::{Command, RuntimeCommand, ShardCommand};
-use multibeam_proto::replication::{PartitionInfo, SplitInfo, SplitStage};
-use multibeam_proto::shard::Routes;
 use multibeam_wire::{Generation, Position};
 use std::collections::BTreeMap;
 use std::sync::Arc;

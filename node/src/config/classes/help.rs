@@ -2,7 +2,7 @@
 
 use super::{BURST_SECONDS_MAX, RETAIN_SECONDS};
 use crate::config::KeyHelp;
-use multibeam_proto::class::{
+use multibeam_model::class::{
     ALL_MESSAGES_BYTES, DISK_RETAIN_BYTES_MAX, DISK_RETAIN_MESSAGES_MAX, PARTITIONS_MAX, REPLICAS_MAX,
     RETAIN_BYTES_MAX, RETAIN_MESSAGES_MAX, Storage, catch_all,
 };

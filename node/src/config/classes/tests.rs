@@ -60,7 +60,7 @@ fn topics_of_applications_are_on_disk_unless_the_file_says_otherwise() {
 
 #[test]
 fn file_keeps_its_former_meaning_at_feature_level_1() {
-    assert_eq!(parse("").unwrap().class_file().at_level_1, multibeam_proto::class::built_in_with_disk());
+    assert_eq!(parse("").unwrap().class_file().at_level_1, multibeam_model::class::built_in_with_disk());
     let only_for_disks = parse("[[class]]\npattern = 'a'\nretain_messages = 1000000").unwrap().class_file();
     assert!(!only_for_disks.at_level_1.iter().any(Class::needs_level_2));
 }
@@ -139,7 +139,7 @@ fn one_line_puts_all_classes_of_the_application_on_disk() {
     let found = classes("storage = 'disk'\n[[class]]\npattern = 'a.*'");
     let in_memory = found.iter().filter(|class| class.storage == Storage::Memory);
     let patterns: Vec<_> = in_memory.map(|class| class.pattern.as_str()).collect();
-    assert_eq!(patterns, ["$presence.>", "$connections.>", multibeam_proto::class::LIVE_PATTERN]);
+    assert_eq!(patterns, ["$presence.>", "$connections.>", multibeam_model::class::LIVE_PATTERN]);
 }
 
 #[test]
@@ -193,8 +193,8 @@ fn too_many_classes_are_rejected() {
     let tables = |count: usize| {
         (0..count).map(|number| format!("[[class]]\npattern = 'n{number}'\n")).collect::<String>()
     };
-    let most = multibeam_proto::class::CLASSES_MAX - built_in().len();
-    assert_eq!(classes(&tables(most)).len(), multibeam_proto::class::CLASSES_MAX);
+    let most = multibeam_model::class::CLASSES_MAX - built_in().len();
+    assert_eq!(classes(&tables(most)).len(), multibeam_model::class::CLASSES_MAX);
     let error = parse(&tables(most + 1)).unwrap_err();
     assert!(error.contains("line 116: there are more than 64 topic classes"), "{error}");
 }

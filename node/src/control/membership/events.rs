@@ -4,10 +4,10 @@
 //! there.
 
 use crate::peer::hex;
-use multibeam_proto::Replica;
-use multibeam_proto::class::{ClassSet, Plan};
-use multibeam_proto::cluster::RaftState;
-use multibeam_proto::cluster::metadata::{ClusterMetadata, Departure, PlanState, Refusal};
+use multibeam_cluster::RaftState;
+use multibeam_cluster::metadata::{ClusterMetadata, Departure, PlanState, Refusal};
+use multibeam_model::Replica;
+use multibeam_model::class::{ClassSet, Plan};
 use multibeam_wire::link::{DiskId, VoterSet};
 use std::sync::Arc;
 

@@ -6,10 +6,10 @@ use crate::control::requests::{self, SignOff};
 use crate::peer::hex;
 use crate::peer::links::{ControlPlane, Links, Reply};
 use crate::platform::Platform;
+use multibeam_cluster::metadata::Op;
+use multibeam_cluster::{Agent, Surplus, Witness};
 use multibeam_consensus::{RpcError, StoreError};
-use multibeam_proto::Replica;
-use multibeam_proto::cluster::metadata::Op;
-use multibeam_proto::cluster::{Agent, Surplus, Witness};
+use multibeam_model::Replica;
 use multibeam_wire::link::{ClusterId, Identity, LinkWelcome, NodeId};
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -155,7 +155,9 @@ impl<P: Platform> ControlPlane for Rc<Membership<P>> {
                 None => Reply::Close,
             },
             requests::QUERY => {
-                match requests::decode(bytes).filter(multibeam_proto::query::Query::is_for_all_nodes) {
+                match requests::decode(bytes)
+                    .filter(multibeam_broker::commands::query::Query::is_for_all_nodes)
+                {
                     // It may be a query of a later build.
                     None => Reply::Bytes(Vec::new()),
                     Some(query) => Reply::Bytes(

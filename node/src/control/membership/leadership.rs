@@ -2,9 +2,9 @@
 //! the leader.
 
 use crate::control::base::millis;
+use multibeam_cluster::RaftState;
 use multibeam_consensus::{Role, Status};
-use multibeam_proto::Time;
-use multibeam_proto::cluster::RaftState;
+use multibeam_model::Time;
 use std::time::Duration;
 
 /// State that is kept between two readings of the status.

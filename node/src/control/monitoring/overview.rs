@@ -4,10 +4,11 @@ use super::Monitoring;
 use crate::control::requests;
 use crate::linux::monitor::{Troubled, warnings};
 use crate::platform::Platform;
-use multibeam_proto::query::{Query, QueryResult};
-use multibeam_proto::stats::Stat;
-use multibeam_proto::trace::latency::{Histogram, Stage, Timed};
-use multibeam_proto::{NodeId, Time};
+use multibeam_broker::commands::query::{Query, QueryResult};
+use multibeam_broker::stats::Stat;
+use multibeam_broker::trace::latency::{Histogram, Stage, Timed};
+use multibeam_model::Time;
+use multibeam_wire::link::NodeId;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Passes the metrics of this node to its [`Recorder`](multibeam_proto::monitoring::Recorder), and collects
+//! Passes the metrics of this node to its [`Recorder`](crate::monitoring::Recorder), and collects
 //! the recordings of all members.
 //!
 //! Recording has no timer of its own: it runs in a wake-up of the heartbeat (decision 22). Only the latencies
@@ -6,10 +6,10 @@
 
 use super::Monitoring;
 use crate::control::requests;
+use crate::monitoring::{Latencies, Reading, Recording};
 use crate::platform::Platform;
-use multibeam_proto::NodeId;
-use multibeam_proto::monitoring::{Latencies, Reading, Recording};
-use multibeam_proto::query::{Query, QueryResult};
+use multibeam_broker::commands::query::{Query, QueryResult};
+use multibeam_wire::link::NodeId;
 use std::rc::Rc;
 use std::time::Duration;
 

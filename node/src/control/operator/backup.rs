@@ -3,9 +3,9 @@
 use super::{BootstrapError, ClassesError, Operator, RevokeError};
 use crate::control::proposals::APPLIED_MAX;
 use crate::platform::Platform;
-use multibeam_proto::class::PlanId;
-use multibeam_proto::cluster::CLOCK_DIFFERENCE_MAX_MS;
-use multibeam_proto::cluster::metadata::{Backup, BadBackup, ClusterMetadata};
+use multibeam_cluster::CLOCK_DIFFERENCE_MAX_MS;
+use multibeam_cluster::metadata::{Backup, BadBackup, ClusterMetadata};
+use multibeam_model::class::PlanId;
 use multibeam_wire::link::ClusterId;
 use serde::{Deserialize, Serialize};
 

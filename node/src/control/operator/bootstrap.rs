@@ -10,7 +10,7 @@ use crate::config::can_vote;
 use crate::control::identity;
 use crate::peer::links::LinkTable;
 use crate::platform::Platform;
-use multibeam_proto::cluster::metadata::ClusterMetadata;
+use multibeam_cluster::metadata::ClusterMetadata;
 use multibeam_wire::limits::VOTERS_MAX;
 use multibeam_wire::link::{ClusterId, DiskId, NodeId};
 use std::collections::BTreeMap;
@@ -247,8 +247,8 @@ mod tests {
     use crate::linux::os::OsPlatform;
     use crate::peer::link_thread::data_links;
     use crate::shard::lease::LeaseCell;
-    use multibeam_proto::class::built_in;
-    use multibeam_proto::cluster::metadata::{Batch, Op};
+    use multibeam_cluster::metadata::{Batch, Op};
+    use multibeam_model::class::built_in;
     use std::sync::Arc;
     use tokio::task::LocalSet;
 

@@ -5,10 +5,10 @@ use crate::control::class_states::ShortenedClass;
 use crate::control::proposals::APPLIED_MAX;
 use crate::peer::hex;
 use crate::platform::Platform;
-use multibeam_proto::NodeId;
-use multibeam_proto::class::{Assessment, Class, ClassError, Pattern, Plan, PlanId, Preview};
-use multibeam_proto::cluster::metadata::{ClusterMetadata, DropReason, Op, PlanState};
-use multibeam_proto::stats::Stat;
+use multibeam_broker::stats::Stat;
+use multibeam_cluster::metadata::{ClusterMetadata, Op, PlanState};
+use multibeam_model::class::{Assessment, Class, ClassError, DropReason, Pattern, Plan, PlanId, Preview};
+use multibeam_wire::link::NodeId;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 

@@ -4,9 +4,10 @@
 use super::{ClassesError, Operator};
 use crate::control::proposals::APPLIED_MAX;
 use crate::platform::Platform;
-use multibeam_proto::Time;
-use multibeam_proto::class::{Pattern, PlanId, Preview};
-use multibeam_proto::cluster::metadata::{ClusterMetadata, ConfiguredClasses, Op};
+use multibeam_cluster::metadata::hash_of_file;
+use multibeam_cluster::metadata::{ClusterMetadata, ConfiguredClasses, Op};
+use multibeam_model::Time;
+use multibeam_model::class::{Pattern, PlanId, Preview};
 use std::cell::Cell;
 use std::convert::Infallible;
 use std::rc::Rc;
@@ -152,7 +153,7 @@ impl<P: Platform> Operator<P> {
         let Some(reports) = reports.into_iter().collect::<Option<Vec<_>>>().filter(|_| is_complete) else {
             return waits("a node is away");
         };
-        if reports.iter().any(|report| report.file_hash != file.hash()) {
+        if reports.iter().any(|report| report.file_hash != hash_of_file(file)) {
             return waits("other nodes have other classes in their configurations");
         }
         if has_plan {

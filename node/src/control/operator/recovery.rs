@@ -6,9 +6,9 @@
 use super::Operator;
 use crate::peer::hex;
 use crate::platform::Platform;
-use multibeam_proto::class::PartitionId;
-use multibeam_proto::cluster::NotRecoverable;
-use multibeam_proto::cluster::metadata::{ClusterMetadata, PartitionRecord, Recovery};
+use multibeam_cluster::NotRecoverable;
+use multibeam_cluster::metadata::{ClusterMetadata, PartitionRecord, Recovery};
+use multibeam_model::class::PartitionId;
 use multibeam_wire::link::DiskId;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;

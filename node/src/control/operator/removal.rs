@@ -5,7 +5,7 @@ use super::Operator;
 use crate::control::requests;
 use crate::peer::hex;
 use crate::platform::Platform;
-use multibeam_proto::cluster::metadata::{ClusterMetadata, Departure, MemberState, Op};
+use multibeam_cluster::metadata::{ClusterMetadata, Departure, MemberState, Op};
 use multibeam_wire::link::NodeId;
 use std::time::Duration;
 

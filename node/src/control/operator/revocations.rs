@@ -3,9 +3,9 @@
 use super::Operator;
 use crate::control::proposals::APPLIED_MAX;
 use crate::platform::Platform;
-use multibeam_proto::Time;
-use multibeam_proto::cluster::metadata::{ClusterMetadata, Refusal};
-use multibeam_proto::query::{Query, QueryResult};
+use multibeam_broker::commands::query::{Query, QueryResult};
+use multibeam_cluster::metadata::{ClusterMetadata, Refusal};
+use multibeam_model::Time;
 use multibeam_token::{Revocation, Revocations, Revoker};
 use multibeam_wire::link::ClusterId;
 use smol_str::SmolStr;

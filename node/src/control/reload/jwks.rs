@@ -3,7 +3,7 @@
 
 use super::Reloader;
 use crate::platform::Platform;
-use multibeam_proto::stats::Stat;
+use multibeam_broker::stats::Stat;
 use std::rc::Rc;
 use std::time::Duration;
 

@@ -5,13 +5,13 @@ use super::Reporter;
 use crate::control::base::millis;
 use crate::peer::hex;
 use crate::platform::Platform;
-use multibeam_proto::Time;
-use multibeam_proto::class::PartitionId;
-use multibeam_proto::cluster::metadata::{
+use multibeam_cluster::metadata::{
     ClusterMetadata, Departed, Departure, MemberState, PartitionRecord, PlanState,
 };
-use multibeam_proto::cluster::{Agent, ClusterConfig, Health};
-use multibeam_proto::store::DiskState;
+use multibeam_cluster::{Agent, ClusterConfig, Health};
+use multibeam_model::Time;
+use multibeam_model::class::PartitionId;
+use multibeam_model::store::DiskState;
 use multibeam_wire::link::{DiskId, NodeId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;

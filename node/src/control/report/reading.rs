@@ -2,12 +2,12 @@
 
 use super::Reporter;
 use crate::linux::monitor::Trouble;
+use crate::monitoring::{Budgets, Counters, DiskGauges, Gauges, Latencies, Reading, ShardLoad};
 use crate::platform::Platform;
 use crate::shard::metrics::ShardMetrics;
-use multibeam_proto::class::PartitionId;
-use multibeam_proto::monitoring::{Budgets, Counters, DiskGauges, Gauges, Latencies, Reading, ShardLoad};
-use multibeam_proto::stats::Stat;
-use multibeam_proto::store::Space;
+use multibeam_broker::stats::Stat;
+use multibeam_model::class::PartitionId;
+use multibeam_model::store::Space;
 use std::sync::Arc;
 
 impl<P: Platform> Reporter<P> {

@@ -6,12 +6,12 @@ use crate::control::base::millis;
 use crate::control::routes::{PartitionCounts, PartitionStatus};
 use crate::peer::hex;
 use crate::platform::Platform;
+use multibeam_broker::stats::Stat;
+use multibeam_cluster::Contact;
+use multibeam_cluster::metadata::MemberState;
 use multibeam_consensus::{Role, Status};
-use multibeam_proto::Replica;
-use multibeam_proto::cluster::Contact;
-use multibeam_proto::cluster::metadata::MemberState;
-use multibeam_proto::stats::Stat;
-use multibeam_proto::store::Space;
+use multibeam_model::Replica;
+use multibeam_model::store::Space;
 use multibeam_wire::link::{DiskId, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -300,7 +300,7 @@ impl<P: Platform> Reporter<P> {
         ))
     }
 
-    fn members(&self, agent: &multibeam_proto::cluster::Agent) -> Vec<MemberStatus> {
+    fn members(&self, agent: &multibeam_cluster::Agent) -> Vec<MemberStatus> {
         let metadata = agent.metadata();
         let now = self.base.now();
         let contact = |node: NodeId, disk: DiskId| {
@@ -312,7 +312,7 @@ impl<P: Platform> Reporter<P> {
         };
         let members = metadata.members().iter().map(|(node, member)| {
             let leader_of = metadata.records().values().filter(|record| record.leader == Some(*node)).count();
-            let has = |replica: &multibeam_proto::Replica| replica.node == *node;
+            let has = |replica: &multibeam_model::Replica| replica.node == *node;
             let in_sync = metadata.records().values().filter(|record| record.in_sync.iter().any(has)).count();
             MemberStatus {
                 node: hex(node.0),

@@ -1,10 +1,9 @@
 //! The states of partitions as operators see them, derived from the routes.
 
 use crate::peer::hex;
-use multibeam_proto::Replica;
-use multibeam_proto::class::PartitionId;
-use multibeam_proto::replication::PartitionInfo;
-use multibeam_proto::shard::Routes;
+use multibeam_model::Replica;
+use multibeam_model::class::PartitionId;
+use multibeam_model::routes::{PartitionInfo, Routes};
 use serde::{Deserialize, Serialize};
 
 /// Partition counts.

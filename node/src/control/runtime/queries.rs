@@ -2,8 +2,8 @@
 
 use super::{Control, MailboxTask, Request};
 use crate::shard::kernel::Mailbox;
-use multibeam_proto::commands::ShardCommand;
-use multibeam_proto::query::{Query, QueryResult};
+use multibeam_broker::commands::command::ShardCommand;
+use multibeam_broker::commands::query::{Query, QueryResult};
 use std::sync::Arc;
 use tokio::sync::oneshot;
 

@@ -10,8 +10,10 @@ use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
-use multibeam_proto::calls::{CallRequest, CallResult, HISTORY_BYTES_MAX, HistoryRange, HistoryRequest};
-use multibeam_proto::http::since_ms;
+use multibeam_broker::commands::call::{
+    CallRequest, CallResult, HISTORY_BYTES_MAX, HistoryRange, HistoryRequest,
+};
+use multibeam_broker::http::since_ms;
 use multibeam_wire::limits::{BODY_BYTES_MAX, PARTITIONS_MAX, RECENT_MAX};
 use multibeam_wire::{ErrorCode, SavedCursor, TopicFilter, TopicName};
 use serde::Deserialize;

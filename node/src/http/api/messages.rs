@@ -7,7 +7,7 @@ use super::super::problem::Problem;
 use super::subjects::{self, SUBJECT};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use multibeam_proto::calls::CallMessage;
+use multibeam_broker::commands::call::CallMessage;
 use multibeam_wire::limits::{DEDUP_WINDOW, KEYS_MAX, TOPIC_BYTES_MAX};
 use multibeam_wire::{ErrorCode, Headers, TemplateError, TopicName, fill_template, topic_segment};
 use serde::de::{Error, MapAccess, SeqAccess, Visitor};

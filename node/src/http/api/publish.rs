@@ -13,9 +13,9 @@ use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, Method, Request, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use hyper::body::Incoming;
-use multibeam_proto::calls::{CallMessage, CallRequest, CallResult};
-use multibeam_proto::commands::{PublishRefusal, Stored};
-use multibeam_proto::http::{PublishResult, Receipt};
+use multibeam_broker::commands::call::{CallMessage, CallRequest, CallResult};
+use multibeam_broker::commands::command::{PublishRefusal, Stored};
+use multibeam_broker::http::{PublishResult, Receipt};
 use multibeam_wire::{self as wire, ErrorCode};
 use percent_encoding::percent_decode_str;
 use serde::Serialize;
@@ -390,7 +390,7 @@ const fn sentence_with_key(code: ErrorCode) -> &'static str {
 mod tests {
     use super::*;
     use axum::http::HeaderValue;
-    use multibeam_proto::class::PartitionId;
+    use multibeam_model::class::PartitionId;
     use multibeam_wire::Position;
 
     fn stored(partition: u32, generation: u64, offset: u64, replicas: u8) -> Stored {

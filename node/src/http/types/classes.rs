@@ -1,6 +1,6 @@
 //! The topic classes of the cluster, their partition sets, and changes of them.
 
-use multibeam_proto::class::{Class, ClassSet, PartitionSet, Pattern, PlanId, Storage};
+use multibeam_model::class::{Class, ClassSet, PartitionSet, Pattern, PlanId, Storage};
 use serde::{Deserialize, Serialize};
 
 /// `GET /classes`.

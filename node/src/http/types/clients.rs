@@ -1,6 +1,6 @@
 //! Connections, subscribers, consumer groups and persistent sessions.
 
-use multibeam_proto::identity::ClientInfo;
+use multibeam_model::identity::ClientInfo;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use smol_str::SmolStr;

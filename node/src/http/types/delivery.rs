@@ -3,8 +3,8 @@
 //! A partition is written as `SET/INDEX`, and a position as `GENERATION:OFFSET`.
 
 use super::ClientIdentity;
-use multibeam_proto::Time;
-use multibeam_proto::trace::latency::Timed;
+use multibeam_broker::trace::latency::Timed;
+use multibeam_model::Time;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 

@@ -1,7 +1,7 @@
 //! Where memory and time go: the largest users and topics, time series, and flame graphs.
 
-use multibeam_proto::monitoring::{Budgets, ThreadLoad};
-use multibeam_proto::query::TopicOrder;
+use crate::monitoring::{Budgets, ThreadLoad};
+use multibeam_broker::commands::topics::TopicOrder;
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 use std::collections::BTreeMap;

@@ -6,7 +6,7 @@ use crate::config::LISTENERS_MAX;
 use aya::maps::{HashMap, MapData, PerCpuArray};
 use aya::programs::BtfTracePoint;
 use aya::{Btf, EbpfLoader, include_bytes_aligned};
-use multibeam_proto::query::SocketId;
+use multibeam_broker::commands::query::SocketId;
 use std::error::Error;
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;

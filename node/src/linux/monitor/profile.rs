@@ -7,7 +7,7 @@
 use super::lock;
 use crate::config::MonitorSettings;
 use crate::linux::clock::Clock;
-use multibeam_proto::Time;
+use multibeam_model::Time;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Mutex;
 use std::time::Duration;

@@ -4,7 +4,7 @@
 use super::profile::{Place, Profile, Sample, Sampling, SamplingPlan, Stack, Turns};
 use crate::config::CurrentReader;
 use crate::linux::clock::Clock;
-use multibeam_proto::Time;
+use multibeam_model::Time;
 use perf_event::data::Record;
 use perf_event::events::Software;
 use perf_event::{Builder, SampleFlag};

@@ -2,7 +2,7 @@
 //!
 //! The offsets are those of `linux/inet_diag.h` and `linux/tcp.h`, whose structs only grow at their ends.
 
-use multibeam_proto::query::SocketId;
+use multibeam_broker::commands::query::SocketId;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, netlink};
 use std::io;
 use std::net::{IpAddr, SocketAddr};

@@ -1,7 +1,7 @@
 //! The memory and CPU time that this process uses.
 
 use crate::linux::heap;
-use multibeam_proto::monitoring::ThreadTime;
+use crate::monitoring::ThreadTime;
 use rustix::time::{ClockId, clock_gettime};
 use std::fs;
 use std::path::Path;

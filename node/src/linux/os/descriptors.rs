@@ -4,7 +4,7 @@
 //! get what is left after a reserve for everything else.
 
 use crate::config::{LoopLimits, NodeConfig};
-use multibeam_proto::cluster::MEMBERS_MAX;
+use multibeam_cluster::MEMBERS_MAX;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 /// Standard streams, data directory, signals, timers and eBPF: about 35 are open. The rest is for files that

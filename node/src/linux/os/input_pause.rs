@@ -5,7 +5,7 @@
 //! thread that wakes a task, such as a shard or the admin server, ends that wait at once.
 
 use crate::linux::clock::Clock;
-use multibeam_proto::Time;
+use multibeam_model::Time;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};

@@ -2,7 +2,7 @@
 
 use crate::linux::clock::Clock;
 use crate::platform::LinkThread;
-use multibeam_proto::Time;
+use multibeam_model::Time;
 use std::io;
 use std::os::fd::AsFd;
 use std::time::Duration;

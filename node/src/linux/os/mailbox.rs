@@ -3,8 +3,8 @@
 use crate::linux::epoll::Doorbell;
 use crate::platform::RuntimeMailbox;
 use crate::shard::kernel::Mailbox;
-use multibeam_proto::commands::Command;
-use multibeam_proto::shard::ShardSetup;
+use multibeam_broker::commands::command::Command;
+use multibeam_broker::turn::ShardSetup;
 use multibeam_rings::{Endpoint, Lane, Quota, Wake, mesh};
 use std::sync::Arc;
 use tokio::sync::Notify;
@@ -121,7 +121,7 @@ impl RuntimeMailbox for RingMailbox {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use multibeam_proto::commands::{RuntimeCommand, ShardCommand};
+    use multibeam_broker::commands::command::{RuntimeCommand, ShardCommand};
 
     #[test]
     fn notification_of_free_capacity_prevents_sleep_once() {

@@ -3,9 +3,9 @@
 
 use crate::linux::os::{DataDir, version};
 use crate::storage::{CONSENSUS_FILE, DAMAGE_FILE, JOURNAL_FILE, MESSAGES_FILE};
-use multibeam_proto::Time;
-use multibeam_proto::cluster::metadata::{Backup, FEATURE_LEVEL};
-use multibeam_proto::store::Clock;
+use multibeam_cluster::metadata::{Backup, FEATURE_LEVEL};
+use multibeam_model::Time;
+use multibeam_model::entry::Clock;
 use multibeam_store::backup::{Cursor, Manifest, frame};
 use multibeam_store::{
     Disk, Entropy, ExportError, MemoryDisk, MessageStore, Salvage, StorageError, StoreSettings,

@@ -7,8 +7,8 @@
 use super::DataDir;
 use crate::control::stored_feature_level;
 use crate::storage::{CONSENSUS_FILE, MESSAGES_FILE};
+use multibeam_cluster::metadata::Undecodable;
 use multibeam_consensus::{Store, StoreError};
-use multibeam_proto::cluster::metadata::Undecodable;
 use multibeam_store::{
     Disk, MemoryDisk, OpenMemoryDisk, Unsupported, newer_database_format, unsupported_store_format,
 };

@@ -8,7 +8,7 @@ use super::port::{Outgoing, Port};
 use super::{LinkEnd, Shared};
 use crate::peer::link_tls::MaybeTls;
 use crate::platform::LinkThread;
-use multibeam_proto::class::PartitionId;
+use multibeam_model::class::PartitionId;
 use std::future::poll_fn;
 use std::io::IoSlice;
 use std::pin::{Pin, pin};

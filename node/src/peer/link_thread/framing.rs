@@ -5,7 +5,7 @@
 //!  0          │ ffffff, pace  │                  a prefix alone
 //! ```
 
-use multibeam_proto::commands::{PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES};
+use multibeam_broker::commands::command::{PEER_MESSAGE_BYTES_MAX, PEER_PREFIX_BYTES};
 
 /// Takes the position of the partition's number in a keep-alive, with the pace in its last byte.
 const KEEP_ALIVE_PARTITION: u32 = 0xffff_ff00;

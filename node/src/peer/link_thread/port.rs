@@ -1,7 +1,7 @@
 //! Port: the queues and flags that the router shares with the task of one connection.
 
-use multibeam_proto::commands::{PEER_PREFIX_BYTES, PeerMessages};
-use multibeam_proto::{Replica, ShardId};
+use multibeam_broker::commands::command::{PEER_PREFIX_BYTES, PeerMessages};
+use multibeam_model::{Replica, ShardId};
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;

@@ -6,7 +6,7 @@ use super::{ControlPlane, HANDSHAKES_MAX, RejectedPeer, Stream, dial};
 use crate::peer::link_tls::MaybeTls;
 use crate::platform::Platform;
 use axum::serve::Listener;
-use multibeam_proto::cluster::{LinkCheck, RefusedPeer};
+use multibeam_cluster::{LinkCheck, RefusedPeer};
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::time::Duration;

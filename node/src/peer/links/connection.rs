@@ -7,12 +7,11 @@ use crate::peer::hex;
 use crate::peer::link_thread::LinkEnd;
 use crate::peer::link_tls::MaybeTls;
 use crate::platform::Platform;
-use multibeam_proto::cluster::metadata::{ClusterMetadata, Undecodable};
-use multibeam_proto::cluster::{LinkCheck, PeerLink};
-use multibeam_wire::link::StoreId;
+use multibeam_cluster::metadata::{ClusterMetadata, Undecodable};
+use multibeam_cluster::{LinkCheck, PeerLink};
 use multibeam_wire::link::{
     ClusterId, Epoch, Identity, LinkDecoder, LinkDirection, LinkFrame, LinkHello, LinkPayload, LinkPurpose,
-    State,
+    State, StoreId,
 };
 use multibeam_wire::{Bye, CloseCode, Step};
 use std::cell::Cell;

@@ -5,8 +5,8 @@ use super::{ControlPlane, Links, Stream};
 use crate::peer::link_thread::LinkEnd;
 use crate::peer::link_tls::MaybeTls;
 use crate::platform::Platform;
-use multibeam_proto::Replica;
-use multibeam_proto::cluster::{Agent, RevocationWatch};
+use multibeam_cluster::{Agent, RevocationWatch};
+use multibeam_model::Replica;
 
 /// Hands a connection over to the link thread, and waits until it has ended. It first waits until this node
 /// has the peer's epoch of the metadata, and closes the connection if that takes too long. It also closes it

@@ -5,10 +5,10 @@ use super::{ACCEPTED_MAX, ControlPlane};
 use crate::peer::hex;
 use crate::peer::link_tls::LinkTlsError;
 use crate::platform::Platform;
-use multibeam_proto::cluster::{Claim, HandshakeVerdict, LinkCheck, RefusedPeer, Witness};
-use multibeam_wire::link::StoreId;
+use multibeam_cluster::{Claim, HandshakeVerdict, LinkCheck, RefusedPeer, Witness};
 use multibeam_wire::link::{
-    ClusterId, Identity, LinkDecoder, LinkDirection, LinkHello, LinkPayload, LinkPurpose, LinkWelcome, NodeId,
+    ClusterId, Identity, LinkDecoder, LinkDirection, LinkHello, LinkPayload, LinkPurpose, LinkWelcome,
+    NodeId, StoreId,
 };
 use multibeam_wire::{Bye, CloseCode, HEADER_BYTES, Seq, Step};
 use std::io;

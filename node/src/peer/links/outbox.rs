@@ -4,7 +4,7 @@
 //! newest is kept until its first part is sent.
 
 use multibeam_consensus::{RPC_BYTES_MAX, Unreachable};
-use multibeam_proto::Time;
+use multibeam_model::Time;
 use multibeam_wire::Seq;
 use multibeam_wire::limits::LINK_PART_BYTES_MAX;
 use multibeam_wire::link::{Epoch, LinkPayload, NodeId, Part, Request, Response, State};

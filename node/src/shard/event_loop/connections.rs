@@ -7,8 +7,8 @@ use super::partial_frames::{ENTRY_BYTES, PartialId};
 use super::socket_buffers::Buffered;
 use super::tail::Tail;
 use crate::shard::kernel::Token;
-use multibeam_proto::collections::{Column, Table};
-use multibeam_proto::{ConnectionId, Time};
+use multibeam_broker::collections::columns::{Column, Table};
+use multibeam_model::{ConnectionId, Time};
 use multibeam_transport::Transport;
 
 /// State flags of a connection.

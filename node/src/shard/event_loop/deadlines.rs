@@ -5,7 +5,7 @@ use super::closing::CloseMode;
 use super::connections::Flags;
 use crate::shard::close::CloseReason;
 use crate::shard::kernel::Kernel;
-use multibeam_proto::Time;
+use multibeam_model::Time;
 use multibeam_wire::CloseCode;
 use std::time::Duration;
 

@@ -7,7 +7,7 @@
 use super::Loop;
 use super::connections::Flags;
 use crate::shard::kernel::Kernel;
-use multibeam_proto::Time;
+use multibeam_model::Time;
 use multibeam_wire::CloseCode;
 
 impl<K: Kernel> Loop<K> {

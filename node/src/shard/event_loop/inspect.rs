@@ -3,7 +3,7 @@
 use super::Loop;
 use super::connections::Flags;
 use crate::shard::kernel::{Kernel, Token};
-use multibeam_proto::Time;
+use multibeam_model::Time;
 
 /// What one connection of a sleeping loop waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,7 +97,7 @@ impl<K: Kernel> Loop<K> {
     }
 
     #[must_use]
-    pub fn shard(&self) -> &multibeam_proto::shard::Shard {
+    pub fn shard(&self) -> &multibeam_shard::Shard {
         &self.shard
     }
 
@@ -107,7 +107,7 @@ impl<K: Kernel> Loop<K> {
     }
 
     /// Counters and gauges, brought up to date.
-    pub fn stats(&mut self) -> &multibeam_proto::stats::Stats {
+    pub fn stats(&mut self) -> &multibeam_broker::stats::Stats {
         self.shard.refresh_stats()
     }
 }

@@ -4,7 +4,9 @@
 
 use super::Loop;
 use crate::shard::kernel::Kernel;
-use multibeam_proto::shard::{ShardConfig, StoredBytes, loan_capacity};
+use multibeam_broker::config::ShardConfig;
+use multibeam_broker::log::budgets::StoredBytes;
+use multibeam_broker::log::loan::loan_capacity;
 use multibeam_rings::Reserve;
 use std::sync::Arc;
 

@@ -6,7 +6,7 @@
 
 use super::Loop;
 use crate::shard::kernel::Kernel;
-use multibeam_proto::Time;
+use multibeam_model::Time;
 use std::time::Duration;
 
 /// The heap is trimmed only after the bytes of messages and partial frames have fallen by this much, and to

@@ -3,8 +3,9 @@
 use super::Loop;
 use super::connections::Flags;
 use crate::shard::kernel::Kernel;
-use multibeam_proto::Time;
-use multibeam_proto::shard::{Denial, Received};
+use multibeam_broker::clients::Denial;
+use multibeam_model::Time;
+use multibeam_shard::Received;
 use multibeam_transport::{Kind, Transport, sniff};
 use multibeam_wire::{CloseCode, Rejection, Step, proxy_header};
 use std::net::IpAddr;

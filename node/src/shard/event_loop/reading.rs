@@ -9,17 +9,16 @@
 //!  scratch:  │ decoded part of the partial frame │ held bytes │ new bytes │
 //! ```
 
-use super::Loop;
 use super::closing::CloseMode;
 use super::connections::{Connection, Flags};
 use super::partial_frames::{DecodeState, PartialId};
-use super::transporting;
+use super::{Loop, transporting};
 use crate::shard::close::CloseReason;
 use crate::shard::kernel::{Errno, Kernel, Read};
-use multibeam_proto::Time;
-use multibeam_proto::identity::ClientAddress;
-use multibeam_proto::shard::Received;
-use multibeam_proto::stats::Stat;
+use multibeam_broker::stats::Stat;
+use multibeam_model::Time;
+use multibeam_model::identity::ClientAddress;
+use multibeam_shard::Received;
 use std::ops::{ControlFlow, Range};
 use tracing::debug;
 

@@ -6,7 +6,7 @@
 
 use super::Loop;
 use crate::shard::kernel::Kernel;
-use multibeam_proto::Time;
+use multibeam_model::Time;
 use std::time::Duration;
 
 /// A connection is measured soon after it has moved this many bytes. A socket that holds as many is not left

@@ -1,6 +1,6 @@
 //! [`Tail`]: output that counts as sent for its session, but that the socket has not accepted yet.
 
-use multibeam_proto::shard::Splice;
+use multibeam_shard::Splice;
 
 /// The rest of a half-written frame, or of what a transport has encoded. A part of a shared body stays a
 /// reference, so a slow receiver of a large message costs no copy of it.

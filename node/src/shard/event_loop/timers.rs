@@ -4,7 +4,7 @@
 //! the stored one expires, the loop asks the session for the current one. The column is scanned when its
 //! earliest deadline expires.
 
-use multibeam_proto::Time;
+use multibeam_model::Time;
 
 /// Length of a tick in microseconds; timers expire up to one tick late. A scan of a million connections takes
 /// 0.2 ms, so a scan in each tick costs about 1 % of a core.

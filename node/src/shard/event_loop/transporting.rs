@@ -6,9 +6,9 @@
 use super::connections::Flags;
 use super::{Loop, StagedSend};
 use crate::shard::kernel::Kernel;
-use multibeam_proto::Time;
-use multibeam_proto::shard::{Boundary, CloseFrame, Staging, StreamRules};
-use multibeam_proto::stats::Stat;
+use multibeam_broker::stats::Stat;
+use multibeam_model::Time;
+use multibeam_shard::{Boundary, CloseFrame, Staging, StreamRules};
 use multibeam_token::CertificateChain;
 use multibeam_transport::tls::ClientCertificate;
 use multibeam_transport::websocket::Subprotocol;

@@ -6,12 +6,13 @@
 use super::{Operator, Place};
 use crate::platform::SimPlatform;
 use anyhow::{Context as _, bail};
+use multibeam_model::class::PartitionId;
+use multibeam_model::entry::Clock;
+use multibeam_model::store::{Context, Write};
 use multibeam_node::platform::Platform;
 use multibeam_node::restore::{BackupFile, restore};
 use multibeam_node::storage::Storage;
 use multibeam_store::backup::{Counts, Cursor, MAGIC, Manifest, Page, read_frame};
-use multibeam_testkit::core::PartitionId;
-use multibeam_testkit::core::store::{Clock, Context, Write};
 use multibeam_wire::{Generation, Offset, Position};
 use serde_json::Value;
 use std::collections::BTreeMap;

@@ -8,7 +8,7 @@ use super::{HOST, Operator, operator_token, request};
 use crate::history::{Fact, Period};
 use crate::plan::CLIENT_HOSTS;
 use multibeam_client::{Client, Start};
-use multibeam_testkit::core::Assessment;
+use multibeam_model::class::Assessment;
 use serde_json::{Value, json};
 
 const TOPIC: &str = "operator.watched";

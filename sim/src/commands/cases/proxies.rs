@@ -2,11 +2,9 @@
 //! plans seldom have.
 
 use super::{Case, cases};
-use crate::plan::ClusterPlan;
-use crate::plan::{FaultEvent, NodeFault, Plan};
-use crate::run::Outcome;
-use crate::run::{Options, run_plan};
-use multibeam_testkit::core::mutations::Mutation;
+use crate::plan::{ClusterPlan, FaultEvent, NodeFault, Plan};
+use crate::run::{Options, Outcome, run_plan};
+use multibeam_model::mutations::Mutation;
 
 pub(super) const CASES: &[Case] = cases![
     cut_off_leader_has_proxies,

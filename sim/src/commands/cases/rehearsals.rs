@@ -4,7 +4,7 @@
 use super::{Case, cases};
 use crate::rehearsal::{Action, Ending, Event, EventRun, Rehearsal, Row, Settings, Setup};
 use crate::run::Options;
-use multibeam_testkit::core::mutations::Mutation;
+use multibeam_model::mutations::Mutation;
 
 pub(super) const CASES: &[Case] = cases![
     clients_of_a_node_that_is_cut_off_move_before_a_publish_fails,

@@ -4,7 +4,7 @@ use super::{Case, cases};
 use crate::draw;
 use crate::plan::{NodeKnobs, Plan, PlanKind, Procedure, StoreKnobs};
 use crate::run::{Options, run_plan};
-use multibeam_testkit::core::mutations::Mutation;
+use multibeam_model::mutations::Mutation;
 
 pub(super) const CASES: &[Case] = cases![
     bursts_cause_no_gap,

@@ -4,7 +4,7 @@ use super::{Case, cases};
 use crate::commands::run_seed;
 use crate::plan::{Scenario, Story};
 use crate::run::Options;
-use multibeam_testkit::core::mutations::Mutation;
+use multibeam_model::mutations::Mutation;
 
 pub(super) const CASES: &[Case] = cases![
     storm_at_all_nodes,

@@ -11,7 +11,7 @@ use super::*;
 use crate::history::{History, Places, What};
 use crate::oracles::fixture::{self, PARTITION as PARENT, at, history, id};
 use crate::plan::{ClassChange, Settings, StartPlan, Target};
-use multibeam_testkit::core::ClassSet;
+use multibeam_model::class::ClassSet;
 use multibeam_wire::GapReason;
 
 /// The indexes of the topics.

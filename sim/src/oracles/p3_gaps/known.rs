@@ -3,7 +3,7 @@
 use crate::history::{End, Entry, Fact, Facts, MqttEvent, PublishId, What};
 use crate::oracles::centrifuge;
 use crate::plan::{ClassChange, Interface, Plan, Target};
-use multibeam_testkit::core::ClassSet;
+use multibeam_model::class::ClassSet;
 use multibeam_wire::Position;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included};

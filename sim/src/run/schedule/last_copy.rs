@@ -4,8 +4,9 @@
 use crate::history::{Fact, Period};
 use crate::plan::{Disaster, NodeFault};
 use crate::platform::{Node, World};
-use multibeam_testkit::core::metadata::ClusterMetadata;
-use multibeam_testkit::core::{LIVE_PATTERN, PartitionId, Replica};
+use multibeam_cluster::metadata::ClusterMetadata;
+use multibeam_model::Replica;
+use multibeam_model::class::{LIVE_PATTERN, PartitionId};
 
 /// The classes that hold only what the nodes publish about their present state. They are always in memory,
 /// and begin anew with the nodes.

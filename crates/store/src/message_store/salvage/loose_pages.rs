@@ -13,8 +13,8 @@
 //! | the rest | the values |
 
 use crate::disk::{Disk, PAGE_BYTES, read_or_zero};
+use crate::replica::Block;
 use crate::tables::{self, Key};
-use multibeam_proto::store::Block;
 use multibeam_wire::Offset;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;

@@ -2,7 +2,7 @@
 
 use crate::raw_client::RawClient;
 use crate::sockets::SocketId;
-use multibeam_proto::Time;
+use multibeam_model::Time;
 use multibeam_wire::{
     ChannelId, ErrorCode, Frame, FrameType, Generation, Payload, Seq, SubscriptionId, WindowUnit, flow,
 };

@@ -5,10 +5,10 @@
 
 use super::super::network::tell;
 use super::{PARTITION, World};
-use multibeam_proto::Replica;
-use multibeam_proto::class::{Class, DropReason, PartitionId, Pattern, PlanId, catch_all};
-use multibeam_proto::cluster::metadata::{ClusterMetadata, Op, RenewReason};
-use multibeam_proto::replication::SplitStage;
+use multibeam_cluster::metadata::{ClusterMetadata, Op, RenewReason};
+use multibeam_model::Replica;
+use multibeam_model::class::{Class, DropReason, PartitionId, Pattern, PlanId, catch_all};
+use multibeam_model::routes::SplitStage;
 use multibeam_wire::{Generation, Offset, Position};
 use std::collections::BTreeMap;
 

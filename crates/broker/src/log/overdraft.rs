@@ -1,0 +1,248 @@
+//! [`Overdraft`]: raises the limits of a shard after a switch, so that the change of the classes evicts no
+//! message and refuses no last value (P16, G9).
+//!
+//! A child is often on another shard than its parent. Its shard asks the node for more memory, but gets only
+//! what the other shards give back, and those never give back their own halves. The shard of a parent loses
+//! part of its limit in turn, and with it the room for the messages that are owed there.
+//!
+//! So each shard keeps *floors* for its limits, whatever the node grants. What it stores beyond the grant
+//! remains part of the [loan](super::loan). The floors fall as the messages age and as values are deleted,
+//! and end once the node can grant that much.
+
+use super::Logs;
+use super::budgets::{HEADROOM_PART, StoredBytes};
+use super::memory::{PoolKind, Pools};
+use crate::turn::wake::Wake;
+use multibeam_model::Time;
+use std::time::Duration;
+use tracing::debug;
+
+/// The time between two reviews of the floors. Each one is also a turn, after which the shard borrows what
+/// other shards have given back.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The same while the clients of the node need the memory.
+const URGENT_INTERVAL: Duration = Duration::from_millis(10);
+
+/// A review evicts at most one part in this many of what is stored, which bounds its time.
+const STEP_PART: usize = 256;
+
+/// A census protects owed messages up to half of a limit, so a floor is this many times what it protects.
+const ROOM_FACTOR: usize = 2;
+
+/// See the module's documentation.
+#[derive(Debug)]
+pub(super) struct Overdraft {
+    /// The limits that the node has given this shard.
+    granted: StoredBytes,
+    messages_floor: usize,
+    topics_floor: usize,
+    values_floor: ValuesFloor,
+    sessions_floor: ValuesFloor,
+    review_at: Time,
+    /// [`Logs::budget_evictions`] after the last review.
+    evictions: u64,
+}
+
+/// The floor of a budget for last values. Those can't be evicted, so it only falls with what is stored.
+#[derive(Clone, Copy, Debug)]
+struct ValuesFloor {
+    bytes: usize,
+    /// The limit of the shard at the switch, and what it used of that without its children.
+    limit_before: usize,
+    used_before: usize,
+}
+
+impl ValuesFloor {
+    /// Adds the values of the children to the limit, together with the headroom that the node kept for them
+    /// on the shard of their parent. `needed` includes them, and `used` does not.
+    const fn new(limit: usize, used: usize, needed: usize) -> Self {
+        let bytes = limit.saturating_add(with_headroom(needed) - with_headroom(used));
+        Self { bytes, limit_before: limit, used_before: used }
+    }
+
+    /// Lowers the floor to what the shard needs now. A shard that has dropped as much as it has gained
+    /// returns to its former limit, so a split on one shard does not raise the configured budget.
+    fn follow(&mut self, used: usize) {
+        let wanted = with_headroom(used);
+        let earned = self.limit_before.saturating_add(wanted).saturating_sub(with_headroom(self.used_before));
+        self.bytes = self.bytes.min(wanted).min(earned);
+    }
+}
+
+const fn with_headroom(bytes: usize) -> usize {
+    bytes + bytes / HEADROOM_PART
+}
+
+impl Overdraft {
+    const fn floors(&self) -> StoredBytes {
+        StoredBytes {
+            messages: self.messages_floor,
+            topics: self.topics_floor,
+            values: self.values_floor.bytes,
+            sessions: self.sessions_floor.bytes,
+        }
+    }
+}
+
+/// What asks for a floor to be lowered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Pressure {
+    /// Nothing does, so the floor only follows what is stored.
+    None,
+    /// New messages displace old ones. They may displace a few more.
+    Traffic,
+    /// The clients need the memory, which comes before any retained message.
+    Clients,
+}
+
+impl Pressure {
+    /// The floor that a budget may keep. `granted` is the limit that the node has given it.
+    fn floor_of(self, pools: &Pools, granted: usize) -> usize {
+        let used = pools.bytes();
+        let lowered = used - used.div_ceil(STEP_PART);
+        let awaited = pools.bytes_of(PoolKind::Owed) + pools.bytes_of(PoolKind::Young);
+        match self {
+            Self::Clients if used > granted => lowered,
+            Self::Traffic => lowered.max(ROOM_FACTOR * awaited),
+            Self::None | Self::Clients => used.max(ROOM_FACTOR * awaited),
+        }
+    }
+}
+
+impl Logs {
+    /// Sets the limits that the node grants this shard, and what it could still borrow beyond those.
+    #[inline]
+    pub fn set_budgets(&mut self, granted: StoredBytes, borrowable: StoredBytes) {
+        self.budgets = granted;
+        self.borrowable = borrowable;
+        if let Some(overdraft) = &mut self.overdraft {
+            overdraft.granted = granted;
+            self.apply_floors();
+        }
+    }
+
+    fn apply_floors(&mut self) {
+        if let Some(overdraft) = &self.overdraft {
+            self.budgets = overdraft.granted.combined(overdraft.floors(), usize::max);
+        }
+    }
+
+    /// How much is stored beyond what the node has granted. `values` has the last values of all kinds.
+    #[inline]
+    pub(super) fn overdrawn(&self) -> StoredBytes {
+        self.overdraft.as_ref().map_or_else(StoredBytes::default, |overdraft| self.overdrawn_in(overdraft))
+    }
+
+    fn overdrawn_in(&self, overdraft: &Overdraft) -> StoredBytes {
+        let granted = overdraft.granted;
+        // A replica may have more values than its limit without any split. That is no overdraft.
+        let if_raised = |granted, floor| if floor > granted { granted } else { usize::MAX };
+        StoredBytes {
+            messages: self.pools.bytes().saturating_sub(granted.messages),
+            topics: self.idle.bytes().saturating_sub(granted.topics),
+            values: self.values.bytes_beyond(granted.combined(overdraft.floors(), if_raised)),
+            sessions: 0,
+        }
+    }
+
+    /// Called at a switch. The shard keeps its present limits, and adds room for its children. All their
+    /// messages may be owed.
+    pub(super) fn begin_overdraft(&mut self) {
+        let [used, needed] = [self.used(), self.needed()];
+        self.overdraft = Some(Overdraft {
+            granted: self.overdraft.as_ref().map_or(self.budgets, |earlier| earlier.granted),
+            messages_floor: self.budgets.messages.saturating_add(ROOM_FACTOR * self.pools.loan_bytes()),
+            topics_floor: self.budgets.topics.saturating_add(ROOM_FACTOR * self.idle.loan_bytes()),
+            values_floor: ValuesFloor::new(self.budgets.values, used.values, needed.values),
+            sessions_floor: ValuesFloor::new(self.budgets.sessions, used.sessions, needed.sessions),
+            review_at: self.ages.now() + REVIEW_INTERVAL,
+            evictions: self.budget_evictions(),
+        });
+        self.apply_floors();
+    }
+
+    /// Raises the floors to what is stored, because the children may have grown since the switch.
+    pub(super) fn cover_repayment(&mut self) {
+        if let Some(overdraft) = &mut self.overdraft {
+            overdraft.messages_floor = overdraft.messages_floor.max(self.pools.bytes());
+            overdraft.topics_floor = overdraft.topics_floor.max(self.idle.bytes());
+            self.apply_floors();
+        }
+    }
+
+    /// Puts off the next review. After a plan is dropped, its children need time to give their memory back.
+    pub(super) fn delay_review(&mut self, until: Time) {
+        if let Some(overdraft) = &mut self.overdraft {
+            overdraft.review_at = until;
+        }
+    }
+
+    pub(super) fn overdraft_wake(&self) -> Wake {
+        Wake::at(self.overdraft.as_ref().map(|overdraft| overdraft.review_at))
+    }
+
+    /// Lowers the floors if a review is due, and ends the overdraft once it is not needed any more.
+    pub(super) fn review_overdraft(&mut self, now: Time) {
+        let Some(mut overdraft) = self.overdraft.take_if(|overdraft| overdraft.review_at <= now) else {
+            return self.stop_growth_if_short();
+        };
+        let granted = overdraft.granted;
+        let StoredBytes { messages, topics, values, .. } = self.overdrawn_in(&overdraft);
+        let overdrawn = messages + topics + values;
+        let is_short = messages + topics > 0 && self.is_loan_short_with(overdrawn);
+        // A pending plan is dropped before anything is evicted for lack of a loan.
+        let pressure = if is_short && self.classes.plan().is_none() {
+            Pressure::Clients
+        } else if overdraft.evictions != self.budget_evictions() {
+            Pressure::Traffic
+        } else {
+            Pressure::None
+        };
+        let is_repaid = self.loan.is_repaid();
+        if is_repaid {
+            let Overdraft { messages_floor, topics_floor, .. } = &mut overdraft;
+            *messages_floor = pressure.floor_of(&self.pools, granted.messages).min(*messages_floor);
+            *topics_floor = pressure.floor_of(&self.idle, granted.topics).min(*topics_floor);
+            let used = self.used();
+            overdraft.values_floor.follow(used.values);
+            overdraft.sessions_floor.follow(used.sessions);
+        }
+        let is_covered =
+            overdraft.floors().is_within(granted.combined(self.borrowable, usize::saturating_add));
+        if is_repaid && is_covered && overdrawn == 0 {
+            debug!("the budgets hold all that the change of the classes has moved");
+            self.budgets = granted;
+            return;
+        }
+        overdraft.review_at =
+            now + if pressure == Pressure::Clients { URGENT_INTERVAL } else { REVIEW_INTERVAL };
+        self.overdraft = Some(overdraft);
+        self.apply_floors();
+        self.evict_idle();
+        self.keep_within_budget();
+        // These evictions must not count as traffic at the next review.
+        let evictions = self.budget_evictions();
+        self.overdraft.iter_mut().for_each(|overdraft| overdraft.evictions = evictions);
+    }
+
+    /// Takes the unused room from a budget that is overdrawn while the loan is short.
+    fn stop_growth_if_short(&mut self) {
+        if self.overdraft.is_none() || !self.is_loan_short() {
+            return;
+        }
+        let [overdrawn, used] = [self.overdrawn(), self.used()];
+        let Some(overdraft) = &mut self.overdraft else { return };
+        if overdrawn.messages > 0 {
+            overdraft.messages_floor = overdraft.messages_floor.min(self.pools.bytes());
+        }
+        if overdrawn.topics > 0 {
+            overdraft.topics_floor = overdraft.topics_floor.min(self.idle.bytes());
+        }
+        if overdrawn.values > 0 {
+            overdraft.values_floor.bytes = overdraft.values_floor.bytes.min(used.values);
+            overdraft.sessions_floor.bytes = overdraft.sessions_floor.bytes.min(used.sessions);
+        }
+        self.apply_floors();
+    }
+}
