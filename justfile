@@ -29,7 +29,7 @@ searches:
 
 # Run the tests of rings, protocol and node with optimised code, without debug assertions
 test-release:
-    cargo test --release -p multibeam-rings -p multibeam-proto -p multibeam-node
+    cargo test --release -p multibeam-rings -p multibeam-model -p multibeam-broker -p multibeam-shard -p multibeam-node
 
 # Record the fixtures of a new version for the tests of compatibility; needs faketime
 record-fixtures:

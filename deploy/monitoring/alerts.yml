@@ -1,6 +1,6 @@
 # Prometheus alert rules for Multibeam. They expect the nodes to be scraped under the job name "multibeam".
 # docs/operations/runbook.md explains what to do about each alert.
-# `just docs` generates this file from crates/proto/src/monitoring/alerts/rules.rs.
+# `just docs` generates this file from node/src/monitoring/alerts/rules.rs.
 groups:
   - name: multibeam
     rules:

@@ -10,7 +10,7 @@
 //! store.
 //!
 //! The state is divided among *owners*, one in each module. An owner keeps its state private, and holds the
-//! owners that it calls, which are always below it in the order of `docs/internals/architecture.md`.
+//! owners that it calls, which are always below it in the order of `node/tests/layers.rs`.
 //! [`Cluster`] only creates the owners, starts their tasks, and passes calls on to them.
 
 mod backups;

@@ -1,5 +1,5 @@
 //! A node of a Multibeam push cluster: threads, sockets, files and clocks around the state machines of
-//! `multibeam-proto`.
+//! the crates `shard`, `cluster` and `store`.
 //!
 //! [`run()`] is the whole node, written against [`platform::Platform`]: the binary runs it on
 //! [`linux::os::OsPlatform`], the simulator on its own platform. The modules are grouped by role:

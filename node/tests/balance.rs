@@ -1,4 +1,4 @@
-//! Compares the balance of partition placement with the tables of `docs/internals/memory.md`.
+//! Compares the balance of partition placement with the tables of `docs/internals/cluster.md`.
 
 use multibeam_cluster::Placement;
 use multibeam_model::class::{ClassId, PartitionId};
@@ -101,9 +101,9 @@ fn row_by_weight(nodes: u64, heavy: u64, weight: u8, count: u32) -> String {
     )
 }
 
-/// Rows of the table of docs/internals/memory.md whose header starts with `head`.
+/// Rows of the table of docs/internals/cluster.md whose header starts with `head`.
 fn document(head: &str) -> Vec<String> {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/memory.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/cluster.md");
     let document = std::fs::read_to_string(path).unwrap();
     let rows = document.lines().skip_while(|line| !line.starts_with(head)).skip(2);
     rows.take_while(|line| line.starts_with('|')).map(str::to_owned).collect()

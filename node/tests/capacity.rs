@@ -1,5 +1,5 @@
-//! Compares the memory tables of `docs/internals/memory.md` with the sizes of the types and with measured
-//! allocations.
+//! Compares the memory tables of `docs/internals/architecture.md` with the sizes of the types and with
+//! measured allocations.
 
 use crate::wires::Node;
 use multibeam_broker::stats::Stat;
@@ -96,7 +96,8 @@ fn others() -> Vec<Term> {
 }
 
 fn document() -> String {
-    std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/memory.md")).unwrap()
+    std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/internals/architecture.md"))
+        .unwrap()
 }
 
 /// Compares the table with the header `head`; the failure message contains the expected table.

@@ -151,11 +151,11 @@ fn dead_citations_are_found() {
     let known = Known {
         names: definitions.into_iter().filter_map(defined).map(str::to_owned).collect(),
         decisions: [11].into(),
-        files: ["/crates/proto/src/time.rs", "/docs/internals/cluster.md"].map(str::to_owned).into(),
+        files: ["/crates/model/src/time.rs", "/docs/internals/cluster.md"].map(str::to_owned).into(),
     };
     for alive in [
         "/// R1, R-flow, (P1), P99; decision 11, docs/internals/decisions/0011; `time.rs`, \
-         proto/src/time.rs, docs/internals/cluster.md.",
+         model/src/time.rs, docs/internals/cluster.md.",
         "open(\"https://example.org/a.rs\", \"b/c.rs\"); // https://example.org/a.rs, DIR/a.toml, one.toml, \
          *.rs",
     ] {

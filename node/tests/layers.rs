@@ -538,7 +538,8 @@ fn only_the_mailboxes_of_the_node_push_and_pop_commands_of_any_kind() {
     }
 }
 
-/// The owners in `crates/broker`, in the order of its first page. Each imports only its own row and earlier ones.
+/// The owners in `crates/broker`, in the order of its first page. Each imports only its own row and earlier
+/// ones.
 const OWNERS: [&[&str]; 11] = [
     &["collections", "numbers", "console", "stats", "config", "turn", "http"],
     &["trace"],

@@ -1,5 +1,12 @@
 //! Oracles: one file per guarantee. They are functions of the settings in a plan and of the history, and
 //! share no code with the node. They accept an anomaly only through an [`Excuse`].
+//!
+//! Some tolerances apply to every run. In a cluster, a resumed MQTT session may get an expired or displaced
+//! message among its repeats, which another node had skipped. In a page of history, an expired message may be
+//! in a gap with any reason. The reasons of gaps are not checked for an MQTT subscriber with a maximum packet
+//! size. An SDK that has followed a redirect may discard duplicates, but the application must see none. A
+//! hostile connection may end without a close code after a broken handshake, and if the node has few
+//! descriptors or connections.
 
 mod centrifuge;
 pub mod devices;

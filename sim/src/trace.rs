@@ -4,6 +4,9 @@
 //! A run has two traces. The full one includes the statistics of each turn of a shard. The [`ExternalTrace`]
 //! has only what can be seen from outside the nodes, so it stays the same when a change affects only their
 //! internals.
+//!
+//! TLS takes its random numbers from the operating system, so the trace has only the number of encrypted
+//! bytes.
 
 use std::fmt::Write as _;
 use std::sync::{Arc, Mutex, PoisonError};

@@ -1,4 +1,4 @@
-// A broker on uWebSockets, beside which `multibeam-bench --peer` measures nodes. Its argument is the port. See docs/internals/performance.md.
+// A broker on uWebSockets, beside which `multibeam-bench --peer` measures nodes. Its argument is the port. See docs/operations/benchmarks.md.
 //
 // A client subscribes to the topic that is the path of its request. A binary message publishes: one byte with the length of
 // the topic, the topic, and the body. Nothing is stored, numbered or acknowledged.

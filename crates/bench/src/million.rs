@@ -2,7 +2,8 @@
 //! of their own.
 //!
 //! ```text
-//!  connect ─► hold ─► one broadcast to all ─► unicast at a rate ─► kill the last node ─► its clients have a new message
+//!  connect ─► hold ─► one broadcast to all ─► unicast at a rate ─► kill the last node ─► its clients have a
+//! new message
 //! ```
 //!
 //! Each node has the clients of one load generator, except the last one. Its clients are those of the SDK, in

@@ -12,6 +12,10 @@
 //!
 //! A *mark* in a topic log protects its messages after a position. A *backlog* is what the topics of one
 //! stored cursor hold after it.
+//!
+//! Guessing from local reads would not work, because an unread reply looks like an unread command. A copy of
+//! each cursor in the partitions that it reads would add writes there, and the two could disagree. The price
+//! is that the cost of a scan grows with the sessions times the shards.
 
 mod backlogs;
 mod scan;

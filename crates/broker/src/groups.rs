@@ -1,5 +1,5 @@
-//! Consumer groups: the members of a group divide the [lanes](multibeam_model::class::Lane) of a topic or filter, at
-//! any node.
+//! Consumer groups: the members of a group divide the [lanes](multibeam_model::class::Lane) of a topic or
+//! filter, at any node.
 //!
 //! There is no coordinator. Each shard with members publishes a *roster* of them, and all shards compute the
 //! same assignment from the rosters. A roster is valid while its node's incarnation is in the cluster
@@ -23,6 +23,10 @@
 //!
 //! A change of the classes can give a group other lanes, which inherit the progress of the former ones, see
 //! `class_change`.
+//!
+//! A new group can get a gap although it has lost nothing, if the partition that stores the progress has ever
+//! lost its messages. Telling a new group from one whose progress is lost would need a list of all groups in
+//! the metadata, which clients could make grow without limit.
 
 mod assignment;
 mod claimed_lane;

@@ -1,11 +1,11 @@
 //! The data plane of a node: clients, topic logs, partitions and groups, without any protocol.
 //!
 //! **Owns** the state of a shard, apart from that of its connections' protocols. **May use** `model` and
-//! `replication`. **Begin with** [`interface::Broker`], which is what a protocol calls, and follow a publish from
-//! there into [`partition`].
+//! `replication`. **Begin with** [`interface::Broker`], which is what a protocol calls, and follow a publish
+//! from there into [`partition`].
 //!
-//! It does no I/O. Time and random seeds are arguments, and no result depends on the iteration order of a hash
-//! map.
+//! It does no I/O. Time and random seeds are arguments, and no result depends on the iteration order of a
+//! hash map.
 //!
 //! The state is divided among *owners*. Each has a module, which only imports those in earlier rows.
 //!

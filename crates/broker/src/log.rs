@@ -14,6 +14,10 @@
 //! * A *proxied* log follows a log of another node, because this node has no replica of the partition.
 //! * An *outdated* log still has the state of an earlier generation of its partition, see [`outdated`].
 //! * A *departed* log is one of a topic that its partition no longer has, see [`split`].
+//!
+//! Each topic has its own log, and the partition has none, because messages are retained per topic. In one
+//! log per partition, each topic would evict at its own pace, and leave holes between the messages of the
+//! others.
 
 mod ages;
 pub mod blocks;

@@ -1,5 +1,5 @@
-//! [`Records`]: lets one shard in the cluster own a key at a time. `docs/internals/records.md` explains the
-//! design.
+//! [`Records`]: lets one shard in the cluster own a key at a time. `docs/internals/architecture.md` explains
+//! the design.
 //!
 //! The state of a key is a *record*, which is the last value of an internal topic. A shard owns it through a
 //! *claim*. Consumer groups own the progress of a partition in this way, and MQTT owns its sessions. Each of

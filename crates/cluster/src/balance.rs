@@ -5,6 +5,9 @@
 //! ```
 //!
 //! Without it a node that was restarted would stay empty, since its clients have found others.
+//!
+//! The controller counts the clients, so that heartbeats stay unchanged and no other node needs a table of
+//! all nodes.
 
 use crate::metadata::{ClusterMetadata, MemberState};
 use multibeam_model::Time;

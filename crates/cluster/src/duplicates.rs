@@ -4,6 +4,11 @@
 //! The process that the metadata lists for a node is the *incumbent*, and any other one with its node id is a
 //! *claimant*. A claimant is usually the same node after a restart, so it is accepted as soon as the
 //! incumbent's address leads to it, or to no node at all.
+//!
+//! A claimant with another disk and another address also waits until an operator has removed the incumbent,
+//! or until that has been away for `replace_after_ms`. Otherwise a copied configuration would win at the next
+//! restart of the original. A copy of a disk that arrives while its original is down cannot be told from a
+//! node that has moved.
 
 use crate::controller::ControllerInput;
 use crate::handshake::RefusedPeer;

@@ -5,6 +5,9 @@
 //! a heartbeat says whether its sender leads or hears a leader, and how long its log is. That is the pre-vote
 //! of section 9.6 of Ongaro's dissertation (*Consensus: Bridging Theory and Practice*): a voter stands only
 //! if a majority hears no leader and would vote for it.
+//!
+//! One term can have two successive leaders, because openraft orders leaders by term and then by disk id. A
+//! voter that has accepted the one with the higher id rejects the other.
 
 use crate::controller::ControllerInput;
 use multibeam_model::Time;

@@ -1,10 +1,11 @@
 //! Control plane of a node: liveness of peers, leases, fencing, elections, and the controller.
 //!
-//! **Owns** the [`metadata`] that all nodes agree on, and each node's view of the others. **May use** `model`.
+//! **Owns** the [`metadata`] that all nodes agree on, and each node's view of the others. **May use**
+//! `model`.
 //! **Begin with** [`Agent`].
 //!
-//! It does no I/O. Time and random seeds are arguments, and no result depends on the iteration order of a hash
-//! map.
+//! It does no I/O. Time and random seeds are arguments, and no result depends on the iteration order of a
+//! hash map.
 //!
 //! ```text
 //!  heartbeats ─► peers ─► elections (should this node stand now?)

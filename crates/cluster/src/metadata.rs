@@ -10,6 +10,9 @@
 //!           op ─► record  ──► compare-and-set on its partition_epoch (R1)
 //!           ...             the epoch grows if anything changed, up to the agreed time (R13)
 //! ```
+//!
+//! One feature level covers all formats, because separate numbers would allow more combinations than can be
+//! tested. The controller raises it by itself, or clusters would stay at old levels for years.
 
 mod apply;
 mod changes;

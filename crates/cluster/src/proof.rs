@@ -4,6 +4,10 @@
 //! ids of another node. Then an address is the proof: a node that the cluster knows has to answer at its
 //! address in the metadata or in the configuration, before this node believes what it says on connections
 //! that it dialled.
+//!
+//! A process that falsely claimed a very high incarnation could lock the real node out. Without TLS, a node
+//! that has moved to a new address can therefore rejoin only if the other nodes list that address in
+//! `initial_voters` or `join`.
 
 use crate::metadata::{ClusterMetadata, ListedNode};
 use crate::peers::PeerState;

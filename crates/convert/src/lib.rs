@@ -8,6 +8,8 @@
 //! ```
 //!
 //! The parameter `F` of a type or function is the store format. Begin reading at [`Conversion`].
+//!
+//! The fixtures `format-1` and `format-5` were written by the commits 1d6ce5de and 4c078688.
 
 #![forbid(unsafe_code)]
 

@@ -2,6 +2,12 @@
 //!
 //! A partition begins a new *generation* when it may have lost messages. If that continues with the log of a
 //! replica, a cursor from an earlier generation stays valid as far as the two logs agree.
+//!
+//! Without ancestors, groups would repeat all retained messages after a restore, and the other replicas would
+//! discard their logs and leave a single copy. The controller writes the common offset together with the new
+//! generation. If the leader reported it, cursors and replicas would wait for a second change of the
+//! metadata, and a restore that rewrote stored positions would not reach the cursors of clients. The gap
+//! comes before the messages that were kept, because a subscription cannot return to the former generation.
 
 use multibeam_wire::{Generation, Offset, Position};
 

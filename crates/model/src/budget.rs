@@ -11,7 +11,7 @@
 //!   exceeded.
 //!
 //! A user is *smaller* if the largest one has more than twice as much, so two users never displace each other
-//! in turn. `docs/internals/memory.md` lists all budgets.
+//! in turn. `docs/internals/architecture.md` lists the main budgets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;

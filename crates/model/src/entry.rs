@@ -1,4 +1,7 @@
 //! Entries, which carry messages through a node, and a pool that reuses their memory.
+//!
+//! In memory, ages use monotonic clocks, and a node sends the age of a message along with it. If ages
+//! followed from timestamps, one wrong wall clock could evict the whole history of a replica.
 
 use crate::body::{Body, SharedBody};
 use crate::identity::UserId;

@@ -1,8 +1,8 @@
 //! The data that the parts of a node share, and the rules that belong to the data itself.
 //!
-//! **Owns** no state. It defines topic classes, entries and routes, and the messages that replicas and the store
-//! exchange. **May use** `wire` and `token`. **Begin with** [`class::ClassSet`], which gives each topic its
-//! partition, and [`entry::Entry`], which is a message in a partition.
+//! **Owns** no state. It defines topic classes, entries and routes, and the messages that replicas and the
+//! store exchange. **May use** `wire` and `token`. **Begin with** [`class::ClassSet`], which gives each topic
+//! its partition, and [`entry::Entry`], which is a message in a partition.
 //!
 //! | module | what it defines |
 //! | --- | --- |

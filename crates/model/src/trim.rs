@@ -3,6 +3,12 @@
 //! A replica on disk removes no message by its own classes or its own clock. It applies only the trims that
 //! the leader has appended and that are committed, so all replicas retain the same messages at the same
 //! commit offset.
+//!
+//! Replaced limits go on applying to the messages before the change, so raising them revives nothing. One
+//! saved set of totals would not do, because a second change can come before the compaction has ended. A
+//! replica still decides by its own retention clock when it deletes empty index entries, old markers of
+//! purges, and the ended state of groups and sessions. One that is early reports an uncertain gap for cursors
+//! from before a deleted index entry.
 
 use crate::class::{Class, Floor, Overflow, Retention};
 use multibeam_wire::Offset;

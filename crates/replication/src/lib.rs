@@ -2,8 +2,8 @@
 //!
 //! **May use** `model`. **Begin with** [`Replication`]. It does no I/O.
 //!
-//! **Owns** the *tail*, the entries that are not committed yet, and decides when to commit them. The committed
-//! state (topic logs and deduplication) belongs to the home shard, which applies what
+//! **Owns** the *tail*, the entries that are not committed yet, and decides when to commit them. The
+//! committed state (topic logs and deduplication) belongs to the home shard, which applies what
 //! [`Replication::poll_commit`] returns.
 //!
 //! ```text

@@ -5,6 +5,12 @@
 //! with others as leader, or turns out to have been closed in order.
 //!
 //! The rules D1 to D22 are in `docs/internals/storage.md`.
+//!
+//! An orderly stop (D18) records the incarnation of the process, and the replicas that have applied an OPEN
+//! in it. Those are validated at once if the metadata names that incarnation as the node's predecessor, as in
+//! Kafka's KIP-966. So a cluster that was stopped node by node need not wait for all its nodes. Without the
+//! comparison, an old snapshot of a stopped node would pass. Without the list of replicas, a disk that has
+//! gone back would pass after one more start and stop.
 
 use crate::durability::{Durability, Leave};
 use crate::following::LogRefusal;

@@ -3,6 +3,12 @@
 //!
 //! When a partition has lost its in-sync replicas, the controller begins a new generation with the best copy
 //! that is left. To *relabel* a log is to keep its messages and offsets under that new generation.
+//!
+//! The partition state allows the chosen replica to relabel its log only until the in-sync set changes, so a
+//! disk that goes back later cannot pass its old log off as the new one. The state also has the tail epoch of
+//! the chosen log. A replica that has committed less than the state says discards its tail if its tail epoch
+//! is lower, or if the state has none because a snapshot was being copied. An ordinary crash discards
+//! nothing.
 
 use crate::{Committed, Replication};
 use multibeam_model::ancestors::Ancestors;

@@ -148,8 +148,8 @@ impl DriverState {
 }
 
 impl<'a, P: Protocol<'a>> Driver<'_, P> {
-    /// The client has shut down its sending direction. Its subscriptions end, and its other requests are still
-    /// answered.
+    /// The client has shut down its sending direction. Its subscriptions end, and its other requests are
+    /// still answered.
     pub(crate) fn handle_end_of_input(&mut self, id: ConnectionId, now: Time) {
         self.protocol.handle_end_of_input(id, now);
         let (connection, client) = self.protocol.connection_and_client(id);

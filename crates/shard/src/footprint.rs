@@ -1,4 +1,5 @@
-//! Memory footprint: sizes of a shard's data structures, for the calculation in docs/internals/memory.md.
+//! Memory footprint: sizes of a shard's data structures, for the calculation in
+//! docs/internals/architecture.md.
 
 use crate::protocols::native::session::Session;
 use multibeam_broker::clients::Client;

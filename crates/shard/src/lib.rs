@@ -1,10 +1,11 @@
 //! One thread of the data plane: the protocols, the life of a connection, and the order of a turn.
 //!
-//! **Owns** the [`Shard`], which is the state machine that an event loop feeds with bytes, commands and the time.
+//! **Owns** the [`Shard`], which is the state machine that an event loop feeds with bytes, commands and the
+//! time.
 //! **May use** `model`, `replication` and `broker`. **Begin with** the contract in `shard.rs`.
 //!
-//! It does no I/O. Time and random seeds are arguments, and no result depends on the iteration order of a hash
-//! map.
+//! It does no I/O. Time and random seeds are arguments, and no result depends on the iteration order of a
+//! hash map.
 //!
 //! | module | what it decides |
 //! | --- | --- |

@@ -1,7 +1,7 @@
 //! The protocols. Each translates between its clients and the broker.
 //!
-//! Those with a socket implement the traits of the [driver](crate::driver::protocol). A new one needs its folder
-//! here, and a line in `with_list`. [`Protocols`] has their state, and finds the one of a connection.
+//! Those with a socket implement the traits of the [driver](crate::driver::protocol). A new one needs its
+//! folder here, and a line in `with_list`. [`Protocols`] has their state, and finds the one of a connection.
 
 pub(crate) mod centrifuge;
 pub(crate) mod http;

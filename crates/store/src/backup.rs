@@ -3,6 +3,9 @@
 //! A backup is a sequence of frames: a [`Manifest`], and then the [`Page`]s of each partition that it lists,
 //! in that order. A frame is a length of four bytes, followed by the encoded value with its checksum. The
 //! admin server returns one frame for each request.
+//!
+//! A backup has the partition sets and the seals of all switches, because saved cursors refer to them. A seal
+//! keeps its generation through a restore.
 
 use crate::tables::{self, Key};
 use multibeam_cluster::metadata::{Backup, BadBackup};

@@ -11,6 +11,10 @@
 //!  │ obsolete │ 17 │   18   │19│ obsolete or unused  │
 //!  └──────────┴────┴────────┴──┴─────────────────────┘
 //! ```
+//!
+//! The journal is our own code, because no library that we found works through the simulator's disk interface
+//! without threads of its own, and tells a torn write from damage. The messages stay in redb, because files
+//! of our own would need a cleaner.
 
 mod scan;
 mod sector;

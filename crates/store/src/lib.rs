@@ -1,9 +1,9 @@
 //! The files of a node: the [`Disk`] interface, and the [`MessageStore`] for the partitions of classes on
 //! disk.
 //!
-//! **Owns** the messages on disk. **May use** `model`, and `cluster` for the metadata in a backup. **Begin with**
-//! [`MessageStore`] for the files and locks, or with [`replica`] for the decisions: what is retained, flushed,
-//! compacted and repaired, and when a disk is full.
+//! **Owns** the messages on disk. **May use** `model`, and `cluster` for the metadata in a backup. **Begin
+//! with** [`MessageStore`] for the files and locks, or with [`replica`] for the decisions: what is retained,
+//! flushed, compacted and repaired, and when a disk is full.
 //!
 //! ```text
 //!  write ──► journal ── sync ──► memory ── flush ──► messages ◄── sweeps, checkpoints, repairs

@@ -1,7 +1,7 @@
 //! The contents of the message store: what a replica on disk consists of, how it changes, and how it is read.
 //!
-//! This module makes the decisions, and `message_store` has the files and the locks. It runs on the threads of
-//! the store, not on a shard.
+//! This module makes the decisions, and `message_store` has the files and the locks. It runs on the threads
+//! of the store, not on a shard.
 //!
 //! ```text
 //!  Change ──► StoredLog ── flush ──► blocks:    the messages, by offset; repaired from another replica

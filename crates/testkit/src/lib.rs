@@ -8,6 +8,9 @@
 //! [`invariants`] detects lost wake-ups when a loop goes to sleep. [`conformance`] checks that a kernel keeps
 //! its contract; it runs for this kernel, the simulator's and epoll. [`raw_client`] speaks the
 //! protocol frame by frame.
+//!
+//! The models have a crate of their own, so that they are not part of the shipped binary, and the simulator
+//! and the fuzzers do not depend on each other.
 
 #![forbid(unsafe_code)]
 

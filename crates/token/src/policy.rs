@@ -1,4 +1,7 @@
 //! Policy: which tokens a node accepts, and what clients without one may do.
+//!
+//! A token must have the claim `iat`. An issue time that is estimated from the expiry can be far too late,
+//! and an earlier revocation would then not cover the token.
 
 mod basis;
 mod deferred;

@@ -13,6 +13,11 @@
 //! The event loop calls [`sniff`] with the first bytes of a connection, and keeps a [`Transport`] unless they
 //! are plain native frames. A transport owns no buffer: it decodes in place, and the loop keeps input that is
 //! incomplete.
+//!
+//! Transports are not behind the kernel interface, so that the simulator runs the same TLS code, and their
+//! buffers count towards the budgets. With a transport, a frame counts as sent once it is encoded, because a
+//! TLS record cannot be taken back. A message that expires in the encoded output of a slow reader is
+//! therefore still delivered.
 
 #![forbid(unsafe_code)]
 

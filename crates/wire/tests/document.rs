@@ -1,4 +1,4 @@
-//! Compares the tables of `docs/reference/protocol.md` and `docs/internals/links.md` with the code, and
+//! Compares the tables of `docs/reference/protocol.md` and `docs/internals/cluster.md` with the code, and
 //! decodes their examples.
 
 use crate::drawn;
@@ -11,7 +11,7 @@ use multibeam_wire::{
 use std::collections::BTreeSet;
 
 const PROTOCOL: &str = "reference/protocol.md";
-const LINKS: &str = "internals/links.md";
+const LINKS: &str = "internals/cluster.md";
 
 pub(crate) fn document(name: &str) -> String {
     std::fs::read_to_string(format!("{}/../../docs/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap()

@@ -1,5 +1,5 @@
-//! How a node divides its memory: the figures of `docs/internals/memory.md`, for the default sizes and for
-//! `multibeam doctor`.
+//! How a node divides its memory: the figures of `docs/internals/architecture.md`, for the default sizes and
+//! for `multibeam doctor`.
 
 use crate::config::{LimitsFile, NodeConfig};
 use multibeam_broker::clients::RESERVE_PART;

@@ -23,8 +23,8 @@ pub(super) const CHANGES: u16 = OWN_KINDS + 2;
 /// is a [`LoadAnswer`], or empty if the receiver is not the controller.
 pub(super) const LOAD: u16 = OWN_KINDS + 3;
 
-/// A node queries another one about its clients with a [`multibeam_broker::commands::query::Query`]. The answer is a
-/// [`multibeam_broker::commands::query::QueryResult`], or empty.
+/// A node queries another one about its clients with a [`multibeam_broker::commands::query::Query`]. The
+/// answer is a [`multibeam_broker::commands::query::QueryResult`], or empty.
 pub(super) const QUERY: u16 = OWN_KINDS + 4;
 
 /// A node asks another one for its `Overview`, with no bytes. The answer is that, or nothing.

@@ -1,4 +1,7 @@
 //! [`RouteSender`]: gives the shards what the cluster metadata says about partitions.
+//!
+//! Routes travel in a command that each shard answers, and not in a shared cell like the settings, because a
+//! lease grant may be used only once all shards act on its epoch (R7).
 
 mod states;
 

@@ -89,8 +89,8 @@ impl StopHandle {
 /// SIGINT ask the node to stop. Raises the limit of open files, and reserves some for everything but clients.
 /// If the node needs another disk id or incarnation, the process is executed again.
 ///
-/// The crate `multibeam-linux-node` passes [`crate::run()`] here. This crate does not, so that the simulator does
-/// not have to wait for a Linux build of the node that it would discard.
+/// The crate `multibeam-linux-node` passes [`crate::run()`] here. This crate does not, so that the simulator
+/// does not have to wait for a Linux build of the node that it would discard.
 ///
 /// # Errors
 /// The node could not start, or has stopped without being asked to.

@@ -8,6 +8,10 @@
 //! The link tasks call it, on any stream and with their own timeouts. It opens no socket and uses the given
 //! clock. Early data is off because it could be replayed. New files affect only
 //! later handshakes.
+//!
+//! All cryptography comes from AWS-LC. The provider for ring has no post-quantum key exchange, and Graviola
+//! needs instructions that older servers lack. The expiry of the CA's own certificate is not checked, because
+//! rustls uses only its name and key.
 
 pub mod authority;
 mod error;

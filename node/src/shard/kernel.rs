@@ -3,6 +3,9 @@
 //! There are three kernels: epoll, the network simulator's, and a scripted one for the fuzzer. A kernel never
 //! blocks and has no policy, timer or retry. Each kernel comes with a driver, a small function that waits and
 //! reads the clock between turns.
+//!
+//! The event loop must arm its doorbell before it calls [`Mailbox::want_capacity`]. In the opposite order, a
+//! slot could become free between the two calls, and the loop would miss that wake-up.
 
 use multibeam_broker::commands::command::{Command, ShardCommand};
 use smallvec::SmallVec;

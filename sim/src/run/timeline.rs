@@ -4,6 +4,9 @@
 //!   faults ─────────┐
 //!   nodes, clients ─┴─► Recorder ─► Timeline ─► SVG
 //! ```
+//!
+//! For two leaders (P5), look for two leases that both reach the red line of the failure. For a missing
+//! recovery (P10), look for a row that stays empty after the green line, which marks the end of the faults.
 
 mod picture;
 mod recorder;

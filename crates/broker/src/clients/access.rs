@@ -2,6 +2,11 @@
 //!
 //! A revocation names a subject or a key, not a connection. So after each one the shard checks all its
 //! clients, some in each turn. It does the same when the policy changes, since that gives rights too.
+//!
+//! A node accepts tokens only if it has recently held a lease, because that shows that it has all revocations
+//! (P13). Requiring a lease at every moment would turn clients away after each short pause. The node only
+//! lists the `topics` of a token for a native client, which subscribes itself, because only the client knows
+//! its cursors.
 
 use super::subscription_tokens::{INDEX_BYTES, PUBLISH_FILTERS_BYTES_MAX, TOKENS_PER_CLIENT_MAX};
 use super::{Clients, ClientsState, CloseDetail, Phase};

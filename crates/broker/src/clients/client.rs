@@ -112,7 +112,7 @@ pub enum CloseDetail {
     },
 }
 
-/// Its size determines the memory per connection, see `docs/internals/memory.md`.
+/// Its size determines the memory per connection, see `docs/internals/architecture.md`.
 #[derive(Debug)]
 pub struct Client {
     pub(crate) requests: Requests,

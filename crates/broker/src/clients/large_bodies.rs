@@ -4,6 +4,8 @@
 //! An upload is charged to its connection from its first piece until its publish has a result. A body that is
 //! being sent is shared, so it is charged to only one of the connections that hold it. When that one has
 //! finished, the charge passes to the next.
+//!
+//! Only the entrances check `message_bytes_max`, so the nodes of a cluster need not agree on it.
 
 use super::ledger::Ledger;
 use multibeam_model::body::SharedBody;

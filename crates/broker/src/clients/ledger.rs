@@ -17,6 +17,11 @@
 //!
 //! Every charge but that for a group belongs to a connection, and ends with it at the latest. The internal
 //! client has no account.
+//!
+//! Budgets count bytes, because a user chooses the size of its items and the number of its connections. There
+//! are no fixed quotas by default, which would be too small for a back end or too large to protect anyone.
+//! Each shard has its own ledger, because one for the node would need shared memory or a round trip for each
+//! subscription.
 
 use super::ClientsState;
 use crate::collections::columns::{Column, Table};
@@ -90,7 +95,7 @@ impl Exceeded {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct AccountId(u32);
 
-/// Its size adds to the memory per connection, see `docs/internals/memory.md`.
+/// Its size adds to the memory per connection, see `docs/internals/architecture.md`.
 #[derive(Debug)]
 pub struct Account {
     pub(crate) user: User,

@@ -5,6 +5,9 @@
 //! told. So nothing is queued, and a slow client only gets the latest change. An *announcement* goes over all
 //! clients after such a change, or when the node stops. It visits only as many in each turn as the event loop
 //! can send to.
+//!
+//! An isolated node keeps its connections open. It cannot tell whether the whole cluster has lost its
+//! majority, in which case closing them would only cause a reconnect storm.
 
 use super::admission::returning_interval_ns;
 use super::{Client, ClientsState, Phase};

@@ -6,6 +6,9 @@
 //!
 //! During such a switch, the log that is left is *superseded*. It is the *predecessor* of the other one until
 //! its subscribers and readers have moved.
+//!
+//! A proxy follows only the topics and filters that its clients have subscribed to, and not the whole
+//! partition. So each filter is matched once for all nodes, and links reuse the code that feeds other shards.
 
 use super::scans::Task;
 use super::upstream::Interest;

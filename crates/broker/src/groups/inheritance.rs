@@ -9,6 +9,10 @@
 //! ```
 //!
 //! A message keeps its position in a split (G2), so a former progress needs no translation.
+//!
+//! A new lane stores the positions of the former lanes with its own progress until it has passed them, so
+//! that a later owner skips the same messages. Its requests for pages carry them too, so that evicted
+//! messages which a faster lane had done do not count as lost.
 
 #[cfg(test)]
 mod tests;

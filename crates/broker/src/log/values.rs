@@ -4,6 +4,9 @@
 //! to them. A value ends when it is replaced or deleted, when its time to live is over, or with its
 //! generation. To keep their memory within a budget, the leader refuses new ones, first those of the users
 //! that have most.
+//!
+//! A deleted value leaves no tombstone, which would have to be kept for as long as any replica might return.
+//! Instead, the snapshot for a returning replica lists the offsets of all values that still exist.
 
 mod split;
 mod value;

@@ -12,6 +12,10 @@
 //!
 //! Unordered producers have a table of their own too, because MQTT cannot report that a number was forgotten.
 //! Other producers never evict them, and they may take up to half of the budget of those.
+//!
+//! All messages of a session at QoS 2 share one unordered producer, because a client may send new publishes
+//! before it repeats old ones. The memory for them therefore grows with the sessions, and not with their
+//! messages.
 
 mod evictions;
 mod keys;

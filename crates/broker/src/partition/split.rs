@@ -16,7 +16,7 @@
 //!
 //! The leader of a parent seals it once all in-sync replicas have reported its last offset, see
 //! `replication::leader::seal`. At the switch nothing has to be done here: the children get records, and go
-//! on with what they have. `docs/internals/splitting.md` says why that is safe.
+//! on with what they have. `docs/internals/replication.md` says why that is safe.
 
 mod children;
 mod divide;

@@ -3,6 +3,10 @@
 //!
 //! The claim does not know of patches. A write has the same tag in both forms, so it may be repeated in the
 //! other one.
+//!
+//! A record is written whole if the patch would have more than a quarter of its size, if no client waits for
+//! the save, and when the owner changes. So a released record has no patch. A whole write that replaces a
+//! patch needs no further budget, so a full budget never prevents a release or a takeover.
 
 use super::record::has_same_owner;
 use crate::log::patch::{self, BASE_BYTES_MIN};

@@ -6,6 +6,9 @@
 //! last one takes its index, so no subscriber can move into the part that a pass has completed.
 //!
 //! A new pass may be held back for a moment, see [`Hold`].
+//!
+//! The size of a fan-out decides its priority. Serving users round-robin would not be enough, because each of
+//! a million subscribers is another user.
 
 use super::broadcast_hold::{Broadcast, Hold, RETAINED_BYTES_MIN, RETAINED_MESSAGES_MIN};
 use super::{Subscriptions, SubscriptionsState};

@@ -10,6 +10,9 @@
 //! * A cursor that has read its whole log has no message before the progress of that log, nor before the
 //!   *watermark* of the partition, below which no log of this shard receives a further message. A message or
 //!   `order_waits` wakes the client.
+//!
+//! Feeding all logs in the order of the partition would make the merge unnecessary, but one user with
+//! thousands of filters could then delay all others (P11).
 
 use super::delivery::{Blocked, Offered, Served, Sink, Stop};
 use super::outgoing::{CursorView, Outgoing};

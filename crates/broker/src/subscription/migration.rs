@@ -16,6 +16,10 @@
 //!
 //! What has changed is found by comparing the cursors with the present classes. So a client that has missed
 //! several switches needs only one migration, and checking a client twice does no harm.
+//!
+//! A switch empties the caches of the filters that may match a moved topic. Each of them remembers where its
+//! messages were until the migration is over, so a cursor with unsent messages moves to just before the first
+//! of those, and reads pages from there.
 
 use super::parts::{Beginning, Continuation, Part};
 use super::start::system_log;

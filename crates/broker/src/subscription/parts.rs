@@ -2,6 +2,10 @@
 //!
 //! A cursor may be older than the classes. In a child that it does not name, it then *inherits* its position
 //! in the parent (G6). It may also be newer than the classes of this node, and is refused then (G5).
+//!
+//! A restore can bring back a parent that a cursor has dropped. The parent then starts at the lowest position
+//! among the unknown partitions that can have been its children. So it skips nothing, but repeats what only
+//! some of the children had passed.
 
 use super::Subscriptions;
 use crate::clients::cursors::StartKind;

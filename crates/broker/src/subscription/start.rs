@@ -10,6 +10,10 @@
 //!
 //! A *replay* is the part of the stored messages that a subscription has asked to begin with. It is read in
 //! *pages*, which are batches of retained messages that a replica builds on request.
+//!
+//! A subscription does not wait for unreachable partitions, but lists them as missing and starts there later.
+//! Waiting would hold up the later acknowledgements of its connection, and a refusal would let one partition
+//! block a filter that covers hundreds.
 
 use super::catch_up::{is_before_log, reads_of};
 use super::early_logs::is_early;

@@ -8,7 +8,7 @@ const PATH: &str = "deploy/monitoring/alerts.yml";
 /// The beginning of the file, with the only rule that a node can't evaluate itself.
 const HEAD: &str = r#"# Prometheus alert rules for Multibeam. They expect the nodes to be scraped under the job name "multibeam".
 # docs/operations/runbook.md explains what to do about each alert.
-# `just docs` generates this file from crates/proto/src/monitoring/alerts/rules.rs.
+# `just docs` generates this file from node/src/monitoring/alerts/rules.rs.
 groups:
   - name: multibeam
     rules:

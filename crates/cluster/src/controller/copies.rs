@@ -1,4 +1,8 @@
 //! [`Copies`]: finds the best copy of a partition on disk whose in-sync replicas are given up (D19).
+//!
+//! Otherwise a replica that lacks one message would lose all others too. The controller asks the stores and
+//! not the shards, so that it compares only what is synced. A partition in memory begins empty instead,
+//! except in a recovery from a lost quorum: an incomplete replica in memory rarely outlives all in-sync ones.
 
 use crate::metadata::{ClusterMetadata, KeptLog, PartitionRecord};
 use multibeam_model::Time;

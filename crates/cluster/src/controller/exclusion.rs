@@ -6,6 +6,12 @@
 //!
 //! A controller that should be excluded itself resigns, because the members that it does not reach need a
 //! controller too.
+//!
+//! A member that voters have already fenced counts as excluded and not as failed if it reports a broken link,
+//! so that it does not rejoin at once.
+//!
+//! Relaying the traffic through a third node instead would need a second kind of link, with its own order and
+//! flow control, and would hide the fault from the operator.
 
 mod cover;
 

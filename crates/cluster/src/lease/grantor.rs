@@ -8,6 +8,10 @@
 //! commit index was not written yet. With older metadata it would grant a lease that it had refused. So the
 //! epoch by which the last fencing vote ended is stored too, and with metadata from before it nothing is
 //! granted.
+//!
+//! Catching up with the Raft leader would not be enough, because a new leader may not know yet that the
+//! removal was committed. A voter also stores the duration of its leases, because it may have granted longer
+//! ones under the settings before its restart.
 
 use crate::metadata::ClusterMetadata;
 use crate::with_clock_drift;

@@ -1,4 +1,8 @@
 //! Applies batches to the metadata, and refuses operations that would break a rule.
+//!
+//! A node that joins with the same store keeps its replicas on disk (D6). Otherwise, after a power loss, the
+//! first node to return would leave the in-sync set, although it may have the last good copy. A node with
+//! another store loses them (D7), or an empty store could lead the same generation from its beginning.
 
 use super::codec::EPOCH_MAX;
 use super::{

@@ -1,5 +1,8 @@
 //! Metadata that does not come from the log: that of a cluster which is recovered from a lost quorum, or
 //! created from a backup.
+//!
+//! A backup leaves out the keys of TLS session tickets, with which its readers could decrypt resumed
+//! sessions.
 
 use super::apply::advanced;
 use super::codec::EPOCH_MAX;

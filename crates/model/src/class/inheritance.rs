@@ -3,6 +3,12 @@
 //! A child has the messages of its topics at the positions that they had in its parent. A reader that has
 //! come to some position in the parent has therefore had all messages of the child up to there. That holds
 //! only up to the seal, because both partitions use the later offsets for different messages.
+//!
+//! Inheritance is only right if the position in the parent has not moved on without the child. So while a
+//! child without a position of its own is unreachable, its ancestors do not start either, and SUBSCRIBED
+//! lists them as unreachable, even those that have ended. The SDKs drop a parent from a saved cursor only
+//! when it has the children. The id of a server-sent event that is too long for all partitions has no
+//! position that a child could inherit.
 
 use super::{ClassSet, Parent, PartitionId};
 use crate::mutations::{self, Mutation};

@@ -3,6 +3,10 @@
 //! A group has at least [`LANES_MIN`] lanes in each class, however few partitions that has. A lane selects
 //! messages by a hash, so every shard can tell which lane a message is in, and the partition stores nothing
 //! for it.
+//!
+//! Each lane has a log of its own. In one shared log, each member would have to read everything, because
+//! stored frames name their predecessor. A class that conflates is never divided by offset, because a message
+//! can only replace earlier ones if the same member gets them.
 
 use super::{Layout, Overflow, PartitionId, PartitionSet, stable_hash};
 use multibeam_wire::limits::{LANE_SHIFT, PARTITIONS_MAX};

@@ -1,4 +1,8 @@
 //! [`ClassSet`]: the classes of a cluster, their partitions, and how those have changed.
+//!
+//! A cluster that goes back to an earlier state skips set ids, because the lost state may have used them.
+//! They are still used again if the same backup is restored twice, or if a cluster without classes on disk is
+//! restored from snapshots. The new partitions then have later generations.
 
 use super::change::{Ids, first_layout, next_layout};
 use super::defaults::{add_missing, built_in};

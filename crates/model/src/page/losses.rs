@@ -3,6 +3,10 @@
 //! A page carries them, so that its subscriber can be given a gap with the right reason. A *replay* is the
 //! part of a subscription that reads what was stored before it began. It only counts what was evicted after
 //! its [`Baseline`] as lost.
+//!
+//! The start `first` is not a cursor at offset 0, because a filter would then get a gap before nearly every
+//! message. After a restart, a new topic in memory looks like a lost one, and gets no opening gap, because a
+//! gap at every start would teach applications to ignore gaps.
 
 use crate::class::Lane;
 use multibeam_wire::{Offset, Position};

@@ -203,8 +203,8 @@ pub(crate) trait Encode<'a>: Protocol<'a> {
     fn write_control(&mut self, id: ConnectionId, out: &mut Writer<'_>) -> Control;
 
     /// Writes the next gaps and messages, usually by passing a sink to
-    /// [`Outgoing::deliver`](multibeam_broker::subscription::outgoing::Outgoing::deliver). After [`Stop::Full`],
-    /// the driver goes on if there is space.
+    /// [`Outgoing::deliver`](multibeam_broker::subscription::outgoing::Outgoing::deliver). After
+    /// [`Stop::Full`], the driver goes on if there is space.
     fn write_deliveries(&mut self, id: ConnectionId, out: &mut Writer<'_>) -> Stop;
 
     /// Writes the last output, after which the connection [has ended](ConnectionState::is_ended).

@@ -1,5 +1,5 @@
-//! [`Mqtt`]: MQTT 3.1.1 and 5.0, as one user of the [`Broker`] interface. `docs/internals/mqtt.md` explains
-//! the design.
+//! [`Mqtt`]: MQTT 3.1.1 and 5.0, as one user of the [`Broker`] interface. `docs/internals/architecture.md`
+//! explains the design.
 //!
 //! | module | what it does |
 //! | --- | --- |

@@ -112,8 +112,8 @@ impl Shard {
         self.clients.set_address(id, address);
     }
 
-    /// The user of the connection in a slot, for a [`multibeam_broker::collections::scheduler::Scheduler`]. It changes when a token
-    /// is accepted.
+    /// The user of the connection in a slot, for a [`multibeam_broker::collections::scheduler::Scheduler`].
+    /// It changes when a token is accepted.
     #[must_use]
     #[inline]
     pub fn user_key(&self, slot: u32) -> UserKey {

@@ -2,6 +2,10 @@
 //!
 //! The *head* of a topic names its last record, so a message can only be applied while that head is in
 //! memory. Idle heads are *archived*: they move to head blocks in the file.
+//!
+//! The thread that writes the journal looks archived entries up itself. A lookup on another thread would let
+//! the store's commit offset lag behind the shard's, which reads, snapshots and backups would all have to
+//! allow for.
 
 use super::source::{ReplicaSource, Unreadable};
 use super::state::{Replica, State};

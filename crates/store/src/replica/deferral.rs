@@ -10,6 +10,11 @@
 //! ```
 //!
 //! Reservations are only in the journal. A flush begins when nothing is deferred, and ends them.
+//!
+//! Each synced batch begins with the deferred changes (S2), because an append has no offsets, so a missing
+//! one would move all later messages. Without the skip at a start (S4), a resuming subscriber would miss new
+//! messages. An orderly stop syncs before it flushes (S5), or a crash during the stop would leave cursors
+//! beyond the log.
 
 use super::stored_log::StoredLog;
 use multibeam_model::class::{ClassSet, PartitionId};

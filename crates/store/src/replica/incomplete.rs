@@ -3,6 +3,11 @@
 //! A replica that gives up one of its own blocks still has the heads and records that point into it, so
 //! only the readers of those topics meet the loss. A replica that has copied such a block never had those
 //! pointers. It lists the range here, and every reader that passes it gets a gap for what is missing.
+//!
+//! A page ends before a listed range, and the next page scans it, so a reader gets one gap for each lost
+//! block and none between them. Ranges are never removed, but a replay ignores those that were already too
+//! old when it began. A subscription that starts with the last messages scans no blocks. It gets a gap for
+//! each range as a whole, unless it has a single topic with a later message.
 
 use multibeam_wire::Offset;
 use serde::{Deserialize, Serialize};

@@ -6,6 +6,9 @@
 //! A sweep drops them, but only once the replica's home shard has asked for that (G5). The store may learn of
 //! a switch from another shard first, and the readers on the home shard need the moved topics until it has
 //! switched too.
+//!
+//! A checkpoint drops their last values too, so a later purge in the child leaves no copy behind. A pending
+//! child does not count in the shares of users while its parent has the same messages in this store.
 
 use super::block::Record;
 use super::stored_log::StoredLog;

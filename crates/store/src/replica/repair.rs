@@ -8,6 +8,12 @@
 //! The totals of a record count the messages and bytes of its topic up to it. The *head* of a topic names its
 //! last record, and has its present totals. A *run* is a message without QoS 0, together with those with QoS
 //! 0 that follow it.
+//!
+//! If the totals cannot be derived within the limit of blocks, or need a message that some replica has lost,
+//! the repaired messages stay beyond the limits of their topic until a compaction removes a later one. While
+//! the search for a predecessor is unfinished, reads of that topic scan the blocks, and they do so for good
+//! if it ends at a lost block. A repaired block also counts as incomplete if the other replica has deleted
+//! the index entry of a topic with later messages, so its readers may get a gap although they miss nothing.
 
 use super::archive::{load_heads, read_head};
 use super::block::{Block, Record, Run, Totals};

@@ -8,6 +8,10 @@
 //!
 //! The rule depends only on the committed log. Reads apply it, so it does not matter when a sweep removes the
 //! other records.
+//!
+//! Replicas may differ in one case: messages with QoS 0 whose run began with a message that was freed early,
+//! because it had expired or was the marker of a purge. A replica that has since copied or repaired the
+//! topic, or deleted its index entry, keeps them only within the limit.
 
 use super::block::{Record, Run, Totals};
 use super::stored_log::StoredLog;

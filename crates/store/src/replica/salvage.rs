@@ -3,6 +3,10 @@
 //! A *summary* has the state of a replica apart from its messages, or the changes of that state. It includes
 //! the *head* of each topic, which names its last record. Idle heads are archived in *head blocks*, of which
 //! the *recent* ones take precedence over the *base* ones.
+//!
+//! Without a summary or a block of archived index entries, a salvage needs all index entries of that replica
+//! in memory. If D19 chooses a rebuilt replica to lead, cursors from before any offset without a message get
+//! an uncertain gap, because a compaction may have removed one there.
 
 use super::archive::{HeadBlock, HeadBlockId, Level};
 use super::block::{Block, Record};

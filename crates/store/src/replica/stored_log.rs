@@ -7,6 +7,10 @@
 //! Idle heads are *archived* in the file. A *trim* is an entry that says which old messages are no longer
 //! retained, and a *sweep* removes those from the blocks. The *totals* of a topic count its messages and
 //! bytes so far.
+//!
+//! The store keeps the index entries, and not the shard, because reads, compactions and the encoding of
+//! records need them on the store's threads. They have the full names of their topics, because a filter could
+//! not be matched against hashes.
 
 use super::archive::{Archive, HeadBlock, HeadBlockId};
 use super::block::{Block, Blocks, Record, Run};

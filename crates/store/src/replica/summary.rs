@@ -2,6 +2,9 @@
 //!
 //! Each flush stores a summary of what has changed. From time to time the summaries of a replica are merged
 //! into one, its checkpoint.
+//!
+//! Rebuilding this state from blocks would make a start slower the more was published. It would also fail at
+//! a damaged block, which no other replica can repair before the node has joined the cluster.
 
 use super::archive::{DirectoryKey, HeadBlock, HeadBlockId, Listing};
 use super::block::{Run, Totals};

@@ -3,6 +3,10 @@
 //!
 //! The two readers end their pages at different offsets, so the test compares the [`Outcome`] of each message
 //! over all pages.
+//!
+//! They may differ in only two ways. A gap may or may not cover an evicted message that the subscriber has
+//! not asked for. With the start *last*, the disk leaves out a message that was replaced after the
+//! subscription began. Set `PROPTEST_CASES` to run more cases.
 
 mod damage;
 mod inherited;

@@ -3,6 +3,9 @@
 //!
 //! A damaged or unreadable file passes this check. The code that opens the file reports that, and a salvage
 //! has to accept it.
+//!
+//! A node stores a new feature level in the background as soon as it learns of it. A later version must wait
+//! for that write, or raise the format number of the file, before it stores anything in a new format.
 
 use super::DataDir;
 use crate::control::stored_feature_level;

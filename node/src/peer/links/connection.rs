@@ -1,4 +1,8 @@
 //! An established control connection: the task that owns its stream.
+//!
+//! A control connection to a node that is not a voter carries no heartbeats, and lasts as long as the one in
+//! the other direction. A firewall may have dropped such an idle connection, so it is dialled again if a
+//! request times out and no frame has arrived since it was sent.
 
 use super::outbox::Outbox;
 use super::parts::Parts;

@@ -105,7 +105,7 @@ pub(super) struct Connection {
 // There may be a million of these in a shard.
 const _: () = assert!(size_of::<Connection>() <= 24);
 
-/// Memory of the event loop per item, in bytes; used by docs/internals/memory.md.
+/// Memory of the event loop per item, in bytes; used by docs/internals/architecture.md.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Footprint {
     /// A connection in its table.

@@ -3,6 +3,10 @@
 //! Most output is gone within milliseconds, so sending only counts bytes. The buffers are measured whenever
 //! the timer of the connection expires: at its heartbeats, soon after it has moved many bytes, and each
 //! second while something is charged.
+//!
+//! After a normal close, the kernel would keep the unsent data of a socket. A closing socket that still holds
+//! much is therefore reset, at its deadline or earlier if other users need the memory. Until then it counts
+//! in full, so the largest user may lose another connection for it.
 
 use super::Loop;
 use crate::shard::kernel::Kernel;

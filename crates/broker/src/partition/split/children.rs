@@ -3,6 +3,10 @@
 //!
 //! A child gets each piece as a snapshot chunk, so the commits of the next turn apply it and queue its write,
 //! exactly as for a replica that catches up.
+//!
+//! A child in memory reports no gap that its parent would not report. A snapshot only says up to which offset
+//! whole topics were evicted, which would make all quiet topics uncertain. The parent therefore names each
+//! topic that it still has, and the child takes over that offset only when it has reached the parent's end.
 
 use crate::commands::pieces::{Common, CopyCommand, Piece, Pieces};
 use crate::partition::Partitions;

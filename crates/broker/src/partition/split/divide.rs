@@ -1,4 +1,8 @@
 //! Divides a snapshot chunk of a parent into the pieces of its children.
+//!
+//! Every child gets every chunk, even if its piece is empty. It needs the range of offsets, the losses, and
+//! the list of the values that still exist. Without that list, a value that was deleted during the copy would
+//! return.
 
 use crate::commands::pieces::Piece;
 use multibeam_model::class::{ClassId, Destination, PartitionId};

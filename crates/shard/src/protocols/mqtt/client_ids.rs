@@ -14,6 +14,10 @@
 //! The first write of a record evicts the holder in the same way. A shard reserves its ids again when their
 //! partition has a new leader, and when it may have missed an eviction. Of two holders of an id, the one that
 //! connected first is then closed.
+//!
+//! A stored session would be too expensive for these clients, even in a class in memory. It takes about 1.5
+//! KB with three replicas, and a replicated write for each connect and disconnect. A reservation takes about
+//! 130 bytes.
 
 mod reminders;
 mod requests;

@@ -1,5 +1,5 @@
-//! [`SessionStore`]: the sessions with a record that this shard owns. `docs/internals/mqtt.md` explains the
-//! design.
+//! [`SessionStore`]: the sessions with a record that this shard owns. `docs/internals/architecture.md`
+//! explains the design.
 //!
 //! The record of a session is the last value of `$.KEY.session`, where `KEY` is a hash of the subject and the
 //! client id. [`Records`] decides which connection owns it. This module adds the delay of wills, and tells

@@ -16,6 +16,9 @@
 //! The *credit* of a message is the number of bytes that it uses of the client's window until it is
 //! acknowledged. A cursor is *pending* while it is in its client's queue of cursors that may have something
 //! to deliver.
+//!
+//! Stored frames are copied into the send buffer instead of being sent from their log if they are short, come
+//! from a page, go together with frames of other topics, or need another header.
 
 mod answers;
 mod commit;

@@ -20,7 +20,7 @@ const STALLED_HEARTBEAT: Duration = Duration::from_secs(1);
 /// direction.
 const LAST_ANSWER_MAX: Duration = Duration::from_secs(1);
 
-/// Its size counts for the memory per connection, see `docs/internals/memory.md`.
+/// Its size counts for the memory per connection, see `docs/internals/architecture.md`.
 #[derive(Debug)]
 pub(crate) struct Session {
     pub(super) decoder: Decoder,

@@ -11,6 +11,8 @@
 //! | 4 each | where the values end in the leaf, which may take several pages |
 //! | 16 or 20 each | the keys |
 //! | the rest | the values |
+//!
+//! This relies on the layout of redb's leaves, which is why the version of redb is pinned.
 
 use crate::disk::{Disk, PAGE_BYTES, read_or_zero};
 use crate::replica::Block;
